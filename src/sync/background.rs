@@ -128,11 +128,12 @@ impl QueueState {
     fn dispatch(&mut self) -> Option<Instant> {
         while self.ready.len() > self.waking && self.wake_worker() {}
         // The oldest task that no waking worker will take.
-        let (since, _) = self.ready.get(self.waking)?;
-        let earliest = self.next_start.unwrap_or(*since);
+        let (ready_since, _) = self.ready.get(self.waking)?;
+        let earliest = self.next_start.unwrap_or(*ready_since);
         // The more workers there are, the longer the task must wait, but at most `WAIT_OF_BLOCKED`.
-        let paced = self.last_start.map_or(*since, |last| last.max(*since)) + self.wait_for_worker();
-        Some(paced.min(*since + WAIT_OF_BLOCKED).max(earliest))
+        let paced =
+            self.last_start.map_or(*ready_since, |last| last.max(*ready_since)) + self.wait_for_worker();
+        Some(paced.min(*ready_since + WAIT_OF_BLOCKED).max(earliest))
     }
 
     fn wait_for_worker(&self) -> Duration {
@@ -216,14 +217,15 @@ impl TaskQueue {
                 // Near the memory limit, leave the tasks to the existing workers, unless those are blocked and might
                 // never get to them.
                 let are_blocked = state.last_taken.is_some_and(|taken| taken + WAIT_OF_BLOCKED <= now);
-                let is_started =
+                let has_started_worker =
                     (are_blocked || has_memory_for_thread()) && self.start_worker(&mut state).is_ok();
                 state.last_start = Some(now);
-                state.next_start = Some(now + if is_started { WAIT_PER_WORKER } else { WAIT_AFTER_REFUSAL });
+                state.next_start =
+                    Some(now + if has_started_worker { WAIT_PER_WORKER } else { WAIT_AFTER_REFUSAL });
             }
             // Sleep until the next scheduled task is due, or until another worker should be started.
-            let first = state.scheduled.first_key_value().map(|((time, _), _)| *time);
-            state.timer_wakes = state.dispatch().into_iter().chain(first).min();
+            let first_scheduled = state.scheduled.first_key_value().map(|((time, _), _)| *time);
+            state.timer_wakes = state.dispatch().into_iter().chain(first_scheduled).min();
             match state.timer_wakes {
                 Some(time) => drop(self.timer.wait_until(&mut state, time)),
                 None => self.timer.wait(&mut state),

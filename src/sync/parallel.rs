@@ -101,8 +101,8 @@ impl<T, F: Fn(&T) -> Result<()>> ParallelFor<T, F> {
         // Work with the frozen clock and the lock ranks of the thread that created this.
         let _for_caller = self.caller.begin_work();
         loop {
-            // `number` is the place of the item in the list, so that the error of the earliest item wins.
-            let (number, item) = {
+            // `item_number` is the place of the item in the list, so that the error of the earliest item wins.
+            let (item_number, item) = {
                 let mut state = self.state.lock();
                 let Some(item) = state.items.pop_front() else { return };
                 state.taken += 1;
@@ -113,10 +113,10 @@ impl<T, F: Fn(&T) -> Result<()>> ParallelFor<T, F> {
             // The item is dropped before it counts as done: the caller may rely on that.
             drop(item);
             let mut state = self.state.lock();
+            let is_before_failures =
+                state.failed.as_ref().is_none_or(|(failed_number, _)| item_number < *failed_number);
             match result {
-                Ok(Err(error)) if state.failed.as_ref().is_none_or(|(first, _)| number < *first) => {
-                    state.failed = Some((number, error));
-                }
+                Ok(Err(error)) if is_before_failures => state.failed = Some((item_number, error)),
                 Ok(_) => {}
                 Err(panic) => state.panic = state.panic.take().or(Some(panic)),
             }

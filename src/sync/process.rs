@@ -49,15 +49,17 @@ impl OpenStore {
     /// that time.
     pub(crate) fn count(dir: &Path) -> Result<OpenStore> {
         let process = Process::current();
-        let owner = |packed: u64| Process((packed >> 32) as u32);
-        // A count of 0 is taken over by this process. Any other count must already be its own.
-        let increment = |packed: u64| match packed as u32 {
+        let owner_of = |packed: u64| Process((packed >> 32) as u32);
+        // `OPEN_STORES` packs a process id and a count. A count of 0 is taken over by this process. Any other count
+        // must already be its own.
+        let open_stores = |packed: u64| packed as u32;
+        let increment = |packed: u64| match open_stores(packed) {
             0 => Some(u64::from(process.0) << 32 | 1),
-            _ if owner(packed) == process => Some(packed + 1),
+            _ if owner_of(packed) == process => Some(packed + 1),
             _ => None,
         };
         OPEN_STORES.fetch_update(Ordering::SeqCst, Ordering::SeqCst, increment).map_err(|packed| {
-            let parent = owner(packed).0;
+            let Process(parent) = owner_of(packed);
             let why = format!("process {parent} had a store open when it forked this one, so this one cannot open any; {ADVICE}");
             ErrorKind::LockLost { path: dir.to_owned(), why }
         })?;

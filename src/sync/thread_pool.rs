@@ -143,7 +143,8 @@ impl ThreadPool {
         }
         self.calls.fetch_add(1, Ordering::SeqCst);
         // Nothing is sent on this channel. It disconnects when the task is dropped, which ends the wait of the `Call`.
-        let ((running, ended), calls) = (bounded(0), Arc::clone(&self.calls));
+        let (running, ended) = bounded(0);
+        let calls = Arc::clone(&self.calls);
         self.queue(Arc::new(CallTask { function: Mutex::new(Some(function)), calls, _running: running }));
         Ok(Call(ended))
     }

@@ -133,14 +133,14 @@ impl Task for Repeated {
     fn run(self: Arc<Self>) {
         *self.phase.lock() = Phase::Running;
         // `None` ends the task. After a panic it is tried again later.
-        let Some(time) = catch_unwind(AssertUnwindSafe(&self.work)).unwrap_or(Some(AFTER_PANIC)) else {
+        let Some(sleep_time) = catch_unwind(AssertUnwindSafe(&self.work)).unwrap_or(Some(AFTER_PANIC)) else {
             return;
         };
         let task = Arc::clone(&self);
         let mut phase = self.phase.lock();
         match *phase {
-            Phase::Running if !time.is_zero() => {
-                *phase = Phase::Sleeping(self.queue.submit_after(time, task));
+            Phase::Running if !sleep_time.is_zero() => {
+                *phase = Phase::Sleeping(self.queue.submit_after(sleep_time, task));
             }
             _ => self.queue.submit(task),
         }
