@@ -35,7 +35,7 @@ pub(super) enum FailedTimers {
 impl SharedTimers {
     /// Fires the due timers, unless firing is paused after an error. Includes the failed ones if their retry is due.
     /// Returns the time until the next call is needed, or `None` if there is no such time.
-    pub(super) fn fire_on_schedule(&self, stop: &dyn Fn() -> bool) -> Result<Option<Duration>> {
+    pub(super) fn fire_on_schedule(&self, should_stop: &dyn Fn() -> bool) -> Result<Option<Duration>> {
         // Pauses after errors follow the monotonic clock, and due times (`_ms`) the wall clock.
         let now = self.clock.monotonic();
         let mut state = self.state();
@@ -45,7 +45,8 @@ impl SharedTimers {
         let is_retry_due = state.retry_at.take_if(|at| *at <= now).is_some();
         drop(state);
         let began_ms = self.now_ms();
-        self.fire(if is_retry_due { FailedTimers::Retry } else { FailedTimers::Skip }, stop)?;
+        let failed_timers = if is_retry_due { FailedTimers::Retry } else { FailedTimers::Skip };
+        self.fire(failed_timers, should_stop)?;
         let now = self.clock.monotonic();
         let now_ms = self.now_ms();
         let state = self.state();
@@ -61,13 +62,13 @@ impl SharedTimers {
     }
 
     /// Fires the due timers, and returns how many it has fired. Schedules the next retry of failed ones, and reports
-    /// the outcome to the store. `stop` is checked between rounds.
-    pub(super) fn fire(&self, failed: FailedTimers, stop: &dyn Fn() -> bool) -> Result<usize> {
+    /// the outcome to the store. `should_stop` is checked between rounds.
+    pub(super) fn fire(&self, failed: FailedTimers, should_stop: &dyn Fn() -> bool) -> Result<usize> {
         let _turn = self.firing.take();
         if failed == FailedTimers::Retry {
             self.state().index.retry_failed();
         }
-        let fired = self.fire_in_rounds(stop);
+        let fired = self.fire_in_rounds(should_stop);
         let now = self.clock.monotonic();
         let mut state = self.state();
         let failing = state.index.failing();
@@ -92,10 +93,10 @@ impl SharedTimers {
 
     /// Fires rounds of due timers until none is left, and returns their number. After a full disk a round is a
     /// sixteenth as large, and each further round doubles that again.
-    fn fire_in_rounds(&self, stop: &dyn Fn() -> bool) -> Result<usize> {
+    fn fire_in_rounds(&self, should_stop: &dyn Fn() -> bool) -> Result<usize> {
         let mut fired = 0;
         let mut has_synced = false;
-        while !stop() {
+        while !should_stop() {
             // `begin_firing` needs a time that was read before `catch_up`.
             let now_ms = self.now_ms();
             self.catch_up()?;
@@ -215,14 +216,13 @@ impl<'s> FiringRound<'s> {
             txn.send(tombstone)?;
             sent.push(*entry);
         }
-        // The timers count as in doubt during the commit, in case it panics. Afterwards they stay so only if the commit
-        // says that.
+        // The timers count as in doubt during the commit, in case it panics.
         self.in_doubt = sent.iter().map(|entry| entry.id).collect();
         let committed = txn.commit();
-        if !committed
+        let is_in_doubt = committed
             .as_ref()
-            .is_err_and(|error| matches!(error.kind(), ErrorKind::TransactionInDoubt { .. }))
-        {
+            .is_err_and(|error| matches!(error.kind(), ErrorKind::TransactionInDoubt { .. }));
+        if !is_in_doubt {
             self.in_doubt.clear();
         }
         if let Err(error) = committed {

@@ -38,7 +38,7 @@ pub(super) struct Index {
     unread: VecDeque<(Offset, Vec<IdHash>)>,
     /// The barrier that firing waits for: a time, and the end offset of the records that were written before it. Later
     /// records do not move it, so timers fire even if there is always an open transaction.
-    awaited: Option<(i64, Offset)>,
+    barrier: Option<(i64, Offset)>,
     firing: HashSet<IdHash>,
 }
 
@@ -64,7 +64,7 @@ impl Index {
         self.position = start;
         self.loads_to = end;
         self.damage = None;
-        self.awaited = None;
+        self.barrier = None;
         self.written.extend(self.unread.drain(..).flat_map(|(_, ids)| ids));
     }
 
@@ -176,17 +176,21 @@ impl Index {
         // Timers between `until_ms` and now may be due too, and are left for the next round.
         let mut due = DueTimers { has_more: until_ms < now_ms, ..DueTimers::default() };
         for queue in [&self.waiting, &self.retrying] {
-            let before = due.entries.len();
+            let chosen_before = due.entries.len();
             // A held timer ends the choice from its queue, so that later timers do not overtake it.
-            let is_free = |entry: &Entry| {
+            let is_not_held = |entry: &Entry| {
                 let is_held = self.held.contains_key(&entry.id);
                 due.has_held |= is_held;
                 !is_held
             };
             due.entries.extend(
-                queue.in_order().take_while(|entry| entry.due_ms <= until_ms).take_while(is_free).take(count),
+                queue
+                    .in_order()
+                    .take_while(|entry| entry.due_ms <= until_ms)
+                    .take_while(is_not_held)
+                    .take(count),
             );
-            due.has_more |= due.entries.len() - before == count;
+            due.has_more |= due.entries.len() - chosen_before == count;
         }
         due.entries.sort_unstable();
         self.firing.extend(due.entries.iter().map(|entry| entry.id));
@@ -200,17 +204,17 @@ impl Index {
         if self.position < self.loads_to {
             return None;
         }
-        let Some((last, _)) = self.unread.back() else {
-            self.awaited = None;
+        let Some((written_to, _)) = self.unread.back() else {
+            self.barrier = None;
             return Some(now_ms);
         };
         // Keep an earlier barrier. A new one is the current time with the end of the records written so far.
-        let (time, end) = *self.awaited.get_or_insert((now_ms, *last));
-        if end > self.position {
+        let (barrier_ms, barrier_end) = *self.barrier.get_or_insert((now_ms, *written_to));
+        if barrier_end > self.position {
             return None;
         }
-        self.awaited = None;
-        Some(time.min(now_ms))
+        self.barrier = None;
+        Some(barrier_ms.min(now_ms))
     }
 
     /// Returns `true` if records were written that are not read yet. They may have a timer that is due.

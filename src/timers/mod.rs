@@ -271,16 +271,19 @@ impl Timers {
     /// Returns the errors of [`Timers::status`], and [`ErrorKind::Undecodable`] if the record is not a timer.
     pub fn get(&self, id: &str) -> Result<Option<Timer>> {
         // The offset whose record was gone. If the index still has that offset, there is no such timer.
-        let mut missed = None;
+        let mut removed_offset = None;
         loop {
             self.shared.catch_up_fully()?;
             let entry = self.shared.state().index.get(self.shared.hash(id.as_bytes()));
-            let Some(entry) = entry.filter(|entry| missed != Some(entry.offset)) else { return Ok(None) };
+            let Some(entry) = entry else { return Ok(None) };
+            if removed_offset == Some(entry.offset) {
+                return Ok(None);
+            }
             if let Some(timer) = self.read(entry.offset)? {
                 return Ok(Some(timer));
             }
             // A compaction has removed the record, so there may be a newer one.
-            missed = Some(entry.offset);
+            removed_offset = Some(entry.offset);
         }
     }
 
@@ -381,7 +384,9 @@ impl Timers {
         let topic = timer::destination(&self.shared.store, &record)?;
         let partition = timer::partition_of(&topic, timer.id(), &record);
         // The timestamp of a timer that is not due is not checked, because the topic judges it at the time of firing.
-        record.timestamp_ms.take_if(|_| timer.due_ms() > self.shared.now_ms());
+        if record.timestamp_ms.is_some() && timer.due_ms() > self.shared.now_ms() {
+            record.timestamp_ms = None;
+        }
         check_storable(&topic, partition, &record)?;
         topic.partition(partition)?.check_not_failed()
     }

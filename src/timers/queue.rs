@@ -14,6 +14,13 @@ use crate::Offset;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct IdHash(pub(super) [u32; 3]);
 
+impl IdHash {
+    /// Returns the slot at which the probe for this id begins. `mask` is the length of the table minus one.
+    fn home_slot(self, mask: usize) -> usize {
+        self.0[0] as usize & mask
+    }
+}
+
 /// A timer and the offset of its record. Timers are ordered as they fire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Entry {
@@ -120,7 +127,7 @@ impl TimerQueue {
     /// Returns the slot of an id, or the empty slot that it would get.
     fn probe(&self, id: IdHash) -> usize {
         let mask = self.table.len() - 1;
-        let mut slot = id.0[0] as usize & mask;
+        let mut slot = id.home_slot(mask);
         while self.table[slot] != EMPTY && self.heap[self.table[slot] as usize].id != id {
             slot = (slot + 1) & mask;
         }
@@ -134,9 +141,10 @@ impl TimerQueue {
         let mut slot = (hole + 1) & mask;
         while self.table[slot] != EMPTY {
             let entry = &mut self.heap[self.table[slot] as usize];
-            // The id moves if the hole is between its home slot and its present one: it is at least as far from home as
-            // from the hole.
-            if slot.wrapping_sub(entry.id.0[0] as usize) & mask >= slot.wrapping_sub(hole) & mask {
+            let distance_from_home = slot.wrapping_sub(entry.id.home_slot(mask)) & mask;
+            let distance_from_hole = slot.wrapping_sub(hole) & mask;
+            // The id moves if the hole is between its home slot and its present one.
+            if distance_from_home >= distance_from_hole {
                 entry.slot = hole as u32;
                 self.table[hole] = self.table[slot];
                 hole = slot;
@@ -149,20 +157,23 @@ impl TimerQueue {
     /// Rebuilds the hash table with this many slots.
     fn resize(&mut self, slots: usize) {
         self.table = vec![EMPTY; slots];
-        for (at, entry) in self.heap.iter_mut().enumerate() {
-            let mut slot = entry.id.0[0] as usize & (slots - 1);
+        let mask = slots - 1;
+        for (heap_index, entry) in self.heap.iter_mut().enumerate() {
+            let mut slot = entry.id.home_slot(mask);
             while self.table[slot] != EMPTY {
-                slot = (slot + 1) & (slots - 1);
+                slot = (slot + 1) & mask;
             }
-            (self.table[slot], entry.slot) = (at as u32, slot as u32);
+            self.table[slot] = heap_index as u32;
+            entry.slot = slot as u32;
         }
     }
 
     /// Replaces the timer at `at` by `entry`, and sifts that up or down until the heap is in order.
     fn sift(&mut self, mut at: usize, entry: Entry) {
-        while at > 0 && entry < self.heap[(at - 1) / 2] {
-            self.place(at, self.heap[(at - 1) / 2]);
-            at = (at - 1) / 2;
+        let parent_of = |index: usize| (index - 1) / 2;
+        while at > 0 && entry < self.heap[parent_of(at)] {
+            self.place(at, self.heap[parent_of(at)]);
+            at = parent_of(at);
         }
         loop {
             let children = 2 * at + 1..self.heap.len().min(2 * at + 3);

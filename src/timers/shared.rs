@@ -159,7 +159,9 @@ impl SharedTimers {
             let compactions = log.writers_compactions();
             let mut state = self.state.lock();
             // `<` and not `!=`: another thread may have moved the index to a newer instance than `log`.
-            if (state.index.instance, state.index.compactions) < (Some(log.instance()), compactions) {
+            let is_index_outdated =
+                (state.index.instance, state.index.compactions) < (Some(log.instance()), compactions);
+            if is_index_outdated {
                 state.index.compactions = compactions;
                 state.index.restart(log.instance(), log.log_start(), end);
             }
@@ -193,13 +195,14 @@ impl SharedTimers {
                 return Ok(ReadProgress::Complete);
             }
             let mut cursor = Cursor::at(position);
-            let Some(found) = log.advance(&mut cursor, IsolationLevel::ReadCommitted)? else {
+            let Some(item) = log.advance(&mut cursor, IsolationLevel::ReadCommitted)? else {
                 return Ok(ReadProgress::Blocked);
             };
             let index = &mut self.state.lock().index;
-            // Another thread may have read the same records.
-            if (index.instance, index.position) == (Some(log.instance()), position) {
-                match found {
+            // Another thread may have applied the same records meanwhile.
+            let is_index_unchanged = index.instance == Some(log.instance()) && index.position == position;
+            if is_index_unchanged {
+                match item {
                     CursorItem::Records(records) => self.apply(index, &records),
                     CursorItem::Damage(offsets, error) => index.damage = Some((offsets.end, error)),
                     // Nothing to apply, but the cursor may have moved.
@@ -231,8 +234,8 @@ impl SharedTimers {
         let end = self.partition.try_high_watermark()?;
         let mut stuck_since = None;
         loop {
-            // `seen` is read before the check, so that the wait below misses no change.
-            let (seen, committing) = {
+            // `changes_before` is read before the check, so that the wait below misses no change.
+            let (changes_before, committing) = {
                 let state = self.state.lock();
                 (state.changes, state.committing)
             };
@@ -253,7 +256,7 @@ impl SharedTimers {
                     return Err(ErrorKind::TimersUnknown { topic, offset }.into());
                 }
             }
-            self.wait_for_change(seen, CHECK_INTERVAL);
+            self.wait_for_change(changes_before, CHECK_INTERVAL);
         }
     }
 

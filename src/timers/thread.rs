@@ -40,30 +40,31 @@ impl FiringContext {
     fn run(&self) {
         let shared = &self.shared;
         // Nothing reports that the wall clock was set, so a sleep is never longer than this.
-        let longest = self.watch.sleep_time(WALL_CLOCK_SLEEP);
+        let sleep_max = self.watch.sleep_time(WALL_CLOCK_SLEEP);
         loop {
             // Read before firing, so that a change in between ends the wait at once.
-            let seen = shared.changes();
+            let changes_before = shared.changes();
             if self.is_stopping() {
                 return;
             }
             // The clock and the keyring may be the user's code.
             let fire = AssertUnwindSafe(|| shared.fire_on_schedule(&|| self.is_stopping()));
-            let next = catch_unwind(fire).unwrap_or_else(|_| {
+            let next_call = catch_unwind(fire).unwrap_or_else(|_| {
                 shared.state().last_error = Some(ErrorKind::Panicked { work: "fired timers" }.into());
                 // The unwinding has ended a round, which counts as a change and would end the wait below at once. So
                 // the pause is made here.
-                shared.wait_for_change(
-                    shared.changes(),
-                    if self.is_stopping() { Duration::ZERO } else { RETRY_PAUSE },
-                );
+                let changes_now = shared.changes();
+                let pause = if self.is_stopping() { Duration::ZERO } else { RETRY_PAUSE };
+                shared.wait_for_change(changes_now, pause);
                 Ok(Some(Duration::ZERO))
             });
-            // An error is not handled here. `Timers::status` returns it.
-            shared.wait_for_change(
-                seen,
-                next.unwrap_or(Some(RETRY_PAUSE)).map_or(longest, |next| next.min(longest)),
-            );
+            let sleep_time = match next_call {
+                Ok(Some(due_in)) => due_in.min(sleep_max),
+                Ok(None) => sleep_max,
+                // `Timers::status` returns the error.
+                Err(_) => RETRY_PAUSE.min(sleep_max),
+            };
+            shared.wait_for_change(changes_before, sleep_time);
         }
     }
 }

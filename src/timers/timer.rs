@@ -169,22 +169,22 @@ impl Change {
         due: DueTime,
         record: Record<'_>,
     ) -> Result<Change> {
-        let to = destination(store, &record)?;
-        if to.name() == timers.name() {
+        let target = destination(store, &record)?;
+        if target.name() == timers.name() {
             let why = "a timer cannot send a record to its own topic; use another topic";
-            return Err(ErrorKind::InvalidTopic { topic: to.name().to_owned(), why }.into());
+            return Err(ErrorKind::InvalidTopic { topic: target.name().to_owned(), why }.into());
         }
-        if to.settings().get_encrypted() && !timers.settings().get_encrypted() {
+        if target.settings().get_encrypted() && !timers.settings().get_encrypted() {
             let why = "it is encrypted, and the timers would keep the record in plain text; create timers with \
                        Store::timers_with and TopicConfig::encrypted";
-            return Err(ErrorKind::InvalidTopic { topic: to.name().to_owned(), why }.into());
+            return Err(ErrorKind::InvalidTopic { topic: target.name().to_owned(), why }.into());
         }
         // The timestamp is not checked now, because the destination judges it at the time of firing.
-        let mut timeless = record;
-        timeless.timestamp_ms = None;
-        check_storable(&to, partition_of(&to, id, &record), &timeless)?;
+        let mut without_timestamp = record;
+        without_timestamp.timestamp_ms = None;
+        check_storable(&target, partition_of(&target, id, &record), &without_timestamp)?;
 
-        let change = Change::encode(id, due, to.name(), &record)?;
+        let change = Change::encode(id, due, target.name(), &record)?;
         // If the timer is only too large for its topic, raise the limit of that topic.
         if let Err(error) = check_storable(timers, 0, &change.record(timers)) {
             let ErrorKind::RecordTooLarge { bytes, .. } = error.kind() else { return Err(error) };
@@ -205,7 +205,7 @@ impl Change {
         let due = due.0.to_string();
         let partition = record.partition.map(|partition| partition.to_string());
         let timestamp = record.timestamp_ms.map(|ms| ms.to_string());
-        let own = [
+        let timer_headers = [
             (DUE, Some(due.as_bytes())),
             (TOPIC, Some(topic.as_bytes())),
             (KEY, record.key),
@@ -213,7 +213,7 @@ impl Change {
             (TIMESTAMP, timestamp.as_ref().map(String::as_bytes)),
             (NO_VALUE, record.value.is_none().then_some(b"true".as_slice())),
         ];
-        for (name, value) in own {
+        for (name, value) in timer_headers {
             if value.is_some() {
                 headers.push((name.as_bytes(), value));
             }

@@ -50,14 +50,11 @@ impl TransactionTimers<'_> {
     /// Adds a change to those that the transaction sends when it is committed.
     fn add(&self, change: Change) -> Result<()> {
         let shared = self.shared;
-        let make =
+        let new_list =
             || Changes { shared: Arc::clone(shared), changes: Mutex::default(), hold: Mutex::default() };
         // The transaction has one list of changes for each name of timers, found by the address of `shared`.
-        self.transaction
-            .deferred(&shared.store, Arc::as_ptr(shared).addr(), make)?
-            .changes
-            .lock()
-            .push(change);
+        let list = self.transaction.deferred(&shared.store, Arc::as_ptr(shared).addr(), new_list)?;
+        list.changes.lock().push(change);
         Ok(())
     }
 }
