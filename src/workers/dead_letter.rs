@@ -78,8 +78,8 @@ impl DeadLetters {
         transaction: Option<&crate::Transaction>,
     ) -> Result<()> {
         match transaction {
-            Some(transaction) => self.send_by(record, failed, &|dead| transaction.send(dead).map(drop)),
-            None => self.send_by(record, failed, &|dead| self.store(dead)),
+            Some(transaction) => self.send_by(record, failed, &|letter| transaction.send(letter).map(drop)),
+            None => self.send_by(record, failed, &|letter| self.store(letter)),
         }
     }
 
@@ -141,13 +141,13 @@ impl DeadLetters {
         let worker = failed.worker.to_string();
         let message = truncate(&failed.error.to_string());
         let trace = trace(failed.error, &message);
-        let origin = [
+        let origin_headers = [
             header("__connect.errors.topic", record.topic()),
             header("__connect.errors.partition", &partition),
             header("__connect.errors.offset", &offset),
             header("__connect.errors.timestamp", &timestamp),
         ];
-        let context = [
+        let failure_headers = [
             header("__connect.errors.connector.name", &self.group),
             header("__connect.errors.task.id", &worker),
             header("__connect.errors.stage", "TASK_PUT"),
@@ -157,14 +157,13 @@ impl DeadLetters {
             header("__connect.errors.exception.stacktrace", &trace),
         ];
         // These come last, as in Connect: a lookup by name returns the last header of that name.
-        let mut headers: Vec<Header<'_>> = origin.to_vec();
+        let mut headers: Vec<Header<'_>> = origin_headers.to_vec();
         if form.parts != LetterParts::Origin {
-            headers.extend(context);
+            headers.extend(failure_headers);
         }
         // A reduced letter has one more header, which says what was omitted.
-        let own_headers_fit =
-            record.headers().len() + headers.len() + usize::from(form.parts != LetterParts::All)
-                <= HEADERS_MAX;
+        let is_reduced = form.parts != LetterParts::All;
+        let own_headers_fit = record.headers().len() + headers.len() + usize::from(is_reduced) <= HEADERS_MAX;
         let omitted = match (form.parts, own_headers_fit) {
             (LetterParts::All, true) => None,
             (LetterParts::All, false) => Some("headers"),
@@ -173,27 +172,27 @@ impl DeadLetters {
             (LetterParts::Origin, _) => Some("key, value, headers"),
         };
         headers.extend(omitted.map(|what| header("__connect.errors.omitted", what)));
-        let mut dead = Record::to(&self.topic).headers(&headers);
+        let mut letter = Record::to(&self.topic).headers(&headers);
         if form.parts != LetterParts::Origin && own_headers_fit {
-            dead = dead.copied_headers(record.headers());
+            letter = letter.copied_headers(record.headers());
         }
         // The key for a letter that has none, in a topic that demands one.
-        let name = format!("{}-{partition}-{offset}", record.topic());
+        let placeholder_key = format!("{}-{partition}-{offset}", record.topic());
         if form.parts != LetterParts::Origin
             && let Some(key) = record.key()
         {
-            dead = dead.key(key);
+            letter = letter.key(key);
         } else if !form.may_lack_key {
-            dead = dead.key(name.as_bytes());
+            letter = letter.key(placeholder_key.as_bytes());
         }
         if let Some(value) = record.value() {
             // A record without a value would be a tombstone in a compacted topic.
-            dead = dead.value(if form.parts == LetterParts::All { value } else { b"" });
+            letter = letter.value(if form.parts == LetterParts::All { value } else { b"" });
         }
         if form.keeps_timestamp {
-            dead = dead.timestamp_ms(record.timestamp_ms());
+            letter = letter.timestamp_ms(record.timestamp_ms());
         }
-        send(dead)
+        send(letter)
     }
 }
 

@@ -122,11 +122,13 @@ impl<C: Stoppable> ThreadGroup<C> {
         if self.context.signal().is_own_thread() {
             return Err(ErrorKind::WouldWaitForItself { call: self.join_call }.into());
         }
-        let mut panicked = None;
+        let mut last_panic = None;
         for thread in threads {
-            panicked = thread.join().err().or(panicked);
+            if let Err(panic) = thread.join() {
+                last_panic = Some(panic);
+            }
         }
-        match panicked {
+        match last_panic {
             // A second panic during unwinding would abort the process.
             Some(panic) if !std::thread::panicking() => std::panic::resume_unwind(panic),
             _ => self.context.signal().result(),
