@@ -42,17 +42,17 @@ impl Attachments {
         failed.map(|(group, failure)| FailedPool { group, failure }).collect()
     }
 
-    /// Maintains all attachments, and then the store itself with `of_store`. Returns the earliest next deadline, or the
-    /// first error.
+    /// Maintains all attachments, and then the store itself with `maintain_store`. Returns the earliest next deadline,
+    /// or the first error.
     pub(super) fn maintain(
         &self,
-        of_store: impl FnOnce() -> Result<MaintenanceReport>,
+        maintain_store: impl FnOnce() -> Result<MaintenanceReport>,
     ) -> Result<MaintenanceReport> {
         let values: Vec<_> = self.values.lock().values().filter_map(Weak::upgrade).collect();
-        let mut dues: Vec<_> = values.iter().map(|value| value.maintain()).collect();
-        dues.push(of_store().map(|report| report.next_due));
-        let dues = dues.into_iter().collect::<Result<Vec<_>>>()?;
-        Ok(MaintenanceReport { next_due: dues.into_iter().flatten().min() })
+        let mut next_dues: Vec<_> = values.iter().map(|value| value.maintain()).collect();
+        next_dues.push(maintain_store().map(|report| report.next_due));
+        let next_dues = next_dues.into_iter().collect::<Result<Vec<_>>>()?;
+        Ok(MaintenanceReport { next_due: next_dues.into_iter().flatten().min() })
     }
 }
 
@@ -69,14 +69,14 @@ impl Store {
             let value: Arc<dyn Any + Send + Sync> = value.upgrade()?;
             value.downcast::<T>().ok()
         };
-        if let Some(known) = values.lock().get(&key).and_then(upgrade) {
-            return Ok(known);
+        if let Some(existing) = values.lock().get(&key).and_then(upgrade) {
+            return Ok(existing);
         }
         let new = Arc::new(make()?);
         let mut values = values.lock();
         // Another thread may have attached a value while `make` ran.
-        if let Some(known) = values.get(&key).and_then(upgrade) {
-            return Ok(known);
+        if let Some(existing) = values.get(&key).and_then(upgrade) {
+            return Ok(existing);
         }
         values.retain(|_, value| value.strong_count() > 0);
         values.insert(key, Arc::downgrade(&new) as Weak<dyn Attachment>);
@@ -88,9 +88,9 @@ impl Store {
     pub(crate) fn add_pool(&self, group: &str, error: std::sync::Arc<OnceLock<Error>>) {
         let mut pools = self.shared().attached.pools.lock();
         // A pool without an error is alive as long as it holds the other reference to its cell.
-        pools.retain(|(other, error)| match error.get() {
-            Some(_) => other != group,
-            None => std::sync::Arc::strong_count(error) > 1,
+        pools.retain(|(pool_group, pool_error)| match pool_error.get() {
+            Some(_) => pool_group != group,
+            None => std::sync::Arc::strong_count(pool_error) > 1,
         });
         pools.push((group.to_owned(), error));
     }

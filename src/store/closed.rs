@@ -16,7 +16,7 @@ use crate::log::journal::{self, JournalView};
 use crate::log::state::{RecoveryMark, is_marked_clean};
 use crate::log::{LockHolder, VerifyReport};
 use crate::sorted::{SortedMap, SortedSet};
-use crate::storage::{DryRun, EntryKind, LockGuard, Storage, write_new};
+use crate::storage::{DryRun, Entry, EntryKind, LockGuard, Storage, write_new};
 use crate::sync::{Arc, OpenStore};
 use crate::topic::catalog::Catalog;
 use crate::types::{Offset, TopicName};
@@ -132,49 +132,53 @@ impl ClosedStore {
         let root = &self.root;
         storage.use_for_copy(root);
         let restoring = Marker { is_restoring: true, ..Marker::default() };
-        // Lists what is in the directory. It must be empty, or have the marker of an interrupted restore.
-        let leftovers = || -> Result<_> {
-            let mut entries = list_root(storage, root)?;
-            entries.retain(|entry| !is_neutral(&entry.name) || entry.name == CLEAN_SHUTDOWN);
-            match entries.first() {
-                Some(first) if Marker::read(storage, root).ok().flatten().as_ref() != Some(&restoring) => {
-                    let why = format!("it contains {:?}, and a restore overwrites nothing", first.name);
-                    Err(ErrorKind::RestoreRefused { path: root.clone(), why }.into())
-                }
-                _ => Ok(entries),
-            }
-        };
         // The directory is checked before anything is written to it, including the lock file.
-        match leftovers() {
+        match self.list_leftovers(&restoring) {
             Err(error) if error.is_not_found() => storage.create_dir(root)?,
             checked => drop(checked?),
         }
         let lock = storage.lock(&root.join(LOCK))?;
-        // Remove the leftovers. `kept` collects the wanted files that exist in the directories of partitions.
-        let mut kept = SortedSet::new();
-        for entry in leftovers()?.iter().filter(|entry| entry.name != marker::FILE_NAME) {
+        // Remove the leftovers. `reusable` collects the wanted files that exist in the directories of partitions.
+        let mut reusable = SortedSet::new();
+        for entry in self.list_leftovers(&restoring)?.iter().filter(|entry| entry.name != marker::FILE_NAME) {
             let path = root.join(&entry.name);
             match entry.kind {
                 EntryKind::File => storage.remove_file(&path)?,
                 _ if parse_dir(entry).is_some() => {
                     let files = storage.list(&path)?.into_iter().map(|file| path.join(file.name));
-                    let (reused, others): (Vec<_>, Vec<_>) = files.partition(|file| wanted.contains(file));
+                    let (reused, unwanted): (Vec<_>, Vec<_>) = files.partition(|file| wanted.contains(file));
                     if reused.is_empty() {
-                        remove_partition_dir(storage, &path).1?;
+                        let (_freed_bytes, removed) = remove_partition_dir(storage, &path);
+                        removed?;
                     } else {
-                        for file in &others {
+                        for file in &unwanted {
                             storage.remove_file(file)?;
                         }
                     }
-                    kept.extend(reused);
+                    reusable.extend(reused);
                 }
                 _ => {}
             }
         }
-        *wanted = kept;
+        *wanted = reusable;
         restoring.write(storage, root)?;
         sync_above(storage, root)?;
         Ok(lock)
+    }
+
+    /// Lists what an interrupted restore has left. Returns an error unless the directory is empty, or its marker equals
+    /// `restoring`.
+    fn list_leftovers(&self, restoring: &Marker) -> Result<Vec<Entry>> {
+        let storage = self.storage.as_ref();
+        let mut entries = list_root(storage, &self.root)?;
+        entries.retain(|entry| !is_neutral(&entry.name) || entry.name == CLEAN_SHUTDOWN);
+        let Some(first) = entries.first() else { return Ok(entries) };
+        let stored_marker = Marker::read(storage, &self.root).ok().flatten();
+        if stored_marker.as_ref() != Some(restoring) {
+            let why = format!("it contains {:?}, and a restore overwrites nothing", first.name);
+            return Err(ErrorKind::RestoreRefused { path: self.root.clone(), why }.into());
+        }
+        Ok(entries)
     }
 
     /// Completes a restore by marking the directory as a complete checkpoint. `tails` has the base offset and the

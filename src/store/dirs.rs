@@ -61,9 +61,11 @@ pub(super) fn parse_dir(entry: &Entry) -> Option<(TopicName, u32)> {
     }
     let (topic, partition) = entry.name.rsplit_once('-')?;
     // Accept only the spelling that a store or a broker writes: no sign, no leading zero, and at most `i32::MAX`.
-    let partition =
-        partition.parse::<u32>().ok().filter(|p| p.to_string() == partition && *p <= i32::MAX as u32)?;
-    Some((TopicName::new(topic).ok()?, partition))
+    let number = partition.parse::<u32>().ok()?;
+    if number.to_string() != partition || number > i32::MAX as u32 {
+        return None;
+    }
+    Some((TopicName::new(topic).ok()?, number))
 }
 
 /// Returns the partitions among the `entries` of a store's directory.
@@ -108,13 +110,15 @@ impl DirClassifier<'_> {
     fn is_partition(&self, topic: &TopicName, partition: u32, is_consecutive: bool) -> Result<bool> {
         let entry = self.catalog.topics.get(topic);
         let is_in_catalog = entry.is_some_and(|entry| partition < entry.config.partitions);
-        if is_in_catalog && entry.is_some_and(|entry| entry.state != TopicState::Foreign) {
+        let is_our_topic = entry.is_some_and(|entry| entry.state != TopicState::Foreign);
+        if is_in_catalog && is_our_topic {
             return Ok(true);
         }
         let dir = self.root.join(format!("{topic}-{partition}"));
         let files = match self.storage.list(&dir) {
             Ok(files) => files,
             Err(error) if error.is_not_found() => return Ok(false),
+            // A transient error, such as a lack of file descriptors, says nothing about the directory.
             Err(error) if error.is_passing() => return Err(error),
             // An unreadable directory counts if it is likely to be a partition. Reading it then returns the error.
             Err(_) => {
@@ -187,6 +191,7 @@ pub(super) fn remove_partition_dir(storage: &dyn Storage, dir: &Path) -> (u64, R
     };
     let mut freed_bytes = 0;
     let mut has_folders = false;
+    // `each` goes on after an error, and returns the first one.
     let removed = each(entries.iter().map(|entry| {
         match storage.remove_file(&dir.join(&entry.name)) {
             Err(_) if entry.kind == EntryKind::Directory => has_folders = true,
@@ -195,8 +200,7 @@ pub(super) fn remove_partition_dir(storage: &dyn Storage, dir: &Path) -> (u64, R
         freed_bytes += if holds_log(&entry.name) { entry.len } else { 0 };
         Ok(())
     }));
-    (
-        freed_bytes,
-        removed.and_then(|()| if has_folders { storage.sync_dir(dir) } else { storage.remove_dir(dir) }),
-    )
+    let finished =
+        removed.and_then(|()| if has_folders { storage.sync_dir(dir) } else { storage.remove_dir(dir) });
+    (freed_bytes, finished)
 }

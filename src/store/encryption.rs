@@ -91,12 +91,12 @@ impl Store {
         callback::check_outside("Store::keys_in_use")?;
         self.shared().check_open()?;
         self.shared().follow_topics(None)?;
-        let mut all: BTreeMap<KeyId, Vec<String>> = BTreeMap::new();
+        let mut topics_by_key: BTreeMap<KeyId, Vec<String>> = BTreeMap::new();
         for topic in self.encrypted_topics() {
             for partition in partitions(&topic) {
-                for id in unless_deleted(topic.log(partition).and_then(|log| topic_keys::keys_in_use(&log)))?
-                {
-                    let topics = all.entry(id).or_default();
+                let key_ids = topic.log(partition).and_then(|log| topic_keys::keys_in_use(&log));
+                for id in unless_deleted(key_ids)? {
+                    let topics = topics_by_key.entry(id).or_default();
                     // Topics are visited one after the other, so only the last name can be a duplicate.
                     if topics.last().is_none_or(|last| last != topic.name.as_str()) {
                         topics.push(topic.name.to_string());
@@ -104,7 +104,7 @@ impl Store {
                 }
             }
         }
-        Ok(all)
+        Ok(topics_by_key)
     }
 
     fn encrypted_topics(&self) -> impl Iterator<Item = Arc<TopicInner>> {
@@ -114,19 +114,21 @@ impl Store {
     /// Re-encrypts the encrypted topics whose names `is_wanted` accepts. Continues after an error, and returns the
     /// first.
     fn reencrypt_where(&self, is_wanted: impl Fn(&str) -> bool) -> Result<()> {
-        let reencrypt = |topic: &TopicInner| {
-            each(partitions(topic).map(|partition| topic.log(partition)?.compactor().reencrypt()))?;
-            // In a topic without records, re-encrypting has not used the keyring, so check it here.
-            topic.log(0)?.check_keyring()?;
-            // Record the newest key as that of the topic, so that the topic no longer refers to an older one.
-            match topic_keys::record_newest(&topic.env, &topic.name) {
-                // This keyring has no key for records without a record key.
-                Err(error) if matches!(error.kind(), ErrorKind::KeyringFailed { .. }) => Ok(()),
-                noted => noted,
-            }
-        };
         let topics = self.encrypted_topics().filter(|topic| is_wanted(topic.name.as_str()));
-        each(topics.map(|topic| unless_deleted(reencrypt(&topic))))
+        each(topics.map(|topic| unless_deleted(reencrypt_topic(&topic))))
+    }
+}
+
+/// Re-encrypts all partitions of a topic, and records the newest key as the key of the topic.
+fn reencrypt_topic(topic: &TopicInner) -> Result<()> {
+    each(partitions(topic).map(|partition| topic.log(partition)?.compactor().reencrypt()))?;
+    // In a topic without records, re-encrypting has not used the keyring, so check it here.
+    topic.log(0)?.check_keyring()?;
+    // Record the newest key, so that the topic no longer refers to an older one.
+    match topic_keys::record_newest(&topic.env, &topic.name) {
+        // The keyring has no key for records without a record key.
+        Err(error) if matches!(error.kind(), ErrorKind::KeyringFailed { .. }) => Ok(()),
+        recorded => recorded,
     }
 }
 

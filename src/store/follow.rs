@@ -25,39 +25,44 @@ impl StoreInner {
         self.follow_topics_while_closing(name)
     }
 
-    /// Like `follow_topics`, but also works once the store is marked as closed. An archiver's last round needs that; it
-    /// ends before the topics are closed.
+    /// Reads the topics of a read-only store again if the writer has changed them. Unlike `follow_topics`, this also
+    /// works once the store is marked as closed, which an archiver's last round needs. That round ends before the
+    /// topics are closed.
     pub(super) fn follow_topics_while_closing(&self, name: Option<&str>) -> Result<()> {
         let mut catalog = self.catalog.lock();
         let current = open::read_catalog(&self.env, &mut RecoveryReport::default())?;
-        let is_same = current.topics == catalog.topics;
         // An unchanged catalog is not enough. Without a `name`, the directories must be unchanged too. With one, that
         // topic must be ready and already known.
-        if is_same
-            && name.map_or_else(|| self.has_same_dirs(&current), |name| self.is_up_to_date(&current, name))
-        {
-            return Ok(());
+        if current.topics == catalog.topics {
+            let is_unchanged = match name {
+                Some(name) => self.is_up_to_date(&current, name),
+                None => self.has_same_dirs(&current),
+            };
+            if is_unchanged {
+                return Ok(());
+            }
         }
-        let found = match open::reread(&self.env) {
+        let on_disk = match open::reread(&self.env) {
             // A checkpoint that is being refreshed cannot be read as a store. Keep the known topics.
             Err(_) if is_unfinished(&self.env) => return Ok(()),
-            found => found?,
+            reread => reread?,
         };
-        *catalog = found.catalog;
-        *self.dirs.lock() = found.dirs;
+        *catalog = on_disk.catalog;
+        *self.dirs.lock() = on_disk.dirs;
         // Update the topics that are still the same. A known topic that another one of its name has replaced counts as
         // deleted, and so does one that is no longer found.
         let mut deleted = Vec::new();
-        for topic in found.topics.sorted() {
+        for topic in on_disk.topics.sorted() {
             match self.topics.known(topic.name.as_str()) {
                 Ok(known) if known.is_same(&topic) => known.follow(&topic),
-                known => {
+                replaced_or_unknown => {
                     self.topics.insert(&topic);
-                    deleted.extend(known);
+                    deleted.extend(replaced_or_unknown);
                 }
             }
         }
-        for known in self.topics.sorted().iter().filter(|known| !found.topics.contains(known.name.as_str())) {
+        for known in self.topics.sorted().iter().filter(|known| !on_disk.topics.contains(known.name.as_str()))
+        {
             self.topics.remove(known.name.as_str());
             deleted.push(Arc::clone(known));
         }
@@ -75,8 +80,10 @@ impl StoreInner {
         // Skip the *quiet* logs, whose files the watcher reports as unchanged.
         let quiet = self.env.watcher().and_then(|watcher| watcher.known_quiet()).unwrap_or_default();
         let logs = logs.filter(|(_, log)| !quiet.contains(log));
-        let released =
-            each(logs.map(|(_, log)| log.follower().map_or(Ok(()), |follower| follower.release_deleted())));
+        let released = each(logs.map(|(_, log)| match log.follower() {
+            Some(follower) => follower.release_deleted(),
+            None => Ok(()),
+        }));
         if released.is_err() {
             // The error may mean that a topic was deleted. Any other error reaches the next reader by itself.
             let _ = self.follow_topics(None);

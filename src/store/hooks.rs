@@ -23,13 +23,14 @@ impl StoreHooks for StoreInner {
             return false;
         }
         // Segments that an archiver holds open keep their disk space after a deletion.
-        let released = self.archivers.release_segments(&self.env);
-        let deleted = self.scheduler.cleaner.free_space(need, &self.scheduler.compactor);
-        // An archiver may have taken a new cut meanwhile.
-        let freed = self.archivers.release_segments(&self.env) || released || deleted;
+        let released_before = self.archivers.release_segments(&self.env);
+        let has_deleted = self.scheduler.cleaner.free_space(need, &self.scheduler.compactor);
+        // An archiver may have begun a round meanwhile, and opened segments again.
+        let released_after = self.archivers.release_segments(&self.env);
+        let has_freed = released_before || has_deleted || released_after;
         // The journal does not count for `max_store_bytes`, so removing it only helps a full disk.
-        let is_for_disk = need == Need::Disk || need == Need::Now && self.env.quota.is_disk_tight();
-        freed || is_for_disk && self.free_journal()
+        let is_for_disk = need == Need::Disk || (need == Need::Now && self.env.quota.is_disk_tight());
+        has_freed || (is_for_disk && self.free_journal())
     }
 
     fn apply_retention(&self, topic: &str, partition: i32) {
@@ -58,6 +59,8 @@ impl StoreHooks for StoreInner {
         self.groups.check_opened_logs();
     }
 
+    /// Creates an internal topic unless it exists. On a full disk this may use the reserve, because a commit needs the
+    /// topic.
     fn create_internal_topic(&self, name: &str) -> Result<()> {
         let name = TopicName::new(name)?;
         let config = TopicConfig::default().partitions(INTERNAL_PARTITIONS);

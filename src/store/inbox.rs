@@ -136,17 +136,13 @@ impl InboxRole {
                 return opened;
             };
             // `holder` is the text of the lock file. Its *note* says whether the holder will release the lock soon.
-            let is_leaving = match self {
-                InboxRole::None => InboxRole::is_visitor(holder),
-                InboxRole::Server(_) => InboxRole::is_visitor(holder) || InboxRole::is_stand_in(holder),
-                // These roles have retry loops of their own.
-                InboxRole::Visitor | InboxRole::StandIn => false,
-            };
+            let is_leaving = self.waits_for_release_by(holder);
             if !is_leaving {
                 // A server waits a little longer, because the holder may be a visitor that has not written its note
                 // yet.
-                let limit = if is_server { waited_for_visitors + NOTE_TIME } else { Duration::ZERO };
-                timeout = limit.max(lock_timeout).saturating_sub(waited).min(LOCK_POLL_INTERVAL);
+                let grace = if is_server { waited_for_visitors + NOTE_TIME } else { Duration::ZERO };
+                let time_left = grace.max(lock_timeout).saturating_sub(waited);
+                timeout = time_left.min(LOCK_POLL_INTERVAL);
                 if timeout.is_zero() {
                     return opened;
                 }
@@ -163,7 +159,8 @@ impl InboxRole {
             // The holder will leave. A server asks it to close the store early. After `NOTE_TIME` the wait is logged,
             // once.
             let asked = if is_server && waited >= ASK_TIME { asking.ask() } else { Ok(()) };
-            if waited >= NOTE_TIME && !std::mem::replace(&mut has_warned, true) {
+            if waited >= NOTE_TIME && !has_warned {
+                has_warned = true;
                 let failure = asked.err().map(|error| format!(" ({error})")).unwrap_or_default();
                 env.failures
                     .warn(format_args!("waiting for the store, which is in use by {holder}{failure}"));
@@ -173,6 +170,16 @@ impl InboxRole {
             timeout = Duration::ZERO;
             // Pause for a hundredth of the time waited so far, between 1 and 20 ms.
             std::thread::sleep((waited / 100).clamp(Duration::from_millis(1), Duration::from_millis(20)));
+        }
+    }
+
+    /// Returns `true` if the text of the lock file names a holder that will release the lock soon for this role.
+    fn waits_for_release_by(self, holder: &str) -> bool {
+        match self {
+            InboxRole::None => InboxRole::is_visitor(holder),
+            InboxRole::Server(_) => InboxRole::is_visitor(holder) || InboxRole::is_stand_in(holder),
+            // These roles have retry loops of their own.
+            InboxRole::Visitor | InboxRole::StandIn => false,
         }
     }
 }
@@ -268,13 +275,10 @@ impl InboxDir {
         let mut entries = unless_not_found(self.storage.list(&self.path))?.unwrap_or_default();
         entries.retain(|entry| entry.kind == EntryKind::File);
         sort_by_key(&mut entries, |entry| entry.modified_ms);
-        // A request is named `<id as 32 lowercase hex digits>.<stage>`.
-        let parse = |name: &str| {
-            let (digits, extension) = name.split_once('.')?;
-            let id = u128::from_str_radix(digits, 16).ok().filter(|id| format!("{id:032x}") == digits)?;
-            Some((id, STAGES.iter().find(|(_, known)| *known == extension)?.0))
-        };
-        let files = entries.iter().filter(|entry| entry.links <= 1).filter_map(|entry| parse(&entry.name));
+        let files = entries
+            .iter()
+            .filter(|entry| entry.links <= 1)
+            .filter_map(|entry| Self::parse_request_name(&entry.name));
         let has = |name| entries.iter().any(|entry| entry.name == name);
         Ok(Listing {
             is_open: has(MARKER),
@@ -282,6 +286,17 @@ impl InboxDir {
             has_earlier_spare: has(EARLIER_SPARE),
             files: files.collect(),
         })
+    }
+
+    /// Returns the id and the stage in a name of the form `<id as 32 lowercase hex digits>.<stage>`.
+    fn parse_request_name(name: &str) -> Option<(u128, Stage)> {
+        let (digits, extension) = name.split_once('.')?;
+        let id = u128::from_str_radix(digits, 16).ok()?;
+        if format!("{id:032x}") != digits {
+            return None;
+        }
+        let (stage, _) = STAGES.iter().find(|(_, stage_extension)| *stage_extension == extension)?;
+        Some((id, *stage))
     }
 
     /// Creates the folder, removes the requests to earlier writers, and creates the marker that says that it is served.
@@ -352,8 +367,11 @@ impl InboxDir {
             if self.storage.list(&self.path).is_err() {
                 return;
             }
-            if self.clear().and_then(|()| self.storage.remove_dir(&self.path)).is_ok() {
-                let _ = self.path.parent().map(|root| self.storage.sync_dir(root));
+            let removed = self.clear().and_then(|()| self.storage.remove_dir(&self.path));
+            if removed.is_ok()
+                && let Some(root) = self.path.parent()
+            {
+                let _ = self.storage.sync_dir(root);
             }
         }
     }

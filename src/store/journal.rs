@@ -44,12 +44,13 @@ pub(super) fn replay(env: &LogEnv, entries: &[Entry]) -> Result<Vec<PathBuf>> {
             Default::default()
         };
         // The journal keeps the entries of the partitions that could not be written.
-        let kept = replayed.failed.into_iter().map(|(partition, _)| partition).collect();
-        env.journal.take_over(kept, env.clock.monotonic());
+        let unreplayed = replayed.failed.into_iter().map(|(partition, _)| partition).collect();
+        env.journal.take_over(unreplayed, env.clock.monotonic());
         damaged = replayed.damaged;
     }
     // The file `NOTE_NAME` records damage that an earlier open found and that was not reported to the program yet.
-    Ok(if damaged.is_empty() && has(NOTE_NAME) { vec![root.join(DIR_NAME)] } else { damaged })
+    let has_only_earlier_damage = damaged.is_empty() && has(NOTE_NAME);
+    Ok(if has_only_earlier_damage { vec![root.join(DIR_NAME)] } else { damaged })
 }
 
 /// Returns true if the report names the journal or one of its files.
@@ -84,11 +85,12 @@ impl StoreInner {
         self.env.journal.next_work().map(|(_, due)| due)
     }
 
-    /// Creates, turns over or removes the journal, whichever is due. After an error the work is postponed.
+    /// Does the journal's work that is due: creates it, turns over to its other file, or removes it. After an error the
+    /// work is postponed.
     pub(super) fn maintain_journal(&self) -> Result<()> {
         let env = &*self.env;
         let now = env.clock.monotonic();
-        let done = self.with_journal(|| match env.journal.next_work().filter(|(_, due)| *due <= now) {
+        let outcome = self.with_journal(|| match env.journal.next_work().filter(|(_, due)| *due <= now) {
             Some((JournalWork::Create, _)) => {
                 self.create_journal();
                 Ok(())
@@ -99,10 +101,10 @@ impl StoreInner {
         });
         // After an error the journal is removed, and the store then works without it. So a success is reported, which
         // clears an earlier failure, only if the journal takes frames again or is gone.
-        if done.is_err() || env.journal.takes_frames() || !env.journal.exists() {
-            env.failures.report(Work::Journal, "", &done);
+        if outcome.is_err() || env.journal.takes_frames() || !env.journal.exists() {
+            env.failures.report(Work::Journal, "", &outcome);
         }
-        done.inspect_err(|_| env.journal.postpone(now))
+        outcome.inspect_err(|_| env.journal.postpone(now))
     }
 
     /// Makes a journal at once, if the settings of a test ask for that.
@@ -126,7 +128,7 @@ impl StoreInner {
 
     /// Runs `work` under the journal lock, and then wakes the maintenance timer.
     fn with_journal<T>(&self, work: impl FnOnce() -> T) -> T {
-        let done = {
+        let outcome = {
             let _frozen = self.env.freeze_clock();
             let _lock = self.journal_lock.0.lock();
             work()
@@ -134,7 +136,7 @@ impl StoreInner {
         // `journal_due` returned `None` while the lock was held, so the timer must compute its deadline again.
         self.env.flush.timer.wake();
         self.env.journal.report_poisoned();
-        done
+        outcome
     }
 
     fn create_journal(&self) {

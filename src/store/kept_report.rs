@@ -29,14 +29,17 @@ pub(super) fn keep(env: &LogEnv, report: &RecoveryReport) -> bool {
         return true;
     }
     let written = read(env).and_then(|earlier| {
-        let all = match &earlier {
+        let combined = match &earlier {
             Some(earlier) => merged(earlier.clone(), report),
             None => report.clone(),
         };
-        let bytes = encode(&all, &env.root);
+        let bytes = encode(&combined, &env.root);
         // Leave an existing file as it is if it would become too large, or if the report adds nothing to it.
-        if earlier.is_some_and(|earlier| bytes.len() > BYTES_MAX || encode(&earlier, &env.root) == bytes) {
-            return Ok(());
+        if let Some(earlier) = earlier {
+            let is_too_large = bytes.len() > BYTES_MAX;
+            if is_too_large || encode(&earlier, &env.root) == bytes {
+                return Ok(());
+            }
         }
         replace(env.storage.as_ref(), &env.root.join(FILE_NAME), &bytes)
     });
@@ -47,13 +50,13 @@ pub(super) fn keep(env: &LogEnv, report: &RecoveryReport) -> bool {
 /// Merges the saved report into the program's `report`, and logs its losses. Returns true if a saved report was read.
 /// After an error the file stays for the next start.
 pub(super) fn add_to(env: &LogEnv, report: &mut RecoveryReport) -> bool {
-    let kept = read(env).inspect_err(|error| env.failures.warn(format_args!("{error}")));
-    let Ok(Some(mut kept)) = kept else { return false };
-    *report = merged(kept.clone(), report);
-    for partition in &mut kept.partitions {
+    let saved = read(env).inspect_err(|error| env.failures.warn(format_args!("{error}")));
+    let Ok(Some(mut saved)) = saved else { return false };
+    *report = merged(saved.clone(), report);
+    for partition in &mut saved.partitions {
         partition.events.retain(RecoveryEvent::is_loss);
     }
-    log_recovery_events(env, &kept.partitions);
+    log_recovery_events(env, &saved.partitions);
     true
 }
 
@@ -108,6 +111,8 @@ struct StoredEvent {
 }
 
 impl StoredEvent {
+    /// Converts an event to its stored form, in which `kind` is the number of its variant. Returns `None` for an event
+    /// that is not saved.
     fn of(event: &RecoveryEvent) -> Option<StoredEvent> {
         let empty = StoredEvent::default();
         Some(match event.clone() {
@@ -157,15 +162,16 @@ impl StoredEvent {
     }
 }
 
+/// Returns the content of the file for a report. Each list follows its length, and paths are stored relative to `root`.
 fn encode(report: &RecoveryReport, root: &Path) -> Vec<u8> {
-    let path = |out: &mut Writer, path: &Path| {
+    let write_path = |out: &mut Writer, path: &Path| {
         out.bytes(path.strip_prefix(root).unwrap_or(path).to_string_lossy().as_bytes())
     };
     let mut out = Writer(Vec::new());
     out.i8(report.clean.into());
     out.count(report.unreadable_files.len());
     for file in &report.unreadable_files {
-        path(&mut out, file);
+        write_path(&mut out, file);
     }
     out.count(report.partitions.len());
     for PartitionReport { topic, partition, events } in &report.partitions {
@@ -175,10 +181,10 @@ fn encode(report: &RecoveryReport, root: &Path) -> Vec<u8> {
         out.count(rows.len());
         for row in rows {
             out.i8(row.kind);
-            path(&mut out, &row.file);
+            write_path(&mut out, &row.file);
             out.i8(row.quarantine.is_some().into());
             if let Some(file) = &row.quarantine {
-                path(&mut out, file);
+                write_path(&mut out, file);
             }
             out.bytes(row.text.as_bytes());
             for number in row.numbers {
@@ -189,28 +195,29 @@ fn encode(report: &RecoveryReport, root: &Path) -> Vec<u8> {
     frame::encode(VERSION, &out.0)
 }
 
+/// Reads a report that `encode` has written. Each list follows its length, and paths are relative to `root`.
 fn decode(bytes: &[u8], root: &Path) -> Result<RecoveryReport, Malformed> {
     let from = &mut Reader::new(frame::decode(VERSION, bytes).ok_or(Malformed::Short)?);
-    let text = |from: &mut Reader<'_>| String::from_utf8(from.bytes()?).or(Err(Malformed::Text));
-    let path = |from: &mut Reader<'_>| text(from).map(|path| root.join(path));
+    let read_text = |from: &mut Reader<'_>| String::from_utf8(from.bytes()?).or(Err(Malformed::Text));
+    let read_path = |from: &mut Reader<'_>| read_text(from).map(|path| root.join(path));
     let mut report = RecoveryReport { clean: from.number::<i8>()? != 0, ..RecoveryReport::default() };
     for _ in 0..from.count()? {
-        report.unreadable_files.push(path(from)?);
+        report.unreadable_files.push(read_path(from)?);
     }
     for _ in 0..from.count()? {
-        let topic = text(from)?;
+        let topic = read_text(from)?;
         let partition = from.number()?;
         let mut events = Vec::new();
         for _ in 0..from.count()? {
             let kind = from.number()?;
-            let file = path(from)?;
+            let file = read_path(from)?;
             let has_quarantine = from.number::<i8>()? != 0;
-            let quarantine = if has_quarantine { Some(path(from)?) } else { None };
+            let quarantine = if has_quarantine { Some(read_path(from)?) } else { None };
             let row = StoredEvent {
                 kind,
                 file,
                 quarantine,
-                text: text(from)?,
+                text: read_text(from)?,
                 numbers: [from.number()?, from.number()?],
             };
             events.push(row.into_event()?);

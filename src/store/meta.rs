@@ -13,8 +13,8 @@ pub(super) use crate::log::origin::{FILE_NAME, is_of_ours};
 const FOR_OTHERS: &str = "# The first topics of this directory were not made by logstead.\n";
 
 /// Creates the file if it is missing or has no version. A broker that takes over the directory replaces it
-/// with its own. `for_others` is `true` if there are topics, but no catalog.
-pub(super) fn ensure(storage: &dyn Storage, root: &Path, for_others: bool) -> Result<()> {
+/// with its own. `has_foreign_topics` is `true` if there are topics, but no catalog.
+pub(super) fn ensure(storage: &dyn Storage, root: &Path, has_foreign_topics: bool) -> Result<()> {
     let path = root.join(FILE_NAME);
     if read_small(storage, &path)?.is_some_and(|text| has_version(&text)) {
         return Ok(());
@@ -24,7 +24,7 @@ pub(super) fn ensure(storage: &dyn Storage, root: &Path, for_others: bool) -> Re
     sync_above(storage, root)?;
     let cluster = TopicId::random()?;
     let directory = TopicId::random()?;
-    let comment = if for_others { FOR_OTHERS } else { "" };
+    let comment = if has_foreign_topics { FOR_OTHERS } else { "" };
     let text = format!("{comment}{FIRST_LINES}{cluster}\ndirectory.id={directory}\n");
     replace(storage, &path, text.as_bytes())
 }

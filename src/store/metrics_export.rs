@@ -120,37 +120,21 @@ impl MetricsExporter {
 
     /// Passes everything to the recorder that has changed since the last export.
     pub(super) fn export(&self, store: &StoreInner) {
-        let (now, before) = {
+        let (stats, before) = {
             let _frozen = store.env.freeze_clock();
             let mut exported = self.exported.lock();
             exported.due = store.env.clock.monotonic() + INTERVAL;
-            let now = store.stats();
-            let before = exported.stats.replace(now.clone());
-            (now, before)
+            let stats = store.stats();
+            let before = exported.stats.replace(stats.clone());
+            (stats, before)
         };
         // This is repeated each time, because the recorder may be installed after the store was opened.
         describe();
         let root = Label::new("store", store.env.root.display().to_string());
-        // `changes` has the same topics and partitions as `now`, with counters that cover the time since the last
-        // export.
-        let changes = before.as_ref().map_or_else(|| now.clone(), |before| now.since(before));
-        for (topic, changed) in now.topics.iter().zip(&changes.topics) {
-            let before = before.as_ref().and_then(|before| before.topic(&topic.name));
-            let name = SharedString::from(topic.name.clone());
-            for (partition, changed) in topic.partitions.iter().zip(&changed.partitions) {
-                let before = before.and_then(|before| before.partition(partition.partition));
-                if partition.opened && !before.is_some_and(|before| before.is_same(partition)) {
-                    let number = partition.partition.to_string();
-                    export_partition(
-                        partition,
-                        changed,
-                        &[root.clone(), Label::new("topic", name.clone()), Label::new("partition", number)],
-                    );
-                }
-            }
-        }
-        let failed = now.topics.iter().flat_map(|t| &t.partitions).filter(|p| p.failure.is_some()).count();
-        for archive in &now.archives {
+        export_changed_partitions(&stats, before.as_ref(), &root);
+        let partitions = stats.topics.iter().flat_map(|topic| &topic.partitions);
+        let failed_partitions = partitions.filter(|partition| partition.failure.is_some()).count();
+        for archive in &stats.archives {
             let labels = [root.clone(), Label::new("archive", archive.location.clone())];
             if let Some(age) = archive.age {
                 set(ARCHIVE_AGE, &labels, age.as_secs_f64());
@@ -159,18 +143,41 @@ impl MetricsExporter {
         }
         // Reset the gauges of the pools that had failed at the last export, and then set those that are failed now.
         let earlier = before.iter().flat_map(|before| &before.failed_pools).map(|pool| (pool, 0.0));
-        for (pool, value) in earlier.chain(now.failed_pools.iter().map(|pool| (pool, 1.0))) {
+        for (pool, value) in earlier.chain(stats.failed_pools.iter().map(|pool| (pool, 1.0))) {
             let is_handler = matches!(pool.failure.kind(), ErrorKind::HandlerFailed { .. });
             let cause = Label::new("cause", if is_handler { "handler" } else { "store" });
             set(POOL_FAILED, &[root.clone(), Label::new("group", pool.group.clone()), cause], value);
         }
         let labels = [root];
-        set(PINNED_BYTES, &labels, now.pinned_bytes as f64);
-        set(OPEN_FILES, &labels, now.open_files as f64);
-        set(FAILED_PARTITIONS, &labels, failed as f64);
-        set(FAILURES, &labels, now.failures.len() as f64);
+        set(PINNED_BYTES, &labels, stats.pinned_bytes as f64);
+        set(OPEN_FILES, &labels, stats.open_files as f64);
+        set(FAILED_PARTITIONS, &labels, failed_partitions as f64);
+        set(FAILURES, &labels, stats.failures.len() as f64);
         let ahead_ms = store.env.checked_now().ahead_ms;
         set(CLOCK_AHEAD, &labels, ahead_ms as f64 / 1e3);
+    }
+}
+
+/// Exports the metrics of the open partitions that have changed since `before`, the last export. `root` is the label of
+/// the store.
+fn export_changed_partitions(stats: &Stats, before: Option<&Stats>, root: &Label) {
+    // `changes` has the same topics and partitions as `stats`, with counters that cover the time since the last export.
+    let changes = match before {
+        Some(before) => stats.since(before),
+        None => stats.clone(),
+    };
+    for (topic, topic_changes) in stats.topics.iter().zip(&changes.topics) {
+        let topic_before = before.and_then(|before| before.topic(&topic.name));
+        let name = SharedString::from(topic.name.clone());
+        for (partition, changed) in topic.partitions.iter().zip(&topic_changes.partitions) {
+            let partition_before = topic_before.and_then(|before| before.partition(partition.partition));
+            if partition.opened && !partition_before.is_some_and(|before| before.is_same(partition)) {
+                let number = partition.partition.to_string();
+                let labels =
+                    [root.clone(), Label::new("topic", name.clone()), Label::new("partition", number)];
+                export_partition(partition, changed, &labels);
+            }
+        }
     }
 }
 
@@ -184,7 +191,8 @@ fn describe() {
     }
 }
 
-/// `changed` is the same partition, with counters that cover the time since the last export.
+/// Passes the metrics of one partition to the recorder. The gauges come from `partition`. The counters come from
+/// `changed`, which covers the time since the last export.
 fn export_partition(partition: &PartitionStats, changed: &PartitionStats, labels: &[Label]) {
     let figures = &partition.figures;
     let changed = &changed.figures;

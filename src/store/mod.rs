@@ -104,11 +104,11 @@ impl RecoveryReport {
     /// Adds the events of `reports`, so that each partition has only one entry.
     fn add(&mut self, reports: impl IntoIterator<Item = PartitionReport>) {
         for report in reports {
-            let known = |other: &&mut PartitionReport| {
-                (&other.topic, other.partition) == (&report.topic, report.partition)
+            let is_same_partition = |entry: &&mut PartitionReport| {
+                (&entry.topic, entry.partition) == (&report.topic, report.partition)
             };
-            match self.partitions.iter_mut().find(known) {
-                Some(known) => known.events.extend(report.events),
+            match self.partitions.iter_mut().find(is_same_partition) {
+                Some(entry) => entry.events.extend(report.events),
                 None => self.partitions.push(report),
             }
         }
@@ -242,19 +242,22 @@ fn new_env(options: &StoreOptions, dir: &Path, read_only: bool) -> Result<Arc<Lo
     } else {
         None
     };
-    let storage = view.clone().map_or(disk, |view| view as _);
-    let own_threads = options.maintenance == Maintenance::Threads;
+    let storage: Arc<dyn Storage> = match &view {
+        Some(view) => Arc::clone(view) as _,
+        None => disk,
+    };
+    let may_start_threads = options.maintenance == Maintenance::Threads;
     // If the program allows no threads for maintenance, none are started for other work either.
-    let threads = if own_threads { options.flush_threads } else { 1 };
+    let threads = if may_start_threads { options.flush_threads } else { 1 };
     let mode = if read_only {
-        Mode::Reader { shows: options.shows, watcher: Some(Watcher::new(&storage, own_threads)), view }
+        Mode::Reader { shows: options.shows, watcher: Some(Watcher::new(&storage, may_start_threads)), view }
     } else {
         Mode::Writer { in_memory: options.in_memory, journal: options.journal_options() }
     };
     Ok(Arc::new(LogEnv::new(EnvOptions {
         storage,
         clock: options.shared_clock(),
-        failures: Failures::new(&root, own_threads),
+        failures: Failures::new(&root, may_start_threads),
         root,
         keyring: options.keyring.clone(),
         mode,
@@ -408,12 +411,8 @@ impl Store {
             closed: AtomicBool::new(false),
             running: Default::default(),
         });
-        // Apply the size limits: that of the disk, and `max_store_bytes`.
         if !read_only {
-            shared.env.quota.limit_to_disk(&shared.env.root, options.keep_free_bytes);
-        }
-        if !read_only && let Some(limit) = options.max_store_bytes {
-            shared.env.quota.limit_store(limit, stored_bytes(&shared.topics));
+            shared.set_size_limits(&options);
         }
         shared.size_reserve();
         space::measure(&shared.env, &shared.topics);
@@ -649,11 +648,11 @@ impl Drop for StoreHandle {
         // dropped by a delivery hook, or by a thread of the store itself. Closing would wait for that thread,
         // so it is postponed until the thread is idle. If the process ends before that, the next open
         // recovers the store as after a crash.
-        let begun = callback::when_idle(move || {
+        let scheduled = callback::when_idle(move || {
             shared.env.failures.report(Work::Close, "the store", &resources.close(&shared));
             shared.env.failures.flush();
         });
-        self.shared.env.failures.report(Work::Close, "the last handle", &begun);
+        self.shared.env.failures.report(Work::Close, "the last handle", &scheduled);
     }
 }
 
@@ -665,6 +664,7 @@ impl OwnedResources {
         if let (Some(inbox), Ok(())) = (&self.inbox, &same_process) {
             inbox.stop();
         }
+        // Mark the store as closed, so that all its handles refuse further calls.
         shared.closed.store(true, Ordering::Release);
         if let Err(error) = same_process {
             // After a fork, the store's threads exist only in the parent process. Dropping its logs would take locks.
@@ -678,9 +678,9 @@ impl OwnedResources {
         // Only a store with maintenance threads runs retention and compaction at its close. Without threads, the
         // program decides when records are deleted.
         let clean_until = self.threads.map(|threads| {
-            let end = Instant::now() + CLOSING_TIME;
-            threads.stop(shared, end);
-            end
+            let deadline = Instant::now() + CLOSING_TIME;
+            threads.stop(shared, deadline);
+            deadline
         });
         let result = shared.close(clean_until);
         #[cfg(feature = "metrics")]
@@ -718,23 +718,33 @@ impl StoreInner {
     ) -> Result<Option<PartitionReport>> {
         let _running = self.begin_change()?;
         let handle = self.topics.get(topic)?;
+        // Measure the partition before and after, because the reopening can cut off records.
         let quota = &self.env.quota;
-        let bytes = || partition_bytes(&handle, partition);
-        let before = bytes();
+        let measure_bytes = || partition_bytes(&handle, partition);
+        let bytes_before = measure_bytes();
         let recovered = reopen(&handle);
         if let Ok(log) = handle.log_without_offset_check(partition) {
             // The coordinator retries after an error.
             let _ = self.coordinator.reopened(&log);
         }
-        quota.subtract(before);
-        quota.add(bytes());
+        quota.subtract(bytes_before);
+        quota.add(measure_bytes());
         let mut report = RecoveryReport::default();
         // Groups may have read records that are lost now.
         report.add(recovered?);
         let moved_back = self.groups.moved_back(topic, partition);
         log_recovery_events(&self.env, &moved_back);
         report.add(moved_back);
+        // All events are of this one partition, so the report has at most one entry.
         Ok(report.partitions.pop())
+    }
+
+    /// Limits the size of a writable store by the free space of its disk, and by `max_store_bytes`.
+    fn set_size_limits(&self, options: &StoreOptions) {
+        self.env.quota.limit_to_disk(&self.env.root, options.keep_free_bytes);
+        if let Some(limit) = options.max_store_bytes {
+            self.env.quota.limit_store(limit, stored_bytes(&self.topics));
+        }
     }
 
     fn live_producers(&self) -> Vec<Arc<ProducerShared>> {
@@ -751,16 +761,20 @@ impl StoreInner {
         }
         self.refuse_work();
         self.end_work();
-        if let Some(end) = clean_until {
-            self.scheduler.clean_until(&self.env, end);
+        if let Some(deadline) = clean_until {
+            self.scheduler.clean_until(&self.env, deadline);
         }
         // Stop the archivers after the cleanup, so that their last round has the final segments and can repair them.
         let archived = self.archivers.stop();
-        // Check the writers before taking `unreported`: a `Writer` that is dropped concurrently records its error there
-        // before it stops counting as unflushed.
+        // Check the writers before taking `unreported`, the error of a write that had no caller to return it to. A
+        // `Writer` that is dropped concurrently records its error there before it stops counting as unflushed.
         let closed = self.close_partitions().and(self.topics.check_writers());
         let unreported = self.env.producers.unreported.lock().take();
-        closed.and(unreported.map_or(Ok(()), Err)).and(archived)
+        let lost_records = match unreported {
+            Some(error) => Err(error),
+            None => Ok(()),
+        };
+        closed.and(lost_records).and(archived)
     }
 
     /// Makes the coordinator and the producers refuse new work. The store's `closed` flag is already set, so no new
@@ -784,8 +798,9 @@ impl StoreInner {
 
     /// Closes all logs, removes the journal, and writes the offset files and the clean-shutdown marker.
     fn close_partitions(&self) -> Result<()> {
-        // With the catalog locked, no topic can be created any more, and one that is being created is
-        // finished first. An error is only logged: this version can also read the files as they are.
+        // Rewrite the catalog and the names of producers without their appended changes. With the catalog locked, no
+        // topic can be created any more, and one that is being created is finished first. An error is only logged: this
+        // version can also read the files as they are.
         let LogEnv { storage, root, failures, producers, .. } = &*self.env;
         failures.report(
             Work::Close,
@@ -819,8 +834,10 @@ impl StoreInner {
     fn mark_as_clean(&self, is_complete: bool) -> Result<()> {
         self.offset_files.write_last()?;
         let are_topics_sound = self.topics.sorted().iter().all(|topic| topic.is_sound());
-        // The next open must check a damaged partition again.
-        if !is_complete || !are_topics_sound || self.env.journal.exists() || !self.may_count_as_clean() {
+        // A damaged partition must be checked again, and a remaining journal must be replayed.
+        let may_skip_recovery =
+            is_complete && are_topics_sound && !self.env.journal.exists() && self.may_count_as_clean();
+        if !may_skip_recovery {
             return self.env.clean_mark.remove();
         }
         // If the report still cannot be saved, force a recovery, so that the program at least learns of an unclean
@@ -832,6 +849,7 @@ impl StoreInner {
         if self.env.clean_mark.is_kept() {
             return Ok(());
         }
+        // In a store with transactions, the marker also vouches that all of them have ended.
         let content =
             if self.topics.contains(STATE_TOPIC) { stop_mark::TRANSACTIONS_ENDED } else { stop_mark::PLAIN };
         let mark = self.env.storage.open(&self.env.root.join(open::CLEAN_SHUTDOWN), Open::Truncate)?;

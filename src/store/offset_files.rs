@@ -14,7 +14,7 @@ use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, offsets_text, read_offsets,
     write_offsets,
 };
-use crate::log::{FEW_COMMITS_INTERVAL, LogEnv, OFFSET_FILES_INTERVAL, Purpose};
+use crate::log::{FEW_COMMITS_INTERVAL, Log, LogEnv, OFFSET_FILES_INTERVAL, Purpose};
 use crate::storage::replace_name;
 use crate::sync::{Arc, Mutex, Ordering, Rank};
 use crate::topic::Topics;
@@ -49,6 +49,7 @@ impl OffsetFiles {
     pub(super) fn due(&self) -> Option<Duration> {
         let (_, written_at) = *self.saved.try_lock()?;
         let flush = &self.env.flush;
+        // A requested write is due after the normal interval. If records were only committed, the write waits longer.
         if flush.offset_files_due.load(Ordering::SeqCst) {
             Some(written_at + OFFSET_FILES_INTERVAL)
         } else if flush.committed_bytes.load(Ordering::SeqCst) > 0 {
@@ -90,22 +91,18 @@ impl OffsetFiles {
         let mut new = saved.clone();
         let logs = Vec::from_iter(self.topics.sorted().iter().flat_map(|topic| topic.opened_logs()));
         // This also does two deferred writes of each log: its `leader-epoch-checkpoint` here, and the indexes of its
-        // last sealed segment in `close_late_index`. An error in `epochs` is returned only at the end.
-        let epochs = each(logs.iter().map(|(_, log)| log.retention().update_epochs()));
+        // last sealed segment in `close_late_index`. An error in `epochs_written` is returned only at the end.
+        let epochs_written = each(logs.iter().map(|(_, log)| log.retention().update_epochs()));
         for (_, log) in &logs {
             log.close_late_index();
-            new.recovery_points.insert(log.key(), log.recovery_point_to_remember());
-            new.cleaned.extend(log.compaction.cleaned_to().map(|to| (log.key(), to)));
-            match log.log_start_to_remember() {
-                Some(start) => new.log_starts.insert(log.key(), start),
-                None => new.log_starts.remove(&log.key()),
-            };
+            new.update_from(log);
         }
         // Replace the files that differ. `replace_name` does not sync the directory.
         let mut has_written = false;
-        let mut write = |file, offsets: &Offsets| {
-            replace_name(storage, &root.join(file), offsets_text(offsets).as_bytes())
-                .map(|()| has_written = true)
+        let mut write = |file, offsets: &Offsets| -> Result<()> {
+            replace_name(storage, &root.join(file), offsets_text(offsets).as_bytes())?;
+            has_written = true;
+            Ok(())
         };
         for (file, before, offsets) in [
             (RECOVERY_POINTS, &saved.recovery_points, &new.recovery_points),
@@ -122,11 +119,11 @@ impl OffsetFiles {
         if is_last {
             high_watermarks.extend(logs.iter().map(|(_, log)| (log.key(), log.high_watermark())));
             let is_current = || match read_offsets(storage, &root.join(HIGH_WATERMARKS)) {
-                Ok(found) => found == high_watermarks,
+                Ok(stored) => stored == high_watermarks,
                 // If the file cannot be read now but the store is unchanged, the last close has left it current.
                 Err(error) => error.is_passing() && self.env.clean_mark.is_kept(),
             };
-            if !(saved.has_high_watermarks && is_current()) {
+            if !saved.has_high_watermarks || !is_current() {
                 watermarks_written = write(HIGH_WATERMARKS, &high_watermarks);
             }
         } else if !saved.has_high_watermarks && !high_watermarks.is_empty() {
@@ -137,7 +134,7 @@ impl OffsetFiles {
             storage.sync_dir(root).inspect_err(|_| saved.is_uncertain = true)?;
         }
         *saved = SavedOffsets { is_uncertain: false, ..new };
-        epochs.and(watermarks_written)
+        epochs_written.and(watermarks_written)
     }
 
     /// Durably raises the log start offsets, and then calls `publish`, which applies them to the logs. The lock is held
@@ -179,6 +176,18 @@ impl OffsetFiles {
 }
 
 impl SavedOffsets {
+    /// Takes over the recovery point, the cleaner offset and the start of a log.
+    fn update_from(&mut self, log: &Log) {
+        self.recovery_points.insert(log.key(), log.recovery_point_to_remember());
+        if let Some(cleaned_to) = log.compaction.cleaned_to() {
+            self.cleaned.insert(log.key(), cleaned_to);
+        }
+        match log.log_start_to_remember() {
+            Some(start) => self.log_starts.insert(log.key(), start),
+            None => self.log_starts.remove(&log.key()),
+        };
+    }
+
     /// Removes a topic. Its offsets would be wrong for a later topic with the same name.
     pub(super) fn forget(&mut self, env: &LogEnv, name: &TopicName) -> Result<()> {
         let files = [
@@ -188,11 +197,13 @@ impl SavedOffsets {
         ];
         let partitions = (name.to_string(), 0)..=(name.to_string(), i32::MAX);
         for (file, saved) in files {
-            if self.is_uncertain || saved.range(partitions.clone()).next().is_some() {
-                let mut kept = saved.clone();
-                kept.retain(|(topic, _), _| topic != name.as_str());
-                write_offsets(env.storage.as_ref(), &env.root.join(file), &kept)?;
-                *saved = kept;
+            let has_topic = saved.range(partitions.clone()).next().is_some();
+            // After a failed write, the file can list the topic although the copy in memory does not.
+            if has_topic || self.is_uncertain {
+                let mut remaining = saved.clone();
+                remaining.retain(|(topic, _), _| topic != name.as_str());
+                write_offsets(env.storage.as_ref(), &env.root.join(file), &remaining)?;
+                *saved = remaining;
             }
         }
         Ok(())

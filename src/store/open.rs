@@ -12,7 +12,7 @@ use super::checkpoint::marker::{self, Marker};
 use super::checkpoint::renames;
 use super::dirs::{self, PartitionDirs, list_root, parse_dir, partition_dirs, remove_partition_dir};
 use super::offset_files::SavedOffsets;
-use super::partitions::{make_partitions, partition_dir, unmake_partitions};
+use super::partitions::{make_partitions, partition_dir, unmake_partitions, why_missing};
 use super::stop_mark::StopMark;
 use super::{RecoveryReport, journal, meta};
 use crate::config::TopicConfig;
@@ -62,6 +62,13 @@ pub(super) enum LeftTransactions {
     Anywhere,
 }
 
+/// Who has created a topic.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Creator {
+    ThisCrate,
+    Broker,
+}
+
 /// Finds the topics of a read-only store again.
 pub(super) fn reread(env: &Arc<LogEnv>) -> Result<OpenedStore> {
     open_read_only(env)
@@ -76,29 +83,30 @@ pub(super) fn open(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedSt
     Ok(opened)
 }
 
-/// Changes nothing. A partition is checked when it is first used: there may be many, and another process may be
-/// writing to them.
+/// Reads the catalog and finds the topics, without changing any file. A partition is checked only when it is first
+/// used: there may be many, and another process may be writing to them.
 fn open_read_only(env: &Arc<LogEnv>) -> Result<OpenedStore> {
     let storage = env.storage.as_ref();
     let root = &env.root;
     let entries = list_existing_root(storage, root, "it does not exist; Store::open creates it")?;
     let mut report = new_report(&entries);
     // A reader cannot complete an interrupted refresh of a checkpoint, so the closure does nothing.
-    let marker = read_marker(env, &mut report, |_| Ok(()))?;
+    let checkpoint_marker = read_marker(env, &mut report, |_| Ok(()))?;
     let mut catalog = read_catalog(env, &mut report)?;
     let entries = list_with_catalog(env, &mut catalog)?;
-    if !read_names(env)? {
+    let are_names_intact = read_names(env)?;
+    if !are_names_intact {
         report.unreadable_files.push(root.join(names::FILE_NAME));
     }
     let mut opened = OpenedStore::read(env, &entries, catalog, report)?;
-    let mut found = partition_dirs(storage, root, &entries, &opened.catalog)?;
-    // In a checkpoint, the directories that an interrupted refresh has left are only taken out of `found`. They stay on
-    // disk.
-    match marker {
-        Some(marker) => drop(take_leftovers(env, &marker, &opened.catalog, &mut found)),
-        None => opened.dirs = Some(found.clone()),
+    let mut topic_dirs = partition_dirs(storage, root, &entries, &opened.catalog)?;
+    // In a checkpoint, the directories that an interrupted refresh has left are only taken out of `topic_dirs`. They
+    // stay on disk.
+    match checkpoint_marker {
+        Some(marker) => drop(take_leftovers(env, &marker, &opened.catalog, &mut topic_dirs)),
+        None => opened.dirs = Some(topic_dirs.clone()),
     }
-    add_topics(env, &mut opened, found);
+    add_topics(env, &mut opened, topic_dirs);
     Ok(opened)
 }
 
@@ -107,7 +115,7 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     let storage = env.storage.as_ref();
     let root = &env.root;
     create_or_check_root(storage, root)?;
-    let (lock, recovering) = lock_within(storage, root, lock_timeout)?;
+    let (lock, recovery_mark) = lock_within(storage, root, lock_timeout)?;
     let entries = list_root(storage, root)?;
     sync_root(env, &entries)?;
     // Find out how the store was closed. `marker` is the marker of a checkpoint, if the directory is one. `stop_mark`
@@ -126,7 +134,8 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
         env.clean_mark.remove()?;
     }
     // Replay the journal, and repair the files in the root.
-    meta::ensure(storage, root, has_topics_without_catalog(storage, root, &entries)?)?;
+    let has_foreign_topics = has_topics_without_catalog(storage, root, &entries)?;
+    meta::ensure(storage, root, has_foreign_topics)?;
     report.unreadable_files.extend(journal::replay(env, &entries)?);
     let mut catalog = read_and_repair_catalog(env, &mut report)?;
     // On a full disk the store opens nevertheless. Maintenance tries again.
@@ -134,19 +143,20 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     read_and_repair_names(env, &mut report)?;
     // Find the topics, and complete the creations and deletions that were interrupted.
     let mut opened = OpenedStore::read(env, &entries, catalog, report)?;
-    let mut found = partition_dirs(storage, root, &entries, &opened.catalog)?;
+    let mut topic_dirs = partition_dirs(storage, root, &entries, &opened.catalog)?;
     opened.lock = Some(lock);
     opened.clean = is_clean;
     let is_copy = marker.is_some();
     if let Some(marker) = marker {
-        leave_checkpoint(env, &marker, &mut opened, &mut found)?;
+        leave_checkpoint(env, &marker, &mut opened, &mut topic_dirs)?;
     } else if !is_clean {
         opened.find_unchanged(env);
     }
     // The next open removes what could not be removed now.
-    env.failures.report(Work::Files, "deleted topics", &remove_deleted(env, &entries).1);
-    finish_topic_changes(env, &mut opened, &mut found)?;
-    add_topics(env, &mut opened, found);
+    let (_freed_bytes, removed) = remove_deleted(env, &entries);
+    env.failures.report(Work::Files, "deleted topics", &removed);
+    finish_topic_changes(env, &mut opened, &mut topic_dirs)?;
+    add_topics(env, &mut opened, topic_dirs);
     // Decide where transactions may be open. A plain marker does not vouch that all of them have ended.
     if stop_mark == Some(StopMark::Plain) && opened.topics.contains(STATE_TOPIC) {
         opened.left_transactions = LeftTransactions::Listed;
@@ -161,7 +171,7 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     if needs_recovery {
         recover_all(env, &mut opened)?;
     }
-    recovering.remove(root)?;
+    recovery_mark.remove(root)?;
     Ok(opened)
 }
 
@@ -204,14 +214,15 @@ fn create_or_check_root(storage: &dyn Storage, root: &Path) -> Result<()> {
 /// Syncs what the last writer may have left unsynced in the root. Most files there are synced before they are renamed
 /// into place, so syncing the directory is enough. Only the catalog and the producer names are appended to in place.
 fn sync_root(env: &LogEnv, entries: &[Entry]) -> Result<()> {
-    const GROWING: [&str; 4] = [catalog::FILE_NAME, catalog::COPY_NAME, names::FILE_NAME, names::SPARE_NAME];
+    const APPENDED: [&str; 4] = [catalog::FILE_NAME, catalog::COPY_NAME, names::FILE_NAME, names::SPARE_NAME];
     let storage = env.storage.as_ref();
     // A checkpoint has the mark of a clean stop also while it is refreshed.
     let was_closed = has(entries, CLEAN_SHUTDOWN) && !has(entries, marker::FILE_NAME);
-    if !was_closed && entries.iter().any(|entry| !dirs::is_neutral(&entry.name)) {
+    let is_empty = entries.iter().all(|entry| dirs::is_neutral(&entry.name));
+    if !was_closed && !is_empty {
         storage.sync_dir(&env.root)?;
     }
-    for entry in entries.iter().filter(|entry| GROWING.contains(&entry.name.as_str())) {
+    for entry in entries.iter().filter(|entry| APPENDED.contains(&entry.name.as_str())) {
         // A close replaces these files, but it may have failed to.
         Ledger::sync_changes(storage, &env.root.join(&entry.name), entry.len)?;
     }
@@ -228,11 +239,11 @@ pub(super) fn lock_within<'s>(
     const PAUSE: Duration = Duration::from_millis(10);
     let began = Instant::now();
     loop {
-        let left = timeout.saturating_sub(began.elapsed());
-        let recovering = RecoveryMark::set_if_crashed(storage, root);
-        match storage.lock(&root.join(LOCK)).map(|lock| (lock, recovering)) {
-            Err(error) if matches!(error.kind(), ErrorKind::Locked { .. }) && !left.is_zero() => {
-                std::thread::sleep(left.min(PAUSE));
+        let time_left = timeout.saturating_sub(began.elapsed());
+        let recovery_mark = RecoveryMark::set_if_crashed(storage, root);
+        match storage.lock(&root.join(LOCK)).map(|lock| (lock, recovery_mark)) {
+            Err(error) if matches!(error.kind(), ErrorKind::Locked { .. }) && !time_left.is_zero() => {
+                std::thread::sleep(time_left.min(PAUSE));
             }
             locked => return locked,
         }
@@ -244,12 +255,12 @@ pub(super) fn lock_within<'s>(
 pub(super) fn check_ours(entries: &[Entry], storage: &dyn Storage, root: &Path) -> Result<()> {
     check_journal_belongs(storage, root, entries)?;
     // Accept a directory that has a root file of a store or a broker, or only neutral entries such as hidden files.
-    let ours = |entry: &Entry| {
+    let is_root_file = |entry: &Entry| {
         [catalog::FILE_NAME, catalog::COPY_NAME, meta::FILE_NAME, RECOVERY_POINTS, LOG_STARTS]
             .contains(&entry.name.as_str())
     };
-    let neutral = |entry: &&Entry| dirs::is_neutral(&entry.name);
-    if entries.iter().any(ours) || entries.iter().all(|entry| neutral(&entry)) {
+    let is_neutral = |entry: &Entry| dirs::is_neutral(&entry.name);
+    if entries.iter().any(is_root_file) || entries.iter().all(is_neutral) {
         return Ok(());
     }
     // Also accept one that has a partition with a segment.
@@ -260,8 +271,8 @@ pub(super) fn check_ours(entries: &[Entry], storage: &dyn Storage, root: &Path) 
     if entries.iter().any(|entry| parse_dir(entry).is_some() && holds_log(root.join(&entry.name))) {
         return Ok(());
     }
-    let name =
-        entries.iter().find(|entry| !neutral(entry)).map(|entry| entry.name.clone()).unwrap_or_default();
+    let foreign_entry = entries.iter().find(|entry| !is_neutral(entry));
+    let name = foreign_entry.map(|entry| entry.name.clone()).unwrap_or_default();
     let why = format!("it contains {name:?} but no log; use an empty or a new directory");
     Err(ErrorKind::NotAStore { path: root.to_owned(), why }.into())
 }
@@ -347,6 +358,7 @@ pub(super) fn lacks_catalog(storage: &dyn Storage, root: &Path, entries: &[Entry
     Ok(has_topics_without_catalog(storage, root, entries)? && meta::is_of_ours(storage, root)?)
 }
 
+/// Returns `true` if neither copy of the catalog exists, but a directory has the files of a partition.
 fn has_topics_without_catalog(storage: &dyn Storage, root: &Path, entries: &[Entry]) -> Result<bool> {
     if has(entries, catalog::FILE_NAME) || has(entries, catalog::COPY_NAME) {
         return Ok(false);
@@ -368,8 +380,10 @@ fn read_names(env: &LogEnv) -> Result<bool> {
     }
 }
 
+/// Reads the names of producers. Sets their file aside and reports it if it is damaged, and writes the second copy.
 fn read_and_repair_names(env: &LogEnv, report: &mut RecoveryReport) -> Result<()> {
-    if !read_names(env)? {
+    let is_intact = read_names(env)?;
+    if !is_intact {
         set_aside(env, names::FILE_NAME)?;
         report.unreadable_files.push(env.root.join(names::FILE_NAME));
     }
@@ -380,16 +394,17 @@ fn read_and_repair_names(env: &LogEnv, report: &mut RecoveryReport) -> Result<()
     Ok(())
 }
 
-/// Reads the marker of a directory that is a checkpoint of another store. A damaged marker counts as one
-/// without entries. Returns an error if the checkpoint is still unfinished after `complete`.
+/// Reads the marker of a directory that is a checkpoint of another store, or returns `None` if it is none. A damaged
+/// marker counts as one without entries. `finish_refresh` may complete an interrupted refresh. Returns an error if the
+/// checkpoint is still unfinished after that.
 fn read_marker(
     env: &LogEnv,
     report: &mut RecoveryReport,
-    complete: impl FnOnce(&mut Marker) -> Result<()>,
+    finish_refresh: impl FnOnce(&mut Marker) -> Result<()>,
 ) -> Result<Option<Marker>> {
     match Marker::read(env.storage.as_ref(), &env.root) {
         Ok(Some(mut marker)) => {
-            complete(&mut marker)?;
+            finish_refresh(&mut marker)?;
             if marker.complete { Ok(Some(marker)) } else { Err(marker.unfinished(&env.root)) }
         }
         Err(error) if error.is_corrupt() => {
@@ -401,18 +416,18 @@ fn read_marker(
 }
 
 /// Returns the partition directories that an interrupted refresh of a checkpoint has left, and removes them from
-/// `found`.
+/// `topic_dirs`.
 fn take_leftovers(
     env: &LogEnv,
     marker: &Marker,
     catalog: &Catalog,
-    found: &mut PartitionDirs,
+    topic_dirs: &mut PartitionDirs,
 ) -> Vec<PathBuf> {
     let mut leftovers = Vec::new();
     if !marker.complete {
         return leftovers;
     }
-    for (topic, partitions) in &mut *found {
+    for (topic, partitions) in &mut *topic_dirs {
         partitions.retain(|partition| {
             let is_leftover = marker.is_leftover(catalog, topic, *partition);
             if is_leftover {
@@ -421,7 +436,7 @@ fn take_leftovers(
             !is_leftover
         });
     }
-    found.retain(|_, partitions| !partitions.is_empty());
+    topic_dirs.retain(|_, partitions| !partitions.is_empty());
     leftovers
 }
 
@@ -430,9 +445,9 @@ fn leave_checkpoint(
     env: &LogEnv,
     marker: &Marker,
     opened: &mut OpenedStore,
-    found: &mut PartitionDirs,
+    topic_dirs: &mut PartitionDirs,
 ) -> Result<()> {
-    let leftovers = take_leftovers(env, marker, &opened.catalog, found);
+    let leftovers = take_leftovers(env, marker, &opened.catalog, topic_dirs);
     marker::adopt(env.storage.as_ref(), &env.root, &leftovers)?;
     if marker.is_mixed {
         let events = vec![RecoveryEvent::RefreshUnfinished];
@@ -495,37 +510,38 @@ impl OpenedStore {
     /// recovery skips them. A store with few partitions recovers all of them.
     fn find_unchanged(&mut self, env: &LogEnv) {
         let ready = self.catalog.topics.iter().filter(|(_, entry)| entry.state == TopicState::Ready);
-        let all = Vec::from_iter(
+        let partitions = Vec::from_iter(
             ready.flat_map(|(name, entry)| (0..entry.config.partitions).map(move |p| (name, p))),
         );
-        // Recover everything if the store has few partitions, or if a file in its root is damaged. The same holds if a
-        // journal still exists or was damaged, because it has records that the partitions' files lack.
-        if all.len() <= CHECKED_PARTITIONS_MAX
-            || env.journal.exists()
-            || !self.report.unreadable_files.is_empty()
-        {
+        let has_few_partitions = partitions.len() <= CHECKED_PARTITIONS_MAX;
+        let has_damaged_file = !self.report.unreadable_files.is_empty();
+        // A journal that still exists, or was damaged, has records that the partitions' files lack.
+        if has_few_partitions || env.journal.exists() || has_damaged_file {
             return;
         }
-        // After an error the partition is recovered, which reports it.
-        let unchanged = all.into_iter().filter(|(name, p)| {
-            is_unchanged(env.storage.as_ref(), &partition_dir(env, name, *p), &self.hints(name, *p, true))
-                .unwrap_or(false)
+        let unchanged = partitions.into_iter().filter(|(name, partition)| {
+            let dir = partition_dir(env, name, *partition);
+            let hints = self.hints(name, *partition, Creator::ThisCrate);
+            // After an error the partition is recovered, which reports it.
+            is_unchanged(env.storage.as_ref(), &dir, &hints).unwrap_or(false)
         });
         self.unchanged = unchanged.map(|(name, p)| (name.to_string(), p.cast_signed())).collect();
     }
 
     /// Returns what the offset files and the clean-shutdown marker say about a partition.
-    fn hints(&self, topic: &TopicName, partition: u32, is_created_here: bool) -> OpenHints {
+    fn hints(&self, topic: &TopicName, partition: u32, creator: Creator) -> OpenHints {
         let key = (topic.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
         OpenHints {
             recovery_point: self.saved_offsets.recovery_points.get(&key).copied(),
             log_start: self.saved_offsets.log_starts.get(&key).copied(),
             clean: self.clean || self.unchanged.contains(&key),
-            is_created_here,
+            is_created_here: creator == Creator::ThisCrate,
             cleaned_to: self.saved_offsets.cleaned.get(&key).copied(),
         }
     }
 
+    /// Registers a topic and returns it. `hints` has one element for each partition, which is `None` if the partition
+    /// is not in this store.
     fn insert(
         &self,
         env: &Arc<LogEnv>,
@@ -542,25 +558,25 @@ impl OpenedStore {
 }
 
 /// Completes the creations and deletions of topics that were interrupted, and removes partitions that were not added
-/// in the end. Afterwards `found` has the directories that exist.
-fn finish_topic_changes(env: &LogEnv, opened: &mut OpenedStore, found: &mut PartitionDirs) -> Result<()> {
+/// in the end. Afterwards `on_disk` has the directories that exist.
+fn finish_topic_changes(env: &LogEnv, opened: &mut OpenedStore, on_disk: &mut PartitionDirs) -> Result<()> {
     let before = opened.catalog.topics.clone();
     for (name, entry) in &before {
         let count = entry.config.partitions;
         match entry.state {
             TopicState::Deleting => {
                 finish_deletion(env, opened, name, entry);
-                found.remove(name);
+                on_disk.remove(name);
             }
             TopicState::Creating => {
                 finish_creation(env, opened, name, entry);
-                found.insert(name.clone(), (0..count).collect());
+                on_disk.insert(name.clone(), (0..count).collect());
             }
             TopicState::Ready => {
                 // Directories beyond the catalog's count are left from an interrupted call that added partitions.
-                for left in found.get(name).iter().flat_map(|dirs| dirs.range(count..)) {
+                for surplus in on_disk.get(name).iter().flat_map(|dirs| dirs.range(count..)) {
                     // If such a directory contains records, it belongs to someone else and is kept.
-                    let _ = unmake_partitions(env, name, &entry.id, *left..left + 1);
+                    let _ = unmake_partitions(env, name, &entry.id, *surplus..surplus + 1);
                 }
             }
             TopicState::Foreign => {}
@@ -577,18 +593,18 @@ fn finish_topic_changes(env: &LogEnv, opened: &mut OpenedStore, found: &mut Part
     Ok(())
 }
 
-/// Registers the topics of the catalog, and then the directories in `found` that it does not list, as a broker's
+/// Registers the topics of the catalog, and then the directories in `topic_dirs` that it does not list, as a broker's
 /// topics.
-fn add_topics(env: &Arc<LogEnv>, opened: &mut OpenedStore, mut found: PartitionDirs) {
+fn add_topics(env: &Arc<LogEnv>, opened: &mut OpenedStore, mut topic_dirs: PartitionDirs) {
     for (name, entry) in opened.catalog.topics.clone() {
-        let dirs = found.remove(&name).unwrap_or_default();
+        let dirs = topic_dirs.remove(&name).unwrap_or_default();
         match entry.state {
             TopicState::Creating | TopicState::Deleting => {}
             TopicState::Ready => add_ready(env, opened, name, entry, &dirs),
             TopicState::Foreign => add_foreign(env, opened, name, entry.config, &dirs),
         }
     }
-    for (name, dirs) in found {
+    for (name, dirs) in topic_dirs {
         add_foreign(env, opened, name, foreign_config(), &dirs);
     }
 }
@@ -602,7 +618,7 @@ fn add_ready(
     dirs: &SortedSet<u32>,
 ) {
     let partitions = 0..entry.config.partitions;
-    let hints = partitions.clone().map(|p| Some(opened.hints(&name, p, true))).collect();
+    let hints = partitions.clone().map(|p| Some(opened.hints(&name, p, Creator::ThisCrate))).collect();
     let topic = opened.insert(env, name, Some(entry.id), entry.config, hints);
     for partition in partitions.filter(|p| !dirs.contains(p)) {
         let why = why_missing(env, &topic.name, partition).to_owned();
@@ -612,16 +628,6 @@ fn add_ready(
             topic.set_damaged(partition, why.clone());
         }
         opened.report.partitions.extend(topic.report(partition, vec![RecoveryEvent::Damaged { why }]));
-    }
-}
-
-fn why_missing(env: &LogEnv, name: &TopicName, partition: u32) -> &'static str {
-    let name = format!("{name}-{partition}");
-    let entries = list_root(env.storage.as_ref(), &env.root).unwrap_or_default();
-    if entries.iter().any(|entry| entry.name == name && entry.kind == EntryKind::Other) {
-        "it is a symbolic link whose target does not exist; check that the disk is mounted"
-    } else {
-        "its directory is missing"
     }
 }
 
@@ -646,7 +652,7 @@ fn add_foreign(
         return;
     }
     let hints_of = |partition| {
-        if dirs.contains(&partition) { Some(opened.hints(&name, partition, false)) } else { None }
+        if dirs.contains(&partition) { Some(opened.hints(&name, partition, Creator::Broker)) } else { None }
     };
     let hints = (0..=*last).map(hints_of).collect();
     opened.insert(env, name, None, config, hints);
@@ -654,14 +660,14 @@ fn add_foreign(
 
 /// Completes the creation of a topic that was interrupted or failed. The caller writes the catalog afterwards.
 fn finish_creation(env: &LogEnv, opened: &mut OpenedStore, name: &TopicName, entry: &CatalogEntry) {
-    // A full disk must not prevent opening the store.
-    if opened.saved_offsets.forget(env, name).is_ok()
-        && make_partitions(env, name, &entry.id, 0..entry.config.partitions).is_ok()
-    {
-        opened
-            .catalog
-            .topics
-            .insert(name.clone(), CatalogEntry { state: TopicState::Ready, ..entry.clone() });
+    // Errors are ignored, because a full disk must not prevent opening the store. The topic then stays `Creating`.
+    let created = opened
+        .saved_offsets
+        .forget(env, name)
+        .and_then(|()| make_partitions(env, name, &entry.id, 0..entry.config.partitions));
+    if created.is_ok() {
+        let ready = CatalogEntry { state: TopicState::Ready, ..entry.clone() };
+        opened.catalog.topics.insert(name.clone(), ready);
     }
 }
 
@@ -691,33 +697,34 @@ fn recover_all(env: &LogEnv, opened: &mut OpenedStore) -> Result<()> {
         .collect();
     let reports: Mutex<SortedMap<(String, i32), PartitionReport>> = Mutex::default();
     in_parallel(env.pool.threads_max(), &partitions, |(topic, partition)| {
-        let report = match topic.open(*partition) {
-            Ok((_, report)) => report,
-            Err(error) => match error.kind() {
-                ErrorKind::Damaged { why, .. } => {
-                    topic.report(*partition, vec![RecoveryEvent::Damaged { why: why.clone() }])
-                }
-                ErrorKind::Io { .. } => {
-                    topic.report(*partition, vec![RecoveryEvent::Damaged { why: error.to_string() }])
-                }
-                _ => None,
-            },
-        };
-        let key = (topic.name.to_string(), *partition);
-        if let Some(report) = report {
-            reports.lock().insert(key, report);
+        if let Some(report) = recover_partition(topic, *partition) {
+            reports.lock().insert((topic.name.to_string(), *partition), report);
         }
         Ok(())
     })?;
     // `add_ready` has already reported the partitions whose directories are missing.
-    let is_reported = |key: &(String, i32)| {
-        opened.report.partitions.iter().any(|r| (r.topic.as_str(), r.partition) == (&key.0, key.1))
+    let is_reported = |(topic, partition): &(String, i32)| {
+        opened.report.partitions.iter().any(|report| report.topic == *topic && report.partition == *partition)
     };
     let reports = std::mem::take(&mut *reports.lock());
-    let more: Vec<_> =
+    let new_reports: Vec<_> =
         reports.into_iter().filter(|(key, _)| !is_reported(key)).map(|(_, report)| report).collect();
-    opened.report.partitions.extend(more);
+    opened.report.partitions.extend(new_reports);
     Ok(())
+}
+
+/// Opens a partition, which recovers it, and returns the findings. Damage and I/O errors become a `Damaged` event.
+fn recover_partition(topic: &TopicInner, partition: i32) -> Option<PartitionReport> {
+    let error = match topic.open(partition) {
+        Ok((_, report)) => return report,
+        Err(error) => error,
+    };
+    let why = match error.kind() {
+        ErrorKind::Damaged { why, .. } => why.clone(),
+        ErrorKind::Io { .. } => error.to_string(),
+        _ => return None,
+    };
+    topic.report(partition, vec![RecoveryEvent::Damaged { why }])
 }
 
 /// Durably renames the directories of a deleted topic to Kafka's `<topic>-<p>.<32 hex>-delete`. The topic's
@@ -728,13 +735,14 @@ pub(super) fn rename_for_deletion(
     entry: &CatalogEntry,
 ) -> Result<Vec<PathBuf>> {
     const FILE_NAME_MAX: usize = 255;
+    // The journal must keep no records of the deleted topic.
     env.journal.release_topic(env, name.as_str())?;
     let storage = env.storage.as_ref();
     let entries = list_root(storage, &env.root)?;
     let mut renamed = Vec::new();
-    let is_counted =
+    let is_of_topic =
         |(topic, partition): &(TopicName, u32)| topic == name && *partition < entry.config.partitions;
-    for (topic, partition) in entries.iter().filter_map(parse_dir).filter(is_counted) {
+    for (topic, partition) in entries.iter().filter_map(parse_dir).filter(is_of_topic) {
         // A broker's topic can lack partitions, and a user's directory can have the name of one.
         let files = unless_lost(storage.list(&partition_dir(env, name, partition)))?.unwrap_or_default();
         if dirs::is_of_user(&files) {
@@ -757,20 +765,24 @@ const DELETED: &str = "-delete";
 /// Removes the remaining directories of topics that this crate or a broker has deleted.
 /// Returns the size of their records, and the first error.
 fn remove_deleted(env: &LogEnv, entries: &[Entry]) -> (u64, Result<()>) {
-    let deleted = |name: &str| {
+    let is_deleted_name = |name: &str| {
         let hex = name.strip_suffix(DELETED).and_then(|name| name.rsplit_once('.'));
         hex.is_some_and(|(_, hex)| hex.len() == 32 && hex.bytes().all(|c| c.is_ascii_hexdigit()))
     };
-    let mut freed = 0;
+    let mut freed_bytes = 0;
     let mut outcome = Ok(());
-    for entry in entries.iter().filter(|entry| entry.kind == EntryKind::Directory && deleted(&entry.name)) {
+    let dirs = entries.iter().filter(|entry| entry.kind == EntryKind::Directory);
+    for entry in dirs.filter(|entry| is_deleted_name(&entry.name)) {
         let (bytes, removed) = remove_partition_dir(env.storage.as_ref(), &env.root.join(&entry.name));
-        // The call that deletes the topic may be removing it too.
-        outcome =
-            outcome.and(removed.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) }));
-        freed += bytes;
+        let removed = match removed {
+            // The call that deletes the topic may be removing the directory too.
+            Err(error) if error.is_not_found() => Ok(()),
+            removed => removed,
+        };
+        outcome = outcome.and(removed);
+        freed_bytes += bytes;
     }
-    (freed, outcome)
+    (freed_bytes, outcome)
 }
 
 #[cfg(feature = "events")]
@@ -779,8 +791,8 @@ impl super::Store {
     pub(crate) fn remove_deleted_topics(&self) -> Result<()> {
         let env = &self.shared().env;
         self.shared().check_writable()?;
-        let (freed, removed) = remove_deleted(env, &list_root(env.storage.as_ref(), &env.root)?);
-        env.quota.subtract(freed);
+        let (freed_bytes, removed) = remove_deleted(env, &list_root(env.storage.as_ref(), &env.root)?);
+        env.quota.subtract(freed_bytes);
         removed.and_then(|()| env.storage.sync_dir(&env.root))
     }
 }

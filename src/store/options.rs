@@ -447,7 +447,14 @@ impl StoreOptions {
     /// # Errors
     /// Returns the errors of [`Store::open`], and [`ErrorKind::InvalidConfig`] if a setting is invalid.
     pub fn open(self, dir: impl AsRef<Path>) -> Result<Store> {
-        if let Some(mode) = self.file_mode.filter(|mode| mode & !0o666 != 0 || mode & 0o600 != 0o600) {
+        let is_valid_mode = |mode: u32| {
+            let has_only_read_write_bits = mode & !0o666 == 0;
+            let owner_reads_and_writes = mode & 0o600 == 0o600;
+            has_only_read_write_bits && owner_reads_and_writes
+        };
+        if let Some(mode) = self.file_mode
+            && !is_valid_mode(mode)
+        {
             let why = "it must be an octal mode that lets the owner read and write, and nobody execute, such as \
                        0o600 or 0o640";
             return Err(
@@ -516,12 +523,15 @@ impl StoreOptions {
         self.storage_with_note(None)
     }
 
-    /// Like `storage`, with a `note` that the storage writes into the lock file.
+    /// Creates the storage, simulated or real, which writes `note` into the lock file. Also raises the process's limit
+    /// for the uncompressed size of a batch to this store's setting.
     pub(super) fn storage_with_note(&self, note: Option<&'static str>) -> Arc<dyn Storage> {
         crate::record::unpacked::raise_limit(self.max_unpacked_bytes);
         match &self.disk {
-            Some(disk) => disk(note),
+            Some(make_disk) => make_disk(note),
             None => {
+                // Without a limit of its own, the store shares the process's default limit of open files with other
+                // stores.
                 let disk = match self.max_open_files {
                     Some(files) => Disk::new(files),
                     None => Disk::sharing(self.open_files()),

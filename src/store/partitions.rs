@@ -14,13 +14,24 @@ use super::dirs::{METADATA, holds_records, is_neutral, is_of_user, list_root};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::LogEnv;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
-use crate::storage::{Open, is_device_name, read_small, write_new};
+use crate::storage::{EntryKind, Open, is_device_name, read_small, write_new};
 use crate::sync::{OnceLock, in_parallel};
 use crate::topic::catalog::TopicId;
 use crate::types::TopicName;
 
 pub(super) fn partition_dir(env: &LogEnv, name: &TopicName, partition: u32) -> PathBuf {
     env.root.join(format!("{name}-{partition}"))
+}
+
+/// Returns the reason, for a report, why a partition has no directory.
+pub(super) fn why_missing(env: &LogEnv, name: &TopicName, partition: u32) -> &'static str {
+    let name = format!("{name}-{partition}");
+    let entries = list_root(env.storage.as_ref(), &env.root).unwrap_or_default();
+    if entries.iter().any(|entry| entry.name == name && entry.kind == EntryKind::Other) {
+        "it is a symbolic link whose target does not exist; check that the disk is mounted"
+    } else {
+        "its directory is missing"
+    }
 }
 
 /// Creates the directories and first files of partitions. Completes those of an interrupted call.
@@ -112,9 +123,9 @@ pub(super) fn unmake_partitions(
         if dirs.belongs_to_other_topic(partition)? {
             continue;
         }
-        let made = crate::log::first_segment_files();
-        let small = [METADATA.to_owned(), LEADER_EPOCHS.to_owned()];
-        for file in small.into_iter().chain(made) {
+        let segment_files = crate::log::first_segment_files();
+        let metadata_files = [METADATA.to_owned(), LEADER_EPOCHS.to_owned()];
+        for file in metadata_files.into_iter().chain(segment_files) {
             ignore_missing(storage.remove_file(&dir.join(file)))?;
         }
         ignore_missing(storage.remove_dir(&dir))?;

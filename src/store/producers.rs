@@ -85,24 +85,25 @@ impl Store {
     fn register_producer(&self, config: ProducerConfig, identity: Option<Identity>) -> Producer {
         let shared = self.shared();
         let name = config.name.clone();
-        let known = identity.clone();
+        let own_identity = identity.clone();
         let env = &shared.env;
         let topics = &shared.topics;
         let lingering = &shared.lingering;
-        // `None`: the producer does not write under a transactional id. `state` is the part that the store and its
-        // threads share.
-        let (producer, state) = Producer::new(config, env, topics, self.keep(), identity, None, lingering);
-        shared.producers.lock().push(name.as_deref(), &state);
-        if let (Some(name), Some(identity)) = (name, known) {
+        // The argument `None` says that the producer does not write under a transactional id. `producer_state` is the
+        // part that the store and its threads share.
+        let (producer, producer_state) =
+            Producer::new(config, env, topics, self.keep(), identity, None, lingering);
+        shared.producers.lock().push(name.as_deref(), &producer_state);
+        if let (Some(name), Some(identity)) = (name, own_identity) {
             let same_name = shared.producers.lock().of_name(&name);
             for older in same_name.iter().filter(|other| other.is_before(&name, &identity)) {
                 older.fence();
             }
             shared.coordinator.fence(&name, &identity);
             // A newer producer may have searched the list before this one was in it. Then this one fences itself.
-            if shared.env.producers.names.newest(&name).is_some_and(|newest| state.is_before(&name, &newest))
-            {
-                state.fence();
+            let newest = shared.env.producers.names.newest(&name);
+            if newest.is_some_and(|newest| producer_state.is_before(&name, &newest)) {
+                producer_state.fence();
             }
         }
         producer
@@ -144,8 +145,8 @@ impl Store {
     pub fn describe_producers(&self, topic: &str, partition: i32) -> Result<Vec<ProducerDescription>> {
         let names = &self.shared().env.producers.names;
         let log = self.shared().topics.get(topic)?.log(partition)?;
-        let known = retried(&log, || log.producers.describe())?;
-        Ok(known
+        let producers = retried(&log, || log.producers.describe())?;
+        Ok(producers
             .into_iter()
             .map(|(producer_id, entry)| ProducerDescription {
                 producer_id,

@@ -18,8 +18,11 @@ const PARTITION_BYTES: u64 = 32 * 1024;
 /// The store's allowance for the small files of the few dozen segments into which a size limit is divided.
 const SEGMENTS_BYTES: u64 = 512 * 1024;
 
-/// The file name of the database of a view or a table, and its size without rows, which does not count.
-const DATABASE: (&str, u64) = ("logstead-state", 4 << 20);
+/// The file name of the database of a view or a table.
+const DATABASE_NAME: &str = "logstead-state";
+
+/// The size of a database without rows, which does not count.
+const EMPTY_DATABASE_BYTES: u64 = 4 << 20;
 
 /// If the store has a size limit, measures the files other than records in all partitions, and passes their size and
 /// that of the reserve to the quota.
@@ -27,46 +30,51 @@ pub(super) fn measure(env: &LogEnv, topics: &Topics) {
     if env.quota.limit().is_none() {
         return;
     }
-    // In bytes. `small` is for the small files of partitions, and `derived` for indexes by key and databases.
-    let mut small = 0;
-    let mut derived = 0;
+    let mut small_file_bytes = 0;
+    // Indexes by key and databases are derived from the records.
+    let mut derived_bytes = 0;
     for topic in topics.sorted() {
         for partition in 0..topic.partitions().cast_signed() {
-            let (own_small, own_derived) = overhead_bytes(&topic, partition);
-            small += own_small;
-            derived += own_derived;
+            let (partition_small_bytes, partition_derived_bytes) = overhead_bytes(&topic, partition);
+            small_file_bytes += partition_small_bytes;
+            derived_bytes += partition_derived_bytes;
         }
     }
-    env.quota.set_other_files(small.saturating_sub(SEGMENTS_BYTES) + derived + env.reserve.wanted_bytes());
+    let beyond_allowance = small_file_bytes.saturating_sub(SEGMENTS_BYTES);
+    env.quota.set_other_files(beyond_allowance + derived_bytes + env.reserve.wanted_bytes());
 }
 
 /// Returns the space that a partition needs for its small files, and for its index by keys and its database.
 fn overhead_bytes(topic: &TopicInner, partition: i32) -> (u64, u64) {
     // An index is written long after its records, so prefer its expected size to the size of its files.
-    let index = topic.opened_log(partition).map(|log| log.key_index().expected_bytes());
+    let expected_index_bytes = topic.opened_log(partition).map(|log| log.key_index().expected_bytes());
     let dir = topic.env.root.join(format!("{}-{partition}", topic.name));
     // A partition that cannot be listed counts as empty. Its readers and writers get the error.
     let entries = topic.env.storage.list(&dir).unwrap_or_default();
-    let records: u64 = entries.iter().filter(|entry| holds_log(&entry.name)).map(|entry| entry.len).sum();
-    let mut files = 0;
-    let mut index_files = 0;
-    let mut database = 0;
+    let record_bytes: u64 =
+        entries.iter().filter(|entry| holds_log(&entry.name)).map(|entry| entry.len).sum();
+    let mut small_file_bytes = 0;
+    let mut index_file_bytes = 0;
+    let mut database_bytes = 0;
     for entry in &entries {
-        let blocks = entry.len.next_multiple_of(BLOCK_BYTES);
+        let allocated_bytes = entry.len.next_multiple_of(BLOCK_BYTES);
         // Of a `.log`, only the unused rest of its last block counts here. `range_of` recognizes the files of the index
         // by key. Files that are being replaced do not count.
         match entry.name.as_str() {
-            name if holds_log(name) => files += blocks - entry.len,
-            name if range_of(name).is_some() => index_files += blocks,
-            name if name == DATABASE.0 => database = blocks.saturating_sub(DATABASE.1),
+            name if holds_log(name) => small_file_bytes += allocated_bytes - entry.len,
+            name if range_of(name).is_some() => index_file_bytes += allocated_bytes,
+            name if name == DATABASE_NAME => {
+                database_bytes = allocated_bytes.saturating_sub(EMPTY_DATABASE_BYTES)
+            }
             name if name.contains(".cleaned") || name.ends_with(".swap") || name.ends_with(".tmp") => {}
-            _ => files += blocks,
+            _ => small_file_bytes += allocated_bytes,
         }
     }
     // After a compaction, and in a partition that is not open, the index may have entries of removed records. So it
     // then counts at most twice the size of the remaining records.
     let config = topic.config();
-    let is_exact = config.append_only || index.is_some() && !config.cleanup.compact;
-    let index = index.unwrap_or(index_files).min(if is_exact { u64::MAX } else { 2 * records });
-    (files.saturating_sub(PARTITION_BYTES), index + database)
+    let is_exact = config.append_only || (expected_index_bytes.is_some() && !config.cleanup.compact);
+    let index_bytes_max = if is_exact { u64::MAX } else { 2 * record_bytes };
+    let index_bytes = expected_index_bytes.unwrap_or(index_file_bytes).min(index_bytes_max);
+    (small_file_bytes.saturating_sub(PARTITION_BYTES), index_bytes + database_bytes)
 }

@@ -213,8 +213,9 @@ impl Stats {
             let Some(before) = earlier.topic(&topic.name) else { continue };
             for partition in &mut topic.partitions {
                 // Counters can be subtracted only if the log was not reopened in between.
-                let same = |p: &&PartitionStats| p.opened && p.instance == partition.instance;
-                if let Some(before) = before.partition(partition.partition).filter(same) {
+                let Some(before) = before.partition(partition.partition) else { continue };
+                let is_same_log = before.opened && before.instance == partition.instance;
+                if is_same_log {
                     let now = &mut partition.figures;
                     let before = &before.figures;
                     now.written = now.written.since(before.written);
@@ -249,19 +250,19 @@ impl TopicStats {
 fn sum<'p>(partitions: impl Iterator<Item = &'p PartitionStats>) -> PartitionMetrics {
     let mut sum = PartitionMetrics::default();
     for partition in partitions {
-        let more = &partition.figures;
-        sum.records += more.records;
-        sum.bytes += more.bytes;
-        sum.segments += more.segments;
-        sum.pinned_bytes += more.pinned_bytes;
-        sum.index_entries += more.index_entries;
-        sum.index_bytes += more.index_bytes;
-        sum.index_memory_bytes += more.index_memory_bytes;
-        sum.written = sum.written.plus(more.written);
-        sum.read = sum.read.plus(more.read);
-        sum.deleted = sum.deleted.plus(more.deleted);
-        sum.missed += more.missed;
-        sum.syncs.add(&more.syncs);
+        let figures = &partition.figures;
+        sum.records += figures.records;
+        sum.bytes += figures.bytes;
+        sum.segments += figures.segments;
+        sum.pinned_bytes += figures.pinned_bytes;
+        sum.index_entries += figures.index_entries;
+        sum.index_bytes += figures.index_bytes;
+        sum.index_memory_bytes += figures.index_memory_bytes;
+        sum.written = sum.written.plus(figures.written);
+        sum.read = sum.read.plus(figures.read);
+        sum.deleted = sum.deleted.plus(figures.deleted);
+        sum.missed += figures.missed;
+        sum.syncs.add(&figures.syncs);
     }
     sum
 }
@@ -331,6 +332,7 @@ impl PartitionStats {
 }
 
 impl StoreInner {
+    /// Collects the current metrics of the store, without opening partitions.
     pub(super) fn stats(&self) -> Stats {
         let taken_at = self.env.clock.monotonic();
         let topics = self.topics.sorted().into_iter().map(|topic| {
@@ -374,11 +376,13 @@ const COLUMNS: [&str; 14] = [
 ];
 
 impl fmt::Display for Stats {
+    /// Prints a line with the totals, a table of the partitions, and then the failures and the archives.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let all: Vec<_> =
+        let partitions: Vec<_> =
             self.topics.iter().flat_map(|topic| topic.partitions.iter().map(move |p| (topic, p))).collect();
-        let count = all.iter().filter(|(_, partition)| partition.opened).count();
-        let listed = all.iter().filter(|(_, partition)| partition.opened || partition.figures.bytes > 0);
+        let opened_count = partitions.iter().filter(|(_, partition)| partition.opened).count();
+        let listed =
+            partitions.iter().filter(|(_, partition)| partition.opened || partition.figures.bytes > 0);
         let mut rows = vec![COLUMNS.map(str::to_owned)];
         rows.extend(
             listed.map(|(topic, p)| self.row(format!("{}-{}", topic.name, p.partition), &p.figures, Some(p))),
@@ -386,10 +390,10 @@ impl fmt::Display for Stats {
         rows.push(self.row("total".to_owned(), &self.total(), None));
         write!(
             f,
-            "over {} | topics: {} | partitions opened: {count} of {} | open files: {} | pinned: {}",
+            "over {} | topics: {} | partitions opened: {opened_count} of {} | open files: {} | pinned: {}",
             seconds(self.interval),
             self.topics.len(),
-            all.len(),
+            partitions.len(),
             self.open_files,
             size(self.pinned_bytes as f64),
         )?;
@@ -399,14 +403,31 @@ impl fmt::Display for Stats {
         writeln!(f)?;
         // Only column 0, the name, is aligned to the left.
         table(f, &rows, &[0])?;
+        self.write_failures(f, &partitions)?;
+        for archive in &self.archives {
+            write!(f, "\n{archive}")?;
+        }
+        Ok(())
+    }
+}
+
+impl Stats {
+    /// Prints a line for each failed partition, each partition with missed offsets, each failed pool, and each other
+    /// failure except those of archives.
+    fn write_failures(
+        &self,
+        f: &mut fmt::Formatter<'_>,
+        partitions: &[(&TopicStats, &PartitionStats)],
+    ) -> fmt::Result {
         // Failures that have a line of their own are not repeated in the general list below.
         let mut printed = Vec::new();
-        for (topic, partition) in all {
+        for (topic, partition) in partitions {
             if let Some(failure) = &partition.failure {
                 write!(f, "\n{}-{} FAILED: {failure}", topic.name, partition.partition)?;
                 printed.push((Work::Partition, format!("{}-{}", topic.name, partition.partition)));
             }
-            if let missed @ 1.. = partition.figures.missed {
+            let missed = partition.figures.missed;
+            if missed > 0 {
                 write!(
                     f,
                     "\n{}-{}: consumers missed {missed} deleted offsets",
@@ -419,17 +440,14 @@ impl fmt::Display for Stats {
             printed.push((Work::Pool, group.clone()));
         }
         printed.extend(self.archives.iter().map(|archive| (Work::Archive, archive.location.clone())));
-        for failure in self.failures.iter().filter(|f| !printed.contains(&(f.work, f.place.clone()))) {
-            write!(f, "\n{failure}")?;
-        }
-        for archive in &self.archives {
-            write!(f, "\n{archive}")?;
+        for failure in &self.failures {
+            if !printed.contains(&(failure.work, failure.place.clone())) {
+                write!(f, "\n{failure}")?;
+            }
         }
         Ok(())
     }
-}
 
-impl Stats {
     /// Formats a row of the table. `partition` is `None` for the row of totals, which has no offsets.
     fn row(
         &self,
@@ -439,11 +457,13 @@ impl Stats {
     ) -> [String; COLUMNS.len()] {
         let offset =
             |of: fn(&PartitionStats) -> Offset| partition.map(|p| of(p).to_string()).unwrap_or_default();
-        let records = |traffic: Traffic| rate(self.per_second(traffic.records));
-        let bytes = |traffic: Traffic| size(self.per_second(traffic.bytes));
-        let times = [50.0, 99.0, 100.0].map(|p| figures.syncs.percentile(p).map(seconds));
-        let times =
-            times.into_iter().collect::<Option<Vec<_>>>().map_or("-".to_owned(), |times| times.join(" / "));
+        let records_per_second = |traffic: Traffic| rate(self.per_second(traffic.records));
+        let bytes_per_second = |traffic: Traffic| size(self.per_second(traffic.bytes));
+        let percentiles = [50.0, 99.0, 100.0].map(|percent| figures.syncs.percentile(percent).map(seconds));
+        let sync_times = match percentiles.into_iter().collect::<Option<Vec<_>>>() {
+            Some(times) => times.join(" / "),
+            None => "-".to_owned(),
+        };
         [
             name,
             figures.records.to_string(),
@@ -452,12 +472,12 @@ impl Stats {
             offset(|p| p.log_start),
             offset(|p| p.high_watermark),
             offset(|p| p.log_end),
-            records(figures.written),
-            bytes(figures.written),
-            records(figures.read),
-            bytes(figures.read),
+            records_per_second(figures.written),
+            bytes_per_second(figures.written),
+            records_per_second(figures.read),
+            bytes_per_second(figures.read),
             figures.syncs.count().to_string(),
-            times,
+            sync_times,
             size(figures.pinned_bytes as f64),
         ]
     }

@@ -51,16 +51,18 @@ pub(super) fn report_open_transactions(
     hints: &OpenHints,
     report: &mut VerifyReport,
 ) -> Result<()> {
-    let Some(end) = hints.recovery_point else { return Ok(()) };
-    let bytes = match read_small(storage, &dir.join(name::snapshot(end))) {
+    let Some(log_end) = hints.recovery_point else { return Ok(()) };
+    let bytes = match read_small(storage, &dir.join(name::snapshot(log_end))) {
         // A snapshot is a hint, so damage to it is not reported.
         Err(error) if error.is_corrupt() || error.is_unreadable() => None,
         bytes => bytes?,
     };
-    let Some(Ok(state)) = bytes.map(|bytes| snapshot::decode(&bytes, end)) else { return Ok(()) };
-    let mut open = state.open_transactions(hints.log_start.unwrap_or(0));
+    let Some(Ok(producer_state)) = bytes.map(|bytes| snapshot::decode(&bytes, log_end)) else {
+        return Ok(());
+    };
+    let mut open_transactions = producer_state.open_transactions(hints.log_start.unwrap_or(0));
     // Only the transactions of this crate count, not those that a broker has left.
-    if open.any(|(_, producer_id)| is_for_transactions(producer_id)) {
+    if open_transactions.any(|(_, producer_id)| is_for_transactions(producer_id)) {
         report.damage(dir, 0, LEFT_OPEN);
     }
     Ok(())

@@ -96,17 +96,17 @@ impl Store {
             };
             // The topic exists, so compare its settings with those that `config` names.
             let wanted = effective_config(&topic.inner.name, config);
-            let Some(settings) = wanted.difference(&topic.config().partitions(topic.partitions())) else {
+            let current = topic.config().partitions(topic.partitions());
+            let Some(differences) = wanted.difference(&current) else {
                 self.apply_flush_ms(&topic, &wanted);
                 return Ok(topic);
             };
-            let differs = ErrorKind::TopicDiffers { topic: name.to_owned(), settings };
-            let instead = "it cannot be changed in this way, so create another topic, or open it without these settings";
-            return Err(if self.shared().refuses_update(&topic.inner, &wanted) {
-                Error::with_advice(differs, instead)
-            } else {
-                differs.into()
-            });
+            let differs = ErrorKind::TopicDiffers { topic: name.to_owned(), settings: differences };
+            let advice = "it cannot be changed in this way, so create another topic, or open it without these settings";
+            if self.shared().refuses_update(&topic.inner, &wanted) {
+                return Err(Error::with_advice(differs, advice));
+            }
+            return Err(differs.into());
         }
     }
 
@@ -118,8 +118,8 @@ impl Store {
             && wanted.is_set("flush.ms")
             && !self.shared().env.is_read_only()
         {
-            let set = self.update_topic(topic.name(), TopicConfig::default().flush_ms(wanted.flush_ms));
-            self.failures().report(Work::Files, format_args!("flush.ms of {}", topic.name()), &set);
+            let updated = self.update_topic(topic.name(), TopicConfig::default().flush_ms(wanted.flush_ms));
+            self.failures().report(Work::Files, format_args!("flush.ms of {}", topic.name()), &updated);
         }
     }
 
@@ -182,23 +182,23 @@ impl Store {
         callback::check_outside(call)?;
         self.shared().env.check_process()?;
         // A trial run of `change`. It runs again under the catalog lock, and its error is returned then.
-        let grows = change(&topic.config()).is_ok_and(|new| new.partitions > topic.partitions());
-        let pause = if grows { Some(topic.pause_senders()) } else { None };
-        if grows {
+        let adds_partitions = change(&topic.config()).is_ok_and(|new| new.partitions > topic.partitions());
+        let paused_senders = if adds_partitions { Some(topic.pause_senders()) } else { None };
+        if adds_partitions {
             // Append the queued records before the catalog is locked, because an append can need the catalog.
             for producer in &self.shared().live_producers() {
                 producer.append_queued(&topic);
             }
         }
-        let change_topic = || self.shared().change_topic(call, name, change);
-        if grows {
-            change_topic()?;
+        let apply_change = || self.shared().change_topic(call, name, change);
+        if adds_partitions {
+            apply_change()?;
             self.shared().size_reserve();
         } else {
             // Lowering a retention limit is a way to free space, so the change may use the reserve.
-            self.shared().offset_files.write_for_deletion(change_topic)?;
+            self.shared().offset_files.write_for_deletion(apply_change)?;
         }
-        drop(pause);
+        drop(paused_senders);
         self.shared().topics.notify_change();
         if topic.config().encrypted && !was_encrypted {
             // Reopen the open logs, because a log gets its cipher when it is opened.
@@ -219,12 +219,12 @@ impl Store {
         // Raise the limit by more than is needed, so that the settings change only a few times.
         // An encrypted topic accepts only an eighth of its limit, so 16 doubles the size there too.
         let factor = if config.encrypted { 16 } else { 2 };
-        let wanted = bytes.saturating_mul(factor).min(TopicConfig::SEGMENT_BYTES as usize);
-        let wanted = wanted.max(config.max_message_bytes);
+        let new_limit = bytes.saturating_mul(factor).min(TopicConfig::SEGMENT_BYTES as usize);
+        let new_limit = new_limit.max(config.max_message_bytes);
         // A batch must also fit into a segment. If `segment.bytes` is too small, it returns to its default.
-        let is_enough = config.segment_bytes >= wanted as u64;
-        let changes = TopicConfig::default().max_message_bytes(wanted);
-        self.update_topic(name, if is_enough { changes } else { changes.unset("segment.bytes")? })
+        let fits_in_segment = config.segment_bytes >= new_limit as u64;
+        let changes = TopicConfig::default().max_message_bytes(new_limit);
+        self.update_topic(name, if fits_in_segment { changes } else { changes.unset("segment.bytes")? })
     }
 
     /// Deletes a topic and its records.
@@ -362,8 +362,8 @@ impl StoreInner {
         self.groups.forget_topic(name.as_str())?;
         let storage = self.env.storage.as_ref();
         // A call that failed may have left directories with the id of this entry.
-        let begun = catalog.topics.get(&name).filter(|entry| entry.state == TopicState::Creating);
-        let id = match begun {
+        let unfinished = catalog.topics.get(&name).filter(|entry| entry.state == TopicState::Creating);
+        let id = match unfinished {
             Some(entry) => entry.id,
             None => TopicId::for_partitions(config.partitions)?,
         };
@@ -371,21 +371,20 @@ impl StoreInner {
         let partitions = 0..entry.config.partitions;
         catalog.topics.insert(name.clone(), entry.clone());
         let mut has_tried_final_write = false;
-        let made = catalog.write_topic(storage, &name).and_then(|()| {
+        let created = catalog.write_topic(storage, &name).and_then(|()| {
             self.offset_files.forget(&name)?;
             dirs::make_partitions(&self.env, &name, &entry.id, partitions.clone())?;
             catalog.topics.insert(name.clone(), CatalogEntry { state: TopicState::Ready, ..entry.clone() });
             has_tried_final_write = true;
             catalog.write_topic(storage, &name)
         });
-        if let Err(error) = made {
+        if let Err(error) = created {
             catalog.topics.insert(name.clone(), entry.clone());
             // Roll back. If the file may list the topic as ready, correct it before the directories are removed. Remove
             // the directories before the entry: without an entry they would count as a broker's topic. If the rollback
             // fails, the entry stays, and the next open or the next call completes the creation.
-            let is_not_ready_on_disk = !has_tried_final_write
-                || was_not_replaced(&error)
-                || catalog.write_topic(storage, &name).is_ok();
+            let is_file_unchanged = !has_tried_final_write || was_not_replaced(&error);
+            let is_not_ready_on_disk = is_file_unchanged || catalog.write_topic(storage, &name).is_ok();
             if is_not_ready_on_disk
                 && dirs::unmake_partitions(&self.env, &name, &entry.id, partitions).is_ok()
             {
@@ -425,29 +424,28 @@ impl StoreInner {
         config.validate()?;
         let name = topic.name.as_str();
         let mut config = effective_config(&topic.name, config);
-        // The partitions that the change adds. The range is empty if there are none.
-        let partitions = before.partitions..config.partitions;
+        let adds_partitions = config.partitions > before.partitions;
         config.check_stays_append_only(&before)?;
         config.check_keeps_keys(name)?;
         // Encryption cannot be switched on or off, except in a topic of this store whose catalog entry was lost: it may
         // have been encrypted, so encryption may be switched on again.
-        if catalog.topics.contains_key(&topic.name)
-            || !meta::is_of_ours(self.env.storage.as_ref(), &self.env.root)?
-        {
+        let is_entry_lost = !catalog.topics.contains_key(&topic.name)
+            && meta::is_of_ours(self.env.storage.as_ref(), &self.env.root)?;
+        if !is_entry_lost {
             config.check_stays_encrypted(&before)?;
         }
         // The numbers of partitions that the topic had before are its history, so no change may replace them.
         config.index.earlier_partitions.clone_from(&before.index.earlier_partitions);
-        if name == OFFSETS_TOPIC && !partitions.is_empty() {
+        if name == OFFSETS_TOPIC && adds_partitions {
             let why = "it cannot be changed for this topic, because each group's offsets are in the partition \
                        given by the hash of its name";
             let value = config.partitions.to_string();
             return Err(ErrorKind::InvalidConfig { name: "num.partitions", value, why }.into());
         }
-        if name == STATE_TOPIC && !partitions.is_empty() {
+        if name == STATE_TOPIC && adds_partitions {
             return Err(transactions::refused_topic("the number of its partitions cannot be changed"));
         }
-        if config.partitions < partitions.start {
+        if config.partitions < before.partitions {
             let value = config.partitions.to_string();
             let why = "partitions can be added, but not removed";
             return Err(ErrorKind::InvalidConfig { name: "num.partitions", value, why }.into());
@@ -462,46 +460,50 @@ impl StoreInner {
         let topic = self.topics.get(name)?;
         let config = self.changed_config(&catalog, &topic, change)?;
         let before = topic.config();
-        let partitions = topic.partitions()..config.partitions;
-        dirs::check_free(&self.env, &topic.name, partitions.clone())?;
+        let added = topic.partitions()..config.partitions;
+        dirs::check_free(&self.env, &topic.name, added.clone())?;
 
-        let old = self.entry_of(&catalog, &topic)?;
-        let id = old.id;
-        let new = CatalogEntry { config: config.clone(), ..old.clone() };
+        let old_entry = self.entry_of(&catalog, &topic)?;
+        let id = old_entry.id;
+        let new_entry = CatalogEntry { config: config.clone(), ..old_entry.clone() };
         // Recovery takes the limit of unsynced bytes from the file, so the file's limit must never be below that of the
         // logs. A lower limit is therefore applied to the logs first.
-        let file_first = covers(config.unsynced_window(), before.unsynced_window());
-        if !file_first {
+        let lowers_unsynced_limit = !covers(config.unsynced_window(), before.unsynced_window());
+        if lowers_unsynced_limit {
             // Syncing all logs together first leaves little to sync for each log when its settings change.
             topic.sync_all()?;
             topic.set_config(config.clone());
         }
         // Sync again what was appended before the lower limit applied.
-        let synced = if file_first { Ok(()) } else { topic.sync_all() };
+        let synced = if lowers_unsynced_limit { topic.sync_all() } else { Ok(()) };
         let mut has_tried_final_write = false;
-        let made = synced.and_then(|()| {
-            dirs::make_partitions(&self.env, &topic.name, &id, partitions.clone())?;
-            if !partitions.is_empty() {
-                topic.record_growth(partitions.end, &named_producers_of(&topic, &self.live_producers())?)?;
+        let written = synced.and_then(|()| {
+            dirs::make_partitions(&self.env, &topic.name, &id, added.clone())?;
+            if !added.is_empty() {
+                // Record where the old partitions end, because keys move to other partitions from here on.
+                let live_producers = self.live_producers();
+                let named_producers = named_producers_of(&topic, &live_producers)?;
+                topic.record_growth(added.end, &named_producers)?;
             }
-            catalog.topics.insert(topic.name.clone(), new);
+            catalog.topics.insert(topic.name.clone(), new_entry);
             has_tried_final_write = true;
             catalog.write_topic(self.env.storage.as_ref(), &topic.name)
         });
-        if let Err(error) = made {
-            catalog.topics.insert(topic.name.clone(), old);
+        if let Err(error) = written {
+            catalog.topics.insert(topic.name.clone(), old_entry);
             // Roll back. The logs may return to the old settings only when the file has these again.
             let is_file_unchanged = !has_tried_final_write || was_not_replaced(&error);
             if is_file_unchanged || catalog.write_topic(self.env.storage.as_ref(), &topic.name).is_ok() {
                 topic.set_config(TopicConfig::clone(&before));
-                let _ = dirs::unmake_partitions(&self.env, &topic.name, &id, partitions);
+                let _ = dirs::unmake_partitions(&self.env, &topic.name, &id, added);
             }
             return Err(error);
         }
         // The catalog file has the change. Apply it in memory.
         topic.set_config(config);
-        let hint = OpenHints { is_created_here: old.state != TopicState::Foreign, ..NEW_PARTITION_HINTS };
-        topic.add(partitions.map(|_| Some(hint.clone())).collect());
+        let is_created_here = old_entry.state != TopicState::Foreign;
+        let hints = OpenHints { is_created_here, ..NEW_PARTITION_HINTS };
+        topic.add(added.map(|_| Some(hints.clone())).collect());
         topic.request_check();
         Ok(())
     }
@@ -518,23 +520,24 @@ impl StoreInner {
         }
         let mut catalog = self.change_catalog("Store::delete_topic")?;
         let topic = self.topics.get(name)?;
-        let before = catalog.topics.get(&topic.name).cloned();
+        let old_entry = catalog.topics.get(&topic.name).cloned();
         let mut entry = CatalogEntry { state: TopicState::Deleting, ..self.entry_of(&catalog, &topic)? };
         // A broker may have added partitions since the entry was written.
         entry.config.partitions = topic.partitions();
         let id = entry.id;
         // Record the deletion first, so that the refresh of a checkpoint can tell it from a lost topic.
-        let is_noted = self.note_deletion(&catalog, entry.id);
+        let is_recorded_for_checkpoints = self.note_deletion(&catalog, entry.id);
         catalog.topics.insert(topic.name.clone(), entry);
         if let Err(error) = self.write_for_deletion(&mut catalog, &topic.name) {
             // Roll back. The failed write may have replaced the file, so write the old entry again.
-            match before {
+            match old_entry {
                 Some(entry) => catalog.topics.insert(topic.name.clone(), entry),
                 None => catalog.topics.remove(&topic.name),
             };
             let _ = catalog.write_topic(self.env.storage.as_ref(), &topic.name);
             return Err(error);
         }
+        // The deletion is committed. Invalidate the handles, and make the producers drop the topic.
         self.topics.remove(name);
         topic.delete();
         for producer in self.live_producers().iter() {
@@ -555,7 +558,7 @@ impl StoreInner {
         self.env.senders.wake();
         // If recording the deletion for checkpoints failed above, for example on a full disk, retry now that space is
         // free.
-        if !is_noted && let Ok(catalog) = self.change_catalog("Store::delete_topic") {
+        if !is_recorded_for_checkpoints && let Ok(catalog) = self.change_catalog("Store::delete_topic") {
             self.note_deletion(&catalog, id);
         }
         Ok(())
@@ -566,7 +569,10 @@ impl StoreInner {
         if let Some(entry) = catalog.topics.get(&topic.name) {
             return Ok(entry.clone());
         }
-        let id = topic.id().map_or_else(TopicId::random, Ok)?;
+        let id = match topic.id() {
+            Some(id) => id,
+            None => TopicId::random()?,
+        };
         Ok(CatalogEntry { id, state: TopicState::Foreign, config: TopicConfig::clone(&topic.config()) })
     }
 

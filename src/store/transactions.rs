@@ -76,6 +76,14 @@ pub struct Transaction {
     deferred: Mutex<Vec<(usize, Arc<dyn Deferred>)>>,
 }
 
+/// The thread that writes a commit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CommittedBy {
+    Caller,
+    /// The commit is queued for a thread of the store.
+    StoreThread,
+}
+
 /// Records that are sent when their transaction is committed, and not before. So readers of committed records wait only
 /// for the commit, however long the transaction is open.
 pub(crate) trait Deferred: Any + Send + Sync {
@@ -133,7 +141,10 @@ impl Producer {
 impl Transaction {
     fn session(&self) -> Result<&Session> {
         let session = self.session.as_ref().ok_or(ErrorKind::Closed)?;
-        session.slot.aborted().map_or(Ok(session), |why| Err(why.clone()))
+        match session.slot.aborted() {
+            Some(why) => Err(why.clone()),
+            None => Ok(session),
+        }
     }
 
     /// Adds a record to the transaction. There is no need to wait for the delivery: [`Transaction::commit`] does
@@ -174,15 +185,16 @@ impl Transaction {
             let why = "the transaction belongs to another store; begin it with a producer of this store";
             return Err(ErrorKind::InvalidRecord { why }.into());
         }
-        let mut all = self.deferred.lock();
-        let of_type = |(_, known): &(usize, Arc<dyn Deferred>)| {
-            (Arc::clone(known) as Arc<dyn Any + Send + Sync>).downcast::<T>().ok()
+        let mut deferred = self.deferred.lock();
+        let downcast = |(_, records): &(usize, Arc<dyn Deferred>)| {
+            (Arc::clone(records) as Arc<dyn Any + Send + Sync>).downcast::<T>().ok()
         };
-        if let Some(known) = all.iter().filter(|(other, _)| *other == key).find_map(of_type) {
-            return Ok(known);
+        if let Some(existing) = deferred.iter().filter(|(entry_key, _)| *entry_key == key).find_map(downcast)
+        {
+            return Ok(existing);
         }
         let new = Arc::new(make());
-        all.push((key, Arc::clone(&new) as Arc<dyn Deferred>));
+        deferred.push((key, Arc::clone(&new) as Arc<dyn Deferred>));
         Ok(new)
     }
 
@@ -267,11 +279,14 @@ impl Transaction {
             let _ = self.session()?.slot.abort_if_open(&refused);
             return Err(refused);
         }
-        let mut all = self.offsets.lock();
-        // `merge` returns `None` once an element has absorbed the offsets, which ends the fold. Offsets that none has
-        // absorbed become a new element.
-        let unmerged = all.iter_mut().try_fold(offsets, |offsets, known| known.merge(offsets));
-        all.extend(unmerged);
+        let mut by_membership = self.offsets.lock();
+        let mut unmerged = offsets;
+        for earlier in by_membership.iter_mut() {
+            // `merge` gives the offsets back if they are of another membership.
+            let Some(returned) = earlier.merge(unmerged) else { return Ok(()) };
+            unmerged = returned;
+        }
+        by_membership.push(unmerged);
         Ok(())
     }
 
@@ -284,8 +299,7 @@ impl Transaction {
     pub fn commit(mut self) -> Result<()> {
         callback::check_outside("Transaction::commit")?;
         let session = self.begin_commit()?;
-        // `false`: this thread writes the commit itself, so it is not queued.
-        let offsets = self.request_offsets(false);
+        let offsets = self.request_offsets(CommittedBy::Caller);
         let committed =
             self.write(&session, offsets).and_then(|()| self.store.coordinator.commit(&session.slot));
         self.end_commit(session, &committed);
@@ -321,8 +335,7 @@ impl Transaction {
         let store = Arc::clone(&self.store);
         let outcome = Arc::new(Oneshot::default());
         let reply = Reply { to: Arc::clone(&outcome), id: session.slot.id.clone(), outcome: None };
-        // `true`: the commit is queued for another thread.
-        let offsets = self.request_offsets(true);
+        let offsets = self.request_offsets(CommittedBy::StoreThread);
         Committer(store).add(Box::new(QueuedCommit { offsets, session, transaction: self, reply }));
         outcome.receive().await
     }
@@ -335,9 +348,11 @@ impl Transaction {
         Ok(session)
     }
 
-    fn request_offsets(&self, is_queued: bool) -> Vec<PendingOffsets> {
-        let all = std::mem::take(&mut *self.offsets.lock());
-        all.into_iter().map(|offsets| offsets.request(is_queued)).collect()
+    /// Takes the offsets out of the transaction, and requests their commit from their groups.
+    fn request_offsets(&self, committed_by: CommittedBy) -> Vec<PendingOffsets> {
+        let is_queued = committed_by == CommittedBy::StoreThread;
+        let by_membership = std::mem::take(&mut *self.offsets.lock());
+        by_membership.into_iter().map(|offsets| offsets.request(is_queued)).collect()
     }
 
     /// After a commit, returns the session to the producer for reuse. After a failed commit, aborts the transaction.
@@ -352,8 +367,8 @@ impl Transaction {
     /// Appends the deferred records, the records that were sent, and the offsets of the transaction, without syncing
     /// them.
     fn write(&self, session: &Session, offsets: Vec<PendingOffsets>) -> Result<()> {
-        // Wait for the member's queued commits first, because sending deferred records can take turns that those
-        // transactions need.
+        // Wait for the member's earlier queued commits first. Sending deferred records can take exclusive rights
+        // (turns) that those transactions need in order to finish.
         for pending in &offsets {
             pending.wait_for_turn();
         }
@@ -364,11 +379,13 @@ impl Transaction {
         session.write()?;
         let slot = &session.slot;
         for mut pending in offsets {
+            // `enlist` adds the partition of `__consumer_offsets` to the transaction.
             let enlist = |log: &_| slot.enlist(std::slice::from_ref(log));
-            // If offsets were written, readers of the group's offsets wait until `end` has the outcome.
-            if pending.write(&InTransaction { identity: &slot.identity, enlist: &enlist })? {
-                let id = slot.identity.id;
-                slot.when_ended(Arc::new(move |outcome| pending.end(id, outcome)));
+            let has_written = pending.write(&InTransaction { identity: &slot.identity, enlist: &enlist })?;
+            if has_written {
+                // Readers of the group's offsets wait until `end` has the outcome of the transaction.
+                let producer_id = slot.identity.id;
+                slot.when_ended(Arc::new(move |outcome| pending.end(producer_id, outcome)));
             }
         }
         Ok(())
@@ -441,15 +458,18 @@ impl AwaitedCommit for QueuedCommit {
         let QueuedCommit { session, transaction, mut reply, .. } = *self;
         // If the future was dropped, no caller gets the error, so it goes to the store's failures. A success clears
         // that entry.
-        if outcome.is_ok() || Arc::strong_count(&reply.to) == 1 {
+        let is_future_dropped = Arc::strong_count(&reply.to) == 1;
+        if outcome.is_ok() || is_future_dropped {
             transaction.store.env.failures.report(
                 Work::Transactions,
                 "a commit whose future was dropped",
                 &outcome,
             );
         }
-        // The transaction keeps the store open, so it is dropped before the task continues.
-        transaction.end_commit(session, reply.outcome.insert(outcome));
+        // `reply` wakes the task when it is dropped. The transaction keeps the store open, so `end_commit` drops it
+        // first.
+        let outcome = reply.outcome.insert(outcome);
+        transaction.end_commit(session, outcome);
     }
 }
 
@@ -505,10 +525,15 @@ pub struct TransactionDescription {
 }
 
 impl TransactionDescription {
-    /// `is_live` is false for a transaction that an earlier process or a broker has left.
-    fn new(listed: Listed, is_live: bool) -> Self {
+    /// Describes a transaction that an earlier process or a broker has left. It never times out.
+    fn of_orphan(listed: Listed) -> Self {
+        TransactionDescription { timeout: None, ..TransactionDescription::new(listed) }
+    }
+
+    /// Describes a transaction of a producer of this process.
+    fn new(listed: Listed) -> Self {
         let state = listed.state;
-        let partition = |(topic, numbers): (String, Vec<i32>)| {
+        let to_topic_partitions = |(topic, numbers): (String, Vec<i32>)| {
             let topic: Arc<str> = topic.into();
             numbers.into_iter().map(move |partition| TopicPartition { topic: Arc::clone(&topic), partition })
         };
@@ -522,12 +547,8 @@ impl TransactionDescription {
             producer_id: state.producer_id,
             producer_epoch: state.epoch,
             age: listed.age,
-            timeout: if is_live {
-                u64::try_from(state.timeout_ms).ok().map(Duration::from_millis)
-            } else {
-                None
-            },
-            partitions: state.partitions.into_iter().flat_map(partition).collect(),
+            timeout: u64::try_from(state.timeout_ms).ok().map(Duration::from_millis),
+            partitions: state.partitions.into_iter().flat_map(to_topic_partitions).collect(),
         }
     }
 }
@@ -562,11 +583,9 @@ impl Store {
     pub fn transactions(&self) -> Result<Vec<TransactionDescription>> {
         let shared = self.shared();
         shared.check_open()?;
-        let live =
-            shared.coordinator.list().into_iter().map(|listed| TransactionDescription::new(listed, true));
-        let left = shared.coordinator.list_orphans()?;
-        let left = left.into_iter().map(|listed| TransactionDescription::new(listed, false));
-        let mut all: Vec<_> = live.chain(left).collect();
+        let live = shared.coordinator.list().into_iter().map(TransactionDescription::new);
+        let orphans = shared.coordinator.list_orphans()?.into_iter().map(TransactionDescription::of_orphan);
+        let mut all: Vec<_> = live.chain(orphans).collect();
         sort_by_key(&mut all, |description| std::cmp::Reverse(description.age));
         Ok(all)
     }
@@ -591,10 +610,14 @@ impl Store {
         shared.check_writable()?;
         let (config, identity) = parent.origin();
         let mut config = config.clone();
-        // As outside of a transaction, a record that can never be stored must not block a name.
+        // Check the sizes of records if the parent has a name. As outside of a transaction, a record that can never be
+        // stored must not block that name.
         config.checks_sizes |= config.name.is_some();
         // The name becomes the owner of the transactional id. The internal producer has no name.
-        let owner = config.name.take().zip(identity.cloned());
+        let owner = match (config.name.take(), identity) {
+            (Some(name), Some(identity)) => Some((name, identity.clone())),
+            _ => None,
+        };
         config.acks = Acks::All;
         let timeout = Duration::from_millis(config.transaction_timeout_ms);
         let slot = shared.coordinator.claim(owner, timeout)?;
@@ -603,8 +626,9 @@ impl Store {
         let env = &shared.env;
         let topics = &shared.topics;
         let lingering = &shared.lingering;
-        let (producer, state) = Producer::new(config, env, topics, self.keep(), identity, in_slot, lingering);
-        shared.producers.lock().push(None, &state);
+        let (producer, producer_state) =
+            Producer::new(config, env, topics, self.keep(), identity, in_slot, lingering);
+        shared.producers.lock().push(None, &producer_state);
         Ok(Session::new(slot, producer))
     }
 }

@@ -116,51 +116,59 @@ impl StoreVerifier<'_> {
         let root = self.root;
         let entries = list_existing_root(storage, root, "it does not exist")?;
         check_not_empty(&entries, root)?;
-        // `readable` adds a damaged file to the report, and returns `None` for it.
-        let marker =
-            readable(Marker::read(storage, root), &root.join(marker::FILE_NAME), self.report)?.flatten();
-        if let Some(marker) = marker.as_ref().filter(|marker| !marker.complete) {
-            return Err(marker.unfinished(root));
-        }
-        // A running refresh has set `is_mixed` too, so it is damage only if the checkpoint is not locked.
-        if marker.as_ref().is_some_and(|marker| marker.is_mixed) && !is_in_use(storage, root) {
-            let why = "the last refresh did not finish, so a transaction can be here in part; refresh the checkpoint";
-            self.report.damage(&root.join(marker::FILE_NAME), 0, why);
-        }
+        let marker = self.verify_checkpoint_marker()?;
         if lacks_catalog(storage, root, &entries)? {
             let why = "it is missing; the topics are found by their directories, but their settings are lost";
             self.report.damage(&root.join(catalog::FILE_NAME), 0, why);
         }
         let root_files = self.read_root_files(marker)?;
         let empty_catalog = Catalog::empty(root);
-        // List the root again, after the catalog was read. `found` loses the topics of the catalog below, so only the
-        // unlisted ones remain.
-        let mut found = partition_dirs(
-            storage,
-            root,
-            &list_root(storage, root)?,
-            root_files.catalog.as_ref().unwrap_or(&empty_catalog),
-        )?;
+        // List the root again, after the catalog was read. The loop below removes the topics of the catalog from
+        // `unlisted`.
+        let catalog = root_files.catalog.as_ref().unwrap_or(&empty_catalog);
+        let mut unlisted = partition_dirs(storage, root, &list_root(storage, root)?, catalog)?;
         let topics: Vec<(TopicName, CatalogEntry)> =
             root_files.catalog.iter().flat_map(|catalog| catalog.topics.clone()).collect();
         for (name, entry) in topics.iter().filter(|(_, entry)| entry.state != TopicState::Foreign) {
             // Topics that are being created or deleted contain no records that anyone has read or will read.
-            found.remove(name);
+            unlisted.remove(name);
             if entry.state == TopicState::Ready {
                 for partition in 0..entry.config.partitions {
                     self.partition(name, partition, Some(entry), &root_files)?;
                 }
             }
         }
-        self.verify_unlisted(found, &root_files)
+        self.verify_unlisted(unlisted, &root_files)
+    }
+
+    /// Returns the marker if the directory is a checkpoint, and reports its damage. Returns an error if the checkpoint
+    /// is not finished.
+    fn verify_checkpoint_marker(&mut self) -> Result<Option<Marker>> {
+        let path = self.root.join(marker::FILE_NAME);
+        // `readable` adds a damaged file to the report, and returns `None` for it.
+        let marker = readable(Marker::read(self.storage, self.root), &path, self.report)?.flatten();
+        let Some(marker) = marker else { return Ok(None) };
+        if !marker.complete {
+            return Err(marker.unfinished(self.root));
+        }
+        // A running refresh has set `is_mixed` too, so it is damage only if the checkpoint is not locked.
+        if marker.is_mixed && !is_in_use(self.storage, self.root) {
+            let why = "the last refresh did not finish, so a transaction can be here in part; refresh the checkpoint";
+            self.report.damage(&path, 0, why);
+        }
+        Ok(Some(marker))
     }
 
     /// Verifies topics that a broker created, or that are missing in a damaged catalog.
-    fn verify_unlisted(&mut self, found: PartitionDirs, root_files: &RootFiles) -> Result<()> {
-        for (name, partitions) in found {
+    fn verify_unlisted(&mut self, unlisted: PartitionDirs, root_files: &RootFiles) -> Result<()> {
+        for (name, partitions) in unlisted {
             for partition in partitions {
-                let leftover = root_files.marker.as_ref().zip(root_files.catalog.as_ref());
-                if !leftover.is_some_and(|(marker, catalog)| marker.is_leftover(catalog, &name, partition)) {
+                // Skip the directories that an interrupted refresh has left in a checkpoint.
+                let is_leftover = match (&root_files.marker, &root_files.catalog) {
+                    (Some(marker), Some(catalog)) => marker.is_leftover(catalog, &name, partition),
+                    _ => false,
+                };
+                if !is_leftover {
                     self.partition(&name, partition, None, root_files)?;
                 }
             }
@@ -173,30 +181,28 @@ impl StoreVerifier<'_> {
         let storage = self.storage;
         let root = self.root;
         // Open the marker of a clean shutdown first and keep it open, so that `is_clean` notices any later writer.
-        let clean_mark = match storage
-            .open(&root.join(CLEAN_SHUTDOWN), Open::Read)
-            .and_then(|mark| mark.stay_open().map(|()| mark))
-        {
+        let opened = storage.open(&root.join(CLEAN_SHUTDOWN), Open::Read);
+        let clean_mark = match opened.and_then(|mark| mark.stay_open().map(|()| mark)) {
             Err(error) if error.is_moved() => None,
             mark => Some(mark?),
         };
-        let topics = Catalog::read(storage, root);
-        let topics = readable(topics, &root.join(catalog::FILE_NAME), self.report)?;
-        if let Some((file, why)) = topics.as_ref().and_then(|catalog| catalog.damage.clone()) {
+        // `readable` adds a damaged file to the report, and returns `None` for it.
+        let catalog = readable(Catalog::read(storage, root), &root.join(catalog::FILE_NAME), self.report)?;
+        if let Some((file, why)) = catalog.as_ref().and_then(|catalog| catalog.damage.clone()) {
             self.report.damage(&root.join(file), 0, why);
         }
         if !journal::damage(storage, root)?.is_empty() {
             self.report.damage(&root.join(journal::DIR_NAME), 0, super::journal::DAMAGE);
         }
-        let mut offsets = |name: &str| -> Result<Offsets> {
+        let mut read_offset_file = |name: &str| -> Result<Offsets> {
             let path = root.join(name);
             Ok(readable(read_offsets(storage, &path), &path, self.report)?.unwrap_or_default())
         };
-        let recovery_points = offsets(RECOVERY_POINTS)?;
-        let log_starts = offsets(LOG_STARTS)?;
+        let recovery_points = read_offset_file(RECOVERY_POINTS)?;
+        let log_starts = read_offset_file(LOG_STARTS)?;
         // The next files are read only to report their damage.
-        offsets(HIGH_WATERMARKS)?;
-        offsets(CLEANER_OFFSETS)?;
+        read_offset_file(HIGH_WATERMARKS)?;
+        read_offset_file(CLEANER_OFFSETS)?;
         readable(ProducerNames::default().read(storage, root), &root.join(names::FILE_NAME), self.report)?;
         let path = root.join(meta::FILE_NAME);
         if let Some(bytes) = readable(read_small(storage, &path), &path, self.report)?.flatten()
@@ -204,21 +210,15 @@ impl StoreVerifier<'_> {
         {
             self.report.damage(&path, 0, "it has no line with \"version=\"");
         }
-        let has_states = topics
+        let has_state_topic = catalog
             .as_ref()
             .is_some_and(|catalog| catalog.topics.keys().any(|name| name.as_str() == STATE_TOPIC));
-        // A checkpoint has the transactions that were open in its source.
-        let may_have_transactions = has_states
+        // A plain mark of a clean stop does not vouch that all transactions have ended. In a checkpoint they are no
+        // damage, because it has those that were open in its source.
+        let may_have_transactions = has_state_topic
             && marker.is_none()
             && matches!(StopMark::read(storage, root), Ok(Some(StopMark::Plain)));
-        Ok(RootFiles {
-            clean_mark,
-            may_have_transactions,
-            marker,
-            catalog: topics,
-            recovery_points,
-            log_starts,
-        })
+        Ok(RootFiles { clean_mark, may_have_transactions, marker, catalog, recovery_points, log_starts })
     }
 
     /// Verifies one partition, and starts over if a writer opens a cleanly closed store meanwhile. `entry` is set if
@@ -244,19 +244,17 @@ impl StoreVerifier<'_> {
         if clean && root_files.may_have_transactions {
             report_open_transactions(self.storage, &dir, &hints, self.report)?;
         }
-        // What the other files say about the log, which the check compares with its segments. `tail` is set in a
-        // checkpoint: the base offset and the length of the last segment.
+        // In a checkpoint, the marker has the base offset and the length of the last segment.
+        let tail =
+            root_files.marker.as_ref().and_then(|marker| marker.tails.get(&format!("{name}-{partition}")));
+        // `verify` compares the segments with what the other files say about the log.
         let claims = Claims {
             hints,
             unsynced_window: entry.and_then(|entry| entry.config.unsynced_window()),
-            tail: root_files
-                .marker
-                .as_ref()
-                .and_then(|m| m.tails.get(&format!("{name}-{partition}")))
-                .copied(),
+            tail: tail.copied(),
             lock_holder: self.lock_holder,
         };
-        let findings = self.report.findings();
+        let findings_before = self.report.findings();
         let verified = verify(self.disk, &dir, claims, self.report)
             .and_then(|()| self.verify_small_files(&dir))
             .and_then(|()| self.verify_metadata(&dir, entry));
@@ -274,8 +272,8 @@ impl StoreVerifier<'_> {
         }
         // If the topic was deleted in the meantime, the findings may concern its removal, or a new topic with
         // the same name.
-        if self.report.findings() != findings && !self.still_exists(name, partition, entry)? {
-            self.report.withdraw_since(findings);
+        if self.report.findings() != findings_before && !self.still_exists(name, partition, entry)? {
+            self.report.withdraw_since(findings_before);
         }
         (self.progress)(self.report.bytes);
         Ok(())
@@ -307,25 +305,39 @@ impl StoreVerifier<'_> {
         Ok(())
     }
 
-    /// Returns `true` if the partition still belongs to the topic that was verified. `was` is the catalog entry that
-    /// the topic had then, or `None` for a broker's topic.
-    fn still_exists(&self, name: &TopicName, partition: u32, was: Option<&CatalogEntry>) -> Result<bool> {
-        let Some(was) = was else {
-            let is_listed = || -> Result<bool> {
-                let entries = list_root(self.storage, self.root)?;
-                Ok(entries.iter().filter_map(parse_dir).any(|dir| dir == (name.clone(), partition)))
-            };
-            // The directory can be that of a topic that was created after the catalog was read.
-            let is_new = || {
-                let is_ours = |entry: &CatalogEntry| entry.state != TopicState::Foreign;
-                Catalog::read(self.storage, self.root)
-                    .is_ok_and(|now| now.topics.get(name).is_some_and(is_ours))
-            };
-            // List again at the end, because such a new topic may have been deleted again before the catalog was read.
-            return Ok(is_listed()? && !is_new() && is_listed()?);
-        };
+    /// Returns `true` if the partition still belongs to the topic that was verified. `verified` is the catalog entry
+    /// that the topic had then, or `None` for a broker's topic.
+    fn still_exists(
+        &self,
+        name: &TopicName,
+        partition: u32,
+        verified: Option<&CatalogEntry>,
+    ) -> Result<bool> {
+        let Some(verified) = verified else { return self.is_still_unlisted(name, partition) };
         let catalog = Catalog::read(self.storage, self.root)?;
-        let now = catalog.topics.get(name).filter(|now| now.state == TopicState::Ready && now.id == was.id);
-        Ok(now.is_some_and(|now| partition < now.config.partitions))
+        let Some(current) = catalog.topics.get(name) else { return Ok(false) };
+        let is_same_topic = current.state == TopicState::Ready && current.id == verified.id;
+        Ok(is_same_topic && partition < current.config.partitions)
+    }
+
+    /// Returns `true` if the directory of a broker's partition still exists, and does not belong to a topic that this
+    /// crate has created since the catalog was read.
+    fn is_still_unlisted(&self, name: &TopicName, partition: u32) -> Result<bool> {
+        if !self.has_dir(name, partition)? {
+            return Ok(false);
+        }
+        let is_ours = |entry: &CatalogEntry| entry.state != TopicState::Foreign;
+        let is_new_topic = Catalog::read(self.storage, self.root)
+            .is_ok_and(|catalog| catalog.topics.get(name).is_some_and(is_ours));
+        if is_new_topic {
+            return Ok(false);
+        }
+        // List again, because a new topic may have been deleted between the first listing and the read of the catalog.
+        self.has_dir(name, partition)
+    }
+
+    fn has_dir(&self, name: &TopicName, partition: u32) -> Result<bool> {
+        let entries = list_root(self.storage, self.root)?;
+        Ok(entries.iter().filter_map(parse_dir).any(|dir| dir == (name.clone(), partition)))
     }
 }

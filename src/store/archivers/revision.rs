@@ -72,7 +72,8 @@ impl StoreInner {
         let writer = if self.env.is_read_only() { Some(self.writer()) } else { None };
         // Only a read-only store has a watcher. It reads the topics again if the writer's lock or files have changed.
         if let Some(watcher) = self.env.watcher() {
-            if before.is_none_or(|before| before.writer != writer) {
+            let has_writer_changed = before.is_none_or(|before| before.writer != writer);
+            if has_writer_changed {
                 self.follow_topics(None).ok()?;
             }
             let partitions = self.topics.sorted().iter().map(|topic| topic.partitions() as usize).sum();
@@ -85,7 +86,8 @@ impl StoreInner {
         for topic in &topics {
             for partition in 0..topic.partitions().cast_signed() {
                 let log = topic.opened_log(partition).or_else(|| topic.log(partition).ok())?;
-                // A broker can add topics without changing the catalog, so its logs have no revision.
+                // A log that is no longer in use, or that a broker has created, gives no revision: a broker can add
+                // topics without changing the catalog.
                 if !log.is_in_use() || !log.is_created_here() {
                     return None;
                 }
@@ -93,6 +95,7 @@ impl StoreInner {
             }
         }
         if let Some(watcher) = self.env.watcher() {
+            // In a read-only store, read what the writer has appended, so that the ends of the logs are current.
             watcher.refresh_changed(&logs).ok()?;
         }
         Some(Revision {
@@ -110,11 +113,8 @@ impl StoreInner {
         let root = &self.env.root;
         let stamp = |name| {
             let file = storage.open(&root.join(name), Open::Read).ok()?;
-            Some(FileStamp {
-                inode: file.id().1,
-                len: file.len().ok()?,
-                modified_ms: file.modified_ms().ok()?,
-            })
+            let (_device, inode) = file.id();
+            Some(FileStamp { inode, len: file.len().ok()?, modified_ms: file.modified_ms().ok()? })
         };
         WriterStamp {
             may_run: storage.may_be_locked(&root.join(LOCK_FILE)),

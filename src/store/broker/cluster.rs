@@ -51,27 +51,31 @@ pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Res
     sort_by_key(&mut logs, |(base, _)| *base);
 
     let name = compact_string(topic);
-    let mut found = InCluster::Missing;
-    // `next` is the first offset of the metadata log that is not applied yet. The snapshot is read first, with `is_log`
-    // false.
-    let mut next = snapshot.map_or(0, |(end, _)| end);
-    let logs = logs.into_iter().map(|(_, file)| (file, true));
-    for (entry, is_log) in snapshot.map(|(_, file)| (file, false)).into_iter().chain(logs) {
+    let mut state = InCluster::Missing;
+    // The first offset of the metadata log that is not applied yet.
+    let mut next_offset = snapshot.map_or(0, |(end, _)| end);
+    let snapshot_file = snapshot.map(|(_, file)| (file, MetadataFile::Snapshot));
+    let segment_files = logs.into_iter().map(|(_, file)| (file, MetadataFile::Segment));
+    for (entry, kind) in snapshot_file.into_iter().chain(segment_files) {
         let file = storage.open(&dir.join(&entry.name), Open::Read)?;
         let mut scan = Scan::new(file.as_ref(), 0, entry.len);
         loop {
+            // `true`: verify the checksum of each batch.
             let (position, header) = match scan.next(true)? {
                 ScanStep::Batch { position, header } => (position, header),
                 ScanStep::End => break,
                 ScanStep::Bad { .. } => return Ok(InCluster::Unknown),
             };
-            // Skip the batches that the snapshot covers. After a gap in the log, the state is unknown.
-            if is_log && header.next_offset() <= next {
-                continue;
-            } else if is_log && header.base_offset > next {
-                return Ok(InCluster::Unknown);
-            } else if is_log {
-                next = header.next_offset();
+            if kind == MetadataFile::Segment {
+                let is_applied = header.next_offset() <= next_offset;
+                if is_applied {
+                    continue;
+                }
+                let follows_gap = header.base_offset > next_offset;
+                if follows_gap {
+                    return Ok(InCluster::Unknown);
+                }
+                next_offset = header.next_offset();
             }
             let Ok(records) = decompress(&header, scan.batch(position, &header)?) else {
                 return Ok(InCluster::Unknown);
@@ -80,12 +84,20 @@ pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Res
                 continue;
             }
             for record in RecordIter::new(&records) {
-                found = record.value.and_then(|value| apply_record(found, &name, value)).unwrap_or(found);
+                if let Some(changed) = record.value.and_then(|value| apply_record(state, &name, value)) {
+                    state = changed;
+                }
             }
         }
     }
     // With neither a snapshot nor a batch, the log says nothing.
-    Ok(if next == 0 { InCluster::Unknown } else { found })
+    Ok(if next_offset == 0 { InCluster::Unknown } else { state })
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum MetadataFile {
+    Snapshot,
+    Segment,
 }
 
 /// A snapshot has the name `END-EPOCH.checkpoint`.
@@ -106,18 +118,19 @@ fn compact_string(topic: &TopicName) -> Vec<u8> {
 /// Applies the metadata record `value` to the state of the topic with the encoded `name`. Returns `None` if the record
 /// is about something else.
 fn apply_record(before: InCluster, name: &[u8], value: &[u8]) -> Option<InCluster> {
+    // A value begins with three bytes: 1, the type of the record, and the version of that type.
     let ([1, kind, _], fields) = value.split_first_chunk()? else { return None };
-    let id_in = |bytes: &[u8]| bytes.first_chunk().copied().map(TopicId::of_bytes);
+    let leading_id = |bytes: &[u8]| bytes.first_chunk().copied().map(TopicId::of_bytes);
     // A topic record begins with the name and the id, a partition record with the number and the topic id, and a
     // deletion with the id.
     match (*kind, before) {
-        (TOPIC, _) => Some(InCluster::Exists { id: id_in(fields.strip_prefix(name)?)?, partitions: 0 }),
+        (TOPIC, _) => Some(InCluster::Exists { id: leading_id(fields.strip_prefix(name)?)?, partitions: 0 }),
         (PARTITION, InCluster::Exists { id, partitions }) => {
-            let (number, rest) = fields.split_first_chunk()?;
+            let (number, after_number) = fields.split_first_chunk()?;
             let partitions = partitions.max(u32::from_be_bytes(*number).saturating_add(1));
-            (id_in(rest)? == id).then_some(InCluster::Exists { id, partitions })
+            (leading_id(after_number)? == id).then_some(InCluster::Exists { id, partitions })
         }
-        (DELETION, InCluster::Exists { id, .. }) if id_in(fields)? == id => Some(InCluster::Missing),
+        (DELETION, InCluster::Exists { id, .. }) if leading_id(fields)? == id => Some(InCluster::Missing),
         _ => None,
     }
 }

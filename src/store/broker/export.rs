@@ -96,20 +96,20 @@ impl Store {
         self.shared().check_writable()?;
         let topic = self.shared().topics.get(topic)?;
         let broker = Broker::lock(&self.shared().env, log_dir.as_ref(), &topic.name)?;
-        let found = broker.check_target(&topic)?;
-        // First copy all partitions under temporary names, which changes nothing for the broker. `done` counts what was
-        // copied. Then put the copies in place.
-        let (prepared, done) = topic.env.retried_after_skip(|| {
-            let mut done = found.report();
-            let prepared = broker.prepare(&topic, &mut done);
+        let target = broker.check_target(&topic)?;
+        // First copy all partitions under temporary names, which changes nothing for the broker. The copy starts over
+        // if an empty partition skips to a later offset meanwhile. Then put the copies in place.
+        let (prepared, report) = topic.env.retried_after_skip(|| {
+            let mut report = target.report();
+            let prepared = broker.prepare(&topic, &mut report);
             if prepared.is_err() {
                 broker.remove_copies(topic.partitions());
                 topic.check_not_deleted()?;
             }
-            Ok((prepared?, done))
+            Ok((prepared?, report))
         })?;
         broker.exchange(&prepared)?;
-        Ok(done)
+        Ok(report)
     }
 }
 
@@ -133,21 +133,21 @@ impl Broker<'_> {
             read_offsets(self.storage, &self.root.join(name))?;
         }
         let here = topic.partitions();
-        let Some(found) = self.find_topic()? else {
+        let Some(broker_topic) = self.find_topic()? else {
             return self.refuse(format!(
                 "the broker does not have the topic; start the broker, create the topic with {here} partitions, \
                  and stop the broker"
             ));
         };
-        let there = found.partitions;
+        let there = broker_topic.partitions;
         if there != here {
             return self.refuse(format!(
                 "the broker's topic has {there} partitions, but this one has {here}; delete it on the broker, \
                  and create it with {here}"
             ));
         }
-        let ours = Catalog::read(self.storage, &self.root)?;
-        if ours.topics.get(&topic.name).is_some_and(|entry| entry.state == TopicState::Ready) {
+        let catalog_in_target = Catalog::read(self.storage, &self.root)?;
+        if catalog_in_target.topics.get(&topic.name).is_some_and(|entry| entry.state == TopicState::Ready) {
             return self
                 .refuse("the directory belongs to another store, not to a broker; use Store::checkpoint");
         }
@@ -160,7 +160,7 @@ impl Broker<'_> {
                  that this process creates; run this as that user or as root"
             ));
         }
-        Ok(found)
+        Ok(broker_topic)
     }
 
     /// Returns an error if the broker has a topic whose name differs from this one only in `.` and `_`. Kafka rejects
@@ -170,7 +170,7 @@ impl Broker<'_> {
         let mut topics = list_root(self.storage, &self.root)?
             .into_iter()
             .filter_map(|entry| parse_dir(&entry))
-            .map(|dir| dir.0);
+            .map(|(topic, _)| topic);
         match topics.find(|other| *other != self.topic && in_metrics(other) == in_metrics(&self.topic)) {
             Some(other) => self.refuse(format!(
                 "the broker has a topic \"{other}\", and Kafka does not allow names that differ only in '.' and \
@@ -228,21 +228,21 @@ impl Broker<'_> {
             ));
         }
         let dir = self.dir(partition);
-        let LogSnapshot { sealed, last, position, log_start, .. } = &snapshot;
+        let LogSnapshot { sealed, last, position: last_len, log_start, .. } = &snapshot;
         // After a compaction, offsets have gaps.
         let contiguous = log.is_created_here() && sealed.iter().all(|segment| segment.is_contiguous());
         let mut copier = SegmentCopier { broker: self, contiguous, expected: None, done };
         let mut bases = Vec::new();
-        // Of the last segment, only the first `position` bytes belong to the snapshot.
-        let segments = sealed.iter().map(|segment| (segment, segment.written())).chain([(last, *position)]);
+        // Of the last segment, only the first `last_len` bytes belong to the snapshot.
+        let segments = sealed.iter().map(|segment| (segment, segment.written())).chain([(last, *last_len)]);
         for (segment, len) in segments {
             copier.segment(&segment_source(segment, len)?, &dir.join(name::log(segment.base()) + CLEANED))?;
             bases.push(segment.base());
         }
         self.storage.sync_dir(&dir)?;
-        let first = bases.first().copied().unwrap_or_default();
-        let start = first.max(*log_start);
-        Ok(Prepared { partition, bases, start, starts_inside_segment: start > first })
+        let first_base = bases.first().copied().unwrap_or_default();
+        let start = first_base.max(*log_start);
+        Ok(Prepared { partition, bases, start, starts_inside_segment: start > first_base })
     }
 
     /// Removes the files that [`Broker::prepare`] has created. Errors are ignored, because the broker removes
@@ -262,6 +262,8 @@ impl Broker<'_> {
         // Without the marker of a clean shutdown, the broker checks all files when it starts.
         remove_if_exists(self.storage, &self.root.join(CLEAN_SHUTDOWN))?;
         self.storage.sync_dir(&self.root)?;
+        // A broker takes the base offset of the first segment for the log start, unless its offset file has a later
+        // one.
         let starts = prepared.iter().filter(|partition_copy| partition_copy.starts_inside_segment);
         let starts = starts
             .map(|partition_copy| {
@@ -312,12 +314,12 @@ impl Broker<'_> {
             let log = name::log(base);
             storage.rename(&dir.join(log.clone() + from), &dir.join(log + to))
         };
-        let Some((first, others)) = copy.bases.split_first() else { return Ok(()) };
-        for base in others.iter().rev() {
+        let Some((first_base, later_bases)) = copy.bases.split_first() else { return Ok(()) };
+        for base in later_bases.iter().rev() {
             rename(*base, CLEANED, SWAP)?;
         }
         storage.sync_dir(&dir)?;
-        rename(*first, CLEANED, SWAP)?;
+        rename(*first_base, CLEANED, SWAP)?;
         storage.sync_dir(&dir)?;
         // The files are renamed in order. When it starts, the broker removes files with final names that
         // follow a segment whose swap is not complete.

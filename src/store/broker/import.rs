@@ -10,10 +10,10 @@ use std::path::Path;
 
 use crate::config::TopicConfig;
 use crate::error::Result;
-use crate::log::OpenHints;
 use crate::log::offset_files::{
     LEADER_EPOCHS, LOG_STARTS, Offsets, RECOVERY_POINTS, epochs_text, read_offsets,
 };
+use crate::log::{LogEnv, OpenHints};
 use crate::segment::name::{self, SegmentFile};
 use crate::sorted::sort_by_key;
 use crate::storage::{Entry, Open, read_small, write_new};
@@ -99,34 +99,19 @@ impl StoreInner {
         let mut catalog = self.change_catalog("Store::take_from_broker")?;
         self.check_new(&mut catalog, name)?;
         let broker = Broker::lock(&self.env, dir, name)?;
-        let found = broker.check_source()?;
-        let partitions = found.partitions;
-        let mut done = found.report();
+        let source = broker.check_source()?;
+        let partitions = source.partitions;
+        let mut report = source.report();
         let config = broker.with_source_protections(config.partitions(partitions))?;
         config.validate()?;
-        let id = found.id.map_or_else(TopicId::random, Ok)?;
+        let id = match source.id {
+            Some(id) => id,
+            None => TopicId::random()?,
+        };
         let entry = CatalogEntry { id, state: TopicState::Foreign, config };
-        // The closure copies the partitions, and returns the hints for opening each.
-        let open_transaction = self.import(&mut catalog, name, entry, || {
-            let starts = read_offsets(broker.storage, &broker.root.join(LOG_STARTS))?;
-            let ends = read_offsets(broker.storage, &broker.root.join(RECOVERY_POINTS))?;
-            let take = |partition: u32| {
-                let key = (name.to_string(), partition.cast_signed());
-                let log_start = starts.get(&key).copied();
-                broker.import_partition(
-                    partition,
-                    log_start,
-                    ends.get(&key).copied(),
-                    &id,
-                    &partition_dir(&self.env, name, partition),
-                    &mut done,
-                )?;
-                // The broker's offset files are not trusted, so opening the copy checks every byte.
-                Ok(OpenHints { log_start, ..OpenHints::default() })
-            };
-            (0..partitions).map(take).collect()
-        })?;
-        Ok(TransferReport { open_transaction, ..done })
+        let copy = || broker.import_partitions(&self.env, partitions, &id, &mut report);
+        let open_transaction = self.import(&mut catalog, name, entry, copy)?;
+        Ok(TransferReport { open_transaction, ..report })
     }
 
     /// Adds a topic whose directories `copy` fills. Until the copy is complete the catalog lists the topic as deleted,
@@ -140,6 +125,7 @@ impl StoreInner {
     ) -> Result<Option<OpenTransaction>> {
         let storage = self.env.storage.as_ref();
         check_empty(&self.env, name, 0..entry.config.partitions)?;
+        // Delete the offsets that groups have committed for an earlier topic with this name.
         self.groups.forget_topic(name.as_str())?;
         let unfinished = CatalogEntry { state: TopicState::Deleting, ..entry.clone() };
         catalog.topics.insert(name.clone(), unfinished.clone());
@@ -148,11 +134,12 @@ impl StoreInner {
             catalog.topics.insert(name.clone(), entry);
             catalog.write(storage).map(|()| opened)
         });
-        let (topic, open) = opened.inspect_err(|_| self.undo_import(catalog, name, unfinished))?;
+        let (topic, open_transaction) =
+            opened.inspect_err(|_| self.undo_import(catalog, name, unfinished))?;
         self.env.quota.add(topic.opened_logs().iter().map(|(_, log)| log.size_bytes()).sum());
         self.topics.insert(&topic);
         self.size_reserve();
-        Ok(open)
+        Ok(open_transaction)
     }
 
     /// Saves the log start offsets of a copied topic and opens all its partitions. Returns the topic and its first open
@@ -163,9 +150,9 @@ impl StoreInner {
         entry: &CatalogEntry,
         hints: Vec<OpenHints>,
     ) -> Result<(Arc<TopicInner>, Option<OpenTransaction>)> {
-        let start =
+        let log_start_entry =
             |(partition, hints): (i32, &OpenHints)| Some(((name.to_string(), partition), hints.log_start?));
-        let starts: Offsets = (0..).zip(&hints).filter_map(start).collect();
+        let starts: Offsets = (0..).zip(&hints).filter_map(log_start_entry).collect();
         self.env.storage.sync_dir(&self.env.root)?;
         self.offset_files.forget(name)?;
         // No log is open yet, so there is nothing to publish the starts to.
@@ -180,26 +167,27 @@ impl StoreInner {
         in_parallel(self.env.pool.threads_max(), &partitions, |partition| {
             topic.open(i32::try_from(*partition).unwrap_or(i32::MAX)).map(drop)
         })?;
-        let mut first = None;
+        let mut first_open = None;
         for (partition, log) in topic.opened_logs() {
-            let open = log.producers.open_transactions()?.into_iter().next();
-            first = first.or(open.map(|(producer_id, first_offset)| OpenTransaction {
-                partition,
-                producer_id,
-                first_offset,
-            }));
+            let open_in_partition = log.producers.open_transactions()?.into_iter().next();
+            if first_open.is_none()
+                && let Some((producer_id, first_offset)) = open_in_partition
+            {
+                first_open = Some(OpenTransaction { partition, producer_id, first_offset });
+            }
         }
-        Ok((Arc::new(topic), first))
+        Ok((Arc::new(topic), first_open))
     }
 
-    /// Removes what was copied. If this fails, the next open does it.
+    /// Rolls back an import: writes `entry`, which lists the topic as deleted, and removes the copied directories. If
+    /// this fails, the next open does it.
     fn undo_import(&self, catalog: &mut Catalog, name: &TopicName, entry: CatalogEntry) {
         catalog.topics.insert(name.clone(), entry);
         if catalog.write(self.env.storage.as_ref()).is_ok()
-            && let Ok(left) = self.finish_deletion(catalog, name)
+            && let Ok(renamed_dirs) = self.finish_deletion(catalog, name)
         {
             // The next open removes what could not be removed now.
-            for dir in &left {
+            for dir in &renamed_dirs {
                 let _ = remove_partition_dir(self.env.storage.as_ref(), dir);
             }
         }
@@ -219,7 +207,7 @@ impl Broker<'_> {
     /// Returns the broker's topic if it can be copied: the broker was shut down cleanly, and each partition has a
     /// segment and no unfinished swap.
     fn check_source(&self) -> Result<BrokerTopic> {
-        let Some(found) = self.find_topic()? else {
+        let Some(broker_topic) = self.find_topic()? else {
             return self.refuse("the broker does not have the topic");
         };
         let entries = self.storage.list(&self.root)?;
@@ -229,23 +217,45 @@ impl Broker<'_> {
                  Store::open, which recovers it",
             );
         }
-        for partition in 0..found.partitions {
+        for partition in 0..broker_topic.partitions {
             let files = self.files(partition)?;
-            let kind = |file: &&Entry, kind: fn(SegmentFile) -> bool| {
-                SegmentFile::parse(&file.name).is_some_and(kind)
-            };
-            if let Some(swap) = files.iter().find(|file| kind(file, |kind| kind == SegmentFile::Swap)) {
+            let is_swap = |file: &&Entry| SegmentFile::parse(&file.name) == Some(SegmentFile::Swap);
+            let is_log = |file: &Entry| matches!(SegmentFile::parse(&file.name), Some(SegmentFile::Log(_)));
+            if let Some(swap) = files.iter().find(is_swap) {
                 return self.refuse(format!(
                     "{} is left from an interrupted operation; start the broker once, \
                      which finishes it",
                     swap.name
                 ));
             }
-            if !files.iter().any(|file| kind(&file, |kind| matches!(kind, SegmentFile::Log(_)))) {
+            if !files.iter().any(is_log) {
                 return self.refuse(format!("{}-{partition} has no segment file", self.topic));
             }
         }
-        Ok(found)
+        Ok(broker_topic)
+    }
+
+    /// Copies all partitions of the topic into the store of `env`, and returns the hints for opening each.
+    fn import_partitions(
+        &self,
+        env: &LogEnv,
+        partitions: u32,
+        id: &TopicId,
+        report: &mut TransferReport,
+    ) -> Result<Vec<OpenHints>> {
+        let log_starts = read_offsets(self.storage, &self.root.join(LOG_STARTS))?;
+        let recovery_points = read_offsets(self.storage, &self.root.join(RECOVERY_POINTS))?;
+        let mut hints = Vec::new();
+        for partition in 0..partitions {
+            let key = (self.topic.to_string(), partition.cast_signed());
+            let log_start = log_starts.get(&key).copied();
+            let synced_to = recovery_points.get(&key).copied();
+            let to = partition_dir(env, &self.topic, partition);
+            self.import_partition(partition, log_start, synced_to, id, &to, report)?;
+            // The broker's offset files are not trusted, so opening the copy checks every byte.
+            hints.push(OpenHints { log_start, ..OpenHints::default() });
+        }
+        Ok(hints)
     }
 
     /// Copies one partition of the broker into the directory `to`. `synced_to` is the broker's recovery point: a log
@@ -269,7 +279,7 @@ impl Broker<'_> {
             }
         }
         sort_by_key(&mut logs, |(base, _)| *base);
-        let first = logs.first().map_or(0, |(base, _)| *base);
+        let first_base = logs.first().map_or(0, |(base, _)| *base);
         storage.create_dir(to)?;
         // A broker's log may be compacted, so gaps between offsets are accepted.
         let mut copier = SegmentCopier { broker: self, contiguous: false, expected: None, done };
@@ -280,8 +290,9 @@ impl Broker<'_> {
             copier.segment(&source, &to.join(name::log(base)))?;
         }
         // `expected` is now the end of the copied log.
-        if let Some((end, synced_to)) =
-            copier.expected.zip(synced_to).filter(|(end, synced_to)| end < synced_to)
+        if let Some(end) = copier.expected
+            && let Some(synced_to) = synced_to
+            && end < synced_to
         {
             return self.refuse(format!(
                 "{}-{partition} lacks the offsets {end}..{synced_to}, which the broker had synced; bring its last \
@@ -289,9 +300,11 @@ impl Broker<'_> {
                 self.topic
             ));
         }
-        let start = log_start.unwrap_or(first).max(first);
+        let start = log_start.unwrap_or(first_base).max(first_base);
         write_new(storage, &to.join(METADATA), id.metadata().as_bytes())?;
+        // The only entry says that leader epoch 0 begins at the log start.
         write_new(storage, &to.join(LEADER_EPOCHS), epochs_text(&[(0, start)]).as_bytes())?;
+        // Copy the small files that describe the whole topic. Only the directory of a store has them.
         for file in SmallFile::of_topic() {
             if let Some(bytes) = read_small(storage, &from.join(file.name))? {
                 write_new(storage, &to.join(file.name), &file.of_stale_copy(&bytes))?;

@@ -124,11 +124,11 @@ impl<'s> Broker<'s> {
             Err(error) if error.is_not_found() => return refuse("the directory does not exist"),
             root => root?,
         };
-        let store = storage.canonical(&env.root)?;
-        if root.starts_with(&store) {
+        let store_root = storage.canonical(&env.root)?;
+        if root.starts_with(&store_root) {
             return refuse("the directory is the store itself, or inside it");
         }
-        if store.starts_with(&root) {
+        if store_root.starts_with(&root) {
             return refuse(
                 "the store is inside the broker's directory, where a broker accepts only its own files; move \
                  the store to another place",
@@ -154,13 +154,13 @@ impl<'s> Broker<'s> {
     /// and a store's catalog, or else against the offset files.
     pub(super) fn find_topic(&self) -> Result<Option<BrokerTopic>> {
         let entries = list_root(self.storage, &self.root)?;
-        let mut found = partition_dirs(self.storage, &self.root, &entries, &Catalog::empty(&self.root))?;
-        let Some(found) = found.remove(&self.topic) else { return Ok(None) };
+        let mut dirs = partition_dirs(self.storage, &self.root, &entries, &Catalog::empty(&self.root))?;
+        let Some(numbers) = dirs.remove(&self.topic) else { return Ok(None) };
         // The partitions must be 0, 1, 2 and so on, without a hole.
-        if let Some((missing, _)) = (0..).zip(&found).find(|(expected, found)| expected != *found) {
+        if let Some((missing, _)) = (0..).zip(&numbers).find(|(expected, number)| expected != *number) {
             return self.refuse_missing_partition(missing, "");
         }
-        let partitions = found.len() as u32;
+        let partitions = numbers.len() as u32;
         let mut id = self.common_id(partitions)?;
         // The directory may be that of a store. Its catalog counts unless it has another topic id.
         let catalog = Catalog::read(self.storage, &self.root)?;
@@ -168,9 +168,11 @@ impl<'s> Broker<'s> {
         // A cluster does not know the topics that a store has created in its directory.
         let is_of_store = entry.is_some_and(|entry| entry.state == TopicState::Ready);
         // The number of partitions according to the cluster's metadata, if it has this topic with the same id.
-        let in_cluster = match cluster::find(self.storage, &self.root, &self.topic)? {
-            InCluster::Exists { id: theirs, partitions } if id.is_none_or(|id| id == theirs) => {
-                id = Some(theirs);
+        let partitions_in_cluster = match cluster::find(self.storage, &self.root, &self.topic)? {
+            InCluster::Exists { id: cluster_topic_id, partitions }
+                if id.is_none_or(|id| id == cluster_topic_id) =>
+            {
+                id = Some(cluster_topic_id);
                 Some(partitions)
             }
             InCluster::Unknown => None,
@@ -183,23 +185,30 @@ impl<'s> Broker<'s> {
                 ));
             }
         };
-        let is_certain = is_of_store || in_cluster.is_some();
-        let known = in_cluster.max(entry.map(|entry| entry.config.partitions));
-        if let Some(known) = known.filter(|known| *known > partitions) {
+        let is_certain = is_of_store || partitions_in_cluster.is_some();
+        let partitions_in_catalog = entry.map(|entry| entry.config.partitions);
+        if let Some(known) = partitions_in_cluster.max(partitions_in_catalog)
+            && known > partitions
+        {
             return self.refuse_missing_partition(
                 partitions,
                 &format!(", because the topic has {known} partitions"),
             );
         }
-        if is_certain {
-            return Ok(Some(BrokerTopic { partitions, id, is_certain }));
+        if !is_certain {
+            self.check_no_higher_partition(partitions)?;
         }
-        // The number is not known. The offset files can still prove that a higher partition exists.
+        Ok(Some(BrokerTopic { partitions, id, is_certain }))
+    }
+
+    /// Returns an error if the offset files prove that the topic has more than `partitions` partitions.
+    fn check_no_higher_partition(&self, partitions: u32) -> Result<()> {
         for name in [RECOVERY_POINTS, HIGH_WATERMARKS] {
             // These files are only hints, so a damaged one is no reason to refuse the copy.
             let offsets = read_offsets(self.storage, &self.root.join(name)).unwrap_or_default();
-            let is_beyond =
-                |(topic, n): &(String, i32)| topic == self.topic.as_str() && *n >= partitions as i32;
+            let is_beyond = |(topic, number): &(String, i32)| {
+                topic == self.topic.as_str() && *number >= partitions as i32
+            };
             if let Some((_, last)) = offsets.keys().rfind(|key| is_beyond(key)) {
                 return self.refuse_missing_partition(
                     partitions,
@@ -207,16 +216,16 @@ impl<'s> Broker<'s> {
                 );
             }
         }
-        Ok(Some(BrokerTopic { partitions, id, is_certain }))
+        Ok(())
     }
 
     /// Returns the topic id in the partitions' metadata, or `None` if none has one. Returns an error if they differ.
     fn common_id(&self, partitions: u32) -> Result<Option<TopicId>> {
-        let mut first = None;
+        let mut first_with_id = None;
         for partition in 0..partitions {
             let text = read_small(self.storage, &self.dir(partition).join(METADATA))?;
             let Some(id) = text.and_then(|text| TopicId::of_metadata(&text)) else { continue };
-            let (other, expected) = *first.get_or_insert((partition, id));
+            let (other, expected) = *first_with_id.get_or_insert((partition, id));
             if id != expected {
                 return self.refuse(format!(
                     "partition {other} has the topic id {expected} and partition {partition} has {id}, so one is left \
@@ -224,7 +233,7 @@ impl<'s> Broker<'s> {
                 ));
             }
         }
-        Ok(first.map(|(_, id)| id))
+        Ok(first_with_id.map(|(_, id)| id))
     }
 
     #[cold]
@@ -278,14 +287,15 @@ impl SegmentCopier<'_> {
     /// Checks and copies all batches of a segment into a new file, and syncs it. Adapts their leader epochs and
     /// producer ids for another cluster. The directory is not synced.
     pub(super) fn segment(&mut self, from: &SegmentSource<'_>, to: &Path) -> Result<()> {
-        if self.contiguous && self.expected.is_some_and(|expected| expected != from.base) {
+        let has_gap_before = self.expected.is_some_and(|expected| expected != from.base);
+        if self.contiguous && has_gap_before {
             return self.damaged(from, 0, "the records before it are missing");
         }
         let mut next_offset = self.expected.unwrap_or(from.base).max(from.base);
         let file = self.broker.storage.open(to, Open::Truncate)?;
         let mut scan = Scan::new(from.file, 0, from.len).of_broker(from.base);
-        let mut out = Vec::new();
-        let mut written = 0;
+        let mut buffer = Vec::new();
+        let mut written_bytes = 0;
         loop {
             // `true`: verify the checksum of each batch.
             let (position, header) = match scan.next(true)? {
@@ -294,22 +304,24 @@ impl SegmentCopier<'_> {
                 ScanStep::Bad { position, why } => return self.damaged(from, position, why),
             };
             // A compressed message of an old format has only the offset of its last record.
-            let first = if header.is_legacy() { header.last_offset() } else { header.base_offset };
-            if first < next_offset || (from.contiguous && first != next_offset) {
+            let first_offset = if header.is_legacy() { header.last_offset() } else { header.base_offset };
+            let overlaps = first_offset < next_offset;
+            let has_forbidden_gap = from.contiguous && first_offset > next_offset;
+            if overlaps || has_forbidden_gap {
                 return self.damaged(from, position, "its offset does not follow the previous batch");
             }
             next_offset = header.next_offset();
-            let at = out.len();
-            out.extend_from_slice(scan.batch(position, &header)?);
-            move_to_another_cluster(out.get_mut(at..).unwrap_or_default(), &header);
+            let batch_start = buffer.len();
+            buffer.extend_from_slice(scan.batch(position, &header)?);
+            move_to_another_cluster(buffer.get_mut(batch_start..).unwrap_or_default(), &header);
             self.done.batches += 1;
-            if out.len() >= WRITE_CHUNK_BYTES {
-                file.write_at(&out, written)?;
-                written += out.len() as u64;
-                out.clear();
+            if buffer.len() >= WRITE_CHUNK_BYTES {
+                file.write_at(&buffer, written_bytes)?;
+                written_bytes += buffer.len() as u64;
+                buffer.clear();
             }
         }
-        file.write_at(&out, written)?;
+        file.write_at(&buffer, written_bytes)?;
         file.sync_data()?;
         self.done.segments += 1;
         self.done.bytes += from.len;

@@ -43,16 +43,17 @@ impl Checkpointer<'_> {
         // Open the logs and begin their snapshots before the locks are taken. Only logs that appear meanwhile are begun
         // under the locks.
         let mut logs = opened(&self.topics.sorted());
-        let mut begun: HashMap<u64, _> =
+        let mut begun_by_instance: HashMap<u64, _> =
             logs.iter().map(|log| (log.instance(), PendingSnapshot::begin(log))).collect();
         let (topics, catalog, pending) = {
             let _frozen = self.env.freeze_clock();
+            // No transaction is decided and no topic is changed while these guards are held.
             let _undecided = self.store.coordinator.hold_decisions();
             let catalog = self.store.catalog.lock();
             let topics = self.topics.sorted();
             let mut begin_snapshot = |topic: &TopicInner, partition| {
                 let log = topic.log_without_offset_check(partition)?;
-                begun.remove(&log.instance()).unwrap_or_else(|| PendingSnapshot::begin(&log))
+                begun_by_instance.remove(&log.instance()).unwrap_or_else(|| PendingSnapshot::begin(&log))
             };
             let mut pending: Vec<Vec<Result<PendingSnapshot>>> = topics
                 .iter()
@@ -68,10 +69,10 @@ impl Checkpointer<'_> {
         logs.retain(|log| !log.is_synced(log.log_end()));
         let threads = logs.len().div_ceil(LOGS_PER_THREAD);
         let _ = self.env.pool.for_each_on(threads, logs, |log| log.sync_all());
-        let finish = |pending: Vec<Result<PendingSnapshot>>| {
+        let finish_partitions = |pending: Vec<Result<PendingSnapshot>>| {
             pending.into_iter().map(|pending| pending?.finish()).collect()
         };
-        let topics = topics.into_iter().zip(pending.into_iter().map(finish)).collect();
+        let topics = topics.into_iter().zip(pending.into_iter().map(finish_partitions)).collect();
         Ok(Cut { topics, catalog, clean: self.store.may_count_as_clean() })
     }
 }

@@ -58,8 +58,8 @@ impl StoreInner {
     pub(in crate::store) fn note_deletion(&self, _locked: &Catalog, id: TopicId) -> bool {
         let written = DeletedTopics::read(&self.env).and_then(|DeletedTopics { count, ids }| {
             // Drop the oldest ids, so that there are at most `IDS_MAX` with the new one.
-            let kept = ids.iter().skip(ids.len().saturating_sub(IDS_MAX - 1));
-            let lines: String = kept.chain([&id]).map(|id| format!("{id}\n")).collect();
+            let newest = ids.iter().skip(ids.len().saturating_sub(IDS_MAX - 1));
+            let lines: String = newest.chain([&id]).map(|id| format!("{id}\n")).collect();
             FILE.write(
                 self.env.storage.as_ref(),
                 &self.env.root,

@@ -70,7 +70,8 @@ impl Marker {
         FILE.read(storage, root, parse)
     }
 
-    /// Replaces the marker file. The fields other than `tails` are encoded as lines of the same form as a tail.
+    /// Replaces the marker file. Each line is a name and two numbers. For a tail these are its base offset and length.
+    /// The other fields have their value, if any, in the first number, and 0 in the rest.
     pub(in crate::store) fn write(&self, storage: &dyn Storage, root: &Path) -> Result<()> {
         let mut lines = self.tails.clone();
         lines.extend(self.damaged.iter().map(|dir| (format!("{dir}{DAMAGED}"), (0, 0))));
@@ -147,7 +148,8 @@ fn parse(mut lines: Lines<'_>) -> Option<Marker> {
 /// an interrupted refresh, assigns a new `directory.id`, and removes the marker.
 pub(in crate::store) fn adopt(storage: &dyn Storage, root: &Path, leftovers: &[PathBuf]) -> Result<()> {
     for dir in leftovers {
-        remove_partition_dir(storage, dir).1?;
+        let (_freed_bytes, removed) = remove_partition_dir(storage, dir);
+        removed?;
     }
     let path = root.join(meta::FILE_NAME);
     let text = read_small(storage, &path)?.unwrap_or_default();

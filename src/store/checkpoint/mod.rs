@@ -159,10 +159,27 @@ impl StoreInner {
 /// can then leave a transaction in only some of its partitions until it is finished.
 fn has_new_transactions(target: &Target<'_>, topics: &[(Arc<TopicInner>, Vec<Result<LogSnapshot>>)]) -> bool {
     let has_grown = |(topic, snapshots): &(Arc<TopicInner>, Vec<Result<LogSnapshot>>)| {
-        let known = |now: &LogSnapshot| target.ends.ends.get(&(topic.name.to_string(), now.partition()));
-        snapshots.iter().flatten().any(|now| known(now) != Some(&now.end))
+        let end_in_copy =
+            |snapshot: &LogSnapshot| target.ends.ends.get(&(topic.name.to_string(), snapshot.partition()));
+        snapshots.iter().flatten().any(|snapshot| end_in_copy(snapshot) != Some(&snapshot.end))
     };
     topics.iter().any(|(topic, _)| topic.name.as_str() == STATE_TOPIC) && topics.iter().any(has_grown)
+}
+
+/// Adds to `catalog` the copy's entries of the topics whose settings the source has lost, so that the copy keeps them.
+fn keep_lost_settings(
+    target: &Target<'_>,
+    topics: &[(Arc<TopicInner>, Vec<Result<LogSnapshot>>)],
+    catalog: &mut SortedMap<TopicName, CatalogEntry>,
+) {
+    for (topic, _) in topics {
+        if !catalog.contains_key(&topic.name)
+            && let Some(entry) = target.catalog.topics.get(&topic.name)
+            && Some(entry.id) == topic.id()
+        {
+            catalog.insert(topic.name.clone(), entry.clone());
+        }
+    }
 }
 
 /// How often a checkpoint starts over with a new cut, because files of the cut can no longer be read. What was copied
@@ -189,13 +206,13 @@ impl CheckpointWriter<'_> {
     /// files.
     fn keep_previous(&mut self, topic: &TopicInner, partition: i32) {
         let dir = format!("{}-{partition}", topic.name);
-        let before = &self.target.marker;
-        self.marker.tails.extend(before.tails.get(&dir).map(|tail| (dir.clone(), *tail)));
-        if before.damaged.contains(&dir) {
+        let previous_marker = &self.target.marker;
+        self.marker.tails.extend(previous_marker.tails.get(&dir).map(|tail| (dir.clone(), *tail)));
+        if previous_marker.damaged.contains(&dir) {
             self.marker.damaged.insert(dir.clone());
         }
         // The other partitions can have transactions that this one lacks.
-        self.marker.is_mixed |= before.is_mixed;
+        self.marker.is_mixed |= previous_marker.is_mixed;
         self.ends.keep(&self.target.ends, &(topic.name.to_string(), partition));
         self.not_updated.push(dir);
     }
@@ -223,7 +240,7 @@ impl CheckpointWriter<'_> {
         let previous_tail = self.target.marker.tails.get(&dir).copied();
         // Both guards are held during the copy: the user's clock is not called, and no segment is renamed or removed.
         let _frozen = topic.env.freeze_clock();
-        let _names = snapshot.keep_file_names()?;
+        let _file_names = snapshot.keep_file_names()?;
         let copied = self.copier.copy_partition(
             &source.join(&dir),
             &self.target.root.join(&dir),
@@ -242,7 +259,9 @@ impl CheckpointWriter<'_> {
         }
         self.marker.tails.insert(dir, (snapshot.last.base(), snapshot.position));
         self.stale.extend(copied.stale);
-        self.damage = self.damage.take().or(copied.damage);
+        if self.damage.is_none() {
+            self.damage = copied.damage;
+        }
         Ok(())
     }
 }
@@ -280,28 +299,36 @@ impl<'s> Checkpointer<'s> {
             Err(error) => return Err(error),
         }
         let lock = storage.lock(&root.join(LOCK))?;
-        let mut changing = ChangingPartitions::new();
-        // An attempt returns `Ok(None)` if a new cut is needed. The last one has no `attempts_left`, and returns its
-        // error instead.
-        let mut attempt = |attempts_left| {
-            let copy_cut = || {
-                self.copy_cut(Target::open(storage, &root, &meta)?, &meta, &mut changing, attempts_left > 0)
-            };
-            match self.env.retried_after_skip(copy_cut) {
-                // A partition was recovered after the cut.
-                Err(error) if matches!(error.kind(), ErrorKind::Closed) && attempts_left > 0 => {
-                    self.store.check_open().map(|()| None)
-                }
-                filled => filled,
-            }
-        };
-        let done = (0..ATTEMPTS).rev().find_map(|attempts_left| attempt(attempts_left).transpose());
-        let done = done.unwrap_or_else(|| Err(self.changes_too_often()));
+        let copied = self.copy_with_retries(&root, &meta);
         // A copy contains no lock file. The file is removed before the lock is released. A process that waits
         // for the lock then notices that the file has no name any more.
         let unlocked = storage.remove_file(&root.join(LOCK)).and_then(|()| storage.sync_dir(&root));
         drop(lock);
-        done.and_then(|done| unlocked.map(|()| done))
+        let checkpoint = copied?;
+        unlocked?;
+        Ok(checkpoint)
+    }
+
+    /// Copies a cut into the locked directory `root`, and starts over with a new cut up to `ATTEMPTS` times.
+    fn copy_with_retries(&self, root: &Path, meta: &[u8]) -> Result<Checkpoint> {
+        let storage = self.env.storage.as_ref();
+        let mut changing = ChangingPartitions::new();
+        for attempt in 1..=ATTEMPTS {
+            let may_repeat = attempt < ATTEMPTS;
+            let copy_cut =
+                || self.copy_cut(Target::open(storage, root, meta)?, meta, &mut changing, may_repeat);
+            match self.env.retried_after_skip(copy_cut) {
+                Ok(Some(checkpoint)) => return Ok(checkpoint),
+                // A new cut is needed.
+                Ok(None) => {}
+                // Unless the store itself is closed, a partition was reopened after the cut.
+                Err(error) if matches!(error.kind(), ErrorKind::Closed) && may_repeat => {
+                    self.store.check_open()?
+                }
+                Err(error) => return Err(error),
+            }
+        }
+        Err(self.changes_too_often())
     }
 
     /// Takes a cut and copies it into `target`. Returns `None` if a new cut is needed, which happens only with
@@ -319,15 +346,7 @@ impl<'s> Checkpointer<'s> {
         let catalog_ms = self.catalog_ms()?;
         let deletions = Some(DeletedTopics::read(self.env)?.count);
         let Cut { mut topics, mut catalog, clean } = self.cut(changing)?;
-        for (topic, _) in &topics {
-            // If the source has lost the settings of a topic, the copy keeps them.
-            if !catalog.contains_key(&topic.name)
-                && let Some(entry) =
-                    target.catalog.topics.get(&topic.name).filter(|entry| Some(entry.id) == topic.id())
-            {
-                catalog.insert(topic.name.clone(), entry.clone());
-            }
-        }
+        keep_lost_settings(&target, &topics, &mut catalog);
         // Refuse before the copy is changed, if the refresh would remove data that the source has lost.
         self.check_no_topic_is_lost(&target, &catalog)?;
         self.check_not_rolled_back(&target, &topics, &catalog)?;
@@ -375,10 +394,10 @@ impl<'s> Checkpointer<'s> {
                 self.store.check_open()?;
 
                 // The partition was not copied. Decide whether the checkpoint goes on without it.
+                let is_topic_deleted =
+                    self.is_deleted(&topic) || matches!(error.kind(), ErrorKind::TopicDeleted { .. });
                 match error.kind() {
-                    _ if self.is_deleted(&topic)
-                        || matches!(error.kind(), ErrorKind::TopicDeleted { .. }) =>
-                    {
+                    _ if is_topic_deleted => {
                         writer.forget(&topic);
                         catalog.remove(&topic.name);
                         break;
@@ -403,7 +422,10 @@ impl<'s> Checkpointer<'s> {
         let CheckpointWriter { mut target, copier, ends, marker, stale, not_updated, damage } = writer;
         target.finish(&catalog, &ends, marker, clean)?;
         target.remove(&stale, &not_updated)?;
-        damage.map_or(Ok(Some(copier.done)), Err)
+        match damage {
+            Some(error) => Err(error),
+            None => Ok(Some(copier.done)),
+        }
     }
 
     /// Returns an error if the store has lost its catalog and lacks a topic of the copy. That topic may be lost too, so
@@ -446,7 +468,7 @@ impl<'s> Checkpointer<'s> {
             target.catalog.topics.get(name).map(|entry| entry.id)
                 == source_catalog.get(name).map(|entry| entry.id)
         };
-        let has_fewer = |name: &TopicName, entry: &CatalogEntry| {
+        let has_fewer_partitions = |name: &TopicName, entry: &CatalogEntry| {
             source_catalog.get(name).is_some_and(|now| now.config.partitions < entry.config.partitions)
         };
         let refuse = |topic: &TopicName, why: String| {
@@ -457,17 +479,22 @@ impl<'s> Checkpointer<'s> {
             Err(ErrorKind::Damaged { topic: topic.to_string(), partition: 0, why }.into())
         };
         let mut copied = target.catalog.topics.iter();
-        if let Some((name, _)) = copied.find(|(name, entry)| is_same_topic(name) && has_fewer(name, entry)) {
+        if let Some((name, _)) =
+            copied.find(|(name, entry)| is_same_topic(name) && has_fewer_partitions(name, entry))
+        {
             return refuse(name, "the topic has fewer partitions than in the checkpoint".to_owned());
         }
         // The remaining checks apply only if the refresh would remove a topic from the copy.
-        let Some(gone) = target.catalog.topics.keys().find(|name| !is_same_topic(name)) else {
+        let Some(removed_topic) = target.catalog.topics.keys().find(|name| !is_same_topic(name)) else {
             return Ok(());
         };
-        if self.catalog_ms()?.zip(target.marker.catalog_ms).is_some_and(|(now, then)| now < then) {
+        if let Some(catalog_ms) = self.catalog_ms()?
+            && let Some(previous_catalog_ms) = target.marker.catalog_ms
+            && catalog_ms < previous_catalog_ms
+        {
             let why =
                 "the store lacks this topic, and its logstead-topics is older than at the last checkpoint";
-            return refuse(gone, why.to_owned());
+            return refuse(removed_topic, why.to_owned());
         }
         let copier = PartitionCopier::new(target.storage, &target.root);
         for (topic, snapshots) in topics.iter().filter(|(topic, _)| is_same_topic(&topic.name)) {
@@ -478,19 +505,18 @@ impl<'s> Checkpointer<'s> {
                 if let Err(error) = copier.check_continues(&target.root.join(&dir), snapshot, *previous_tail)
                     && matches!(error.kind(), ErrorKind::Damaged { .. })
                 {
-                    return refuse(gone, format!("the store lacks this topic and also records of {dir}"));
+                    return refuse(
+                        removed_topic,
+                        format!("the store lacks this topic and also records of {dir}"),
+                    );
                 }
             }
         }
         // The marker of an earlier version has no count of deletions to compare with.
-        let Some(earlier) = target.marker.deletions else { return Ok(()) };
+        let Some(previous_deletions) = target.marker.deletions else { return Ok(()) };
         let deleted = DeletedTopics::read(self.env)?;
-        match target
-            .catalog
-            .topics
-            .iter()
-            .find(|(name, entry)| !is_same_topic(name) && deleted.excludes(entry.id, earlier))
-        {
+        let mut removed_topics = target.catalog.topics.iter().filter(|(name, _)| !is_same_topic(name));
+        match removed_topics.find(|(_, entry)| deleted.excludes(entry.id, previous_deletions)) {
             Some((name, _)) => {
                 refuse(name, "the store lacks this topic and has no note of its deletion".to_owned())
             }

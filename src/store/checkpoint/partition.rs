@@ -50,7 +50,7 @@ type Names = HashMap<String, Entry>;
 pub(super) struct PartitionCopier<'s> {
     storage: &'s dyn Storage,
     /// `false` once a hard link has failed.
-    links: bool,
+    can_link: bool,
     pub(super) done: Checkpoint,
     root: &'s Path,
 }
@@ -79,11 +79,11 @@ struct PartitionCopy<'p, 's> {
 
 impl<'s> PartitionCopier<'s> {
     pub(super) fn new(storage: &'s dyn Storage, root: &'s Path) -> Self {
-        PartitionCopier { storage, links: true, done: Checkpoint::default(), root }
+        PartitionCopier { storage, can_link: true, done: Checkpoint::default(), root }
     }
 
     pub(super) fn without_links(self) -> Self {
-        PartitionCopier { links: false, ..self }
+        PartitionCopier { can_link: false, ..self }
     }
 
     /// Returns an error if the source lacks records that the copy in `to` has. `previous_tail` is the partition's entry
@@ -129,28 +129,21 @@ impl<'s> PartitionCopier<'s> {
             Some(id) => Some(id.metadata().into_bytes()),
             None => read_small(source, &from.join(METADATA))?,
         };
-        // First plan and check. `cleaned` is the compaction state of the copy.
-        let (cleaned, in_copy) = self.clean_up_target(to, previous_tail.is_none(), metadata.as_deref())?;
+        // First plan and check.
+        let is_unknown = previous_tail.is_none();
+        let (cleaned_in_copy, in_copy) = self.clean_up_target(to, is_unknown, metadata.as_deref())?;
         // An interrupted checkpoint may have copied damage without recording that in the marker.
-        let rechecks = was_damaged || previous_tail.is_none();
+        let rechecks = was_damaged || is_unknown;
         let plan =
             DirectoryPair { in_source: &in_source, storage, to, in_copy: &in_copy, previous_tail, rechecks }
                 .plan(snapshot);
-        let Plan { mut parts, damage } = plan.map_err(|error| {
-            // A missing file is damage in a writable store. In a read-only store the writer may have removed it.
-            let is_lost = !snapshot.is_read_only() && (error.is_not_found() || error.is_corrupt());
-            match error.kind() {
-                ErrorKind::Damaged { .. } => error,
-                _ if is_lost || error.is_unreadable() => snapshot.damaged(error.to_string()),
-                _ => error,
-            }
-        })?;
+        let Plan { mut parts, damage } = plan.map_err(|error| as_source_damage(snapshot, error))?;
         // Then write: the small files, the segments, and the files that describe the segments.
         storage.create_dir(to)?;
-        if cleaned.sparse_below < snapshot.cleaned.sparse_below {
+        if cleaned_in_copy.sparse_below < snapshot.cleaned.sparse_below {
             // Record which segments may have gaps, before such a segment is copied.
-            let exchanges = cleaned.exchanges.max(snapshot.cleaned.exchanges);
-            Cleaned { needed_to: cleaned.needed_to, exchanges, swap: None, ..snapshot.cleaned }
+            let exchanges = cleaned_in_copy.exchanges.max(snapshot.cleaned.exchanges);
+            Cleaned { needed_to: cleaned_in_copy.needed_to, exchanges, swap: None, ..snapshot.cleaned }
                 .write(storage, to)?;
         }
         let mut copy =
@@ -167,13 +160,18 @@ impl<'s> PartitionCopier<'s> {
         } else {
             None
         };
-        copy.deferred = marker.as_ref().map(|_| Renames::default());
+        if marker.is_some() {
+            copy.deferred = Some(Renames::default());
+        }
         for part in &mut parts {
             copy.copy_segment(part)?;
         }
         copy.copy_metadata_files(&parts, &in_source)?;
-        if let Some((renames, marker)) = copy.deferred.take().zip(marker) {
-            renames.apply(storage, (root, to), marker, (snapshot.last.base(), snapshot.position))?;
+        if let Some(renames) = copy.deferred.take()
+            && let Some(marker) = marker
+        {
+            let tail = (snapshot.last.base(), snapshot.position);
+            renames.apply(storage, (root, to), marker, tail)?;
             copy.in_copy = names(storage, to)?;
         }
         // Last come the files that say which segments have no gaps, and the index by key.
@@ -182,12 +180,12 @@ impl<'s> PartitionCopier<'s> {
         }
         copy.key_index(&in_source);
         copy.sync_dir_if_dirty()?;
-        // `kept` has the base offsets whose files stay: those of the segments, and those from which records are known
-        // to be lost.
-        let mut kept: SortedSet<Offset> = parts.iter().map(|part| part.segment.base()).collect();
-        kept.extend(parts.iter().filter_map(|part| part.segment.lost_from()));
+        // `kept_bases` has the base offsets whose files stay: those of the segments, and those from which records are
+        // known to be lost.
+        let mut kept_bases: SortedSet<Offset> = parts.iter().map(|part| part.segment.base()).collect();
+        kept_bases.extend(parts.iter().filter_map(|part| part.segment.lost_from()));
         let damage = damage.map(|why| snapshot.damaged(format!("{why}, in the checkpoint too")));
-        Ok(CopiedPartition { stale: copy.stale(&kept, &in_source, snapshot.end), damage })
+        Ok(CopiedPartition { stale: copy.stale(&kept_bases, &in_source, snapshot.end), damage })
     }
 
     /// Cleans up after an interrupted checkpoint in `to`, and returns the directory's compaction state and its files.
@@ -211,7 +209,8 @@ impl<'s> PartitionCopier<'s> {
             listed => drop(listed?),
         }
         if is_unknown && read_small(storage, &to.join(METADATA))?.as_deref() != metadata {
-            return remove_partition_dir(storage, to).1.map(|()| Default::default());
+            let (_freed_bytes, removed) = remove_partition_dir(storage, to);
+            return removed.map(|()| Default::default());
         }
         Ok((renames::finish_exchange(storage, to)?, names(storage, to)?))
     }
@@ -276,11 +275,11 @@ impl PartitionCopy<'_, '_> {
         let snapshot = self.snapshot;
         // Write the log start before any data below it is removed. It also hides old segments that the new ones do not
         // follow, until the checkpoint is finished and they are removed.
-        let is_inside_segment = parts.iter().all(|part| part.segment.base() != snapshot.log_start);
+        let starts_inside_segment = parts.iter().all(|part| part.segment.base() != snapshot.log_start);
         let hides_old_segments = self.deferred.is_some() && self.lacks_first_segment(parts);
-        let without_records = snapshot.records_end..snapshot.log_start;
-        if is_inside_segment || hides_old_segments || !without_records.is_empty() {
-            self.update_small_file(start::FILE_NAME, Some(start::start_file(without_records)))?;
+        let skipped_offsets = snapshot.records_end..snapshot.log_start;
+        if starts_inside_segment || hides_old_segments || !skipped_offsets.is_empty() {
+            self.update_small_file(start::FILE_NAME, Some(start::start_file(skipped_offsets)))?;
         }
         if !snapshot.epochs.is_empty() {
             self.update_small_file(LEADER_EPOCHS, Some(epochs_text(&snapshot.epochs).into_bytes()))?;
@@ -296,7 +295,8 @@ impl PartitionCopy<'_, '_> {
                 }
             }
         }
-        // `exchange` has already written these two files for its segments.
+        // Copy each segment's index of aborted transactions and its digest. `exchange` has already done that for its
+        // segments.
         for part in parts.iter().filter(|part| part.action != SegmentAction::Exchange) {
             self.update_small_file(&name::txn_index(part.segment.base()), self.aborted(part)?)?;
             self.digest(part.segment)?;
@@ -317,16 +317,15 @@ impl PartitionCopy<'_, '_> {
         if part.can_link && self.link(&log, &tmp)? {
             return Ok(Some(tmp));
         }
-        // `copied` is the number of bytes that the copy has in a file that can be extended. `from` is the first byte to
-        // write.
-        let (file, from) = match part.copied {
-            Some(copied) => (self.storage().open(&self.to.join(&log), Open::Write)?, copied),
+        // Extend the copy's file if it has the first bytes of the segment, and write a new file if not.
+        let (file, start) = match part.copied {
+            Some(copied_bytes) => (self.storage().open(&self.to.join(&log), Open::Write)?, copied_bytes),
             None => (self.storage().open(&tmp, Open::New)?, 0),
         };
         let write = || {
             if part.len > 0 {
                 let source = part.segment.file(Open::Read)?;
-                copy_range(source.as_ref(), file.as_ref(), from..part.len, &self.from.join(&log))?;
+                copy_range(source.as_ref(), file.as_ref(), start..part.len, &self.from.join(&log))?;
             }
             if part.copied.is_some() && file.len()? > part.len {
                 // This data was written by an interrupted checkpoint.
@@ -336,29 +335,32 @@ impl PartitionCopy<'_, '_> {
         };
         // After an error, truncate what was written. A reader of the copy could otherwise get bytes from the page cache
         // that are not on the device.
-        write().inspect_err(|_| drop(file.set_len(from)))?;
+        write().inspect_err(|_| drop(file.set_len(start)))?;
         // Let the operating system evict the copied bytes from its cache.
-        file.release(from..part.len);
+        file.release(start..part.len);
         self.copier.done.segments_copied += 1;
-        self.copier.done.bytes_copied += part.len - from;
-        Ok(part.copied.is_none().then_some(tmp))
+        self.copier.done.bytes_copied += part.len - start;
+        let is_new_file = part.copied.is_none();
+        Ok(is_new_file.then_some(tmp))
     }
 
     /// Hard-links a closed segment into the copy as `tmp`. Returns `false` if it has to be copied instead.
     fn link(&mut self, log: &str, tmp: &Path) -> Result<bool> {
-        if !self.copier.links {
+        if !self.copier.can_link {
             return Ok(false);
         }
-        match self.snapshot.storage().hard_link(&self.from.join(log), tmp) {
+        let is_linked = match self.snapshot.storage().hard_link(&self.from.join(log), tmp) {
             // Another process has removed the name, but the open file can still be read.
-            Err(error) if error.is_not_found() => Ok(false),
-            linked => {
-                // `false` means that hard links are not possible here, so none is tried again.
-                self.copier.links = linked?;
-                self.copier.done.segments_linked += u64::from(self.copier.links);
-                Ok(self.copier.links)
-            }
+            Err(error) if error.is_not_found() => return Ok(false),
+            linked => linked?,
+        };
+        if is_linked {
+            self.copier.done.segments_linked += 1;
+        } else {
+            // Hard links are not possible here, so none is tried again.
+            self.copier.can_link = false;
         }
+        Ok(is_linked)
     }
 
     /// Replaces segments of the copy with the compacted segment that was made of them. This uses the same swap protocol
@@ -369,21 +371,24 @@ impl PartitionCopy<'_, '_> {
         let base = segment.base();
         let index = take_or_build_index(part)?;
         let aborted = self.aborted(part)?;
-        let others = [
+        let companion_files = [
             (name::offset_index(base), Some(index.offsets.as_slice())),
             (name::time_index(base), Some(index.times.as_slice())),
             (name::txn_index(base), aborted.as_deref()),
             (name::digest(base), segment.digest_bytes()?),
         ];
-        for (name, bytes) in others {
+        for (name, bytes) in companion_files {
             // `tmp` also removes a leftover with this name, so it is called for absent files too.
             let tmp = self.tmp(&name)?;
             if let Some(bytes) = bytes {
                 write_new(storage, &tmp, bytes)?;
             }
         }
+        let tmp_log = self.write_log(part)?;
         // With deferred renames, the exchange is only listed here, and is done together with them.
-        if let Some((log, renames)) = self.write_log(part)?.zip(self.deferred.as_mut()) {
+        if let Some(log) = tmp_log
+            && let Some(renames) = &mut self.deferred
+        {
             renames.add(&log, Some(part.end));
             return Ok(());
         }
@@ -396,11 +401,11 @@ impl PartitionCopy<'_, '_> {
     /// checksum. So if it differs from the copy's, or the new bytes have markers, it is first checked against the
     /// segment's batches and corrected.
     fn aborted(&self, part: &SegmentPart<'_>) -> Result<Option<Vec<u8>>> {
-        let encoded = || -> Result<_> {
+        let encode_index = || -> Result<_> {
             let aborted = self.snapshot.aborted(part.segment)?;
             Ok(if aborted.is_empty() { None } else { Some(txn_index::encoded(&aborted)) })
         };
-        let listed = encoded()?;
+        let listed = encode_index()?;
         let name = name::txn_index(part.segment.base());
         let is_up_to_date = match &listed {
             Some(listed) => has_content(self.storage(), &self.to.join(name), listed)?,
@@ -410,13 +415,13 @@ impl PartitionCopy<'_, '_> {
             return Ok(listed);
         }
         self.snapshot.correct_aborted(part.segment)?;
-        encoded()
+        encode_index()
     }
 
     /// In the compacted range of the log, records that a segment has no gaps, or that the segment after it is lost.
     fn note_without_gaps(&mut self, segment: &Segment) -> Result<()> {
-        if let Some(base) =
-            segment.base_needing_no_gaps_marker().filter(|base| *base < self.snapshot.cleaned.sparse_below)
+        if let Some(base) = segment.base_needing_no_gaps_marker()
+            && base < self.snapshot.cleaned.sparse_below
         {
             Digested::write_without_gaps(self.storage(), self.to, base)?;
             self.dirty = true;
@@ -454,8 +459,8 @@ impl PartitionCopy<'_, '_> {
     fn copy_topic_file(&mut self, in_source: &Names, file: &SmallFile) -> Result<()> {
         let mut bytes = self.read_if_valid(in_source, file.name, |bytes| check_sum(bytes).is_ok())?;
         if bytes.is_none() && self.in_copy.contains_key(file.name) {
-            let kept = read_small(self.storage(), &self.to.join(file.name))?;
-            bytes = kept.map(|kept| file.of_stale_copy(&kept));
+            let own_bytes = read_small(self.storage(), &self.to.join(file.name))?;
+            bytes = own_bytes.map(|own_bytes| file.of_stale_copy(&own_bytes));
         }
         if bytes.is_some() { self.update_small_file(file.name, bytes) } else { Ok(()) }
     }
@@ -524,9 +529,9 @@ impl PartitionCopy<'_, '_> {
         Ok(())
     }
 
-    /// Returns the files of the copy that are to be removed: those of segments that are not in `kept`, outdated
+    /// Returns the files of the copy that are to be removed: those of segments that are not in `kept_bases`, outdated
     /// producer snapshots, and the leftovers of interrupted checkpoints.
-    fn stale(&self, kept: &SortedSet<Offset>, in_source: &Names, end: Offset) -> Vec<PathBuf> {
+    fn stale(&self, kept_bases: &SortedSet<Offset>, in_source: &Names, end: Offset) -> Vec<PathBuf> {
         let is_stale = |name: &&String| match SegmentFile::parse(name) {
             Some(
                 SegmentFile::Log(base)
@@ -534,7 +539,7 @@ impl PartitionCopy<'_, '_> {
                 | SegmentFile::TimeIndex(base)
                 | SegmentFile::TransactionIndex(base)
                 | SegmentFile::Digest(base),
-            ) => !kept.contains(&base),
+            ) => !kept_bases.contains(&base),
             Some(SegmentFile::Snapshot(offset)) => offset != end && !in_source.contains_key(*name),
             Some(SegmentFile::Deleted | SegmentFile::Cleaned | SegmentFile::Swap) => true,
             // A small file that was being replaced, or a quarantine file of a repair, which can contain erased records.
@@ -545,8 +550,22 @@ impl PartitionCopy<'_, '_> {
     }
 }
 
+/// Turns an error of reading the source's files into `Damaged`, if it means that they are lost or unreadable.
+fn as_source_damage(snapshot: &LogSnapshot, error: Error) -> Error {
+    // A missing file is damage in a writable store. In a read-only store the writer may have removed it.
+    let is_lost = !snapshot.is_read_only() && (error.is_not_found() || error.is_corrupt());
+    match error.kind() {
+        ErrorKind::Damaged { .. } => error,
+        _ if is_lost || error.is_unreadable() => snapshot.damaged(error.to_string()),
+        _ => error,
+    }
+}
+
 fn take_or_build_index(part: &mut SegmentPart<'_>) -> Result<IndexBytes> {
-    part.index.take().map_or_else(|| part.segment.index_below(part.len, part.end), Ok)
+    match part.index.take() {
+        Some(index) => Ok(index),
+        None => part.segment.index_below(part.len, part.end),
+    }
 }
 
 fn names(storage: &dyn Storage, dir: &Path) -> Result<Names> {

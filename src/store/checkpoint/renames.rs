@@ -56,16 +56,18 @@ pub(in crate::store) fn complete(storage: &dyn Storage, root: &Path, marker: &mu
     let dir = root.join(partition);
     finish_exchange(storage, &dir)?;
     // Exchanges come first, because they remove all files of the old segments.
-    for wants_exchanges in [true, false] {
+    for pass in [RenamePass::Exchanges, RenamePass::OtherFiles] {
         for file in storage.list(&dir)? {
             let Some(end) = marker.renames.get(&format!("{partition}/{}", file.name)) else { continue };
-            let path = dir.join(&file.name);
-            // Only a `.log` that replaces older segments has an `end` above its base offset. Any other file just loses
-            // its temporary suffix, in the second pass.
-            match name::split_suffix(&file.name).filter(|(base, ..)| base < end) {
-                Some((base, ..)) => compact::exchange_for(storage, &dir, base..*end)?,
-                None if wants_exchanges => {}
-                None => storage.rename(&path, &path.with_extension(""))?,
+            // Only a `.log` that replaces older segments has an `end` above its base offset.
+            if let Some((base, ..)) = name::split_suffix(&file.name)
+                && base < *end
+            {
+                compact::exchange_for(storage, &dir, base..*end)?;
+            } else if pass == RenamePass::OtherFiles {
+                // Any other file just loses its temporary suffix.
+                let path = dir.join(&file.name);
+                storage.rename(&path, &path.with_extension(""))?;
             }
         }
     }
@@ -73,6 +75,13 @@ pub(in crate::store) fn complete(storage: &dyn Storage, root: &Path, marker: &mu
     marker.renames.clear();
     marker.complete = true;
     marker.write(storage, root)
+}
+
+/// The two passes of `complete` over the files of a partition.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RenamePass {
+    Exchanges,
+    OtherFiles,
 }
 
 /// Completes an interrupted exchange of segments in `dir`, and returns the directory's compaction state.

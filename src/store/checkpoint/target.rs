@@ -61,13 +61,13 @@ impl<'s> Target<'s> {
     /// Checks an existing directory. Returns an error if it is not empty and not a checkpoint of this source.
     pub(super) fn open(storage: &'s dyn Storage, root: &Path, source_meta: &[u8]) -> Result<Target<'s>> {
         let refuse = |why| Err(not_a_checkpoint(root, why));
-        let readable =
+        let as_not_a_checkpoint =
             |error: Error| if error.is_corrupt() { not_a_checkpoint(root, error.to_string()) } else { error };
         let root = root.to_owned();
         // Without a marker the directory must be empty, and becomes a first checkpoint.
-        let Some(marker) = Marker::read(storage, &root).map_err(readable)? else {
-            let others = storage.list(&root)?;
-            let unexpected = others.iter().find(|entry| !is_neutral(&entry.name));
+        let Some(marker) = Marker::read(storage, &root).map_err(as_not_a_checkpoint)? else {
+            let entries = storage.list(&root)?;
+            let unexpected = entries.iter().find(|entry| !is_neutral(&entry.name));
             if let Some(unexpected) = unexpected {
                 let why = format!(
                     "it contains {:?} and is not a checkpoint, or was opened for writing since",
@@ -86,7 +86,7 @@ impl<'s> Target<'s> {
             None if !marker.complete => {}
             _ => return refuse("it is a checkpoint of another store".to_owned()),
         }
-        let catalog = Catalog::read(storage, &root).map_err(readable)?;
+        let catalog = Catalog::read(storage, &root).map_err(as_not_a_checkpoint)?;
         let ends = Ends::read(storage, &root);
         Ok(Target { storage, root, marker, catalog, ends })
     }
@@ -128,38 +128,40 @@ impl<'s> Target<'s> {
     /// same name. The marker is written first, because directories that only the marker lists count as a broker's
     /// topics. Between the two writes the topics still exist; after the second they are hidden.
     fn forget_deleted_topics(&mut self, source: &Entries) -> Result<()> {
-        // `gone` collects the names of the partition directories to remove from the marker. `topics` and `tails` are
-        // the counts before, which show whether a file has to be written.
-        let mut gone: SortedSet<String> = SortedSet::new();
-        let mut dirs = |name: &TopicName, partitions: u32| {
-            gone.extend((0..partitions).map(|partition| format!("{name}-{partition}")));
+        let topics_before = self.catalog.topics.len();
+        let tails_before = self.marker.tails.len();
+        // The names of the partition directories to remove from the marker.
+        let mut deleted_dirs: SortedSet<String> = SortedSet::new();
+        let mut add_deleted_dirs = |name: &TopicName, partitions: u32| {
+            deleted_dirs.extend((0..partitions).map(|partition| format!("{name}-{partition}")));
         };
-        let topics = self.catalog.topics.len();
         for (name, entry) in source {
-            // A topic of this crate has replaced one that a broker created.
+            // If the copy has directories of a topic that its catalog lacks, they are a broker's topic, which this one
+            // has replaced.
             if entry.state == TopicState::Ready && !self.catalog.topics.contains_key(name) {
-                dirs(name, entry.config.partitions);
+                add_deleted_dirs(name, entry.config.partitions);
             }
         }
         self.catalog.topics.retain(|name, entry| {
-            let same = source.get(name).is_some_and(|now| now.id == entry.id);
-            if !same {
-                dirs(name, entry.config.partitions);
+            let is_in_source = source.get(name).is_some_and(|in_source| in_source.id == entry.id);
+            if !is_in_source {
+                add_deleted_dirs(name, entry.config.partitions);
             }
-            same
+            is_in_source
         });
-        let tails = self.marker.tails.len();
-        self.marker.tails.retain(|dir, _| !gone.contains(dir));
-        if self.marker.tails.len() != tails {
+        self.marker.tails.retain(|dir, _| !deleted_dirs.contains(dir));
+        if self.marker.tails.len() != tails_before {
             self.marker.write(self.storage, &self.root)?;
         }
-        if self.catalog.topics.len() != topics {
+        if self.catalog.topics.len() != topics_before {
             self.catalog.write(self.storage)?;
         }
         Ok(())
     }
 
-    /// Writes the files of the root directory. The marker comes last and completes the checkpoint.
+    /// Writes the files of the root directory that differ: the offset files, the catalog with the topics of `source`,
+    /// and, if the cut is `clean`, the marker of a clean shutdown. The checkpoint's `marker` comes last and completes
+    /// it.
     pub(super) fn finish(
         &mut self,
         source: &Entries,
@@ -197,12 +199,12 @@ impl<'s> Target<'s> {
     /// Removes the `stale` files, the partition directories that the marker does not list, and temporary files in the
     /// root. Nothing refers to them any more. The directories in `not_updated` stay.
     pub(super) fn remove(&self, stale: &[PathBuf], not_updated: &[String]) -> Result<()> {
-        let mut dirs = SortedSet::new();
+        let mut dirs_to_sync = SortedSet::new();
         for path in stale {
             remove_if_exists(self.storage, path)?;
-            dirs.extend(path.parent());
+            dirs_to_sync.extend(path.parent());
         }
-        for dir in dirs {
+        for dir in dirs_to_sync {
             self.storage.sync_dir(dir)?;
         }
         let entries = self.storage.list(&self.root)?;
@@ -211,7 +213,8 @@ impl<'s> Target<'s> {
             // count as partitions.
             for dir in partitions.iter().rev().map(|partition| format!("{topic}-{partition}")) {
                 if !self.marker.tails.contains_key(&dir) && !not_updated.contains(&dir) {
-                    remove_partition_dir(self.storage, &self.root.join(dir)).1?;
+                    let (_freed_bytes, removed) = remove_partition_dir(self.storage, &self.root.join(dir));
+                    removed?;
                 }
             }
         }
@@ -235,9 +238,9 @@ pub(super) fn resolved(storage: &dyn Storage, store: &Path, dir: PathBuf) -> Res
     let store = storage.canonical(store)?;
     let mut existing = dir.as_path();
     // Resolve the longest part of the path that exists. The rest, `missing`, is appended as it is.
-    let found = loop {
+    let resolved_part = loop {
         match storage.canonical(existing) {
-            Ok(found) => break found,
+            Ok(resolved_part) => break resolved_part,
             Err(error) if error.is_not_found() => match existing.parent() {
                 Some(parent) => existing = parent,
                 None => return Err(error),
@@ -252,10 +255,10 @@ pub(super) fn resolved(storage: &dyn Storage, store: &Path, dir: PathBuf) -> Res
             "its path contains \"..\" after a directory that does not exist".to_owned(),
         ));
     }
-    if found.starts_with(&store) {
+    if resolved_part.starts_with(&store) {
         return Err(not_a_checkpoint(&dir, "it is inside the store".to_owned()));
     }
-    Ok(found.join(missing))
+    Ok(resolved_part.join(missing))
 }
 
 #[cfg(test)]

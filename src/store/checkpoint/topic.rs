@@ -74,44 +74,59 @@ impl StoreInner {
         let found = topics.into_iter().find(|(topic, _)| topic.name == *name);
         let (_, snapshots) = found.ok_or_else(|| ErrorKind::UnknownTopic { topic: name.to_string() })?;
         let snapshots = snapshots.into_iter().collect::<Result<Vec<LogSnapshot>>>()?;
-        let saved = settings.get(name).ok_or_else(|| {
+        let source_entry = settings.get(name).ok_or_else(|| {
             refused("that store has no settings for it; if a broker has made it, take it with Store::take_from_broker")
         })?;
         // Refuse a partition with an open transaction. A producer snapshot that cannot be decoded counts as one.
         for snapshot in &snapshots {
-            let producers = snapshot::decode(&snapshot.producer_snapshot, snapshot.end);
-            if !producers
-                .is_ok_and(|producers| producers.open_transactions(snapshot.log_start).next().is_none())
-            {
+            let has_no_open_transaction = match snapshot::decode(&snapshot.producer_snapshot, snapshot.end) {
+                Ok(producers) => producers.open_transactions(snapshot.log_start).next().is_none(),
+                Err(_) => false,
+            };
+            if !has_no_open_transaction {
                 return Err(refused(
                     "a transaction is open in it; open a copy of that store for writing, which ends it",
                 ));
             }
         }
-        let entry = CatalogEntry { id: TopicId::random()?, ..saved.clone() };
+        let entry = CatalogEntry { id: TopicId::random()?, ..source_entry.clone() };
         let mut catalog = self.change_catalog("Store::restore_topic")?;
         self.check_new(&mut catalog, name)?;
         self.import(&mut catalog, name, entry.clone(), || {
-            let mut copier = PartitionCopier::new(self.env.storage.as_ref(), &self.env.root).without_links();
-            let copy = |(partition, snapshot): (u32, &LogSnapshot)| {
-                let _frozen = source.env.freeze_clock();
-                let _names = snapshot.keep_file_names()?;
-                let to = partition_dir(&self.env, name, partition);
-                // `None, false`: there is no previous copy, so it has neither a tail nor damage.
-                let copied =
-                    copier.copy_partition(snapshot.dir(), &to, Some(entry.id), snapshot, None, false)?;
-                if let Some(damage) = copied.damage {
-                    return Err(damage);
-                }
-                Ok(OpenHints {
-                    recovery_point: Some(snapshot.end),
-                    log_start: (snapshot.log_start > 0).then_some(snapshot.log_start),
-                    is_created_here: entry.state == TopicState::Ready,
-                    ..OpenHints::default()
-                })
-            };
-            (0..).zip(&snapshots).map(copy).collect()
-        })
-        .map(drop)
+            self.copy_snapshots(name, &entry, source, &snapshots)
+        })?;
+        Ok(())
+    }
+
+    /// Copies the partitions in `snapshots` from `source` into new directories of this store. Returns the hints for
+    /// opening each.
+    fn copy_snapshots(
+        &self,
+        name: &TopicName,
+        entry: &CatalogEntry,
+        source: &StoreInner,
+        snapshots: &[LogSnapshot],
+    ) -> Result<Vec<OpenHints>> {
+        let mut copier = PartitionCopier::new(self.env.storage.as_ref(), &self.env.root).without_links();
+        let mut hints = Vec::new();
+        for (partition, snapshot) in (0..).zip(snapshots) {
+            // Both guards are held during the copy: the user's clock is not called, and no segment is renamed or
+            // removed.
+            let _frozen = source.env.freeze_clock();
+            let _file_names = snapshot.keep_file_names()?;
+            let to = partition_dir(&self.env, name, partition);
+            // `None, false`: there is no previous copy, so it has neither a tail nor damage.
+            let copied = copier.copy_partition(snapshot.dir(), &to, Some(entry.id), snapshot, None, false)?;
+            if let Some(damage) = copied.damage {
+                return Err(damage);
+            }
+            hints.push(OpenHints {
+                recovery_point: Some(snapshot.end),
+                log_start: (snapshot.log_start > 0).then_some(snapshot.log_start),
+                is_created_here: entry.state == TopicState::Ready,
+                ..OpenHints::default()
+            });
+        }
+        Ok(hints)
     }
 }

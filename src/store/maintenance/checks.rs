@@ -8,12 +8,13 @@
 use std::time::Duration;
 
 use super::compaction::CompactionScheduler;
-use super::deadlines::{Check, Deadlines};
+use super::deadlines::{Check, Deadlines, Partitions};
 use super::retention::{Cleaner, PartitionToClean, SLICE};
 use crate::error::{Result, each};
 use crate::failures::Work;
 use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
 use crate::log::env::reserve::is_disk_full;
+use crate::log::retention::Held;
 use crate::log::{Log, LogEnv, LogStartMove, RetentionDecision};
 use crate::store::{Maintenance, StoreOptions};
 use crate::sync::{Arc, Mutex, Rank, callback};
@@ -34,6 +35,16 @@ pub(super) struct Checker {
     opened_at: Duration,
     first_delay: Duration,
     deadlines: Mutex<Deadlines>,
+}
+
+/// A partition between the phases of `Checker::check`.
+struct CheckedPartition<'c> {
+    check: &'c Check,
+    log: Arc<Log>,
+    /// The slowest group for which the topic holds records. It is looked up only if the check may delete.
+    held: Option<Held>,
+    /// The result of rolling the active segment and of planning retention.
+    prepared: Result<()>,
 }
 
 impl Checker {
@@ -85,7 +96,7 @@ impl Checker {
 
     /// Makes the first check of each partition due, if it has not happened yet.
     pub(super) fn end_first_delay(&self) {
-        self.with_deadlines(|deadlines| deadlines.check_now(false));
+        self.with_deadlines(|deadlines| deadlines.check_now(Partitions::BeforeFirstDeletion));
     }
 
     /// Removes the files whose delay has passed, and checks up to `SLICE` partitions that are due. If space was
@@ -96,21 +107,20 @@ impl Checker {
         }
         let _frozen = self.env.freeze_clock();
         let _turn = cleaner.turn.take();
-        // Deadlines are on the monotonic clock (`now`). The ages of records use the wall clock, checked for jumps
-        // (`time`).
+        // Deadlines are on the monotonic clock (`now`). The ages of records use the wall clock, checked for jumps.
         let now = self.env.clock.monotonic();
-        let time = self.env.checked_now();
+        let wall_time = self.env.checked_now();
         let needs_space = self.env.cleaner.take_request(CleanerWork::FreeSpace);
-        let (_, unlinked) = cleaner.unlink_due(needs_space);
+        let (_freed_bytes, unlinked) = cleaner.unlink_due(needs_space);
         let checks = self.with_deadlines(|deadlines| {
             if needs_space {
-                deadlines.check_now(true);
+                deadlines.check_now(Partitions::All);
             }
             // A pseudo-random start, so that short runs do not always check the same partitions first.
-            let start = crc32c::crc32c(&time.now_ms.to_le_bytes());
+            let start = crc32c::crc32c(&wall_time.now_ms.to_le_bytes());
             deadlines.take(now, SLICE, start.into())
         });
-        let checked = self.check(&checks, time, cleaner, compactor);
+        let checked = self.check(&checks, wall_time, cleaner, compactor);
         cleaner.restore_reserve();
         unlinked.and(checked)
     }
@@ -124,113 +134,141 @@ impl Checker {
         cleaner: &Cleaner,
         compactor: &CompactionScheduler,
     ) -> Result<()> {
-        // Phase 1: roll segments and plan retention. Each `check_after` and `check_at` can only move the partition's
-        // next check forward.
+        // Phase 1: roll segments and plan retention. Each `check_after` and `check_at` can only make the partition's
+        // next check earlier.
         let mut plans = Vec::new();
         let mut checked = Vec::new();
-        let mut results = Vec::new();
+        let mut errors = Vec::new();
         for check in checks {
-            let Ok(topic) = self.topics.known(&check.topic) else {
-                self.deadlines.lock().remove_topic(&check.topic);
-                // A topic with this name may just have been created.
-                if let Ok(topic) = self.topics.known(&check.topic) {
-                    topic.request_check();
-                }
-                continue;
-            };
-            let log = match cleaner.open_if_due(&topic, check.partition, time) {
-                PartitionToClean::Open(log) if log.is_in_use() => log,
-                PartitionToClean::KeptUntil(until_ms) => {
-                    self.check_at(check, until_ms, time);
-                    continue;
-                }
-                // A failed partition is skipped. Its readers and writers get the error.
-                PartitionToClean::Open(_) | PartitionToClean::Nothing => continue,
-            };
-            let rolled = log.roll_if_due().map(|left| self.check_after(check, left));
-            // The outer `Option` of `held` says whether this check may delete. The inner one is the slowest group for
-            // which the topic holds records, if any.
-            let held = if check.may_delete {
-                Some(cleaner.held(&topic, check.partition, &topic.config()))
-            } else {
-                None
-            };
-            // `keeping_new` gives a grace period to expired records that were only just written.
-            let input = held.clone().map(|held| log.retention().input(time, held).keeping_new());
-            let plan = input.map_or(Ok(None), |input| log.plan_retention(&input));
-            let plan = plan.and_then(|plan| Cleaner::in_order_of_keys(&topic, &log, plan));
-            let planned = plan.map(|plan| plans.extend(plan.map(|plan| (Arc::clone(&log), plan))));
-            let prepared = rolled.and(planned);
-            if let Err(error) = prepared.clone() {
+            let Some(partition) = self.roll_and_plan(check, time, cleaner, &mut plans) else { continue };
+            if let Err(error) = &partition.prepared {
                 self.check_after(check, Some(CHECK_PAUSE));
                 // Deleting does not depend on a new segment, for which a full disk has no space.
-                if log.is_in_use() && !error.is_full() {
-                    results.push(Err(error));
+                if partition.log.is_in_use() && !error.is_full() {
+                    errors.push(Err(error.clone()));
                 }
             }
-            checked.push((check, log, held, prepared));
+            checked.push(partition);
         }
         // Phase 2: apply all plans. `false`: skip a log whose files another thread has locked.
         let (_, mut deleted) = cleaner.apply(&plans, false);
-        // On a full disk, retry log by log with the reserve.
-        if is_disk_full(&deleted) || checked.iter().any(|(.., prepared)| is_disk_full(prepared)) {
-            deleted = Ok(());
-            for (_, log, held, prepared) in &mut checked {
-                let Some(held) = held else { continue };
-                let retained = cleaner.retain_on_full_disk(log, held.as_ref(), time, true);
-                deleted = deleted.and(retained.clone().map(drop));
-                // The deletion has freed space for the segment roll that was due, or has rolled the segment itself.
-                if is_disk_full(prepared) && retained.is_ok_and(|run| run.partitions > 0) {
-                    *prepared = Ok(());
-                }
-            }
+        if is_disk_full(&deleted) || checked.iter().any(|partition| is_disk_full(&partition.prepared)) {
+            deleted = Self::retry_with_reserve(&mut checked, time, cleaner);
         }
         // Phase 3: report the results, queue compactions, and set the next deadlines.
-        for (check, log, held, prepared) in checked {
-            if let Some(held) = &held {
+        for CheckedPartition { check, log, held, prepared } in checked {
+            if check.may_delete {
                 self.check_after(check, log.space().note_holder(held.as_ref()));
             }
             // `deleted` is one result for all plans. It counts for this log if its start has not moved, or if it had
             // the only plan.
-            let is_not_applied = |(of, plan): &(Arc<Log>, LogStartMove)| {
-                Arc::ptr_eq(of, &log) && (log.log_start() < plan.to || plans.len() == 1)
-            };
-            let applied = if plans.iter().any(is_not_applied) { deleted.clone() } else { Ok(()) };
+            let shares_result = plans.iter().any(|(planned_log, plan)| {
+                Arc::ptr_eq(planned_log, &log) && (log.log_start() < plan.to || plans.len() == 1)
+            });
+            let applied = if shares_result { deleted.clone() } else { Ok(()) };
             log.report(Work::Retention, &prepared.and(applied));
             self.check_after(check, compactor.consider(&log, time));
-            let Some(input) = held.map(|held| log.retention().input(time, held).keeping_new()) else {
-                continue;
-            };
-            // A segment that spans much time is trimmed from the inside, and has a deadline of its own for that.
-            if let Some((_, again_ms)) = log.expired_inside(&input) {
-                self.check_at(check, again_ms, time);
-            }
-            // An error here was already reported when retention was planned.
-            let Some(oldest) =
-                log.retention().decide(&input, false).ok().and_then(|all| all.into_iter().next())
-            else {
-                continue;
-            };
-            let is_held_inside = || input.rules.held.is_some() && log.excess_inside(&input).is_some();
-            if matches!(oldest.fate, RetentionDecision::Held { .. }) || is_held_inside() {
-                // Poll, because positions can come from the program, which does not announce their changes.
-                self.check_after(check, Some(CHECK_PAUSE));
-            }
-            // Check again when the oldest segment expires. Check soon if it should be gone already, or waits only for a
-            // commit.
-            match oldest.until_ms {
-                Some(until_ms) => self.check_at(check, until_ms, time),
-                None if oldest.fate.goes() && deleted.is_err() => self.check_after(check, Some(CHECK_PAUSE)),
-                None if oldest.fate.goes() => self.check_after(check, Some(BLOCKED_PAUSE)),
-                None if oldest.fate == RetentionDecision::NotCommitted
-                    && !log.config().has_no_retention() =>
-                {
-                    self.check_after(check, Some(BLOCKED_PAUSE));
-                }
-                None => {}
+            if check.may_delete {
+                self.schedule_next_deletion(check, &log, held, time, &deleted);
             }
         }
-        each(results.into_iter().chain([deleted]))
+        each(errors.into_iter().chain([deleted]))
+    }
+
+    /// Rolls the active segment of a partition if that is due, and adds its retention plan to `plans`. Returns `None`
+    /// if the partition is gone, has failed, or need not be opened yet.
+    fn roll_and_plan<'c>(
+        &self,
+        check: &'c Check,
+        time: CheckedTime,
+        cleaner: &Cleaner,
+        plans: &mut Vec<(Arc<Log>, LogStartMove)>,
+    ) -> Option<CheckedPartition<'c>> {
+        let Ok(topic) = self.topics.known(&check.topic) else {
+            self.deadlines.lock().remove_topic(&check.topic);
+            // A topic with this name may just have been created.
+            if let Ok(topic) = self.topics.known(&check.topic) {
+                topic.request_check();
+            }
+            return None;
+        };
+        let log = match cleaner.open_if_due(&topic, check.partition, time) {
+            PartitionToClean::Open(log) if log.is_in_use() => log,
+            PartitionToClean::KeptUntil(until_ms) => {
+                self.check_at(check, until_ms, time);
+                return None;
+            }
+            // A failed partition is skipped. Its readers and writers get the error.
+            PartitionToClean::Open(_) | PartitionToClean::Nothing => return None,
+        };
+        let rolled = log.roll_if_due().map(|next_roll_in| self.check_after(check, next_roll_in));
+        if !check.may_delete {
+            return Some(CheckedPartition { check, log, held: None, prepared: rolled });
+        }
+        let held = cleaner.held(&topic, check.partition, &topic.config());
+        // `keeping_new` gives a grace period to expired records that were only just written.
+        let planned = log.plan_retention(&log.retention().input(time, held.clone()).keeping_new());
+        let planned = planned.and_then(|plan| Cleaner::in_order_of_keys(&topic, &log, plan));
+        if let Ok(Some(plan)) = &planned {
+            plans.push((Arc::clone(&log), *plan));
+        }
+        Some(CheckedPartition { check, log, held, prepared: rolled.and(planned.map(drop)) })
+    }
+
+    /// Applies retention again on a full disk, log by log and with the reserve. Returns the first error.
+    fn retry_with_reserve(
+        checked: &mut [CheckedPartition<'_>],
+        time: CheckedTime,
+        cleaner: &Cleaner,
+    ) -> Result<()> {
+        let mut deleted = Ok(());
+        for partition in checked.iter_mut().filter(|partition| partition.check.may_delete) {
+            // `true`: delete no record before the older ones of its key in other partitions.
+            let retained = cleaner.retain_on_full_disk(&partition.log, partition.held.as_ref(), time, true);
+            deleted = deleted.and(retained.clone().map(drop));
+            // The deletion has freed space for the segment roll that was due, or has rolled the segment itself.
+            if is_disk_full(&partition.prepared) && retained.is_ok_and(|run| run.partitions > 0) {
+                partition.prepared = Ok(());
+            }
+        }
+        deleted
+    }
+
+    /// Schedules a check for the time at which retention can next delete something from `log`. `deleted` is the result
+    /// of the deletions of this slice.
+    fn schedule_next_deletion(
+        &self,
+        check: &Check,
+        log: &Arc<Log>,
+        held: Option<Held>,
+        time: CheckedTime,
+        deleted: &Result<()>,
+    ) {
+        let input = log.retention().input(time, held).keeping_new();
+        // A segment that spans much time is trimmed from the inside, and has a deadline of its own for that.
+        if let Some((_, again_ms)) = log.expired_inside(&input) {
+            self.check_at(check, again_ms, time);
+        }
+        // `false`: decide only up to the first segment that stays. An error was already reported when retention was
+        // planned.
+        let Ok(decisions) = log.retention().decide(&input, false) else { return };
+        let Some(oldest) = decisions.into_iter().next() else { return };
+        let is_held = matches!(oldest.fate, RetentionDecision::Held { .. })
+            || (input.rules.held.is_some() && log.excess_inside(&input).is_some());
+        if is_held {
+            // Poll, because the positions of groups can come from the program, which does not announce their changes.
+            self.check_after(check, Some(CHECK_PAUSE));
+        }
+        if let Some(expires_ms) = oldest.until_ms {
+            self.check_at(check, expires_ms, time);
+        } else if oldest.fate.goes() {
+            // The segment should be gone already, so its deletion has failed or was skipped.
+            let pause = if deleted.is_err() { CHECK_PAUSE } else { BLOCKED_PAUSE };
+            self.check_after(check, Some(pause));
+        } else if oldest.fate == RetentionDecision::NotCommitted && !log.config().has_no_retention() {
+            // The segment waits only for a commit.
+            self.check_after(check, Some(BLOCKED_PAUSE));
+        }
     }
 
     fn check_at(&self, check: &Check, at_ms: i64, time: CheckedTime) {

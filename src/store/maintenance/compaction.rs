@@ -159,27 +159,9 @@ impl Store {
             let compacted = topic.with_log(i32::try_from(partition).unwrap_or(i32::MAX), |log| {
                 let _compacting = log.compaction.claim();
                 log.roll_active()?;
-                loop {
-                    let before = log.size_bytes();
-                    // `true`: wait for other work on the log. The closure never stops the pass.
-                    match shared.scheduler.compactor.compact(log, true, &|| false) {
-                        // The space that was freed before the disk was full may be enough for the rest.
-                        Err(error)
-                            if matches!(error.kind(), ErrorKind::Full { .. })
-                                && log.size_bytes() < before => {}
-                        Err(error) => return Err(error),
-                        Ok(None) => break,
-                        Ok(Some(report)) => {
-                            // If the keys did not fit into memory, another pass is needed.
-                            let more = report.map_was_full;
-                            reports.push(report);
-                            if !more {
-                                break;
-                            }
-                        }
-                    }
-                }
-                // The files that retention has deleted may have to wait for `file.delete.delay.ms`.
+                shared.scheduler.compactor.compact_fully(log, &mut reports)?;
+                // With `delete` in the policy, the old files stay for now: those that retention has deleted may have to
+                // wait for `file.delete.delay.ms`.
                 if config.cleanup.delete { Ok(()) } else { log.compactor().remove_old_files() }
             });
             outcome = outcome.and(compacted);
@@ -208,10 +190,34 @@ impl CompactionScheduler {
         }
     }
 
+    /// Compacts a log in as many passes as its keys need, and adds their reports to `reports`.
+    fn compact_fully(&self, log: &Arc<Log>, reports: &mut Vec<CompactionReport>) -> Result<()> {
+        loop {
+            let bytes_before = log.size_bytes();
+            // `true`: wait for other work on the log. The closure never stops the pass.
+            match self.compact(log, true, &|| false) {
+                // The space that was freed before the disk was full may be enough for the rest.
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::Full { .. }) && log.size_bytes() < bytes_before => {}
+                Err(error) => return Err(error),
+                Ok(None) => return Ok(()),
+                Ok(Some(report)) => {
+                    let have_keys_fit = !report.map_was_full;
+                    reports.push(report);
+                    if have_keys_fit {
+                        return Ok(());
+                    }
+                }
+            }
+        }
+    }
+
     /// Queues a log if its compaction is due, and rolls its active segment if that is due. Returns the time after which
     /// to consider the log again, or `None` if that can wait until it rolls a segment.
     pub(super) fn consider(&self, log: &Arc<Log>, time: CheckedTime) -> Option<Duration> {
         let cleanable = log.compactor().cleanable();
+        // In a topic that has got more partitions, older records of this log's keys may have to be removed from the
+        // others.
         let is_replacing_due = self.is_replacing_due(log);
         // If no work is left, record the result, which also clears an earlier failure.
         let has_work = match &cleanable {
@@ -229,8 +235,10 @@ impl CompactionScheduler {
             return None;
         }
         // After a failed compaction, the log waits until its pause is over.
-        if let Some((until, _)) = self.failed.lock().get(&log.key()).filter(|(until, _)| *until > now) {
-            return Some(*until - now);
+        if let Some((retry_at, _)) = self.failed.lock().get(&log.key())
+            && *retry_at > now
+        {
+            return Some(*retry_at - now);
         }
         let cleanable = cleanable.unwrap_or_default();
         let rolled = log.compactor().close_active_if_due(&cleanable);
@@ -238,8 +246,9 @@ impl CompactionScheduler {
             log.report(Work::Compaction, &rolled);
         }
         if is_replacing_due || cleanable.is_due(&log.config()) {
-            // The dirty ratio is at most 1, so an overdue log comes before all others.
-            let urgency = cleanable.ratio() + f64::from(cleanable.overdue || is_replacing_due);
+            let is_overdue = cleanable.overdue || is_replacing_due;
+            // The dirty ratio is at most 1, so adding 1 puts an overdue log before all others.
+            let urgency = cleanable.ratio() + f64::from(is_overdue);
             self.queue.lock().insert(log.key(), Queued { urgency, log: Arc::downgrade(log) });
             self.env.cleaner.wake_compaction.wake_always();
         }
@@ -277,19 +286,24 @@ impl CompactionScheduler {
         // Request the next check first, so that the log is considered again after an error or a panic too.
         self.env.cleaner.request_check(log.key(), CHECK_PAUSE);
         // Check again, because the log may have been queued during its last compaction.
-        let compacted =
-            if log.compactor().cleanable()?.is_some_and(|cleanable| cleanable.is_due(&log.config())) {
-                self.compact(log, false, stop)
-            } else if self.is_replacing_due(log) {
-                self.remove_replaced(log, stop).map(|()| None)
-            } else {
-                return Ok(());
-            };
+        let is_compaction_due =
+            log.compactor().cleanable()?.is_some_and(|cleanable| cleanable.is_due(&log.config()));
+        let compacted = if is_compaction_due {
+            // `false`: do not wait for other work on the log.
+            self.compact(log, false, stop)
+        } else if self.is_replacing_due(log) {
+            self.remove_replaced(log, stop).map(|()| None)
+        } else {
+            return Ok(());
+        };
         let now = self.env.clock.monotonic();
         let mut failed = self.failed.lock();
-        let before = failed.remove(&log.key());
+        let previous_failure = failed.remove(&log.key());
         if compacted.is_err() {
-            let pause = before.map_or(CHECK_PAUSE, |(_, pause)| (pause * 2).min(BACKOFF_MAX));
+            let pause = match previous_failure {
+                Some((_, previous_pause)) => (previous_pause * 2).min(BACKOFF_MAX),
+                None => CHECK_PAUSE,
+            };
             failed.insert(log.key(), (now + pause, pause));
         }
         drop(failed);
@@ -314,6 +328,7 @@ impl CompactionScheduler {
         let topics = self.topics.sorted().into_iter().filter(|topic| topic.config().cleanup.compact);
         let logs = topics.flat_map(|topic| {
             let partitions = 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX);
+            // The closure opens every partition that is not open yet.
             partitions.filter_map(move |partition| topic.log_to_clean(partition, |_| true))
         });
         let mut best = Compacted::Unchanged;
@@ -332,13 +347,15 @@ impl CompactionScheduler {
     fn shrink(&self, log: &Arc<Log>, need: Need) -> Result<bool> {
         let Some(cleanable) = log.compactor().cleanable()? else { return Ok(false) };
         let new_bytes = log.size_bytes().saturating_sub(cleanable.clean_bytes);
-        // A log of commits needs a minimum of new bytes. Without it, each commit would make the next refused append
-        // compact again.
+        // The log of an internal topic, which has commits, needs a minimum of new bytes. Without it, each commit would
+        // make the next refused append compact again.
         let min_commit_bytes = if log.has_commits() { self.env.quota.few_commits_bytes() } else { 0 };
+        // If the space is not needed yet, the new bytes must be a fair share of the log.
         let min_dirty_bytes = if need == Need::Soon { cleanable.clean_bytes / TIGHT_PARTS } else { 0 };
+        let has_enough_new_bytes = new_bytes > min_commit_bytes.max(min_dirty_bytes);
         // On a full disk, a user's topic is compacted even without new bytes, because merging segments frees inodes.
         let is_disk_full = need == Need::Disk && !log.has_commits();
-        if new_bytes <= min_commit_bytes.max(min_dirty_bytes) && !is_disk_full {
+        if !has_enough_new_bytes && !is_disk_full {
             return Ok(false);
         }
         // Only committed records can be compacted.
@@ -353,9 +370,11 @@ impl CompactionScheduler {
                 rolled => rolled?,
             }
         }
+        // `true`: wait for other work on the log. The closure never stops the pass.
         let options = CompactOptions { is_disk_full, ..self.options.for_pass(true, &|| false) };
         let mut has_shrunk = false;
-        for _ in 0..if is_disk_full { PASSES_ON_FULL_DISK } else { 1 } {
+        let passes = if is_disk_full { PASSES_ON_FULL_DISK } else { 1 };
+        for _ in 0..passes {
             let Some(report) = self.env.reserve.write(purpose, || self.compact_with(log, &options))? else {
                 break;
             };
@@ -394,13 +413,15 @@ impl CompactionScheduler {
     ) -> Result<Option<CompactionReport>> {
         log.check_writable()?;
         let topic = self.topics.known(log.topic())?;
-        // An error of this removal is returned only after the log was compacted.
-        let mut removed = Ok(true);
+        // Remove the replaced records first if a caller waits or the topic is small. An error of this removal is
+        // returned only after the log was compacted.
+        let mut removed = Ok(());
         if topic.is_replacing_due(log)? && (options.wait || is_searched_first(&topic)) {
-            removed = topic.remove_replaced(log, options);
+            removed = topic.remove_replaced(log, options).map(drop);
         }
-        let needed = topic.needed_tombstones(log)?;
-        let report = log.compactor().keeping(&|offset| needed.contains(offset)).compact(options)?;
+        let needed_tombstone_offsets = topic.needed_tombstones(log)?;
+        let report =
+            log.compactor().keeping(&|offset| needed_tombstone_offsets.contains(offset)).compact(options)?;
         if report.is_some() {
             topic.note_compaction(log);
         }

@@ -31,6 +31,14 @@ pub(super) struct Check {
     pub(super) may_delete: bool,
 }
 
+/// The partitions that `Deadlines::check_now` makes due.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Partitions {
+    All,
+    /// Those that still wait for their first check or their first deletion.
+    BeforeFirstDeletion,
+}
+
 #[derive(Debug)]
 pub(super) struct Deadlines {
     /// `log.retention.check.interval.ms`, if the program has set it. Then nothing is deleted in between.
@@ -40,7 +48,7 @@ pub(super) struct Deadlines {
     /// By topic and partition.
     topics: SortedMap<String, Vec<Deadline>>,
     /// A lower bound of all deadlines.
-    first: Duration,
+    earliest_due: Duration,
     /// The partitions whose deadline has passed.
     waiting: VecDeque<(String, usize)>,
 }
@@ -52,13 +60,13 @@ impl Deadlines {
             interval,
             first_deletion,
             topics: SortedMap::new(),
-            first: Duration::MAX,
+            earliest_due: Duration::MAX,
             waiting: VecDeque::new(),
         }
     }
 
     pub(super) fn due(&self) -> Duration {
-        if self.waiting.is_empty() { self.first } else { Duration::ZERO }
+        if self.waiting.is_empty() { self.earliest_due } else { Duration::ZERO }
     }
 
     /// Moves the next check of each partition of a topic forward to `due`, and adds the partitions that are new.
@@ -69,7 +77,7 @@ impl Deadlines {
         for deadline in deadlines.iter_mut() {
             deadline.due = deadline.due.min(due);
         }
-        self.first = self.first.min(due);
+        self.earliest_due = self.earliest_due.min(due);
     }
 
     pub(super) fn remove_topic(&mut self, topic: &str) {
@@ -87,37 +95,28 @@ impl Deadlines {
             None => return,
         };
         deadline.due = deadline.due.min(due);
-        self.first = self.first.min(due);
+        self.earliest_due = self.earliest_due.min(due);
     }
 
-    /// Makes checks due now and lets them delete: with `all` those of all partitions, otherwise only of partitions that
-    /// still wait for their first check or first deletion.
-    pub(super) fn check_now(&mut self, all: bool) {
-        let is_first = |deadline: &Deadline| {
-            deadline.last.is_none() || self.interval.is_some() && deadline.deletes_from == self.first_deletion
-        };
-        for deadline in self.topics.values_mut().flatten().filter(|deadline| all || is_first(deadline)) {
-            deadline.due = Duration::ZERO;
-            deadline.deletes_from = Duration::ZERO;
-            self.first = Duration::ZERO;
+    /// Makes the checks of some partitions due now, and lets them delete.
+    pub(super) fn check_now(&mut self, partitions: Partitions) {
+        for deadline in self.topics.values_mut().flatten() {
+            let was_never_checked = deadline.last.is_none();
+            let awaits_first_deletion =
+                self.interval.is_some() && deadline.deletes_from == self.first_deletion;
+            if partitions == Partitions::All || was_never_checked || awaits_first_deletion {
+                deadline.due = Duration::ZERO;
+                deadline.deletes_from = Duration::ZERO;
+                self.earliest_due = Duration::ZERO;
+            }
         }
     }
 
     /// Takes up to `count` checks that are due, and schedules the next regular check of their partitions. `start`
     /// decides which partition comes first, so that programs with short runs do not always leave out the same ones.
     pub(super) fn take(&mut self, now: Duration, count: usize, start: u64) -> Vec<Check> {
-        // When the earlier checks are all taken, collect those that are due now, and recompute `first` from the others.
-        if self.waiting.is_empty() && self.first <= now {
-            self.first = Duration::MAX;
-            for (topic, deadlines) in &self.topics {
-                for (partition, deadline) in deadlines.iter().enumerate() {
-                    if deadline.due <= now {
-                        self.waiting.push_back((topic.clone(), partition));
-                    } else {
-                        self.first = self.first.min(deadline.due);
-                    }
-                }
-            }
+        if self.waiting.is_empty() && self.earliest_due <= now {
+            self.collect_due(now);
             if self.waiting.len() > count {
                 self.waiting.rotate_left((start % self.waiting.len() as u64) as usize);
             }
@@ -135,10 +134,24 @@ impl Deadlines {
             deadline.due =
                 if self.interval.is_some() { deadline.deletes_from } else { now.saturating_add(INTERVAL) };
             deadline.last = Some(now);
-            self.first = self.first.min(deadline.due);
+            self.earliest_due = self.earliest_due.min(deadline.due);
             checks.push(Check { topic, partition: i32::try_from(partition).unwrap_or(i32::MAX), may_delete });
         }
         checks
+    }
+
+    /// Adds the partitions that are due to `waiting`, and recomputes `earliest_due` from the others.
+    fn collect_due(&mut self, now: Duration) {
+        self.earliest_due = Duration::MAX;
+        for (topic, deadlines) in &self.topics {
+            for (partition, deadline) in deadlines.iter().enumerate() {
+                if deadline.due <= now {
+                    self.waiting.push_back((topic.clone(), partition));
+                } else {
+                    self.earliest_due = self.earliest_due.min(deadline.due);
+                }
+            }
+        }
     }
 }
 
@@ -179,7 +192,7 @@ mod tests {
         let mut deadlines = Deadlines::new(Some(60 * SECOND), Duration::ZERO);
         deadlines.check_topic_by("t".to_owned(), 1, Duration::ZERO);
         assert_eq!((take(&mut deadlines, 0), deadlines.due()), (vec![(0, false)], FIRST));
-        deadlines.check_now(false);
+        deadlines.check_now(Partitions::BeforeFirstDeletion);
         assert_eq!(take(&mut deadlines, 0), [(0, true)]);
         deadlines.check_after("t", 0, Duration::ZERO);
         assert_eq!((take(&mut deadlines, 5), deadlines.due()), (vec![(0, false)], 60 * SECOND));

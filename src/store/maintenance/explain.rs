@@ -102,7 +102,7 @@ impl Store {
 /// Runs the decisions of retention for all segments of a topic, without applying them.
 fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
     let config = topic.config();
-    let trusted = topic.env.checked_now();
+    let time = topic.env.checked_now();
     let mut partitions = Vec::new();
     for partition in 0..i32::try_from(topic.partitions()).unwrap_or(0) {
         let log = match topic.log(partition) {
@@ -114,18 +114,18 @@ fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
         };
         let held = cleaner.held(topic, partition, &config);
         let (decisions, input) = retried(&log, || {
-            let input = log.retention().input(trusted, held.clone());
+            let input = log.retention().input(time, held.clone());
             // `true`: decide about every segment, not only up to the first one that stays.
             Ok((log.retention().decide(&input, true)?, input))
         })?;
-        let segments = input.views.iter().zip(decisions).map(|(view, decisions)| SegmentRetention {
+        let segments = input.views.iter().zip(decisions).map(|(view, decision)| SegmentRetention {
             base: view.base,
             end: view.end,
             bytes: view.bytes,
-            fate: decisions.fate,
-            aged_ms: decisions.stamp.map(|stamp| stamp.ms),
-            aged_by: decisions.stamp.map(|stamp| stamp.by),
-            until_ms: decisions.until_ms,
+            fate: decision.fate,
+            aged_ms: decision.stamp.map(|stamp| stamp.ms),
+            aged_by: decision.stamp.map(|stamp| stamp.by),
+            until_ms: decision.until_ms,
         });
         partitions.push(PartitionRetention {
             partition,
@@ -138,8 +138,8 @@ fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
         cleanup: config.cleanup,
         retention_ms: config.retention.ms,
         retention_bytes: config.retention.bytes,
-        now_ms: trusted.now_ms,
-        clock_ahead: Duration::from_millis(trusted.ahead_ms),
+        now_ms: time.now_ms,
+        clock_ahead: Duration::from_millis(time.ahead_ms),
         partitions,
         failure: cleaner.failure(),
     })
@@ -182,6 +182,8 @@ impl fmt::Display for RetentionReport {
 }
 
 impl SegmentRetention {
+    /// Formats the row of the table for this segment. If its age does not come from its records, the row says from
+    /// what.
     fn row(&self) -> [String; COLUMNS.len()] {
         let aged_by = match self.aged_by {
             Some(AgeBasis::File) => " (file)",
@@ -230,16 +232,22 @@ fn civil_date(days: i64) -> (i64, i64, i64) {
     // Days since 0000-03-01.
     let days = days + 719_468;
     let era = days.div_euclid(ERA_DAYS);
-    let day = days.rem_euclid(ERA_DAYS);
-    // The year within the era of 400 years, after removing the leap days. Then `day` becomes the day of that year.
-    let year = (day - day / 1_460 + day / 36_524 - day / (ERA_DAYS - 1)) / 365;
-    let day = day - (365 * year + year / 4 - year / 100);
-    // From March on, the lengths of the months repeat every five months: 31, 30, 31, 30, 31 days.
-    let month = (5 * day + 2) / 153;
-    let day = day - (153 * month + 2) / 5 + 1;
-    // `month` counts from March. January and February belong to the next calendar year.
-    let (month, next) = if month < 10 { (month + 3, 0) } else { (month - 9, 1) };
-    (era * 400 + year + next, month, day)
+    let day_of_era = days.rem_euclid(ERA_DAYS);
+    // Remove the leap days: one every 4 years (1,460 days), none every 100 years (36,524 days), and one every 400
+    // years.
+    let year_of_era =
+        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / (ERA_DAYS - 1)) / 365;
+    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
+    // From March on, the lengths of the months repeat every five months, or 153 days: 31, 30, 31, 30, 31.
+    let months_since_march = (5 * day_of_year + 2) / 153;
+    let day = day_of_year - (153 * months_since_march + 2) / 5 + 1;
+    let year = era * 400 + year_of_era;
+    // January and February belong to the next calendar year.
+    if months_since_march < 10 {
+        (year, months_since_march + 3, day)
+    } else {
+        (year + 1, months_since_march - 9, day)
+    }
 }
 
 #[cfg(test)]

@@ -55,58 +55,57 @@ impl Cleaner {
         let quota = &self.env.quota;
         let at = self.env.clock.monotonic();
         let attempt = Attempt { at, need, used: quota.used(), commits: quota.commits() };
-        let failed = self.attempts.lock().failed;
+        let last_failed = self.attempts.lock().failed;
+        let is_repetition = last_failed.is_some_and(|failed| would_fail_again(attempt, failed));
         // Do not repeat an attempt that has just failed, unless deleted files wait for their removal.
-        if failed.is_some_and(|failed| would_fail_again(attempt, failed))
-            && self.env.cleaner.next_delete().is_none()
-        {
+        if is_repetition && self.env.cleaner.next_delete().is_none() {
             return false;
         }
 
         let has_shrunk = || quota.used() < attempt.used;
         // `true`: also remove the files that wait for `file.delete.delay.ms`.
-        let delete = || self.clean_all(true).is_ok_and(|run| run.bytes > 0) || has_shrunk();
-        let mut freed = delete();
-        if !freed && self.commit_deletable() {
-            freed = delete();
+        let run_retention = || self.clean_all(true).is_ok_and(|run| run.bytes > 0) || has_shrunk();
+        let mut has_freed = run_retention();
+        if !has_freed && self.commit_deletable() {
+            has_freed = run_retention();
         }
         // The next steps write new segments, for which a full disk without a reserve has no space.
         let can_write = need != Need::Disk || self.env.reserve.is_wanted();
-        if !freed && can_write && self.roll_fully_deleted() {
-            freed = delete();
+        if !has_freed && can_write && self.roll_fully_deleted() {
+            has_freed = run_retention();
         }
-        if !freed && can_write {
-            freed = self.compact(attempt, compactor) || has_shrunk();
+        if !has_freed && can_write {
+            has_freed = self.compact(attempt, compactor) || has_shrunk();
             self.restore_reserve();
         }
 
         // Measure again, because the index entries of deleted records no longer count.
         if quota.take_measurement() {
             space::measure(&self.env, &self.topics);
-            freed |= has_shrunk();
+            has_freed |= has_shrunk();
         }
         // Record the largest partitions, for the error that a refused write returns.
         if quota.is_tight() || need == Need::Now {
             quota.set_held(self.space_held());
         }
-        self.attempts.lock().failed = if freed { None } else { Some(attempt) };
-        freed
+        self.attempts.lock().failed = if has_freed { None } else { Some(attempt) };
+        has_freed
     }
 
     /// Compacts the internal logs of commits, and then the user's topics unless those are backing off. Returns `true`
     /// if a log became smaller.
     fn compact(&self, attempt: Attempt, compactor: &CompactionScheduler) -> bool {
         // The logs of commits never back off: commits must go on, and these logs are small.
-        let of_commits = compactor.compact_for_space(attempt.need, &|log| log.has_commits());
+        let internal_logs = compactor.compact_for_space(attempt.need, &|log| log.has_commits());
         if attempt.at < self.attempts.lock().compacts_from {
-            return of_commits == Compacted::Smaller;
+            return internal_logs == Compacted::Smaller;
         }
-        let of_program = compactor.compact_for_space(attempt.need, &|log| !log.has_commits());
+        let user_logs = compactor.compact_for_space(attempt.need, &|log| !log.has_commits());
         // Back off, because a compaction can read much before it finds that its output does not fit.
-        if of_program == Compacted::LackedSpace {
+        if user_logs == Compacted::LackedSpace {
             self.attempts.lock().compacts_from = attempt.at + CHECK_PAUSE;
         }
-        of_commits.max(of_program) == Compacted::Smaller
+        internal_logs.max(user_logs) == Compacted::Smaller
     }
 
     /// Closes the active segments that contain only deleted records. Returns `true` if there were any.
@@ -157,6 +156,7 @@ impl Cleaner {
         if unsynced.is_empty() {
             return false;
         }
+        // The slowest group, as it would be with the unsynced offsets committed.
         let held = Held::by(hold, |group| match unsynced.iter().find(|(name, _)| *name == group) {
             // If the unsynced offset is not known, assume the log end, which is the highest that it can be.
             Some((_, newest)) => Some(newest.offset.unwrap_or_else(|| log.log_end())),
@@ -172,6 +172,7 @@ impl Cleaner {
     fn would_delete(&self, log: &Arc<Log>, high_watermark: Offset, held: Option<Held>) -> bool {
         let mut input = log.retention().input(self.env.checked_now(), held);
         input.rules.high_watermark = high_watermark;
+        // `false`: decide only up to the first segment that stays.
         let decisions = log.retention().decide(&input, false);
         decisions.is_ok_and(|decisions| decisions.iter().any(|decision| decision.fate.goes()))
     }
@@ -203,11 +204,12 @@ impl Cleaner {
             return HeldSpace::new(name, partition, bytes, "it is not opened".to_owned(), is_deletable);
         };
 
+        // The program has released the records below `released_to`: it no longer needs them.
+        let released_to = if held.is_none() { log.retention().released_to() } else { 0 };
+        let live_bytes = bytes_from(&log, released_to);
         // If less than half of the bytes belong to live records, the reason is that only whole segments are deleted.
-        let released = if held.is_none() { log.retention().released_to() } else { 0 };
-        let live_bytes = bytes_from(&log, released);
         if live_bytes < bytes / 2 {
-            let dead = if released > log.log_start() { "released" } else { "deleted" };
+            let dead = if released_to > log.log_start() { "released" } else { "deleted" };
             let why = format!(
                 "{} of them are {dead} records in a segment that also has later ones; a smaller segment.bytes frees \
                  such space sooner",
@@ -217,7 +219,7 @@ impl Cleaner {
         }
         let has_unread = held.as_ref().is_some_and(|held| held.position < log.log_end());
         let input = log.retention().input(self.env.checked_now(), held);
-        // The decisions end with the oldest segment that stays, whose fate is the reason.
+        // With `false`, the decisions end with the oldest segment that stays, whose fate is the reason.
         let why = match log.retention().decide(&input, false) {
             Ok(decisions) => decisions.last().map(|oldest| oldest.fate.to_string()).unwrap_or_default(),
             Err(error) => error.to_string(),

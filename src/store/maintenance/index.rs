@@ -61,10 +61,10 @@ impl Indexer {
         if callback::is_inside() || self.due() > now {
             return Ok(());
         }
-        let mut watch = self.turn.lock();
+        let mut waiter = self.turn.lock();
         let was_requested = self.env.cleaner.take_request(CleanerWork::Index);
         // Stop waiting for the logs during the work.
-        watch.remove();
+        waiter.remove();
         let topics = self.topics.sorted();
         let logs = topics.iter().flat_map(|topic| topic.opened_logs()).map(|(_, log)| log);
         let logs: Vec<Arc<Log>> = logs.filter(|log| log.key_index().exists()).collect();
@@ -80,23 +80,31 @@ impl Indexer {
             });
             log.unless_retired(result)
         }));
-        let pause = match (&done, has_more) {
-            (Err(_), _) => PAUSE_AFTER_ERROR,
-            (_, true) => Duration::ZERO,
+        let pause = if done.is_err() {
+            PAUSE_AFTER_ERROR
+        } else if has_more {
+            Duration::ZERO
+        } else if has_grown || was_requested {
             // Keep polling. As a waiter, the indexer would be woken again by the next append.
-            _ if has_grown || was_requested => PAUSE,
-            _ if logs.is_empty() => Duration::MAX,
-            _ if !self.has_thread => PAUSE,
-            _ => {
-                // The logs are idle. Sleep until a commit wakes the indexer.
-                watch.notify.wake_task(&Arc::new(RequestIndexing(Arc::downgrade(&self.env))).into());
-                watch.add(&logs);
-                // Records that were committed before the registration caused no wake-up, so check once more.
-                if logs.iter().any(|log| log.key_index().has_grown()) { PAUSE } else { Duration::MAX }
-            }
+            PAUSE
+        } else if logs.is_empty() {
+            Duration::MAX
+        } else if self.has_thread {
+            self.wait_for_commit(&mut waiter, &logs)
+        } else {
+            PAUSE
         };
         *self.due.lock() = now.saturating_add(pause);
         done
+    }
+
+    /// Registers the indexer as a waiter of idle logs, so that their next commit wakes it. Returns how long it may
+    /// sleep.
+    fn wait_for_commit(&self, waiter: &mut IndexWaiter, logs: &[Arc<Log>]) -> Duration {
+        waiter.notify.wake_task(&Arc::new(RequestIndexing(Arc::downgrade(&self.env))).into());
+        waiter.add(logs);
+        // Records that were committed before the registration caused no wake-up, so check once more.
+        if logs.iter().any(|log| log.key_index().has_grown()) { PAUSE } else { Duration::MAX }
     }
 }
 

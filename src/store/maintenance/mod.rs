@@ -220,35 +220,34 @@ impl Scheduler {
     /// Returns the jobs that are due now, and how long until the next one is due.
     fn due(&self, store: &StoreInner) -> (Vec<Job>, Option<Duration>) {
         let now = store.env.clock.monotonic();
-        // `logs` are due for a sync now, and `next` is the time until the next one is. `add` takes a time on the
-        // monotonic clock: it queues a job that is due, and lowers `next` for a later one.
-        let (logs, mut next) = store.env.flush.unsynced.due(now);
+        let (logs_to_sync, mut next_in) = store.env.flush.unsynced.due(now);
         let mut jobs: Vec<Job> = Vec::new();
-        let mut add = |job: Job, due: Option<Duration>| match due {
-            Some(due) if due <= now => jobs.push(job),
-            Some(due) => next = Some(next.map_or(due - now, |next| next.min(due - now))),
+        // Queues a job that is due, and lowers `next_in` for a later one. `due_at` is on the monotonic clock.
+        let mut add = |job: Job, due_at: Option<Duration>| match due_at {
+            Some(due_at) if due_at <= now => jobs.push(job),
+            Some(due_at) => next_in = Some(next_in.unwrap_or(Duration::MAX).min(due_at - now)),
             None => {}
         };
-        // Converts "due now, or after this long" into such a time.
-        let at = |(is_due, left): (bool, Option<Duration>)| {
-            if is_due { Some(now) } else { left.map(|left| now.saturating_add(left)) }
+        let to_due_at = |(is_due_now, due_in): (bool, Option<Duration>)| {
+            if is_due_now { Some(now) } else { due_in.map(|due_in| now.saturating_add(due_in)) }
         };
-        for (producer, due) in store.lingering.due() {
-            add(Job::Drain(producer), Some(due));
+        for (producer, due_at) in store.lingering.due() {
+            add(Job::Drain(producer), Some(due_at));
         }
         add(Job::Reopen, store.env.reopening.due());
-        add(Job::ServeAsyncSenders, store.env.senders.due_in().map(|left| now + left));
+        add(Job::ServeAsyncSenders, store.env.senders.due_in().map(|due_in| now + due_in));
         add(Job::OffsetFiles, store.offset_files.due());
-        add(Job::Groups, at(store.groups.due(now)));
-        add(Job::Transactions, at(store.coordinator.due(now)));
+        add(Job::Groups, to_due_at(store.groups.due(now)));
+        add(Job::Transactions, to_due_at(store.coordinator.due(now)));
         // Two or more logs that the journal can take share one sync. The others are synced one by one.
         let (together, alone): (Vec<_>, Vec<_>) =
-            logs.iter().cloned().partition(|log| store.env.journal.can_take(log));
-        let alone = if together.len() < 2 { logs } else { alone };
+            logs_to_sync.iter().cloned().partition(|log| store.env.journal.can_take(log));
+        let uses_journal = together.len() >= 2;
+        let alone = if uses_journal { alone } else { logs_to_sync };
         for log in alone {
             add(Job::Sync(log), Some(now));
         }
-        if together.len() >= 2 {
+        if uses_journal {
             add(Job::SyncTogether(together), Some(now));
         }
         add(Job::Journal, store.journal_due());
@@ -259,7 +258,7 @@ impl Scheduler {
         }
         #[cfg(feature = "metrics")]
         add(Job::Export, store.exporter.due());
-        (jobs, next)
+        (jobs, next_in)
     }
 
     /// Makes the store forget producers and transactional ids that were not used for a long time.
@@ -296,8 +295,8 @@ impl Scheduler {
         if let Some(watcher) = store.env.watcher() {
             watcher.check_unwatched();
             let now = store.env.clock.monotonic();
-            let before = *self.released_at.lock();
-            if now >= before + RELEASE_INTERVAL {
+            let released_at = *self.released_at.lock();
+            if now >= released_at + RELEASE_INTERVAL {
                 *self.released_at.lock() = now;
                 store.release_deleted_files();
             }
@@ -306,15 +305,20 @@ impl Scheduler {
         // Waiting async senders are due by real time. Serve them in any case, so that the result does not depend on it.
         store.env.senders.serve_tasks();
         let (jobs, _) = self.due(store);
-        let done = each(jobs.iter().map(|job| job.run(store)));
-        done.and(each(SlowWork::ALL.iter().map(|work| work.run_slice(self, &|| false))))?;
-        // The time until the first slow work is due. It is capped, so that the caller returns for the expiration of
-        // producers.
-        let slow = SlowWork::ALL.iter().fold(EXPIRATION_INTERVAL, |first, work| {
-            first.min(work.due(self).saturating_sub(store.env.clock.monotonic()))
-        });
+        let jobs_done = each(jobs.iter().map(|job| job.run(store)));
+        let never_stop = || false;
+        let slow_work_done = each(SlowWork::ALL.iter().map(|work| work.run_slice(self, &never_stop)));
+        jobs_done.and(slow_work_done)?;
+        // The wait is capped, so that the caller returns for the expiration of producers.
+        let mut next_due = EXPIRATION_INTERVAL;
+        for work in SlowWork::ALL {
+            next_due = next_due.min(work.due(self).saturating_sub(store.env.clock.monotonic()));
+        }
         // Ask again, because the work above has moved the deadlines.
-        let next = self.due(store).1;
-        Ok(MaintenanceReport { next_due: Some(next.map_or(slow, |next| next.min(slow))) })
+        let (_, next_job_in) = self.due(store);
+        if let Some(next_job_in) = next_job_in {
+            next_due = next_due.min(next_job_in);
+        }
+        Ok(MaintenanceReport { next_due: Some(next_due) })
     }
 }

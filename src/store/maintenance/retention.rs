@@ -158,28 +158,27 @@ impl Cleaner {
     }
 
     /// Applies retention to all partitions now. In a grown topic, a deletion can have to wait until the older records
-    /// of its keys are removed from other partitions; this removes them and makes a second pass. With `in_need`, it
+    /// of its keys are removed from other partitions; this removes them and makes a second pass. With `needs_space`, it
     /// also removes the files that still wait for `file.delete.delay.ms`.
-    pub(super) fn clean_all(&self, in_need: bool) -> Result<RetentionRun> {
-        // `waiting` collects the logs whose deletion is held back.
-        let mut waiting = Vec::new();
-        let first = self.clean_once(in_need, Some(&mut waiting));
-        if waiting.is_empty() {
-            return first;
+    pub(super) fn clean_all(&self, needs_space: bool) -> Result<RetentionRun> {
+        let mut held_back = Vec::new();
+        let first_pass = self.clean_once(needs_space, Some(&mut held_back));
+        if held_back.is_empty() {
+            return first_pass;
         }
         // Limit the wait if space is needed: the thread that has the topic's turn may itself be waiting for that space.
         let deadline = Instant::now() + REPLACING_WAIT_MAX;
-        let is_late = || in_need && Instant::now() >= deadline;
-        let replaced = each(waiting.iter().map(|log| self.remove_replaced(log, &is_late)));
-        let second = if in_need {
+        let is_late = || needs_space && Instant::now() >= deadline;
+        let replaced = each(held_back.iter().map(|log| self.remove_replaced(log, &is_late)));
+        let second_pass = if needs_space {
             // Freeing space must not depend on free space, so the records are deleted even if older ones of their keys
             // remain.
             self.clean_once(true, None)
         } else {
-            replaced.and(self.clean_once(false, Some(&mut waiting)))
+            replaced.and(self.clean_once(false, Some(&mut held_back)))
         };
-        let mut run = first?;
-        run.plus(second?);
+        let mut run = first_pass?;
+        run.plus(second_pass?);
         Ok(run)
     }
 
@@ -207,26 +206,30 @@ impl Cleaner {
         }
     }
 
-    /// Makes one retention pass over all partitions. `waiting` collects the logs whose deletion is held back by older
+    /// Makes one retention pass over all partitions. `held_back` collects the logs whose deletion is held back by older
     /// records of their keys in other partitions. With `None`, no deletion is held back.
-    fn clean_once(&self, in_need: bool, mut waiting: Option<&mut Vec<Arc<Log>>>) -> Result<RetentionRun> {
+    fn clean_once(
+        &self,
+        needs_space: bool,
+        mut held_back: Option<&mut Vec<Arc<Log>>>,
+    ) -> Result<RetentionRun> {
         let _frozen = self.env.freeze_clock();
         let _turn = self.turn.take();
-        let (freed, unlinked) = self.unlink_due(in_need);
-        let mut run = RetentionRun { bytes: freed, ..RetentionRun::default() };
-        if !in_need {
-            // These files were counted when they were deleted from their logs.
-            run.bytes = 0;
-        }
+        let (unlinked_bytes, unlinked) = self.unlink_due(needs_space);
+        // These files were counted when they were deleted from their logs. They count again only for a caller that
+        // needs the space.
+        let bytes = if needs_space { unlinked_bytes } else { 0 };
+        let mut run = RetentionRun { bytes, ..RetentionRun::default() };
         let mut done = unlinked;
         for slice in partitions(&self.topics).chunks(SLICE) {
-            let (more, retained) = self.retain(slice, waiting.as_deref_mut());
-            run.plus(more);
+            let (slice_run, retained) = self.retain(slice, held_back.as_deref_mut());
+            run.plus(slice_run);
             done = done.and(retained);
         }
-        if in_need {
-            // With `file.delete.delay.ms`, no space is released before this.
-            done = done.and(self.unlink_due(true).1);
+        if needs_space {
+            // With `file.delete.delay.ms`, the segments that were just deleted release no space before this.
+            let (_freed_bytes, unlinked) = self.unlink_due(needs_space);
+            done = done.and(unlinked);
         }
         self.restore_reserve();
         done.map(|()| run)
@@ -251,10 +254,10 @@ impl Cleaner {
         }
     }
 
-    /// Removes the files whose delay has passed, or all waiting files. The first result is the size of their
-    /// records in bytes.
-    pub(super) fn unlink_due(&self, all: bool) -> (u64, Result<()>) {
-        let due = self.env.cleaner.take_deletes(self.env.clock.monotonic(), all);
+    /// Removes the files of deleted segments whose `file.delete.delay.ms` has passed, or with `ignores_delay` all of
+    /// them. The first result is the size of their records in bytes.
+    pub(super) fn unlink_due(&self, ignores_delay: bool) -> (u64, Result<()>) {
+        let due = self.env.cleaner.take_deletes(self.env.clock.monotonic(), ignores_delay);
         // On Windows, this deletes the files that were still mapped when they were removed.
         let mut bytes = self.env.storage.empty_trash();
         let has_work = !due.is_empty();
@@ -271,31 +274,35 @@ impl Cleaner {
         (bytes, removed)
     }
 
-    /// Plans and applies retention for a slice of partitions. On a full disk it retries log by log. For `waiting`, see
-    /// `clean_once`.
+    /// Plans and applies retention for a slice of partitions. On a full disk it retries log by log. `held_back`
+    /// collects the logs whose deletion waits for the removal of older records of their keys in other partitions. With
+    /// `None`, no deletion waits.
     fn retain(
         &self,
         partitions: &[(Arc<TopicInner>, i32)],
-        mut waiting: Option<&mut Vec<Arc<Log>>>,
+        mut held_back: Option<&mut Vec<Arc<Log>>>,
     ) -> (RetentionRun, Result<()>) {
-        let trusted = self.env.checked_now();
+        let time = self.env.checked_now();
         let mut logs = Vec::new();
         for (topic, partition) in partitions {
-            if let PartitionToClean::Open(log) = self.open_if_due(topic, *partition, trusted) {
+            if let PartitionToClean::Open(log) = self.open_if_due(topic, *partition, time) {
                 logs.push((topic, log, self.held(topic, *partition, &topic.config())));
             }
         }
-        let keeps_order = waiting.is_some();
+        let keeps_order = held_back.is_some();
         let mut plans = Vec::new();
         let mut planned = Ok(());
         for (topic, log, held) in &logs {
-            let mut plan = plan(log, held.as_ref(), trusted);
-            // In a grown topic, shorten the plan to the records whose keys were searched for in the other partitions. A
-            // log whose plan was shortened is `waiting`.
-            if let (Ok(Some(whole)), Some(waiting)) = (plan.clone(), &mut waiting) {
-                plan = Cleaner::in_order_of_keys(topic, log, Some(whole));
-                if !matches!(plan, Ok(Some(plan)) if plan == whole) {
-                    waiting.push(Arc::clone(log));
+            let mut plan = plan(log, held.as_ref(), time);
+            // In a topic that has got more partitions, shorten the plan to the records whose older versions were
+            // removed from the other partitions.
+            if let Some(held_back) = &mut held_back
+                && let Ok(Some(whole_plan)) = plan
+            {
+                plan = Cleaner::in_order_of_keys(topic, log, Some(whole_plan));
+                let is_unshortened = matches!(plan, Ok(Some(plan)) if plan == whole_plan);
+                if !is_unshortened {
+                    held_back.push(Arc::clone(log));
                 }
             }
             match plan {
@@ -309,9 +316,10 @@ impl Cleaner {
         let (mut run, applied) = self.apply(&plans, false);
         let mut done = planned.clone().and(applied.clone());
         if is_disk_full(&planned) || is_disk_full(&applied) {
+            // Retry log by log with the reserve. The result of the retry replaces that of the first attempt.
             done = Ok(());
             for (_, log, held) in &logs {
-                let retained = self.retain_on_full_disk(log, held.as_ref(), trusted, keeps_order);
+                let retained = self.retain_on_full_disk(log, held.as_ref(), time, keeps_order);
                 done = done.and(retained.map(|more| run.plus(more)));
             }
         }
@@ -319,7 +327,7 @@ impl Cleaner {
         for (_, log, held) in &logs {
             log.space().note_holder(held.as_ref());
         }
-        run.clock_ahead = Duration::from_millis(trusted.ahead_ms);
+        run.clock_ahead = Duration::from_millis(time.ahead_ms);
         (run, done)
     }
 
@@ -340,7 +348,8 @@ impl Cleaner {
         self.delete_with_reserve(log, &plan_in_order, false)
     }
 
-    /// Plans and applies a move of a log's start, also on a full disk. See [`Cleaner::apply`] for `wait`.
+    /// Plans and applies a move of a log's start, also on a full disk. `plan` is called again for each attempt. With
+    /// `wait`, this waits for a thread that is replacing or copying segments of the log, instead of skipping the log.
     fn delete_with_reserve(
         &self,
         log: &Arc<Log>,
@@ -399,10 +408,11 @@ impl Cleaner {
             due_ms = self.first_deletion_ms(dir, &config, time);
             config.cleanup.compact || due_ms.is_some_and(|due_ms| due_ms <= time.now_ms)
         });
-        let later = due_ms.filter(|due_ms| *due_ms > time.now_ms);
-        log.map(PartitionToClean::Open)
-            .or(later.map(PartitionToClean::KeptUntil))
-            .unwrap_or(PartitionToClean::Nothing)
+        match (log, due_ms) {
+            (Some(log), _) => PartitionToClean::Open(log),
+            (None, Some(due_ms)) if due_ms > time.now_ms => PartitionToClean::KeptUntil(due_ms),
+            (None, _) => PartitionToClean::Nothing,
+        }
     }
 
     /// Returns when retention first has something to delete in a partition that is not open, or `None` if it never has
@@ -410,8 +420,8 @@ impl Cleaner {
     /// last entry of the segment's time index contains its newest timestamp.
     fn first_deletion_ms(&self, dir: &Path, config: &TopicConfig, time: CheckedTime) -> Option<i64> {
         let limits = &config.retention;
-        if !config.cleanup.delete || (limits.ms, limits.bytes, limits.file_delete_delay_ms) == (None, None, 0)
-        {
+        let has_retention = limits.ms.is_some() || limits.bytes.is_some() || limits.file_delete_delay_ms != 0;
+        if !config.cleanup.delete || !has_retention {
             return None;
         }
         // If this fails, the next check tries again.
@@ -427,24 +437,28 @@ impl Cleaner {
             _ => None,
         });
         let logs: Vec<_> = logs.collect();
-        let total: u64 = logs.iter().map(|(_, entry)| entry.len).sum();
+        let total_bytes: u64 = logs.iter().map(|(_, entry)| entry.len).sum();
         let (base, oldest) = logs.iter().min_by_key(|(base, _)| *base)?;
         // `retention.bytes` deletes when the excess covers the whole oldest segment. An oversized segment is trimmed
         // from the inside, so any excess is enough there.
-        let least = if Log::is_oversized(config, oldest.len) { 1 } else { oldest.len };
-        let over = |limit: u64| total.checked_sub(limit).is_some_and(|over| over >= least);
-        if limits.bytes.is_some_and(over) {
+        let min_excess = if Log::is_oversized(config, oldest.len) { 1 } else { oldest.len };
+        if let Some(retention_bytes) = limits.bytes
+            && let Some(excess) = total_bytes.checked_sub(retention_bytes)
+            && excess >= min_excess
+        {
             return Some(time.now_ms);
         }
-        let ms = limits.ms?;
+        let retention_ms = limits.ms?;
         let ages = Ages::new(&self.env, dir, time);
-        let youngest = ages.judge(*base, self.last_time(dir, *base), || Ok(oldest.modified_ms)).ok()?.ms;
-        // A segment expires by its newest record. One that spans too much time is trimmed from the inside, `slack`
-        // milliseconds after its first record has expired.
-        let first = self.first_time(dir, *base).unwrap_or(youngest);
-        let slack = Log::expiry_slack_ms(config, first..youngest, oldest.modified_ms);
-        let expires = slack.map_or(youngest, |slack| first.saturating_add_unsigned(slack));
-        Some(expires.saturating_add_unsigned(ms).saturating_add(1))
+        let newest_ms = ages.judge(*base, self.last_time(dir, *base), || Ok(oldest.modified_ms)).ok()?.ms;
+        let first_ms = self.first_time(dir, *base).unwrap_or(newest_ms);
+        // A segment expires by its newest record. One that spans too much time is trimmed from the inside, `slack_ms`
+        // after its first record has expired.
+        let ages_from_ms = match Log::expiry_slack_ms(config, first_ms..newest_ms, oldest.modified_ms) {
+            Some(slack_ms) => first_ms.saturating_add_unsigned(slack_ms),
+            None => newest_ms,
+        };
+        Some(ages_from_ms.saturating_add_unsigned(retention_ms).saturating_add(1))
     }
 
     /// Returns the largest timestamp of a segment's first batch, or `None` if it cannot be read.
@@ -486,7 +500,9 @@ impl Cleaner {
         locked.retain(|(log, plan, _)| match log.retention().begin_move(*plan) {
             Ok(()) => true,
             Err(error) => {
-                done = std::mem::replace(&mut done, Ok(())).and(Err(error));
+                if done.is_ok() {
+                    done = Err(error);
+                }
                 false
             }
         });
@@ -499,16 +515,16 @@ impl Cleaner {
         }
         let mut deletions = Vec::new();
         for (log, plan, _names) in &locked {
-            let (gone, removed) = log.retention().remove_segments(*plan);
-            run.add(gone);
-            deletions.push((Arc::clone(log), plan.to, gone));
+            let (removed_segments, removed) = log.retention().remove_segments(*plan);
+            run.add(removed_segments);
+            deletions.push((Arc::clone(log), plan.to, removed_segments));
             done = done.and(removed);
         }
         // A `tracing` subscriber is the user's code, so the locks are released first.
         drop(locked);
         drop(frozen);
-        for (log, start, gone) in deletions.iter() {
-            log.retention().trace_deletion(*start, *gone);
+        for (log, start, removed_segments) in deletions.iter() {
+            log.retention().trace_deletion(*start, *removed_segments);
         }
         (run, done)
     }
@@ -550,14 +566,7 @@ impl Store {
         if shared.env.quota.limit().is_some() {
             return Ok(shared.env.quota.used());
         }
-        let bytes = |(topic, partition): &(Arc<TopicInner>, i32)| match topic.opened_log(*partition) {
-            Some(log) => match log.refresh() {
-                Err(error) if matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => Ok(0),
-                refreshed => refreshed.map(|()| log.size_bytes()),
-            },
-            None => bytes_in_directory(topic, *partition),
-        };
-        partitions(&shared.topics).iter().map(bytes).sum()
+        partitions(&shared.topics).iter().map(|(topic, partition)| current_bytes(topic, *partition)).sum()
     }
 
     /// Runs retention for all topics now, without waiting for their deadlines. [`Store::explain_retention`]
@@ -641,7 +650,8 @@ impl Store {
         // `check_before` resolves -1, and returns `None` if there is nothing to delete.
         if let Some(before) = log.retention().check_before(before)? {
             span!("delete_records", topic, partition, before);
-            if inner.deletable_to(&log, before)? < before {
+            let has_older_records_elsewhere = inner.deletable_to(&log, before)? < before;
+            if has_older_records_elsewhere {
                 match self.shared().scheduler.cleaner.remove_replaced(&log, &|| false) {
                     // Deleting must work on a full disk.
                     Err(full) if full.is_full() => {}
@@ -651,7 +661,9 @@ impl Store {
             // Close the active segment if that is needed to free the space of the deleted records.
             log.retention().close_before_deleting(before)?;
             let cleaner = &self.shared().scheduler.cleaner;
-            cleaner.delete_with_reserve(&log, &|| log.retention().plan_to(before).map(Some), true)?;
+            let plan = || log.retention().plan_to(before).map(Some);
+            // `true`: wait for a thread that is replacing or copying segments.
+            cleaner.delete_with_reserve(&log, &plan, true)?;
             cleaner.restore_reserve();
             // Check the partition again: a segment that is now deleted may have held back expired ones after it.
             self.shared().env.cleaner.request_check(log.key(), Duration::ZERO);
@@ -697,6 +709,15 @@ pub(in crate::store) fn partition_bytes(topic: &TopicInner, partition: i32) -> u
 /// Returns the size of all records, including those whose files are about to be removed.
 pub(in crate::store) fn stored_bytes(topics: &Topics) -> u64 {
     partitions(topics).iter().flat_map(|(topic, partition)| bytes_in_directory(topic, *partition)).sum()
+}
+
+/// Returns the size of a partition's records. In a read-only store, an open log first reads what the writer has added.
+fn current_bytes(topic: &TopicInner, partition: i32) -> Result<u64> {
+    let Some(log) = topic.opened_log(partition) else { return bytes_in_directory(topic, partition) };
+    match log.refresh() {
+        Err(error) if matches!(error.kind(), ErrorKind::TopicDeleted { .. }) => Ok(0),
+        refreshed => refreshed.map(|()| log.size_bytes()),
+    }
 }
 
 fn bytes_in_directory(topic: &TopicInner, partition: i32) -> Result<u64> {

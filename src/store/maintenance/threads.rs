@@ -125,15 +125,18 @@ impl Tasks {
         timer.prepare_sleep();
         let now = self.store.env.clock.monotonic();
         self.store.env.failures.log_waiting();
-        let (due, next) = self.store.scheduler.due(&self.store);
+        let (due, next_in) = self.store.scheduler.due(&self.store);
         // A job that has just failed is paused for `RETRY`, in real time. The deadlines are on the store's clock.
         let (paused, due): (Vec<Job>, Vec<Job>) = {
             let failed = &mut self.jobs.lock().failed;
             failed.retain(|_, at| at.elapsed() < RETRY);
             due.into_iter().partition(|job| failed.contains_key(&job.key()))
         };
-        let next = next.into_iter().chain(paused.first().map(|_| RETRY)).min();
-        let pause = if due.is_empty() { next.map_or(IDLE, |next| next.clamp(TICK, IDLE)) } else { TICK };
+        let mut next_in = next_in.unwrap_or(IDLE);
+        if !paused.is_empty() {
+            next_in = next_in.min(RETRY);
+        }
+        let pause = if due.is_empty() { next_in.clamp(TICK, IDLE) } else { TICK };
         for job in due {
             self.add(job);
         }
@@ -159,7 +162,9 @@ impl Tasks {
     fn next_job(&self) -> Option<Job> {
         let mut jobs = self.jobs.lock();
         let job = jobs.waiting.pop_front();
-        jobs.runners -= usize::from(job.is_none());
+        if job.is_none() {
+            jobs.runners -= 1;
+        }
         job
     }
 
@@ -170,6 +175,7 @@ impl Tasks {
             return None;
         }
         let StoreInner { env, scheduler, .. } = &*self.store;
+        // Announce the sleep before reading the deadline, so that a wake-up in between is not lost.
         work.timer(env).prepare_sleep();
         let due = work.due(scheduler);
         let now = env.clock.monotonic();
@@ -195,6 +201,8 @@ impl Tasks {
 }
 
 impl Task for Tasks {
+    /// Runs queued jobs until none is left. A job that fails or panics is recorded, so that it pauses before its next
+    /// run.
     fn run(self: Arc<Self>) {
         while let Some(job) = self.next_job() {
             // After a panic, which the panic hook has printed, the job is still due.

@@ -73,52 +73,59 @@ impl Checkpointer<'_> {
             let start = starts.entry(key).or_default();
             *start = saved_start.max(*start);
         }
-        // `None` if the store has no transactions.
-        let between = self.ends_between_decisions()?;
+        // The ends of all partitions at a moment between two decisions of transactions, or `None` if the store has no
+        // transactions.
+        let decided_ends = self.ends_between_decisions()?;
         // Take the snapshots of `__consumer_offsets` first. In `taken`, `Ok(None)` marks a partition that the writer
         // has changed, so that the attempt fails.
         let is_offsets = |topic: &Arc<TopicInner>| topic.name.as_str() == OFFSETS_TOPIC;
-        let offsets = open::reread(self.env)?.topics.sorted().into_iter().find(is_offsets);
+        let offsets_topic = open::reread(self.env)?.topics.sorted().into_iter().find(is_offsets);
         let mut taken = Vec::new();
-        if let Some(topic) = &offsets {
+        if let Some(topic) = &offsets_topic {
             // The offsets are copied last, so all their files are kept open, without a limit.
-            let snapshot = |partition| snapshot(topic, partition, between.as_ref(), &mut { usize::MAX });
-            taken.extend(partitions(topic).map(|partition| (key(topic, partition), snapshot(partition))));
+            for partition in partitions(topic) {
+                let mut file_budget = usize::MAX;
+                let snapshot = snapshot(topic, partition, decided_ends.as_ref(), &mut file_budget);
+                taken.push((key(topic, partition), snapshot));
+            }
         }
-        // Listed after the offsets were read, so that every partition that these name is listed.
-        let found = open::reread(self.env)?;
-        let mut topics = found.topics.sorted();
-        // The first commit of a group has come in between.
-        if topics.iter().any(is_offsets) != offsets.is_some() {
+        // List the other topics after the offsets were read, so that every partition with a committed offset is listed.
+        let on_disk = open::reread(self.env)?;
+        let mut topics = on_disk.topics.sorted();
+        // Try again if `__consumer_offsets` has appeared between the two listings, with the first commit of a group.
+        if topics.iter().any(is_offsets) != offsets_topic.is_some() {
             return Ok(None);
         }
         topics.retain(|topic| !is_offsets(topic));
-        let mut others: Vec<_> = topics
+        let mut other_partitions: Vec<_> = topics
             .iter()
             .flat_map(|topic| partitions(topic).map(move |partition| (topic, partition)))
             .collect();
         // The partitions that changed in earlier attempts come first.
-        sort_by_key(&mut others, |(topic, partition)| !changing.contains(&key(topic, *partition)));
+        sort_by_key(&mut other_partitions, |(topic, partition)| !changing.contains(&key(topic, *partition)));
         let mut file_budget = storage.max_open_files() / 2;
-        for (topic, partition) in others {
+        for (topic, partition) in other_partitions {
             self.check_open()?;
             let key = key(topic, partition);
-            let mut snapshot = snapshot(topic, partition, between.as_ref(), &mut file_budget);
-            // The log start has moved since the offsets were read, so the cut may lack records that a group in it has
-            // not consumed.
-            if let Ok(Some(LogSnapshot { log_start, .. })) = snapshot
-                && starts.insert(key.clone(), log_start).unwrap_or(0) < log_start
-                && offsets.is_some()
-            {
-                snapshot = Ok(None);
+            let mut snapshot = snapshot(topic, partition, decided_ends.as_ref(), &mut file_budget);
+            if let Ok(Some(LogSnapshot { log_start, .. })) = snapshot {
+                let earlier_start = starts.insert(key.clone(), log_start).unwrap_or(0);
+                // If the log start has moved since the offsets were read, the cut may lack records that a group in it
+                // has not consumed.
+                if earlier_start < log_start && offsets_topic.is_some() {
+                    snapshot = Ok(None);
+                }
             }
             taken.push((key, snapshot));
         }
         let changed = taken.iter().filter(|(_, snapshot)| matches!(snapshot, Ok(None)));
         let changed: ChangingPartitions = changed.map(|(key, _)| key.clone()).collect();
-        // If the store's first transaction has begun meanwhile, the cut may have only a part of it.
-        if !changed.is_empty() || between.is_none() && self.has_transactions_now()? {
+        if !changed.is_empty() {
             changing.extend(changed);
+            return Ok(None);
+        }
+        // If the store's first transaction has begun meanwhile, the cut may have only a part of it.
+        if decided_ends.is_none() && self.has_transactions_now()? {
             return Ok(None);
         }
         // The cut is consistent. Group the snapshots by topic.
@@ -129,10 +136,10 @@ impl Checkpointer<'_> {
             let snapshots = snapshots.collect();
             (topic, snapshots)
         };
-        let topics = topics.into_iter().chain(offsets).map(with_snapshots).collect();
+        let topics = topics.into_iter().chain(offsets_topic).map(with_snapshots).collect();
         // The records of `__transaction_state` that name the partitions of open transactions may be missing. So a copy
         // with transactions is not clean, and its recovery searches all partitions.
-        Ok(Some(Cut { topics, catalog: usable(&found.catalog), clean: between.is_none() }))
+        Ok(Some(Cut { topics, catalog: usable(&on_disk.catalog), clean: decided_ends.is_none() }))
     }
 
     fn check_open(&self) -> Result<()> {
@@ -161,15 +168,16 @@ impl Checkpointer<'_> {
                 return Ok(None);
             }
             let topics = self.topics.sorted();
-            let of = |name: &str| opened(topics.iter().filter(|topic| topic.name.as_str() == name));
+            let logs_of = |name: &str| opened(topics.iter().filter(|topic| topic.name.as_str() == name));
             let is_other =
                 |topic: &&Arc<TopicInner>| ![STATE_TOPIC, OFFSETS_TOPIC].contains(&topic.name.as_str());
-            let states = of(STATE_TOPIC);
-            let groups = of(OFFSETS_TOPIC);
-            let others = opened(topics.iter().filter(is_other));
-            let mut between = EndsBetweenDecisions { ends: ends_of(&states)?, states };
-            between.ends.extend(ends_of(&groups)?);
-            between.ends.extend(ends_of(&others)?);
+            let state_logs = logs_of(STATE_TOPIC);
+            let offset_logs = logs_of(OFFSETS_TOPIC);
+            let other_logs = opened(topics.iter().filter(is_other));
+            // Read the ends of `__transaction_state` first, and those of the offsets of groups before the records.
+            let mut between = EndsBetweenDecisions { ends: ends_of(&state_logs)?, states: state_logs };
+            between.ends.extend(ends_of(&offset_logs)?);
+            between.ends.extend(ends_of(&other_logs)?);
             if between.is_current()? {
                 return Ok(Some(between));
             }
@@ -200,11 +208,14 @@ fn snapshot(
     file_budget: &mut usize,
 ) -> Result<Option<LogSnapshot>> {
     let log = topic.snapshot_log(partition, file_budget)?;
-    match between {
-        // The offsets of groups must not be newer than the ends that were read for the other partitions.
-        Some(between) if log.topic() == OFFSETS_TOPIC || !between.is_current()? => {
-            between.ends.get(&log.key()).map_or(Ok(None), |end| LogSnapshot::at(&log, *end))
-        }
-        _ => LogSnapshot::take(&log).map(Some),
+    let Some(between) = between else { return LogSnapshot::take(&log).map(Some) };
+    // The offsets of groups must not be newer than the ends that were read for the other partitions.
+    let needs_earlier_end = log.topic() == OFFSETS_TOPIC || !between.is_current()?;
+    if !needs_earlier_end {
+        return LogSnapshot::take(&log).map(Some);
+    }
+    match between.ends.get(&log.key()) {
+        Some(end) => LogSnapshot::at(&log, *end),
+        None => Ok(None),
     }
 }

@@ -11,25 +11,24 @@ impl PartitionCopy<'_, '_> {
     /// Copies the key index files that cover records of the copy, and removes those that the source no longer has.
     /// Errors are ignored, because opening the copy indexes the missing records again.
     pub(super) fn key_index(&mut self, in_source: &Names) {
-        // An index that was made after the cut lacks the records that were removed since.
-        let is_valid = self.snapshot.is_still_in_log();
+        // If retention or compaction has removed records since the cut, the index may lack them. Then none is copied.
+        let is_index_usable = self.snapshot.is_still_in_log();
         let end = self.snapshot.end;
-        let is_index = |name: &str| is_valid && range_of(name).is_some_and(|range| range.end <= end);
-        let in_copy = self.in_copy.values().filter(|in_copy| range_of(&in_copy.name).is_some());
-        // A file of the copy is kept if it is a hard link of the source's, or has the same length and is not older.
-        let (kept, stale): (Vec<&Entry>, Vec<&Entry>) = in_copy.partition(|in_copy| {
-            let is_same = |entry: &Entry| {
-                // A copy is newer than its source.
-                entry.file == in_copy.file
-                    || entry.len == in_copy.len && entry.modified_ms <= in_copy.modified_ms
-            };
-            in_source.get(&in_copy.name).is_some_and(is_same)
+        // `range_of` returns the offsets that an index file covers, or `None` for any other file.
+        let is_wanted = |name: &str| is_index_usable && range_of(name).is_some_and(|range| range.end <= end);
+        let indexes_in_copy = self.in_copy.values().filter(|file| range_of(&file.name).is_some());
+        let (kept, stale): (Vec<&Entry>, Vec<&Entry>) = indexes_in_copy.partition(|in_copy| {
+            let Some(source) = in_source.get(&in_copy.name) else { return false };
+            let is_hard_link = source.file == in_copy.file;
+            let is_current_copy = source.len == in_copy.len && source.modified_ms <= in_copy.modified_ms;
+            is_hard_link || is_current_copy
         });
         for entry in stale {
             let _ = self.storage().remove_file(&self.to.join(&entry.name));
         }
         let kept: Vec<String> = kept.into_iter().map(|entry| entry.name.clone()).collect();
-        for entry in in_source.values().filter(|entry| is_index(&entry.name) && !kept.contains(&entry.name)) {
+        for entry in in_source.values().filter(|entry| is_wanted(&entry.name) && !kept.contains(&entry.name))
+        {
             let tmp = self.to.join(format!("{}.tmp", entry.name));
             if self.put_key_index(&entry.name, &tmp).is_err() {
                 let _ = self.storage().remove_file(&tmp);
@@ -50,7 +49,7 @@ impl PartitionCopy<'_, '_> {
         self.dirty = true;
         // Sync before linking, so that the file is durable when it gets its final name.
         let link = || source.sync_data().and_then(|()| storage.hard_link(&from, &self.to.join(name)));
-        if self.copier.links && link().unwrap_or(false) {
+        if self.copier.can_link && link().unwrap_or(false) {
             return Ok(());
         }
         let copy = storage.open(tmp, Open::Truncate)?;

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::Names;
-use crate::error::Result;
+use crate::error::{Error, Result};
 use crate::log::LogSnapshot;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{IndexBytes, Segment};
@@ -72,59 +72,57 @@ impl DirectoryPair<'_> {
     /// [`ErrorKind::Damaged`](crate::ErrorKind::Damaged) if an intact copy would get damage or lose records.
     pub(super) fn plan<'m>(&self, snapshot: &'m LogSnapshot) -> Result<Plan<'m>> {
         let logs = self.logs();
-        let refuse =
-            |why| snapshot.damaged(format!("{why}, so the checkpoint keeps its previous copy of it"));
         if let Some(why) = self.why_behind(snapshot, &logs)? {
-            return Err(refuse(why));
+            return Err(refusal(snapshot, &why));
         }
         let mut plan = Plan { parts: Vec::new(), damage: None };
         let mut index_budget = INDEX_BYTES_MAX;
-        let first = snapshot.sealed.first().unwrap_or(&snapshot.last).base();
-        // The source has lost its first segments. That is recorded only for a first copy, or one that may be damaged
-        // already.
-        if (logs.is_empty() || self.rechecks) && snapshot.log_start < first {
-            plan.damage = Some(format!("the offsets {}..{first} are missing", snapshot.log_start));
+        let first_base = snapshot.sealed.first().unwrap_or(&snapshot.last).base();
+        let is_first_copy = logs.is_empty();
+        let has_lost_first_segments = snapshot.log_start < first_base;
+        // That loss is recorded only for a first copy, or one that may be damaged already.
+        if has_lost_first_segments && (is_first_copy || self.rechecks) {
+            plan.damage = Some(format!("the offsets {}..{first_base} are missing", snapshot.log_start));
         }
         // Each sealed segment ends at the base offset of the next one.
         let ends = snapshot.sealed.iter().chain([&snapshot.last]).skip(1).map(|next| next.base());
         for (segment, end) in snapshot.sealed.iter().zip(ends).chain([(&snapshot.last, snapshot.end)]) {
             let mut part = self.plan_segment(snapshot, segment, end, &logs)?;
             if self.rechecks && self.in_copy.contains_key(&name::log(segment.base())) {
-                let damage = segment.check(0..part.len, end)?.damage;
-                // The source is intact and the copy is damaged, so copy the whole segment again.
-                if damage.is_none()
-                    && part.action != SegmentAction::Exchange
-                    && self.is_damaged_in_copy(segment)?
-                {
-                    let is_put = segment.is_contiguous() || Arc::ptr_eq(segment, &snapshot.last);
-                    part.action = if is_put { SegmentAction::Put } else { SegmentAction::Exchange };
-                    part.copied = None;
-                }
+                let damage = self.recheck(snapshot, segment, &mut part)?;
                 plan.damage = plan.damage.or(damage);
             }
             if matches!(part.action, SegmentAction::Put | SegmentAction::Exchange) {
-                // A hard link replaces the whole file of the copy, so all bytes must be checked.
-                let from = if part.can_link { 0 } else { part.copied.unwrap_or(0) };
-                let checked = segment.check(from..part.len, end)?;
-                part.has_markers = checked.has_markers;
+                let damage = check_new_bytes(&mut part, &mut index_budget)?;
                 // Damage is copied only into a first copy, or over a segment that is damaged there too.
-                match checked.damage {
-                    Some(why) if !logs.is_empty() && !self.is_damaged_in_copy(segment)? => {
-                        return Err(refuse(why));
-                    }
-                    damage => plan.damage = plan.damage.or(damage),
+                if let Some(why) = &damage
+                    && !is_first_copy
+                    && !self.is_damaged_in_copy(segment)?
+                {
+                    return Err(refusal(snapshot, why));
                 }
-                // Keep the index that the check has built, if it covers the whole segment (`from` is 0) and fits into
-                // the budget.
-                let left = index_budget.checked_sub(checked.index.offsets.len() + checked.index.times.len());
-                if let (0, Some(left)) = (from, left) {
-                    part.index = Some(checked.index);
-                    index_budget = left;
-                }
+                plan.damage = plan.damage.or(damage);
             }
             plan.parts.push(part);
         }
         Ok(plan)
+    }
+
+    /// Checks the whole of a segment that the copy already has, and returns its damage in the source. If only the copy
+    /// is damaged, changes `part` so that the segment is copied again.
+    fn recheck(
+        &self,
+        snapshot: &LogSnapshot,
+        segment: &Arc<Segment>,
+        part: &mut SegmentPart<'_>,
+    ) -> Result<Option<String>> {
+        let damage = segment.check(0..part.len, part.end)?.damage;
+        if damage.is_none() && part.action != SegmentAction::Exchange && self.is_damaged_in_copy(segment)? {
+            let is_put = segment.is_contiguous() || Arc::ptr_eq(segment, &snapshot.last);
+            part.action = if is_put { SegmentAction::Put } else { SegmentAction::Exchange };
+            part.copied = None;
+        }
+        Ok(damage)
     }
 
     /// Returns [`ErrorKind::Damaged`](crate::ErrorKind::Damaged) if the source lacks records of the copy.
@@ -153,23 +151,24 @@ impl DirectoryPair<'_> {
         if let Some(base) = self.first_lost(snapshot, logs) {
             return Ok(Some(format!("it lacks records that the checkpoint has in {}", name::log(base))));
         }
-        // Compare the segment that was last in the previous checkpoint, of which `known` bytes were correct. That is
-        // possible only if both still have it, and the source has not compacted it.
-        let Some((base, known)) = self.previous_tail else { return Ok(None) };
-        let all = || snapshot.sealed.iter().chain([&snapshot.last]);
-        let ends = all().skip(1).map(|next| next.base()).chain([snapshot.end]);
-        let same = all().zip(ends).find(|(segment, _)| segment.base() == base && segment.is_contiguous());
-        let is_in_copy = self.in_copy.get(&name::log(base)).is_some_and(|in_copy| in_copy.len >= known);
+        // Compare the segment that was last in the previous checkpoint, of which `correct_len` bytes were correct. That
+        // is possible only if both still have it, and the source has not compacted it.
+        let Some((base, correct_len)) = self.previous_tail else { return Ok(None) };
+        let segments = || snapshot.sealed.iter().chain([&snapshot.last]);
+        let ends = segments().skip(1).map(|next| next.base()).chain([snapshot.end]);
+        let in_source =
+            segments().zip(ends).find(|(segment, _)| segment.base() == base && segment.is_contiguous());
+        let is_in_copy = self.in_copy.get(&name::log(base)).is_some_and(|in_copy| in_copy.len >= correct_len);
         if !is_in_copy {
             return Ok(None);
         }
-        let Some((segment, end)) = same else { return Ok(None) };
+        let Some((segment, end)) = in_source else { return Ok(None) };
         let len = if Arc::ptr_eq(segment, &snapshot.last) { snapshot.position } else { segment.written() };
+        if self.ends_alike(segment, correct_len)? {
+            return Ok(None);
+        }
         // Differing bytes prove other records only if neither file is damaged.
-        let is_other = !self.ends_alike(segment, known)?
-            && !self.is_damaged_in_copy(segment)?
-            && segment.check(0..len, end)?.damage.is_none();
-        if !is_other {
+        if self.is_damaged_in_copy(segment)? || segment.check(0..len, end)?.damage.is_some() {
             return Ok(None);
         }
         Ok(Some(format!("it has other records than the checkpoint has in {}", name::log(base))))
@@ -179,30 +178,35 @@ impl DirectoryPair<'_> {
     fn ends_alike(&self, segment: &Segment, position: u64) -> Result<bool> {
         let copy = self.storage.open(&self.to.join(name::log(segment.base())), Open::Read)?;
         let from = position.saturating_sub(COMPARED_BYTES);
-        let mut ours = vec![0; (position - from) as usize];
-        let mut theirs = vec![0; (position - from) as usize];
-        let read = segment.file(Open::Read)?.read_at(&mut theirs, from)?;
-        Ok(copy.read_at(&mut ours, from)? == read && ours == theirs)
+        let mut copy_bytes = vec![0; (position - from) as usize];
+        let mut source_bytes = vec![0; (position - from) as usize];
+        let read = segment.file(Open::Read)?.read_at(&mut source_bytes, from)?;
+        Ok(copy.read_at(&mut copy_bytes, from)? == read && copy_bytes == source_bytes)
     }
 
     /// Returns the first segment of the copy with records that the source has neither kept, deleted nor compacted.
     fn first_lost(&self, snapshot: &LogSnapshot, logs: &[(Offset, &Entry)]) -> Option<Offset> {
-        let last = snapshot.last.base();
-        let is_lost = |base: Offset| {
-            let after = snapshot.sealed.partition_point(|segment| segment.base() <= base);
-            // The source's sealed segment that contains `base`, if any. The copy's segment is lost if it begins after
-            // the source's last one, or is that one and was longer. It is also lost if it begins inside a segment that
-            // no compaction has merged, or before the first one although the log start is earlier.
-            match after.checked_sub(1).and_then(|at| snapshot.sealed.get(at)) {
-                _ if base > last => true,
-                _ if base == last => {
-                    self.previous_tail.is_some_and(|known| known > (last, snapshot.position))
-                }
-                Some(covering) => covering.base() < base && covering.is_contiguous(),
-                None => snapshot.log_start < snapshot.sealed.first().unwrap_or(&snapshot.last).base(),
-            }
-        };
-        logs.iter().find(|(base, entry)| entry.len > 0 && is_lost(*base)).map(|(base, _)| *base)
+        let mut with_records = logs.iter().filter(|(_, entry)| entry.len > 0).map(|(base, _)| *base);
+        with_records.find(|base| self.is_lost_in_source(snapshot, *base))
+    }
+
+    /// Returns `true` if the source should have the records of the copy's segment at `base`, but lacks them.
+    fn is_lost_in_source(&self, snapshot: &LogSnapshot, base: Offset) -> bool {
+        let last_base = snapshot.last.base();
+        if base > last_base {
+            return true;
+        }
+        if base == last_base {
+            // The previous checkpoint ended later than the source does now.
+            return self.previous_tail.is_some_and(|previous| previous > (last_base, snapshot.position));
+        }
+        let up_to_base = snapshot.sealed.partition_point(|segment| segment.base() <= base);
+        match up_to_base.checked_sub(1).and_then(|index| snapshot.sealed.get(index)) {
+            // Only a compaction can merge a segment into an earlier one.
+            Some(covering) => covering.base() < base && covering.is_contiguous(),
+            // The segment is before the source's first one. Retention would have moved the log start there too.
+            None => snapshot.log_start < snapshot.sealed.first().unwrap_or(&snapshot.last).base(),
+        }
     }
 
     /// Chooses the action for the segment that ends at `end`, by comparing its file with the copy's `logs`.
@@ -215,6 +219,7 @@ impl DirectoryPair<'_> {
     ) -> Result<SegmentPart<'m>> {
         let base = segment.base();
         let is_last = Arc::ptr_eq(segment, &snapshot.last);
+        // The source's file of this name counts only if it still is this segment.
         let in_source = match self.in_source.get(&name::log(base)) {
             Some(in_source) if snapshot.has_name(segment) => Some(in_source),
             _ => None,
@@ -226,21 +231,22 @@ impl DirectoryPair<'_> {
             .iter()
             .all(|name| self.in_copy.contains_key(name));
         // The last segment of a copy is written in place, so it never counts as complete.
-        let was_last = self.previous_tail.is_some_and(|known| known.0 == base)
-            || logs.last().is_some_and(|last| last.0 == base);
+        let was_last = self.previous_tail.is_some_and(|(tail_base, _)| tail_base == base)
+            || logs.last().is_some_and(|(last_base, _)| *last_base == base);
         let is_finished = has_indexes && !was_last;
-        let is_shared =
-            in_copy.zip(in_source).is_some_and(|(in_copy, in_source)| in_copy.file == in_source.file);
+        let is_shared = match (in_copy, in_source) {
+            (Some(in_copy), Some(in_source)) => in_copy.file == in_source.file,
+            _ => false,
+        };
         // `covered` is the number of the copy's segments that begin in the offsets of this one.
-        let below = |offset| logs.partition_point(|(other, _)| *other < offset);
-        let covered = below(end) - below(base);
+        let segments_below = |offset| logs.partition_point(|(log_base, _)| *log_base < offset);
+        let covered = segments_below(end) - segments_below(base);
         // A copy is newer than its source. A different file with the same time is a former hard link, whose source the
         // store has replaced.
         let is_newer =
             |in_copy: &Entry| in_source.is_none_or(|in_source| in_copy.modified_ms > in_source.modified_ms);
-        // Four cases: the last segment, which the copy must have in a file of its own; a hard link of the source's
-        // file; a compacted segment whose offsets the copy has; and any other sealed segment.
         let action = if is_last {
+            // The copy must have the last segment in a file of its own, because it grows in place.
             let is_own = in_copy.is_some_and(|in_copy| in_copy.links == 1);
             if self.previous_tail == Some((base, len)) && is_own && has_indexes {
                 SegmentAction::Keep
@@ -248,8 +254,10 @@ impl DirectoryPair<'_> {
                 SegmentAction::Put
             }
         } else if is_shared && covered == 1 {
+            // The copy has a hard link of the source's file.
             if is_finished { SegmentAction::Keep } else { SegmentAction::Index }
         } else if !segment.is_contiguous() && covered > 0 {
+            // The segment is compacted, and the copy has segments with its offsets.
             let is_same = covered == 1 && in_copy.is_some_and(is_newer) && self.has_digest_of(segment)?;
             if is_same { SegmentAction::Keep } else { SegmentAction::Exchange }
         } else if is_finished && in_copy.is_some_and(is_newer) {
@@ -270,27 +278,48 @@ impl DirectoryPair<'_> {
     /// Returns how many of a segment's `len` bytes the previous checkpoint has copied, if that file can be extended in
     /// place: it is no hard link, and its last bytes match the source.
     fn copied(&self, segment: &Segment, len: u64) -> Result<Option<u64>> {
-        let log = name::log(segment.base());
-        let Some((_, known)) =
-            self.previous_tail.filter(|(base, known)| *base == segment.base() && *known < len)
-        else {
-            return Ok(None);
-        };
-        if !self.in_copy.get(&log).is_some_and(|in_copy| in_copy.len >= known && in_copy.links == 1) {
+        let Some((tail_base, copied_len)) = self.previous_tail else { return Ok(None) };
+        if tail_base != segment.base() || copied_len >= len {
             return Ok(None);
         }
-        Ok(self.ends_alike(segment, known)?.then_some(known))
+        let Some(in_copy) = self.in_copy.get(&name::log(segment.base())) else { return Ok(None) };
+        let is_extendable = in_copy.len >= copied_len && in_copy.links == 1;
+        if !is_extendable {
+            return Ok(None);
+        }
+        Ok(self.ends_alike(segment, copied_len)?.then_some(copied_len))
     }
 
     /// Returns true if the copy has this segment, and it is damaged there.
     fn is_damaged_in_copy(&self, segment: &Segment) -> Result<bool> {
         let Some(in_copy) = self.in_copy.get(&name::log(segment.base())) else { return Ok(false) };
-        let len = self
-            .previous_tail
-            .filter(|(base, _)| *base == segment.base())
-            .map_or(in_copy.len, |(_, known)| known);
+        // Of the copy's last segment, only the bytes that its marker lists count.
+        let len = match self.previous_tail {
+            Some((tail_base, correct_len)) if tail_base == segment.base() => correct_len,
+            _ => in_copy.len,
+        };
         segment.is_damaged_in(self.storage.open(&self.to.join(&in_copy.name), Open::Read)?.as_ref(), len)
     }
+}
+
+/// Checks the bytes of a segment that are about to be copied, and returns their damage. Records in `part` whether they
+/// have markers of transactions, and the index that the check has built, if it fits into `index_budget`.
+fn check_new_bytes(part: &mut SegmentPart<'_>, index_budget: &mut usize) -> Result<Option<String>> {
+    // A hard link replaces the whole file of the copy, so all bytes must be checked.
+    let from = if part.can_link { 0 } else { part.copied.unwrap_or(0) };
+    let checked = part.segment.check(from..part.len, part.end)?;
+    part.has_markers = checked.has_markers;
+    let covers_whole_segment = from == 0;
+    let index_bytes = checked.index.offsets.len() + checked.index.times.len();
+    if covers_whole_segment && index_bytes <= *index_budget {
+        part.index = Some(checked.index);
+        *index_budget -= index_bytes;
+    }
+    Ok(checked.damage)
+}
+
+fn refusal(snapshot: &LogSnapshot, why: &str) -> Error {
+    snapshot.damaged(format!("{why}, so the checkpoint keeps its previous copy of it"))
 }
 
 /// Returns true if a file of any size exists and has exactly this content.
@@ -300,7 +329,7 @@ pub(super) fn has_content(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> R
         file => file?,
     };
     // One byte more, so that a longer file does not match.
-    let mut found = vec![0; bytes.len() + 1];
-    let read = file.read_at(&mut found, 0)?;
-    Ok(found.get(..read) == Some(bytes))
+    let mut content = vec![0; bytes.len() + 1];
+    let read = file.read_at(&mut content, 0)?;
+    Ok(content.get(..read) == Some(bytes))
 }
