@@ -25,12 +25,12 @@ pub(crate) struct Appender<O> {
     /// The sequence number for the next record that is appended.
     next: i32,
     /// Empty buffers for the next batches.
-    spare: Vec<Vec<u8>>,
+    empty_buffers: Vec<Vec<u8>>,
 }
 
 impl<O> Default for Appender<O> {
     fn default() -> Self {
-        Appender { batches: Vec::new(), owners: Vec::new(), log: None, next: 0, spare: Vec::new() }
+        Appender { batches: Vec::new(), owners: Vec::new(), log: None, next: 0, empty_buffers: Vec::new() }
     }
 }
 
@@ -43,7 +43,8 @@ impl<O> Appender<O> {
         self.batches.iter().map(|batch| batch.bytes().len()).sum()
     }
 
-    /// Seals a batch and queues it. After an error the builder still has its records.
+    /// Seals a batch and queues it. An idempotent producer, which has an `identity`, gives it the next sequence number.
+    /// After an error the builder still has its records, and `owner` is returned.
     pub(crate) fn seal(
         &mut self,
         builder: &mut BatchBuilder,
@@ -54,7 +55,7 @@ impl<O> Appender<O> {
         if let Some(identity) = identity {
             builder.producer(identity.id, identity.epoch, self.next_to_seal());
         }
-        match seal(builder, codec, &mut self.spare.pop().unwrap_or_default()) {
+        match seal(builder, codec, &mut self.empty_buffers.pop().unwrap_or_default()) {
             Ok(sealed) => {
                 self.batches.push(sealed);
                 self.owners.push(owner);
@@ -89,15 +90,14 @@ impl<O> Appender<O> {
         }
         self.next = log.producers.next_sequence(identity.id, identity.epoch)?;
         self.log = Some(log.instance());
-        if let Some(first) = self.batches.first().map(|first| first.header().base_sequence) {
-            let waiting =
-                self.batches.iter().fold(0, |sum: i32, batch| sum.saturating_add(batch.header().count));
-            // How far the log is ahead of the first waiting batch, modulo 2^31. If it is behind, this wraps to a large
-            // number.
-            let in_log = self.next.wrapping_sub(first) & i32::MAX;
-            if in_log > waiting {
-                self.renumber();
-            }
+        let Some(first) = self.batches.first() else { return Ok(()) };
+        let waiting_records =
+            self.batches.iter().fold(0, |sum: i32, batch| sum.saturating_add(batch.header().count));
+        // How far the log is ahead of the first waiting batch, modulo 2^31. If it is behind, this wraps to a large
+        // number.
+        let records_in_log = self.next.wrapping_sub(first.header().base_sequence) & i32::MAX;
+        if records_in_log > waiting_records {
+            self.renumber();
         }
         Ok(())
     }
@@ -125,15 +125,16 @@ impl<O> Appender<O> {
 
     /// Removes the first batches. If none is left, the appender uses no memory.
     pub(crate) fn take(&mut self, count: usize) -> impl Iterator<Item = (Sealed, O)> + use<O> {
-        let rest = (self.batches.split_off(count), self.owners.split_off(count));
-        std::mem::replace(&mut self.batches, rest.0)
-            .into_iter()
-            .zip(std::mem::replace(&mut self.owners, rest.1))
+        let later_batches = self.batches.split_off(count);
+        let later_owners = self.owners.split_off(count);
+        let batches = std::mem::replace(&mut self.batches, later_batches);
+        let owners = std::mem::replace(&mut self.owners, later_owners);
+        batches.into_iter().zip(owners)
     }
 
     /// Keeps the buffer of a batch for reuse.
     pub(crate) fn recycle(&mut self, batch: Sealed) {
-        self.spare.push(batch.into_buffer());
+        self.empty_buffers.push(batch.into_buffer());
     }
 
     /// Removes the first batch, because it will never be appended. The following batches get its sequence
@@ -142,12 +143,14 @@ impl<O> Appender<O> {
         if self.is_empty() {
             return None;
         }
-        let first = (self.batches.remove(0), self.owners.remove(0));
-        if first.0.header().producer_id >= 0 {
-            self.next = first.0.header().base_sequence;
+        let batch = self.batches.remove(0);
+        let owner = self.owners.remove(0);
+        let has_sequence_numbers = batch.header().producer_id >= 0;
+        if has_sequence_numbers {
+            self.next = batch.header().base_sequence;
             self.renumber();
         }
-        Some(first)
+        Some((batch, owner))
     }
 
     /// Removes all batches, because none of them will be appended. The next sequence number is then requested

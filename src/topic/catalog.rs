@@ -67,10 +67,9 @@ impl TopicId {
         let random = TopicId::random()?;
         // Change the last four bytes so that `first_partitions` returns `partitions`. They are that number XOR the CRC
         // of the other twelve, so they still look random.
-        Ok(TopicId(
-            (u128::from_be_bytes(random.0) ^ u128::from(random.first_partitions() ^ partitions))
-                .to_be_bytes(),
-        ))
+        let bits_to_flip = random.first_partitions() ^ partitions;
+        let bits = u128::from_be_bytes(random.0) ^ u128::from(bits_to_flip);
+        Ok(TopicId(bits.to_be_bytes()))
     }
 
     /// Returns the argument of [`TopicId::for_partitions`]. For any other id this is a random number, which is almost
@@ -91,9 +90,9 @@ impl TopicId {
             return None;
         }
         for (i, c) in text.bytes().enumerate() {
-            let six = ALPHABET.iter().position(|a| *a == c)? as u128;
+            let sextet = ALPHABET.iter().position(|a| *a == c)? as u128;
             // 22 characters contain 132 bits. The last four do not belong to the id.
-            bits = if i < 21 { bits << 6 | six } else { bits << 2 | six >> 4 };
+            bits = if i < 21 { (bits << 6) | sextet } else { (bits << 2) | (sextet >> 4) };
         }
         Some(TopicId(bits.to_be_bytes()))
     }
@@ -118,8 +117,9 @@ impl fmt::Display for TopicId {
         let bits = u128::from_be_bytes(self.0);
         for i in 0..22 {
             // Six bits for each character. The last one has the two remaining bits, and four zeros.
-            let six = if i < 21 { bits >> (122 - 6 * i) } else { bits << 4 } & 63;
-            f.write_char(ALPHABET.get(six as usize).copied().unwrap_or(b'A').into())?;
+            let shifted = if i < 21 { bits >> (122 - 6 * i) } else { bits << 4 };
+            let sextet = shifted & 63;
+            f.write_char(ALPHABET.get(sextet as usize).copied().unwrap_or(b'A').into())?;
         }
         Ok(())
     }
@@ -221,6 +221,7 @@ impl Catalog {
         let mut catalog = Catalog::empty(root);
         // Read the copy first, because the writer writes it second. In the other order, a concurrent change could make
         // the first file seem older.
+        // Only the first file says whether the store has a journal, so the flag of the copy is discarded.
         let copy = match read_entries(&mut catalog.copy.file, storage, root, COPY_NAME, &mut false) {
             Err(error) if error.is_corrupt() || error.is_unreadable() => {
                 catalog.damage = Some((COPY_NAME, error.to_string()));
@@ -247,14 +248,7 @@ impl Catalog {
                 return Ok(catalog);
             }
             Ok(Some(first)) => {
-                // A version that does not know the copy may have added topics since.
-                for (name, entry) in first {
-                    if entry.is_on_disk(storage, root, &name)?
-                        && copy.get(&name).is_none_or(|copied| copied.id != entry.id)
-                    {
-                        copy.insert(name, entry);
-                    }
-                }
+                add_newer_topics(storage, root, first, &mut copy)?;
                 format!("it is older than {COPY_NAME}")
             }
             Ok(None) => "it is missing".to_owned(),
@@ -270,8 +264,8 @@ impl Catalog {
 
     /// Replaces the files with the state in memory.
     pub(crate) fn write(&mut self, storage: &dyn Storage) -> Result<()> {
-        let is_gone = |(name, id)| self.topics.get(name).map(|entry| &entry.id) != Some(id);
-        if self.copy.ids.iter().flatten().any(is_gone) {
+        let is_removed = |(name, id)| self.topics.get(name).map(|entry| &entry.id) != Some(id);
+        if self.copy.ids.iter().flatten().any(is_removed) {
             // A topic was removed, so write the copy first. After a crash, a topic that only the copy has would make
             // the first file seem older.
             let _ = self.write_copy(storage);
@@ -289,14 +283,16 @@ impl Catalog {
         let mut line = String::new();
         write_line(&mut line, name, self.topics.get(name));
         // `add` returns `false` if the file has to be replaced instead.
-        if !self.file.add(storage, &self.root.join(FILE_NAME), line.clone())? {
+        let is_appended = self.file.add(storage, &self.root.join(FILE_NAME), line.clone())?;
+        if !is_appended {
             self.write_first(storage)?;
         }
         let copied = self.add_to_copy(storage, name, line);
         // A topic that needs the copy is not created without it. Any other change is committed by the first file, as in
         // `write`.
-        let begins = |entry: &CatalogEntry| entry.state == TopicState::Creating && entry.needs_copy();
-        if self.topics.get(name).is_some_and(begins) { copied } else { Ok(()) }
+        let is_created_with_copy =
+            |entry: &CatalogEntry| entry.state == TopicState::Creating && entry.needs_copy();
+        if self.topics.get(name).is_some_and(is_created_with_copy) { copied } else { Ok(()) }
     }
 
     /// Replaces the files that are damaged or behind.
@@ -347,8 +343,9 @@ impl Catalog {
     /// to.
     fn add_to_copy(&mut self, storage: &dyn Storage, name: &TopicName, line: String) -> Result<()> {
         // The copy counts as behind until the write has succeeded.
-        let can_grow = !std::mem::replace(&mut self.copy.is_behind, true) && self.needs_copy();
-        if can_grow
+        let was_behind = std::mem::replace(&mut self.copy.is_behind, true);
+        if !was_behind
+            && self.needs_copy()
             && let Some(ids) = &mut self.copy.ids
             && self.copy.file.add(storage, &self.root.join(COPY_NAME), line)?
         {
@@ -380,11 +377,24 @@ impl Catalog {
     }
 }
 
+/// Adds to `copy` the topics that only the older `first` file has, if their directories exist. A version that does not
+/// know the copy may have created them.
+fn add_newer_topics(storage: &dyn Storage, root: &Path, first: Entries, copy: &mut Entries) -> Result<()> {
+    for (name, entry) in first {
+        let is_in_copy = copy.get(&name).is_some_and(|copied| copied.id == entry.id);
+        if entry.is_on_disk(storage, root, &name)? && !is_in_copy {
+            copy.insert(name, entry);
+        }
+    }
+    Ok(())
+}
+
 fn ids(entries: &Entries) -> SortedMap<TopicName, TopicId> {
     entries.iter().map(|(name, entry)| (name.clone(), entry.id)).collect()
 }
 
-/// Reads one of the two files. Returns `None` if it does not exist.
+/// Reads the file `name`, which is the catalog or its copy, and sets `has_journal` as its first line says. Returns
+/// `None` if it does not exist.
 fn read_entries(
     file: &mut Ledger,
     storage: &dyn Storage,
@@ -410,13 +420,14 @@ fn read_entries(
 fn is_older(storage: &dyn Storage, root: &Path, first: &Entries, copy: &Entries) -> Result<bool> {
     let exists = |entry: &CatalogEntry| matches!(entry.state, TopicState::Ready | TopicState::Foreign);
     for (name, copied) in copy.iter().filter(|(_, copied)| exists(copied)) {
-        // A topic that only the copy has counts if its directory exists. Otherwise it may have been deleted.
         let is_newer = match first.get(name).filter(|entry| entry.id == copied.id) {
             Some(entry) => {
-                entry.state == TopicState::Creating
-                    || entry.config.partitions < copied.config.partitions
-                    || !entry.config.append_only && copied.config.append_only
+                let lacks_completion = entry.state == TopicState::Creating;
+                let lacks_partitions = entry.config.partitions < copied.config.partitions;
+                let lacks_append_only = !entry.config.append_only && copied.config.append_only;
+                lacks_completion || lacks_partitions || lacks_append_only
             }
+            // A topic that only the copy has counts if its directory exists. If not, it may have been deleted.
             None => copied.is_on_disk(storage, root, name)?,
         };
         if is_newer {
@@ -432,9 +443,12 @@ fn write_line(text: &mut String, name: &TopicName, entry: Option<&CatalogEntry>)
         Some(entry) => write!(text, "{name} {} {}", entry.id, entry.state.word()),
         None => write!(text, "{name} {GONE}"),
     };
-    let properties = |entry: &CatalogEntry| [entry.config.saved_properties(), entry.config.named_defaults()];
-    for (property, value) in entry.into_iter().flat_map(properties).flatten() {
-        let _ = write!(text, " {property}={value}");
+    if let Some(entry) = entry {
+        // Settings that were set explicitly to their default values are written a second time.
+        let properties = [entry.config.saved_properties(), entry.config.named_defaults()];
+        for (property, value) in properties.into_iter().flatten() {
+            let _ = write!(text, " {property}={value}");
+        }
     }
     text.push('\n');
 }
@@ -468,10 +482,10 @@ fn parse_line(line: &str) -> Option<(TopicName, CatalogEntry)> {
     let name = TopicName::new(words.next()?).ok()?;
     let id = TopicId::parse(words.next()?)?;
     let state = TopicState::parse(words.next()?)?;
-    // Versions that wrote no retention settings deleted nothing. So without a setting nothing is deleted.
     let mut config = TopicConfig::default();
-    let mut seen = Vec::new();
+    // Versions that wrote no retention settings deleted nothing. So without a setting nothing is deleted.
     config.retention.ms = None;
+    let mut seen = Vec::new();
     for word in words {
         let (property, value) = word.split_once('=')?;
         config.set(property, value).ok()?;

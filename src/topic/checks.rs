@@ -44,7 +44,8 @@ impl TopicInner {
     pub(crate) fn codec_and_largest_batch(&self, config: &ProducerConfig) -> (Codec, usize) {
         let codec = self.codec(config.compression, config.level(config.compression));
         let limit = self.hot_config.largest_batch.load(Ordering::Relaxed);
-        let largest = match codec.0 {
+        let (compression, _level) = codec;
+        let largest = match compression {
             Compression::None => limit,
             _ => limit.saturating_sub(limit / 128 + 64),
         };
@@ -73,10 +74,11 @@ impl TopicInner {
     }
 
     /// Returns the purpose of a record, which decides which size limits it may exceed. A tombstone in a compacted topic
-    /// may use the margin, because it leads to free space.
+    /// may exceed the limits by a margin, because it leads to free space.
     #[inline]
     pub(crate) fn purpose_of<'r>(&self, record: &Record<'r>) -> Purpose<'r> {
-        if record.value.is_some() || !self.hot_config.needs_keys.load(Ordering::Relaxed) {
+        let is_tombstone = record.value.is_none() && self.hot_config.needs_keys.load(Ordering::Relaxed);
+        if !is_tombstone {
             return record.purpose;
         }
         match record.purpose {

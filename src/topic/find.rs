@@ -138,6 +138,7 @@ impl Topic {
     /// # Errors
     /// Returns the errors of [`Partition::last_of`].
     pub fn last_of<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> Result<Option<SharedRecord>> {
+        // Each group has the offset ranges, by partition, in which the key can be between two additions of partitions.
         // The groups are in the order of writing, so the last record is in the last group that has any.
         for group in self.ranges_of(key.as_ref())?.iter().rev() {
             // A single range that covers a whole partition needs only one lookup in its index.
@@ -169,10 +170,11 @@ impl Topic {
         offsets: impl RangeBounds<Offset>,
     ) -> Result<KeyRecords> {
         let offsets = offset_range(&offsets);
-        let add = |found: KeyRecords, group: &Vec<KeyRange>| {
-            Ok(found.and(self.search(key.as_ref(), group, &offsets)?))
-        };
-        self.ranges_of(key.as_ref())?.iter().try_fold(KeyRecords::none(), add)
+        let mut records = KeyRecords::none();
+        for group in &self.ranges_of(key.as_ref())? {
+            records = records.and(self.search(key.as_ref(), group, &offsets)?);
+        }
+        Ok(records)
     }
 
     /// Returns the records that have a header with this name and value, from all partitions: see
@@ -199,11 +201,13 @@ impl Topic {
     ) -> Result<KeyRecords> {
         let offsets = offset_range(&offsets);
         let wanted = SearchTerm::Header(name.to_owned(), value.as_ref().to_vec());
-        let of = |partition| self.find_in(partition, wanted.clone(), offsets.clone());
         self.inner.follow_growth()?;
-        // Partition 0 is the start value of the fold.
-        let partitions = 1..i32::try_from(self.partitions()).unwrap_or(i32::MAX);
-        partitions.into_iter().try_fold(of(0)?, |found, partition| Ok(found.and(of(partition)?)))
+        let partitions = i32::try_from(self.partitions()).unwrap_or(i32::MAX);
+        let mut records = self.find_in(0, wanted.clone(), offsets.clone())?;
+        for partition in 1..partitions {
+            records = records.and(self.find_in(partition, wanted.clone(), offsets.clone())?);
+        }
+        Ok(records)
     }
 
     fn find_in(&self, partition: i32, wanted: SearchTerm, offsets: Range<Offset>) -> Result<KeyRecords> {
@@ -218,15 +222,12 @@ impl Topic {
         Ok(self.inner.history()?.ranges_of(key))
     }
 
-    /// Returns the records of a key in these ranges, merged by their timestamps.
+    /// Returns the records of a key that are in the ranges of `group` and in `offsets`, merged by their timestamps.
     fn search(&self, key: &[u8], group: &[KeyRange], offsets: &Range<Offset>) -> Result<KeyRecords> {
         let search = |(partition, range): &KeyRange| {
             let start = range.start.max(offsets.start);
-            self.find_in(
-                *partition,
-                SearchTerm::Key(key.to_vec()),
-                start..range.end.min(offsets.end).max(start),
-            )
+            let end = range.end.min(offsets.end).max(start);
+            self.find_in(*partition, SearchTerm::Key(key.to_vec()), start..end)
         };
         group.iter().map(search).collect::<Result<_>>().map(KeyRecords::merged)
     }

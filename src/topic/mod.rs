@@ -154,7 +154,7 @@ impl TopicInner {
     /// Adds partitions, one for each element of `hints`. `None` stands for a partition that this directory lacks.
     pub(crate) fn add(&self, hints: Vec<Option<OpenHints>>) {
         // Publish the new count once, at the end, so that no key is hashed with a count in between.
-        let mut number = self.partitions();
+        let mut count = self.partitions();
         for hint in hints {
             let slot = || PartitionSlot {
                 state: RwLock::ranked(
@@ -165,10 +165,10 @@ impl TopicInner {
                 waiters: Arc::default(),
                 unopened: OnceLock::new(),
             };
-            self.slots.get_or_init(number as usize, slot);
-            number += 1;
+            self.slots.get_or_init(count as usize, slot);
+            count += 1;
         }
-        self.partitions.store(number, Ordering::Release);
+        self.partitions.store(count, Ordering::Release);
     }
 
     pub(crate) fn config(&self) -> Arc<TopicConfig> {
@@ -214,18 +214,19 @@ impl TopicInner {
 
     /// Returns the topic id. For a broker's topic it is read from the first partition that has one.
     pub(crate) fn id(&self) -> Option<TopicId> {
-        let file = || {
-            let dirs = (0..self.partitions()).map(|p| self.env.root.join(format!("{}-{p}", self.name)));
-            let texts =
-                dirs.map(|dir| read_small(self.env.storage.as_ref(), &dir.join("partition.metadata")));
-            texts.filter_map(|text| TopicId::of_metadata(&text.ok()??)).next()
-        };
-        self.id.or_else(file)
+        if self.id.is_some() {
+            return self.id;
+        }
+        (0..self.partitions()).find_map(|p| {
+            let dir = self.env.root.join(format!("{}-{p}", self.name));
+            let text = read_small(self.env.storage.as_ref(), &dir.join("partition.metadata")).ok()??;
+            TopicId::of_metadata(&text)
+        })
     }
 
-    /// Returns `true` if `found`, which was read from the files of another process, is the same topic.
-    pub(crate) fn is_same(&self, found: &TopicInner) -> bool {
-        self.id == found.id && !self.has_gone_logs()
+    /// Returns `true` if `on_disk`, which was read from the files of another process, is the same topic.
+    pub(crate) fn is_same(&self, on_disk: &TopicInner) -> bool {
+        self.id == on_disk.id && !self.has_gone_logs()
     }
 
     /// Returns `true` if the files of an opened partition were deleted.
@@ -233,25 +234,25 @@ impl TopicInner {
         self.opened_logs().iter().any(|(_, log)| log.follower().is_some_and(|follower| follower.is_gone()))
     }
 
-    /// In a read-only store, applies the settings and partitions of `found`, which is this topic as just read from the
-    /// writer's files.
-    pub(crate) fn follow(&self, found: &TopicInner) {
-        if self.config() != found.config() {
-            self.set_config(TopicConfig::clone(&found.config()));
+    /// In a read-only store, applies the settings and partitions of `on_disk`, which is this topic as just read from
+    /// the writer's files.
+    pub(crate) fn follow(&self, on_disk: &TopicInner) {
+        if self.config() != on_disk.config() {
+            self.set_config(TopicConfig::clone(&on_disk.config()));
         }
         let mut added = Vec::new();
-        for (number, slot) in found.slots().enumerate() {
+        for (number, slot) in on_disk.slots().enumerate() {
             let hints = match &*slot.state.read() {
                 PartitionState::NotOpened(hints) => Some((**hints).clone()),
                 _ => None,
             };
-            // `hints` is `None` for a partition that the writer's directory lacks. One that was absent and now exists
-            // becomes usable.
+            // `hints` is `None` for a partition that the writer's directory lacks.
             match (self.slots.get(number), hints) {
                 // A missing partition is added too, so that the following ones keep their numbers.
                 (None, hints) => added.push(hints),
-                (Some(known), Some(hints)) => {
-                    let mut state = known.state.write();
+                // A partition that was absent and now exists becomes usable.
+                (Some(own_slot), Some(hints)) => {
+                    let mut state = own_slot.state.write();
                     if matches!(*state, PartitionState::Absent) {
                         *state = PartitionState::NotOpened(Box::new(hints));
                     }
@@ -290,21 +291,22 @@ impl TopicInner {
     /// files. A writable store first moves back the group offsets that are beyond the ends of newly opened logs.
     pub(crate) fn log(&self, partition: i32) -> Result<Arc<Log>> {
         let slot = self.slot(partition)?;
-        // Try the first log without the lock. A read-only store cannot, because there a log does not know that it was
-        // closed.
-        let first = if self.env.is_read_only() { None } else { slot.first_log.get().and_then(Weak::upgrade) };
-        let open = first.filter(|log| log.is_in_use()).or_else(|| match &*slot.state.read() {
+        // Try the log that was opened first, which needs no lock. A read-only store cannot, because there a log does
+        // not know that it was closed.
+        let first_log =
+            if self.env.is_read_only() { None } else { slot.first_log.get().and_then(Weak::upgrade) };
+        let open_log = first_log.filter(|log| log.is_in_use()).or_else(|| match &*slot.state.read() {
             PartitionState::Open(log) => Some(Arc::clone(log)),
             _ => None,
         });
-        match open {
+        match open_log {
             Some(log) if self.env.is_read_only() => {
                 log.refresh()?;
-                // The writer records no committed end. It may have changed the topic's durability, so read the settings
-                // again.
-                if log.follower().is_some_and(|follower| follower.lacks_committed_end())
-                    && self.reread_config()?
-                {
+                // If the writer records no committed end, it may have changed the topic's durability. So read the
+                // settings again.
+                let lacks_committed_end =
+                    log.follower().is_some_and(|follower| follower.lacks_committed_end());
+                if lacks_committed_end && self.reread_config()? {
                     log.refresh()?;
                 }
                 Ok(log)
@@ -388,6 +390,7 @@ impl TopicInner {
                     // appended.
                     self.env.opened.note(self.name.shared(), partition, log.log_end());
                 }
+                // If the topic has grown, an append can break the promise that the hash places all keys.
                 self.watch_placement(&log);
                 *state = PartitionState::Open(Arc::clone(&log));
                 slot.first_log.get_or_init(|| Arc::downgrade(&log));
@@ -472,6 +475,7 @@ impl TopicInner {
         partition: i32,
         is_worth_it: impl FnOnce(&Path) -> bool,
     ) -> Option<Arc<Log>> {
+        // `try_read` returns `None` while another thread opens or replaces the log.
         match &*self.slot(partition).ok()?.state.try_read()? {
             PartitionState::Open(log) => return Some(Arc::clone(log)),
             PartitionState::NotOpened(_) => {}
@@ -585,24 +589,22 @@ impl TopicInner {
     pub(crate) fn close(&self) -> Result<()> {
         let mut logs = Vec::new();
         for slot in self.slots() {
-            let log = {
-                let mut state = slot.state.write();
-                let log = match &*state {
-                    PartitionState::Open(log) => Some(Arc::clone(log)),
-                    // Keep the state: a damaged partition must prevent the shutdown from counting as clean.
-                    PartitionState::Damaged(..) | PartitionState::Deleted => continue,
-                    // A partition that was not recovered after a crash, for lack of space or of file descriptors, must
-                    // prevent a clean shutdown too.
-                    PartitionState::NotOpened(hints) if !hints.clean => {
-                        let hints = hints.clone();
-                        *state = PartitionState::Damaged(ErrorKind::Closed.into(), hints);
-                        continue;
-                    }
-                    _ => None,
-                };
-                *state = PartitionState::Closed(log.clone());
-                log
+            let mut state = slot.state.write();
+            let log = match &*state {
+                PartitionState::Open(log) => Some(Arc::clone(log)),
+                // Keep the state: a damaged partition must prevent the shutdown from counting as clean.
+                PartitionState::Damaged(..) | PartitionState::Deleted => continue,
+                // A partition that was not recovered after a crash, for lack of space or of file descriptors, must
+                // prevent a clean shutdown too.
+                PartitionState::NotOpened(hints) if !hints.clean => {
+                    let hints = hints.clone();
+                    *state = PartitionState::Damaged(ErrorKind::Closed.into(), hints);
+                    continue;
+                }
+                _ => None,
             };
+            *state = PartitionState::Closed(log.clone());
+            drop(state);
             logs.extend(log);
             slot.waiters.notify();
         }

@@ -163,9 +163,9 @@ impl Partition {
         let now = topic.env.clock.now_ms();
         let records = records.into_iter();
         // Allocate for at least three typical records, so that a single large one seldom makes the buffer grow.
-        let mut builder = BatchBuilder::new(
-            BATCH_HEADER_BYTES + records.size_hint().0.clamp(3, 1_000) * TYPICAL_RECORD_BYTES,
-        );
+        let (min_records, _) = records.size_hint();
+        let mut builder =
+            BatchBuilder::new(BATCH_HEADER_BYTES + min_records.clamp(3, 1_000) * TYPICAL_RECORD_BYTES);
         let mut wrong_times = Vec::new();
         let mut purpose = Purpose::Records;
         for record in records {
@@ -196,17 +196,18 @@ impl Partition {
         let claim = log.space().claim_capacity_for(std::slice::from_ref(&batch), purpose)?;
         let appended = log.append_blocking(std::slice::from_mut(&mut batch), expected_end, purpose);
         drop(claim);
-        appended.or_else(|error| {
+        if let Err(error) = appended {
             if let ErrorKind::OffsetMismatch { actual, .. } = error.kind()
                 && !callback::is_inside()
             {
                 // The caller will read the conflicting records, and readers see only committed ones.
                 log.wait_committed(*actual, None)?;
             }
-            Err(error)
-        })?;
+            return Err(error);
+        }
         let offsets = batch.header().base_offset..batch.header().next_offset();
-        // Both arms also limit the unsynced data, by `bound_unsynced` or by a request for it.
+        // Both arms also limit the amount of unsynced data: the first syncs if there is too much, and the second only
+        // requests that.
         let durability = match acks {
             Acks::All => {
                 log.wait_committed(offsets.end, None)?;
@@ -325,7 +326,10 @@ impl Partition {
     /// # Ok::<(), logstead::Error>(())
     /// ```
     pub fn scan(&self, from: Offset) -> Scan {
-        let (end, failure) = self.read_end().map_or_else(|error| (from, Some(error)), |end| (end, None));
+        let (end, failure) = match self.read_end() {
+            Ok(end) => (end, None),
+            Err(error) => (from, Some(error)),
+        };
         Scan { partition: self.clone(), cursor: Cursor::at(from), end, failure, skips_deleted: false }
     }
 
@@ -342,10 +346,10 @@ impl Partition {
     pub fn last(&self, count: usize) -> Result<Records> {
         let end = self.read_end()?;
         // How many offsets before the end the read begins.
-        let mut back = Offset::try_from(count).unwrap_or(Offset::MAX);
+        let mut offsets_back = Offset::try_from(count).unwrap_or(Offset::MAX);
         loop {
             let start = self.try_log_start_offset()?;
-            let from = end.saturating_sub(back).max(start);
+            let from = end.saturating_sub(offsets_back).max(start);
             // `None`: a deletion has passed `from`, so try again with the new log start.
             let Some(mut records) = self.read_to_end(from)? else { continue };
             if records.len() >= count || from == start {
@@ -355,7 +359,7 @@ impl Partition {
                 return Ok(records);
             }
             // Some offsets have no record, so start further back.
-            back = back.saturating_mul(2);
+            offsets_back = offsets_back.saturating_mul(2);
         }
     }
 
@@ -476,13 +480,13 @@ impl Scan {
         // Decrypted records are copies. In small steps, each step reuses the memory of the one before.
         let records_at_once = if log.is_encrypted() { 1 } else { usize::MAX };
         let options = ReadOptions { records_at_once, ..self.partition.read_options(SCAN_BYTES) };
-        let found = self.cursor.advance(&log, options)?;
-        let valid = log.log_start()..log.high_watermark();
-        let has_no_records = matches!(found, None | Some(CursorItem::Gap(_)));
-        if has_no_records && !valid.contains(&from) && !self.skips_deleted {
-            return Err(log.out_of_range(from, valid));
+        let item = self.cursor.advance(&log, options)?;
+        let readable = log.log_start()..log.high_watermark();
+        let has_no_records = matches!(item, None | Some(CursorItem::Gap(_)));
+        if has_no_records && !readable.contains(&from) && !self.skips_deleted {
+            return Err(log.out_of_range(from, readable));
         }
-        Ok(found)
+        Ok(item)
     }
 }
 
@@ -497,7 +501,10 @@ impl Iterator for Scan {
                 Ok(CursorItem::Damage(_, error)) => return Some(Err(error)),
                 Ok(_) => {}
                 // End the scan. The error is returned once, below.
-                Err(error) => (self.failure, self.cursor.next) = (Some(error), self.end),
+                Err(error) => {
+                    self.failure = Some(error);
+                    self.cursor.next = self.end;
+                }
             }
         }
         self.failure.take().map(Err)

@@ -6,22 +6,22 @@ use crate::sync::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 /// Kafka's hash of a key (`Utils.murmur2`). All Kafka clients put a key into the same partition.
 pub(crate) fn murmur2(key: &[u8]) -> u32 {
     const SEED: u32 = 0x9747_b28c;
-    const M: u32 = 0x5bd1_e995;
+    const MULTIPLIER: u32 = 0x5bd1_e995;
     let mut hash = SEED ^ (key.len() as u32);
     let mut words = key.chunks_exact(4);
     for word in &mut words {
-        let mut k = word.try_into().map_or(0, u32::from_le_bytes).wrapping_mul(M);
-        k = (k ^ (k >> 24)).wrapping_mul(M);
-        hash = hash.wrapping_mul(M) ^ k;
+        let mut mixed_word = word.try_into().map_or(0, u32::from_le_bytes).wrapping_mul(MULTIPLIER);
+        mixed_word = (mixed_word ^ (mixed_word >> 24)).wrapping_mul(MULTIPLIER);
+        hash = hash.wrapping_mul(MULTIPLIER) ^ mixed_word;
     }
     let tail = words.remainder();
     if !tail.is_empty() {
         for (i, byte) in tail.iter().enumerate() {
             hash ^= u32::from(*byte) << (8 * i);
         }
-        hash = hash.wrapping_mul(M);
+        hash = hash.wrapping_mul(MULTIPLIER);
     }
-    hash = (hash ^ (hash >> 13)).wrapping_mul(M);
+    hash = (hash ^ (hash >> 13)).wrapping_mul(MULTIPLIER);
     hash ^ (hash >> 15)
 }
 

@@ -11,21 +11,25 @@ impl TopicInner {
     /// found.
     pub(crate) fn recover(&self, partition: i32) -> Result<Option<PartitionReport>> {
         let slot = self.slot(partition)?;
-        let open = match &*slot.state.read() {
+        let old_log = match &*slot.state.read() {
             PartitionState::Open(log) => Some(Arc::clone(log)),
             _ => None,
         };
-        if let Some(log) = &open {
+        if let Some(log) = &old_log {
             stop_using(log);
         }
         // Hold the lock until the log is open, so that no other thread opens it and takes the report.
         let _frozen = self.env.freeze_clock();
         let mut state = slot.state.write();
         match &*state {
-            // Another call may have reopened the log in the meantime.
-            PartitionState::Open(log) if open.as_ref().is_some_and(|open| Arc::ptr_eq(open, log)) => {
+            // Recover only the log that was stopped above. Another call may have reopened the partition in the
+            // meantime.
+            PartitionState::Open(log)
+                if old_log.as_ref().is_some_and(|old_log| Arc::ptr_eq(old_log, log)) =>
+            {
                 *state = to_be_recovered(log);
             }
+            // Do not open a directory that belongs to another topic.
             PartitionState::Damaged(_, hints) => {
                 self.check_directory(partition)?;
                 *state = PartitionState::NotOpened(hints.clone());

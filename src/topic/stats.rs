@@ -44,16 +44,16 @@ impl TopicInner {
     /// the files do not change before the partition is opened. In a read-only store another process can change them.
     fn unopened(&self, number: i32, slot: &PartitionSlot, hints: &OpenHints) -> Option<UnopenedStats> {
         if hints.clean
-            && let Some(known) = slot.unopened.get()
+            && let Some(cached) = slot.unopened.get()
         {
-            return Some(**known);
+            return Some(**cached);
         }
         let dir = self.env.root.join(format!("{}-{number}", self.name));
-        let read = UnopenedStats::read(&self.env, &dir, hints).ok()?;
+        let stats = UnopenedStats::read(&self.env, &dir, hints).ok()?;
         if hints.clean {
             // If another thread has set it in the meantime, the value is the same.
-            let _ = slot.unopened.set(Box::new(read));
+            let _ = slot.unopened.set(Box::new(stats));
         }
-        Some(read)
+        Some(stats)
     }
 }

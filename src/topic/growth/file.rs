@@ -120,10 +120,10 @@ fn parse(lines: Lines<'_>) -> Option<GrowthFile> {
         let to: u32 = words.next()?.parse().ok()?;
         let ends: Vec<Offset> =
             words.map(|end| end.parse().ok().filter(|end| *end >= 0)).collect::<Option<_>>()?;
-        let before = file.growths.last().map_or(1, |last| last.to);
-        // A growth begins at or above the number after the last one, and adds partitions. It has an end for each old
-        // partition, or none.
-        if !(before..to).contains(&from) || ![0, from as usize].contains(&ends.len()) {
+        let previous_count = file.growths.last().map_or(1, |last| last.to);
+        let is_ascending = previous_count <= from && from < to;
+        let has_all_ends_or_none = ends.is_empty() || ends.len() == from as usize;
+        if !is_ascending || !has_all_ends_or_none {
             return None;
         }
         let ends = if ends.is_empty() { None } else { Some(ends) };

@@ -150,20 +150,22 @@ impl History {
         let hash = murmur2(key);
         let partition = record.partition();
         let period = self.periods.iter().position(|period| record.offset() < period.end(partition))?;
-        // `rank` becomes the latest certain number of partitions that maps the key to this partition, or 0 if only
-        // uncertain ones do. `has_others` says that some number maps it elsewhere.
+        // The rank is the latest number of partitions that the topic has certainly had and that maps the key to this
+        // partition. It is 0 if only uncertain numbers do, and `None` if none does.
         let mut rank = None;
+        // Whether some number of partitions maps the key to another partition.
         let mut has_others = false;
         for (count, is_certain) in self.periods[..=period].iter().flat_map(|period| &period.counts) {
             if partition_of_hash(hash, *count) != partition {
                 has_others = true;
             } else if *is_certain {
                 rank = Some(*count);
-            } else {
-                rank = rank.or(Some(0));
+            } else if rank.is_none() {
+                rank = Some(0);
             }
         }
         let rank = rank?;
+        // Records compare by `group` before their timestamps, so it has the rank only where ranks give the order.
         let group = if self.is_ordered(&self.periods[period]) { rank } else { 0 };
         let order = RecordOrder { period, group, timestamp_ms: record.timestamp_ms(), rank, partition };
         Some(KeyPosition {
@@ -178,14 +180,19 @@ impl History {
     pub(crate) fn earlier_ends(&self, record: RecordRef<'_>) -> impl Iterator<Item = (i32, Offset)> {
         let hash = record.key().map_or(0, murmur2);
         let partition = record.partition();
-        // `own` is the index of the record's period. If the hash did not place the record, it is `None`, and the slice
-        // below is empty.
-        let own = self.periods.iter().position(|period| record.offset() < period.end(partition));
-        let own = own
-            .filter(|own| record.key().is_some() && self.periods[*own].count_for(hash, partition).is_some());
-        self.periods[..own.unwrap_or(0)].iter().flat_map(move |period| {
-            let earlier = period.counts.iter().map(move |(count, _)| partition_of_hash(hash, *count));
-            earlier.filter(move |other| *other != partition).map(|other| (other, period.end(other)))
+        let own_period = self.periods.iter().position(|period| record.offset() < period.end(partition));
+        let is_placed_by_hash =
+            |period: &Period| record.key().is_some() && period.count_for(hash, partition).is_some();
+        let earlier_periods = match own_period {
+            Some(index) if is_placed_by_hash(&self.periods[index]) => &self.periods[..index],
+            _ => &[],
+        };
+        earlier_periods.iter().flat_map(move |period| {
+            let partitions_of_key =
+                period.counts.iter().map(move |(count, _)| partition_of_hash(hash, *count));
+            partitions_of_key
+                .filter(move |earlier| *earlier != partition)
+                .map(|earlier| (earlier, period.end(earlier)))
         })
     }
 
@@ -195,26 +202,29 @@ impl History {
     pub(super) fn ranges_of(&self, key: &[u8]) -> Vec<Vec<KeyRange>> {
         let hash = murmur2(key);
         let mut groups = Vec::new();
-        let mut before = None::<&Period>;
+        let mut previous_period = None::<&Period>;
         // The rank of each partition: the latest certain number of partitions that maps the key to it, or 0.
         let mut ranks = SortedMap::<i32, u32>::new();
         for period in &self.periods {
             for (count, is_certain) in &period.counts {
                 let rank = ranks.entry(partition_of_hash(hash, *count)).or_insert(0);
-                *rank = if *is_certain { *count } else { *rank };
+                if *is_certain {
+                    *rank = *count;
+                }
             }
             // The partitions of earlier periods stay in the list, because a sender that names its partitions can keep
             // using them.
             let mut ranked = Vec::from_iter(ranks.iter().map(|(partition, rank)| (*rank, *partition)));
             sort(&mut ranked);
             let is_ordered = self.is_ordered(period);
-            let range = |&(_, partition): &(u32, i32)| {
-                (partition, before.map_or(0, |before| before.end(partition))..period.end(partition))
+            let range_in_period = |&(_, partition): &(u32, i32)| {
+                let start = previous_period.map_or(0, |previous| previous.end(partition));
+                (partition, start..period.end(partition))
             };
             // In an ordered period each rank is a group of its own. In any other, all partitions form one group.
-            let together = ranked.chunk_by(|one, next| !is_ordered || one.0 == next.0);
-            groups.extend(together.map(|group| group.iter().map(range).collect()));
-            before = Some(period);
+            let period_groups = ranked.chunk_by(|(rank, _), (next_rank, _)| !is_ordered || rank == next_rank);
+            groups.extend(period_groups.map(|group| group.iter().map(range_in_period).collect()));
+            previous_period = Some(period);
         }
         groups
     }
@@ -231,12 +241,13 @@ impl TopicInner {
     /// In a read-only store, picks up the partitions that the writer has added. It refreshes the topic only if the next
     /// partition's metadata file exists.
     pub(super) fn follow_growth(&self) -> Result<()> {
-        let next =
-            || self.env.root.join(format!("{}-{}", self.name, self.partitions())).join("partition.metadata");
-        if self.env.is_read_only()
-            && !matches!(read_small(self.env.storage.as_ref(), &next()), Ok(None))
-            && let Some(store) = self.env.hooks()
-        {
+        if !self.env.is_read_only() {
+            return Ok(());
+        }
+        let next_dir = self.env.root.join(format!("{}-{}", self.name, self.partitions()));
+        let metadata = read_small(self.env.storage.as_ref(), &next_dir.join("partition.metadata"));
+        let may_have_grown = !matches!(metadata, Ok(None));
+        if may_have_grown && let Some(store) = self.env.hooks() {
             store.refresh_topic(self.name.as_str())?;
         }
         Ok(())
@@ -250,11 +261,14 @@ impl TopicInner {
         let mut file = GrowthFile::read(storage, dir)?;
         file.growths.retain(|growth| growth.to <= partitions);
         file.producers.extend(GrowthFile::read_old(storage, dir)?);
-        // The promise does not hold if a broker may have written to the topic, because a broker appends records and
-        // adds partitions without changing the file.
-        let is_complete = file.growths.last().is_some_and(|last| last.to == partitions);
-        if file.placement == Some(Placement::Hash) && !(is_complete && is_of_ours(storage, &self.env.root)?) {
-            file.placement = Some(Placement::Sender);
+        // `Placement::Hash` promises that the hash has placed all keys. That does not hold if a broker may have written
+        // to the topic, because a broker appends records and adds partitions without changing the file.
+        if file.placement == Some(Placement::Hash) {
+            let lists_last_growth = file.growths.last().is_some_and(|last| last.to == partitions);
+            let has_no_broker = lists_last_growth && is_of_ours(storage, &self.env.root)?;
+            if !has_no_broker {
+                file.placement = Some(Placement::Sender);
+            }
         }
         Ok(file)
     }
@@ -265,33 +279,22 @@ impl TopicInner {
         let partitions = self.partitions();
         let config = self.config();
         let mut known = self.growth.promise.known.lock();
-        if let Some((_, history)) = known.history.as_ref().filter(|(of, _)| *of == partitions) {
+        if let Some((cached_partitions, history)) = &known.history
+            && *cached_partitions == partitions
+        {
             return Ok(Arc::clone(history));
         }
         let GrowthFile { growths, producers, placement } = self.read_growths(partitions)?;
         // The id of the topic encodes the number of partitions at its creation. An implausible one means that the id is
         // only random, and the topic may have begun with any number from 1 on.
-        let first = growths.first().map_or(partitions, |first| first.from);
-        let created = self.id.map(|id| id.first_partitions()).filter(|created| (1..=first).contains(created));
-        let mut min_count = created.unwrap_or(1);
+        let first_known = growths.first().map_or(partitions, |first| first.from);
+        let at_creation =
+            self.id.map(|id| id.first_partitions()).filter(|count| (1..=first_known).contains(count));
         let has_grown = !growths.is_empty()
-            || created.is_some_and(|created| created < partitions)
+            || at_creation.is_some_and(|at_creation| at_creation < partitions)
             || !config.index.earlier_partitions.is_empty();
-        let mut periods = Vec::new();
-        let mut period = Period::default();
-        // Each growth with known ends closes a period. A last, artificial growth adds the present number. Between one
-        // growth's `to` and the next one's `from`, the topic may have had any number.
-        for Growth { from, to, ends } in
-            growths.into_iter().chain([Growth { from: partitions, to: 0, ends: None }])
-        {
-            let is_certain = |count| count == from || config.index.earlier_partitions.contains(&count);
-            period.counts.extend((min_count..=from).map(|count| (count, is_certain(count))));
-            min_count = to;
-            if ends.is_some() {
-                periods.push(Period { ends, ..std::mem::take(&mut period) });
-            }
-        }
-        periods.push(period);
+        let periods =
+            periods_of(growths, at_creation.unwrap_or(1), partitions, &config.index.earlier_partitions);
         let is_hashed = placement == Some(Placement::Hash);
         let history = Arc::new(History { periods, producers, has_grown, is_hashed });
         known.history = Some((partitions, Arc::clone(&history)));
@@ -313,7 +316,8 @@ impl TopicInner {
             }
         }
         let promise = &self.growth.promise;
-        // From now on, an append whose partition a sender has chosen sets `is_broken`.
+        // The growth file can promise that the hash has placed all keys. From now on, an append whose partition a
+        // sender has chosen breaks that promise, and sets `is_broken`.
         promise.arm();
         // Read the ends and make them durable. If that fails, as with a damaged partition, the growth is recorded
         // without ends.
@@ -342,4 +346,29 @@ impl TopicInner {
             written => written,
         }
     }
+}
+
+/// Divides the life of a topic into periods, each of which ends with a growth whose end offsets are known. The topic
+/// began with at least `min_count` partitions, has `partitions` now, and has certainly had the `certain_counts`.
+fn periods_of(
+    growths: Vec<Growth>,
+    mut min_count: u32,
+    partitions: u32,
+    certain_counts: &[u32],
+) -> Vec<Period> {
+    let mut periods = Vec::new();
+    let mut period = Period::default();
+    // A last, artificial growth adds the present number.
+    let present = Growth { from: partitions, to: 0, ends: None };
+    for Growth { from, to, ends } in growths.into_iter().chain([present]) {
+        // Between one growth's `to` and the next one's `from`, the topic may have had any number.
+        let is_certain = |count| count == from || certain_counts.contains(&count);
+        period.counts.extend((min_count..=from).map(|count| (count, is_certain(count))));
+        min_count = to;
+        if ends.is_some() {
+            periods.push(Period { ends, ..std::mem::take(&mut period) });
+        }
+    }
+    periods.push(period);
+    periods
 }

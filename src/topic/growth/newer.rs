@@ -95,6 +95,7 @@ impl<'k> NewerKeys<'k> {
         history: &'k History,
         options: &'k CompactOptions<'k>,
     ) -> Result<Self, Interrupted> {
+        // The map of keys, their records and the collected offsets each get this many bytes.
         let bytes = options.map_bytes.min(crate::sys::memory_share(8)) / MEMORY_PARTS;
         let records_max = (bytes / size_of::<NewerRecord>()).max(1);
         let mut keys = NewerKeys {
@@ -118,12 +119,8 @@ impl<'k> NewerKeys<'k> {
         })?;
         // Not even the first key fits, so the search could never advance.
         if keys.records.is_empty() && keys.end < offsets.end {
-            return Err(Error::io(
-                Path::new(log.topic()),
-                "compact",
-                &std::io::ErrorKind::OutOfMemory.into(),
-            )
-            .into());
+            let out_of_memory = std::io::ErrorKind::OutOfMemory.into();
+            return Err(Error::io(Path::new(log.topic()), "compact", &out_of_memory).into());
         }
         Ok(keys)
     }
@@ -136,16 +133,18 @@ impl<'k> NewerKeys<'k> {
         let Some(position) = self.history.position_of(key, record) else { return true };
         // Encrypted values are not read, so each of them can be a tombstone.
         let is_tombstone = record.value().is_none();
-        // Skip a key that was never in another partition. Without the promise that the hash has placed all keys, no
-        // record replaces one in another partition, so only tombstones matter.
-        if !position.has_others || !is_tombstone && !self.history.is_hashed {
+        // Without the promise that the hash has placed all keys, no record replaces one in another partition, so only
+        // tombstones matter.
+        let can_matter = is_tombstone || self.history.is_hashed;
+        let was_in_other_partition = position.has_others;
+        if !was_in_other_partition || !can_matter {
             return true;
         }
         self.has_moved_keys |= position.has_moved;
         let newer =
             NewerRecord { position, offset: record.offset(), is_tombstone, has_value_that_stays: false };
-        if let Some(known) = self.get(key) {
-            *known = newer;
+        if let Some(earlier) = self.get(key) {
+            *earlier = newer;
             return true;
         }
         let fits = self.indexes.put(key, self.records.len() as Offset);
@@ -173,17 +172,19 @@ impl<'k> NewerKeys<'k> {
         survey: &mut MovedKeysSurvey,
     ) -> Result<ReplacedRecords, Interrupted> {
         let partitions = self.history.partitions();
-        let is_own = log.partition() == self.partition;
+        let is_own_partition = log.partition() == self.partition;
         let mut updated = survey.clone();
-        // Read the whole partition if the topic has grown again, or if some of these keys have moved: their older
-        // records can be anywhere in it.
-        if updated.partitions != partitions || self.has_moved_keys && !is_own {
+        let has_grown_again = updated.partitions != partitions;
+        // The older records of keys that have moved can be anywhere in another partition.
+        let survey_may_miss_records = self.has_moved_keys && !is_own_partition;
+        if has_grown_again || survey_may_miss_records {
+            // Start a new survey, so that the whole partition is read.
             updated = MovedKeysSurvey { partitions, ..MovedKeysSurvey::default() };
         }
         let unread = updated.read_to..log.high_watermark();
         // The range of moved keys is read again and rebuilt, because some of its records may be gone. In the keys' own
         // partition nothing is replaced, so there the survey is only extended.
-        let moved = if is_own { 0..0 } else { std::mem::take(&mut updated.moved) };
+        let moved = if is_own_partition { 0..0 } else { std::mem::take(&mut updated.moved) };
         let is_encrypted = log.config().encrypted;
         let mut older = ReplacedRecords::default();
         updated.read_to = unread.end;
@@ -194,10 +195,11 @@ impl<'k> NewerKeys<'k> {
                         self.classify_record(record, is_encrypted, &mut updated, &mut older)
                     }
                     WalkStep::Damage(offsets) => {
-                        older.has_damage |= !is_own;
+                        older.has_damage |= !is_own_partition;
                         updated.include(offsets);
                     }
                 }
+                // Continue the walk.
                 true
             })?;
         }
@@ -263,14 +265,14 @@ fn walk(
     options: &CompactOptions<'_>,
     visit: &mut dyn FnMut(WalkStep<'_>) -> bool,
 ) -> Result<(), Interrupted> {
-    let read =
+    let read_options =
         ReadOptions { isolation_level, up_to: offsets.end, ..ReadOptions::for_replay().without_values() };
     let mut cursor = Cursor::at(offsets.start);
-    while let Some(found) = cursor.advance(log, read)? {
+    while let Some(item) = cursor.advance(log, read_options)? {
         if (options.stop)() {
             return Err(Interrupted::Stopped);
         }
-        match found {
+        match item {
             CursorItem::Records(records) => {
                 for record in &records {
                     if record.offset() >= offsets.end || !visit(WalkStep::Record(record)) {

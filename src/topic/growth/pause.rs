@@ -32,8 +32,10 @@ impl TopicInner {
     pub(crate) fn pause_senders(&self) -> Pause<'_> {
         let pauses = &self.growth.pauses;
         let mut current = pauses.current.lock();
-        pauses.turn.fetch_add(u32::from(current.0 == 0), Ordering::AcqRel);
-        *current = (current.0 + 1, Some(Instant::now() + PAUSE_MAX));
+        let (running_pauses, _) = *current;
+        // Only the first of several overlapping pauses makes `turn` odd.
+        pauses.turn.fetch_add(u32::from(running_pauses == 0), Ordering::AcqRel);
+        *current = (running_pauses + 1, Some(Instant::now() + PAUSE_MAX));
         Pause(pauses)
     }
 
@@ -52,6 +54,8 @@ impl TopicInner {
 }
 
 impl Pauses {
+    /// Waits until no pause is running or its time limit has passed, and returns a ticket. A thread that must not block
+    /// does not wait.
     #[cold]
     fn wait(&self) -> Ticket {
         let mut current = self.current.lock();

@@ -66,7 +66,8 @@ impl NeededTombstones {
         offset >= self.all_from || self.offsets.binary_search(&offset).is_ok()
     }
 
-    /// Adds the `needed` tombstones that a search has found from `all_from` to `end`.
+    /// Adds the `needed` tombstones that a search has found from `all_from` to `end`. If the list would become too
+    /// long, all tombstones from the first of them on are kept instead.
     fn extend(&mut self, mut needed: Vec<Offset>, end: Offset) {
         sort(&mut needed);
         self.all_from = end;
@@ -110,9 +111,9 @@ impl TopicInner {
     fn with_progress<T>(&self, log: &Log, work: impl FnOnce(&mut SearchProgress) -> T) -> T {
         let stored = log.compaction.replaced_to();
         let mut partitions = self.growth.replacing.partitions.lock();
-        let state = partitions.entry(log.partition()).or_default();
-        if state.instance != Some(log.instance()) {
-            *state = SearchProgress {
+        let progress = partitions.entry(log.partition()).or_default();
+        if progress.instance != Some(log.instance()) {
+            *progress = SearchProgress {
                 instance: Some(log.instance()),
                 done_to: stored,
                 searched_to: stored,
@@ -120,21 +121,21 @@ impl TopicInner {
                 ..SearchProgress::default()
             };
         }
-        work(state)
+        work(progress)
     }
 
     pub(crate) fn needed_tombstones(&self, log: &Log) -> Result<NeededTombstones> {
         if self.compacted_history()?.is_none() {
             return Ok(NeededTombstones { all_from: Offset::MAX, ..NeededTombstones::default() });
         }
-        Ok(self.with_progress(log, |state| state.tombstones.clone()))
+        Ok(self.with_progress(log, |progress| progress.tombstones.clone()))
     }
 
     /// After a compaction, makes the next search cover the kept tombstones again, because the values that they hid may
     /// be gone.
     pub(crate) fn note_compaction(&self, log: &Log) {
-        if let Some(state) = self.growth.replacing.partitions.lock().get_mut(&log.partition()) {
-            state.searched_to = state.done_to;
+        if let Some(progress) = self.growth.replacing.partitions.lock().get_mut(&log.partition()) {
+            progress.searched_to = progress.done_to;
         }
     }
 
@@ -146,9 +147,9 @@ impl TopicInner {
         }
         let wanted_to = to.min(log.read_end(IsolationLevel::ReadCommitted)?);
         let start = log.log_start();
-        Ok(self.with_progress(log, |state| {
-            state.wanted_to = state.wanted_to.max(wanted_to);
-            let searched_to = state.searched_to.max(start);
+        Ok(self.with_progress(log, |progress| {
+            progress.wanted_to = progress.wanted_to.max(wanted_to);
+            let searched_to = progress.searched_to.max(start);
             if searched_to >= wanted_to { to } else { searched_to }
         }))
     }
@@ -157,9 +158,9 @@ impl TopicInner {
     fn replacing_due_to(&self, log: &Log) -> Option<Offset> {
         let cleaned_to = log.compaction.cleaned_to().unwrap_or(0).min(log.high_watermark());
         let start = log.log_start();
-        self.with_progress(log, |state| {
-            let to = state.wanted_to.max(cleaned_to);
-            (state.searched_to.max(start) < to).then_some(to)
+        self.with_progress(log, |progress| {
+            let to = progress.wanted_to.max(cleaned_to);
+            (progress.searched_to.max(start) < to).then_some(to)
         })
     }
 
@@ -188,7 +189,7 @@ impl TopicInner {
         };
         // Another thread may have done the work during the wait.
         let Some(to) = self.replacing_due_to(log) else { return Ok(true) };
-        let mut from = self.with_progress(log, |state| state.done_to).max(log.log_start());
+        let mut from = self.with_progress(log, |progress| progress.done_to).max(log.log_start());
         let mut tombstones = NeededTombstones { all_from: from, ..NeededTombstones::default() };
         while from < to {
             let searched = match self.remove_replaced_by(log, from..to, options) {
@@ -196,17 +197,18 @@ impl TopicInner {
                 Err(Interrupted::Stopped) => return Ok(false),
                 Err(Interrupted::Failed(error)) => return Err(error),
             };
-            // The list of needed tombstones must have no holes. After an incomplete result, all later tombstones stay.
+            // `all_from` is where the list of needed tombstones ends, and the list must have no holes. So after an
+            // incomplete result it is not extended any more, and all later tombstones stay.
             if let Some(needed) = searched.needed
                 && tombstones.all_from == from
             {
                 tombstones.extend(needed, searched.end);
             }
             from = searched.end;
-            self.with_progress(log, |state| {
-                state.done_to = tombstones.first();
-                state.searched_to = from;
-                state.tombstones = tombstones.clone();
+            self.with_progress(log, |progress| {
+                progress.done_to = tombstones.first();
+                progress.searched_to = from;
+                progress.tombstones = tombstones.clone();
             });
             // Save the progress, so that a later run continues at the first tombstone that is still needed.
             log.compactor().note_replaced_to(tombstones.first());
@@ -228,24 +230,25 @@ impl TopicInner {
             if keys.is_empty() {
                 return Ok(SearchResult { end: keys.end, needed: Some(Vec::new()) });
             }
-            let found = self.find_older(&mut keys, &history)?;
+            let replaced = self.find_older(&mut keys, &history)?;
             // If the promise was withdrawn or the topic has grown meanwhile, the search may have misjudged new records.
             if !Arc::ptr_eq(&history, &self.history()?) {
                 continue;
             }
-            let mut has_more = false;
-            for (other, older) in found.older.iter().filter(|(_, older)| !older.offsets.is_empty()) {
+            let mut needs_repeat = false;
+            for (older_log, older) in replaced.older.iter().filter(|(_, older)| !older.offsets.is_empty()) {
                 // The newer records must be durable before an older one is removed.
                 sync_below(log, keys.end)?;
-                if !other.compactor().remove(&older.offsets, options)? {
+                let is_finished = older_log.compactor().remove(&older.offsets, options)?;
+                if !is_finished {
                     return Err(Interrupted::Stopped);
                 }
-                has_more |= found.has_more;
+                needs_repeat |= replaced.has_more;
             }
             // Repeat only if something was removed and more was found than fit. Without a complete search it is not
             // known which tombstones are needed.
-            if !has_more {
-                let is_complete = !found.has_damage && !found.has_more;
+            if !needs_repeat {
+                let is_complete = !replaced.has_damage && !replaced.has_more;
                 let needed = is_complete.then(|| keys.needed_tombstones().collect());
                 return Ok(SearchResult { end: keys.end, needed });
             }
@@ -259,7 +262,7 @@ impl TopicInner {
         keys: &mut NewerKeys<'_>,
         history: &History,
     ) -> Result<ReplacedInTopic, Interrupted> {
-        let mut found = ReplacedInTopic::default();
+        let mut replaced = ReplacedInTopic::default();
         for partition in 0..history.partitions() as i32 {
             let log = match self.log_without_offset_check(partition) {
                 Ok(log) => log,
@@ -267,22 +270,22 @@ impl TopicInner {
                 Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => continue,
                 // The readers and writers of a damaged partition get its error.
                 Err(error) if matches!(error.kind(), ErrorKind::Damaged { .. }) => {
-                    found.has_damage = true;
+                    replaced.has_damage = true;
                     continue;
                 }
                 Err(error) => return Err(error.into()),
             };
-            let mut survey = self.with_progress(&log, |state| state.survey.clone());
+            let mut survey = self.with_progress(&log, |progress| progress.survey.clone());
             let older = keys.older_in(&log, &mut survey)?;
-            found.has_damage |= older.has_damage;
-            found.has_more |= older.has_more;
-            self.with_progress(&log, |state| state.survey = survey);
+            replaced.has_damage |= older.has_damage;
+            replaced.has_more |= older.has_more;
+            self.with_progress(&log, |progress| progress.survey = survey);
             // Nothing is removed from a damaged log, because a damaged segment cannot be rewritten.
             if !older.has_damage {
-                found.older.push((log, older));
+                replaced.older.push((log, older));
             }
         }
-        Ok(found)
+        Ok(replaced)
     }
 }
 
