@@ -82,10 +82,10 @@ impl StateValue {
         writer.i16(self.epoch);
         writer.i32(self.timeout_ms);
         writer.i8(self.status as i8);
+        // Kafka writes a null list (-1) for `Empty`. In any other state, it would stop loading the partition at such a
+        // record.
         match self.status {
             Status::Empty => writer.i32(-1),
-            // Only `Empty` may have a null list. In any other state, Kafka would stop loading the partition at this
-            // record.
             _ => writer.count(self.partitions.len()),
         }
         for (topic, partitions) in &self.partitions {

@@ -23,21 +23,23 @@ impl Coordinator {
         self.expire_among(&self.states.read()?)
     }
 
-    /// Writes tombstones for the ids of this crate in `known` whose last transaction was completed more than a week
+    /// Writes tombstones for the ids of this crate in `latest` whose last transaction was completed more than a week
     /// ago, unless they are in use.
-    pub(super) fn expire_among(&self, known: &LatestStates) -> Result<()> {
-        if known.is_damaged {
+    pub(super) fn expire_among(&self, latest: &LatestStates) -> Result<()> {
+        if latest.is_damaged {
             // The last record of an id may be lost, so its transaction may still be open.
             return Ok(());
         }
         let log = self.states.log()?;
         let now = self.env.checked_now();
-        // An id expires if this crate has created it in the partition that this store writes, its transaction is
-        // complete, and its last record is old enough. A record with an implausible time has no age, and does not
-        // expire.
-        let unused = known.by_id.iter().filter(|(_, (partition, state))| {
+        let unused = latest.by_id.iter().filter(|(_, (partition, state))| {
+            // The id must be one that this crate has created, in the partition that this store writes.
             let is_own = *partition == log.partition() && is_for_transactions(state.producer_id);
-            is_own && !state.status.is_open() && now.age_ms(state.updated_ms) >= Some(EXPIRATION_MS)
+            if !is_own || state.status.is_open() {
+                return false;
+            }
+            // A record with an implausible time has no age, and does not expire.
+            now.age_ms(state.updated_ms).is_some_and(|age_ms| age_ms >= EXPIRATION_MS)
         });
         // This leaves out the ids that are in use, and keeps the others from being taken until `end_expiry`.
         let expiring = self.ids.lock().begin_expiry(unused.map(|(id, _)| id.as_str()));

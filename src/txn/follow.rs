@@ -60,33 +60,37 @@ impl Coordinator {
         }
         // The user's clock must not be called while the cache is locked.
         let _frozen = self.env.freeze_clock();
-        let mut state = self.followed.0.lock();
-        if logs.iter().all(|log| state.has_read(log)) {
-            return Ok(Arc::clone(&state.decided));
+        let mut cache = self.followed.0.lock();
+        if logs.iter().all(|log| cache.has_read(log)) {
+            return Ok(Arc::clone(&cache.decided));
         }
-        if logs.iter().any(|log| state.is_ahead_of(log)) {
+        if logs.iter().any(|log| cache.is_ahead_of(log)) {
             // The writer has recovered its log and lost records that were never committed, so start again.
-            *state = DecisionCache::default();
+            *cache = DecisionCache::default();
         }
         for log in &logs {
-            state.read(log)?;
+            cache.read(log)?;
         }
-        Ok(Arc::clone(&state.decided))
+        Ok(Arc::clone(&cache.decided))
     }
 
     /// Returns the transactions of this crate that were committed after `before` was returned.
     pub(crate) fn decided_after(&self, before: &Decided) -> Result<Vec<Decision>> {
-        let mut found = Vec::new();
+        let mut decisions = Vec::new();
         for log in &self.states.logs()? {
             // `read_to` has, for each partition, the instance of its log and the offset up to which `before` has read
             // it.
             let from = before.read_to.get(&log.partition()).map_or(0, |(_, next)| *next);
-            // Tombstones, invalid records and all states other than a commit are skipped.
-            read_states(log, &mut Cursor::at(from), |at, _, state| {
-                found.extend(state.and_then(|state| decision(at, state.ok()?)).map(|(_, decision)| decision));
+            read_states(log, &mut Cursor::at(from), |offset, _, state| {
+                // Tombstones, invalid records and all states other than a commit are skipped.
+                if let Some(Ok(state)) = state
+                    && let Some((_, commit)) = decision(offset, state)
+                {
+                    decisions.push(commit);
+                }
             })?;
         }
-        Ok(found)
+        Ok(decisions)
     }
 
     fn has_writer(&self) -> bool {
@@ -98,25 +102,25 @@ impl Coordinator {
     /// files meanwhile, or if records are damaged.
     fn read_final_decisions(&self, logs: &[Arc<Log>]) -> Result<Option<Arc<Decided>>> {
         let current_files = self.list_state_files(logs)?;
-        if let Some((known, decided)) = &self.followed.0.lock().final_decisions
-            && *known == current_files
+        if let Some((cached_files, decided)) = &self.followed.0.lock().final_decisions
+            && *cached_files == current_files
         {
             return Ok(Some(Arc::clone(decided)));
         }
         // Load the journal, which can hold decisions that the files lack. Then read each partition from its start, with
         // its uncommitted records. The listings before and after show whether the files have changed meanwhile.
         self.env.read_journal()?;
-        let before = self.list_state_files(logs)?;
+        let files_before = self.list_state_files(logs)?;
         let topic = TopicName::new(STATE_TOPIC)?;
         let mut cache = DecisionCache::default();
         for log in logs {
             cache.read(&open_written(&self.env, &topic, log.partition(), log.config())?)?;
         }
-        if cache.is_damaged || self.has_writer() || self.list_state_files(logs)? != before {
+        if cache.is_damaged || self.has_writer() || self.list_state_files(logs)? != files_before {
             return Ok(None);
         }
         let decided = Arc::new(Decided { is_final: true, ..Decided::clone(&cache.decided) });
-        self.followed.0.lock().final_decisions = Some((before, Arc::clone(&decided)));
+        self.followed.0.lock().final_decisions = Some((files_before, Arc::clone(&decided)));
         Ok(Some(decided))
     }
 

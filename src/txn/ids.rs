@@ -38,8 +38,8 @@ impl Ids {
         let prefix = format!("{}#", name.unwrap_or(UNNAMED));
         // The map is sorted, so the returned ids with this prefix are adjacent.
         let returned = self.returned.range(prefix.clone()..).map(|(id, _)| id.as_str());
-        let mut earlier = name.into_iter().chain(returned.take_while(|id| id.starts_with(&prefix)));
-        if let Some(id) = earlier.find(|id| is_free(id)) {
+        let mut preferred = name.into_iter().chain(returned.take_while(|id| id.starts_with(&prefix)));
+        if let Some(id) = preferred.find(|id| is_free(id)) {
             return id.to_owned();
         }
         let number = self.numbers.entry(prefix.clone()).or_default();

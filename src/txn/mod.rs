@@ -113,10 +113,10 @@ impl Coordinator {
         // This store writes to one partition of the topic, so only ids that hash to it can be used.
         let is_in_write_partition = self.states.id_filter_for(&log)?;
         self.reclaim_ids();
-        if let Some(known) = self.block_incomplete_ids()? {
+        if let Some(states) = self.block_incomplete_ids()? {
             // Expire old ids now that the states are read, because a short-lived program never reaches the periodic
             // check. If this fails, the next run does it.
-            let _ = self.expire_among(&known);
+            let _ = self.expire_among(&states);
         }
         let slot = {
             let mut ids = self.ids.lock();
@@ -132,11 +132,11 @@ impl Coordinator {
             ids.take(&slot);
             slot
         };
-        let announced = slot.write_empty_state(&log);
-        if announced.is_err() {
+        let written = slot.write_empty_state(&log);
+        if written.is_err() {
             self.ids.lock().give_back(&slot);
         }
-        announced.map(|()| slot)
+        written.map(|()| slot)
     }
 
     /// On first use, blocks the ids whose transactions are open in `__transaction_state`, because the recovery may
@@ -146,11 +146,11 @@ impl Coordinator {
         if self.ids.lock().blocked.is_some() {
             return Ok(None);
         }
-        let known = self.states.read()?;
-        let open = known.by_id.iter().filter(|(_, (_, state))| state.status.is_open());
+        let states = self.states.read()?;
+        let open = states.by_id.iter().filter(|(_, (_, state))| state.status.is_open());
         let open = open.map(|(id, _)| id.clone()).collect();
         self.ids.lock().blocked.get_or_insert(open);
-        Ok(Some(known))
+        Ok(Some(states))
     }
 
     fn is_own(&self, producer_id: i64) -> bool {
@@ -166,12 +166,12 @@ impl Coordinator {
         if aborted.clone().count() >= ABORTED_MAX {
             self.sync_markers(aborted);
         }
-        // An id is free if its abort is durable, or if its owner has dropped it and it waits for no sync.
-        // `prepare_next` also writes `CompleteCommit` when that is due.
         for slot in slots {
-            if slot.is_abort_durable()
-                || slot.is_released() && matches!(slot.prepare_next(), Ok(Awaits::Nothing))
-            {
+            // An id is free if its abort is durable, or if its owner has dropped it and it waits for no sync.
+            // `prepare_next` also writes `CompleteCommit` when that is due.
+            let is_free = slot.is_abort_durable()
+                || (slot.is_released() && matches!(slot.prepare_next(), Ok(Awaits::Nothing)));
+            if is_free {
                 self.ids.lock().give_back(&slot);
             }
         }
@@ -196,7 +196,9 @@ impl Coordinator {
     /// committed.
     pub(crate) fn fence(&self, name: &str, identity: &Identity) {
         let is_fenced = |slot: &Arc<TxnSlot>| {
-            slot.owner.as_ref().is_some_and(|(owner, own)| **owner == *name && own.is_before(identity))
+            slot.owner.as_ref().is_some_and(|(owner_name, owner_identity)| {
+                **owner_name == *name && owner_identity.is_before(identity)
+            })
         };
         let fenced: Vec<_> = self.slots().into_iter().filter(is_fenced).collect();
         let why: Error = ErrorKind::ProducerFenced { producer: name.to_owned() }.into();
@@ -210,13 +212,16 @@ impl Coordinator {
     /// Returns whether [`Coordinator::tick`] is due at `now`, and the time until it is due, if it has any work.
     pub(crate) fn due(&self, now: Duration) -> (bool, Option<Duration>) {
         let slots = self.slots();
-        // A reported failure is cleared only by a tick. Its place is empty, because it concerns the whole store.
+        // A failure in the store's list is cleared only by a tick. The empty string is its place: the whole store.
         let needs_retry = self.env.failures.has(Work::Transactions, "")
             || self.needs_recovery.load(Ordering::Relaxed)
             || slots.iter().any(|slot| slot.is_stuck());
-        let retry_at = needs_retry.then(|| *self.last_tick.lock() + RETRY);
-        let at = slots.iter().filter_map(|slot| slot.deadline()).chain(retry_at).min();
-        (at.is_some_and(|at| at <= now), at.map(|at| at.saturating_sub(now)))
+        let retry_at = if needs_retry { Some(*self.last_tick.lock() + RETRY) } else { None };
+        let timeouts = slots.iter().filter_map(|slot| slot.deadline());
+        match timeouts.chain(retry_at).min() {
+            Some(due_at) => (due_at <= now, Some(due_at.saturating_sub(now))),
+            None => (false, None),
+        }
     }
 
     /// Aborts transactions that have timed out, resolves those in doubt, writes missing markers, and repeats a failed
@@ -227,7 +232,7 @@ impl Coordinator {
         let mut cache = StateCache::default();
         // Every slot gets its turn, even after an error: abort it if it has timed out, resolve it if it is in doubt,
         // and write its missing markers.
-        let ended = each(self.slots().iter().map(|slot| {
+        let mut ended = each(self.slots().iter().map(|slot| {
             if slot.deadline().is_some_and(|deadline| deadline <= now) {
                 self.env.failures.warn(format_args!("{}", slot.timed_out()));
                 slot.abort_if_open(&slot.timed_out())?;
@@ -235,13 +240,11 @@ impl Coordinator {
             slot.resolve(&mut cache)?;
             slot.advance()
         }));
-        // The repeated recovery excepts no partition, so it searches all of them.
-        let needs_recovery = self.needs_recovery.load(Ordering::Relaxed);
-        let ended = ended.and(if needs_recovery {
-            self.recover_again(RecoveryScope::Except(&Default::default()))
-        } else {
-            Ok(())
-        });
+        if self.needs_recovery.load(Ordering::Relaxed) {
+            // No partition is excepted, so all of them are searched.
+            let recovered = self.recover_again(RecoveryScope::Except(&Default::default()));
+            ended = ended.and(recovered);
+        }
         self.env.failures.report(Work::Transactions, "", &ended);
         ended
     }

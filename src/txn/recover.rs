@@ -97,15 +97,51 @@ impl Coordinator {
     fn end_orphans(&self, scope: RecoveryScope<'_>) -> Result<Vec<Ended>> {
         let outcomes = &self.env.producers.outcomes;
         // If the decisions cannot be read, record why, because the published outcomes may then lack a commit.
-        let known = self.states.read().inspect_err(|error| outcomes.set_unreadable(Some(error.clone())))?;
-        let unfinished = self.unfinished(&known);
+        let latest = self.states.read().inspect_err(|error| outcomes.set_unreadable(Some(error.clone())))?;
+        let unfinished = self.unfinished(&latest);
         let commits = unfinished.values().map(|(_, state)| state).filter(|state| state.is_our_commit());
-        // Readers see these transactions as committed from here on, before any marker is written.
+        // Readers see these transactions as committed from here on, although no marker is written yet (hence the empty
+        // slice).
         publish_commits(&self.env, commits.map(|state| (state.producer_id, state.epoch)), &[]);
         outcomes.set_unreadable(None);
         // Open the partitions that may need markers. `unmarked` collects those that could not get them.
         let mut logs: SortedMap<PartitionKey, Arc<Log>> = SortedMap::new();
         let mut unmarked = SortedSet::new();
+        let mut failure = None;
+        for key in self.partitions_to_search(scope, &unfinished) {
+            match self.log_of(&key) {
+                Ok(Some(log)) => {
+                    logs.insert(key, log);
+                }
+                // The topic was deleted.
+                Ok(None) => {}
+                Err(error) => {
+                    // Maintenance retries after a temporary error. A damaged partition waits for `Store::recover`.
+                    if failure.is_none() && error.is_transient() {
+                        failure = Some(error);
+                    }
+                    unmarked.insert(key);
+                }
+            }
+        }
+        // Write and sync the markers. Then complete the transactions whose partitions all have them. The first failure
+        // is returned only after that.
+        let (ended, failed) = self.write_all_markers(&latest, logs);
+        let failure = failure.or_else(|| failed.values().next().cloned());
+        unmarked.extend(failed.into_keys());
+        self.write_completions(&unfinished, &unmarked)?;
+        match failure {
+            Some(error) => Err(error),
+            None => Ok(ended),
+        }
+    }
+
+    /// Returns the partitions that the `unfinished` transactions list, and those of `scope`.
+    fn partitions_to_search(
+        &self,
+        scope: RecoveryScope<'_>,
+        unfinished: &SortedMap<String, (i32, StateValue)>,
+    ) -> SortedSet<PartitionKey> {
         let listed = unfinished.values().flat_map(|(_, state)| &state.partitions);
         let listed =
             listed.flat_map(|(topic, numbers)| numbers.iter().map(move |number| (topic.clone(), *number)));
@@ -119,42 +155,18 @@ impl Coordinator {
             }
             RecoveryScope::Listed => {}
         }
-        let mut failure = None;
-        for key in to_search {
-            match self.log_of(&key) {
-                Ok(Some(log)) => {
-                    logs.insert(key, log);
-                }
-                // The topic was deleted.
-                Ok(None) => {}
-                Err(error) => {
-                    // Maintenance retries after a temporary error. A damaged partition waits for `Store::recover`.
-                    failure = failure.or(Some(error).filter(Error::is_transient));
-                    unmarked.insert(key);
-                }
-            }
-        }
-        // Write and sync the markers. Then complete the transactions whose partitions all have them. The first failure
-        // is returned only after that.
-        let (ended, failed) = self.write_all_markers(&known, logs);
-        let failure = failure.or_else(|| failed.values().next().cloned());
-        unmarked.extend(failed.into_keys());
-        self.write_completions(&unfinished, &unmarked)?;
-        match failure {
-            Some(error) => Err(error),
-            None => Ok(ended),
-        }
+        to_search
     }
 
     /// Returns the incomplete transactions of earlier processes that recovery can end, by id, each with its partition
     /// of `__transaction_state`. An `Ongoing` one is included only if it is of this crate and no decision can have been
     /// lost.
-    fn unfinished(&self, known: &LatestStates) -> SortedMap<String, (i32, StateValue)> {
+    fn unfinished(&self, latest: &LatestStates) -> SortedMap<String, (i32, StateValue)> {
         let is_unfinished = |state: &StateValue| match state.status {
-            Status::Ongoing => is_for_transactions(state.producer_id) && !known.is_damaged,
+            Status::Ongoing => is_for_transactions(state.producer_id) && !latest.is_damaged,
             status => status.is_open(),
         };
-        let unfinished = known
+        let unfinished = latest
             .by_id
             .iter()
             .filter(|(_, (_, state))| is_unfinished(state) && !self.is_own(state.producer_id));
@@ -181,17 +193,22 @@ impl Coordinator {
     /// error of each partition that failed.
     fn write_all_markers(
         &self,
-        known: &LatestStates,
+        latest: &LatestStates,
         logs: SortedMap<PartitionKey, Arc<Log>>,
     ) -> (Vec<Ended>, SortedMap<PartitionKey, Error>) {
-        let states = by_producer(known);
-        let (ended, failed): (Mutex<Vec<Ended>>, Mutex<SortedMap<PartitionKey, Error>>) = Default::default();
+        let states = by_producer(latest);
+        let ended: Mutex<Vec<Ended>> = Mutex::default();
+        let failed: Mutex<SortedMap<PartitionKey, Error>> = Mutex::default();
         let logs: Vec<_> = logs.into_iter().collect();
-        let end = |(key, log): &(PartitionKey, Arc<Log>)| {
+        let mark_partition = |(key, log): &(PartitionKey, Arc<Log>)| {
             let outcome_of = |id: i64, entry: &ProducerEntry| {
                 let state = states.get(&id).copied();
                 // A transaction of this process is ended by its slot.
-                if self.is_own(id) { None } else { recovery_outcome(id, entry, state, key, known.is_damaged) }
+                if self.is_own(id) {
+                    None
+                } else {
+                    recovery_outcome(id, entry, state, key, latest.is_damaged)
+                }
             };
             match write_markers_in(log, outcome_of) {
                 Ok(mut ended_here) => ended.lock().append(&mut ended_here),
@@ -201,8 +218,8 @@ impl Coordinator {
             }
             Ok(())
         };
-        // `end` never fails: it collects the errors in `failed`.
-        let _ = in_parallel(self.env.pool.threads_max(), &logs, end);
+        // `mark_partition` never fails: it collects the errors in `failed`.
+        let _ = in_parallel(self.env.pool.threads_max(), &logs, mark_partition);
         let ended = std::mem::take(&mut *ended.lock());
         let failed = std::mem::take(&mut *failed.lock());
         (ended, failed)
@@ -222,16 +239,16 @@ impl Coordinator {
                 continue;
             }
             let records = by_partition.entry(*partition).or_default();
-            let next = |status, partitions| {
+            let with_status = |status, partitions| {
                 let first_offsets = Vec::new();
                 StateValue { status, partitions, first_offsets, updated_ms: now_ms, ..state.clone() }
             };
             if state.status == Status::Ongoing {
-                records.push((id, next(Status::PrepareAbort, state.partitions.clone())));
+                records.push((id, with_status(Status::PrepareAbort, state.partitions.clone())));
             }
             let is_commit = state.status == Status::PrepareCommit;
             let status = if is_commit { Status::CompleteCommit } else { Status::CompleteAbort };
-            records.push((id, next(status, Vec::new())));
+            records.push((id, with_status(status, Vec::new())));
         }
         for (partition, records) in by_partition {
             let Some(log) = self.log_of(&(STATE_TOPIC.to_owned(), partition))? else { continue };
@@ -246,14 +263,14 @@ impl Coordinator {
     /// Returns the transactions of earlier processes that are still open in some partition, and that no producer can
     /// end any more.
     pub(crate) fn list_orphans(&self) -> Result<Vec<Listed>> {
-        let known = self.states.read()?;
-        let states = by_producer(&known);
+        let latest = self.states.read()?;
+        let states = by_producer(&latest);
         // The transactional id of each producer id.
         let ids: SortedMap<i64, &String> =
-            known.by_id.iter().map(|(id, (_, state))| (state.producer_id, id)).collect();
+            latest.by_id.iter().map(|(id, (_, state))| (state.producer_id, id)).collect();
         let now_ms = self.env.clock.now_ms();
         // The transactions that are left open, by producer id.
-        let mut left: SortedMap<i64, Listed> = SortedMap::new();
+        let mut orphans: SortedMap<i64, Listed> = SortedMap::new();
         for (topic, partition) in self.all_partitions() {
             // A partition that cannot be opened is skipped.
             let Ok(Some(log)) = self.log_of(&(topic.clone(), partition)) else { continue };
@@ -262,26 +279,13 @@ impl Coordinator {
                 open => open?,
             };
             for (producer_id, entry) in open.into_iter().filter(|(id, _)| !self.is_own(*id)) {
-                // Describe the transaction by its state record if it has an open one, and otherwise by the partition's
-                // producer entry.
-                let known = states.get(&producer_id).filter(|state| state.status.is_open());
-                let listed = left.entry(producer_id).or_insert_with(|| {
-                    let started_ms = known.map_or(entry.last_timestamp, |state| state.started_ms);
-                    let age =
-                        u64::try_from(now_ms.saturating_sub(started_ms)).ok().map(Duration::from_millis);
-                    let id =
-                        ids.get(&producer_id).map_or_else(|| producer_id.to_string(), |id| (*id).clone());
-                    let state = StateValue {
-                        producer_id,
-                        epoch: known.map_or(entry.epoch, |state| state.epoch.max(entry.epoch)),
-                        timeout_ms: known.map_or(-1, |state| state.timeout_ms),
-                        status: known.map_or(Status::Ongoing, |state| state.status),
-                        partitions: Vec::new(),
-                        first_offsets: Vec::new(),
-                        updated_ms: now_ms,
-                        started_ms,
+                let listed = orphans.entry(producer_id).or_insert_with(|| {
+                    let id = match ids.get(&producer_id) {
+                        Some(id) => (*id).clone(),
+                        None => producer_id.to_string(),
                     };
-                    Listed { id, state, age }
+                    let open_state = states.get(&producer_id).copied().filter(|state| state.status.is_open());
+                    describe_orphan(id, producer_id, &entry, open_state, now_ms)
                 });
                 // The partitions come topic by topic, so only the last entry can be of this topic.
                 match listed.state.partitions.last_mut().filter(|(last, _)| *last == topic) {
@@ -290,23 +294,24 @@ impl Coordinator {
                 }
             }
         }
-        Ok(left.into_values().collect())
+        Ok(orphans.into_values().collect())
     }
 
     /// Aborts the transaction of [`Coordinator::list_orphans`] whose transactional id or producer id is `id`. Returns
     /// false if there is none, or if it is committed.
     pub(crate) fn abort_orphan(&self, id: &str) -> Result<bool> {
-        let mut left = self.list_orphans()?;
-        left.retain(|listed| listed.state.status != Status::PrepareCommit);
+        let mut orphans = self.list_orphans()?;
+        orphans.retain(|listed| listed.state.status != Status::PrepareCommit);
         let has_producer_id = |listed: &&Listed| listed.state.producer_id.to_string() == id;
-        let found = left.iter().find(|listed| listed.id == id).or_else(|| left.iter().find(has_producer_id));
+        let found =
+            orphans.iter().find(|listed| listed.id == id).or_else(|| orphans.iter().find(has_producer_id));
         let Some(Listed { id, state, .. }) = found else { return Ok(false) };
         // A transaction without a state record gets only markers.
-        let log = match self.states.read()?.by_id.get(id) {
+        let state_log = match self.states.read()?.by_id.get(id) {
             Some((partition, _)) => self.log_of(&(STATE_TOPIC.to_owned(), *partition))?,
             None => None,
         };
-        let write_state = |status, partitions| match &log {
+        let write_state = |status, partitions| match &state_log {
             Some(log) => {
                 let state = StateValue { status, partitions, ..state.clone() };
                 self.states.write(log, &[(id, state)]).outcome?;
@@ -319,8 +324,8 @@ impl Coordinator {
         for (topic, numbers) in &state.partitions {
             for number in numbers {
                 let Some(log) = self.log_of(&(topic.clone(), *number))? else { continue };
-                write_markers_in(&log, |id, _| {
-                    (id == state.producer_id).then_some((ControlType::Abort, state.epoch))
+                write_markers_in(&log, |producer_id, _| {
+                    (producer_id == state.producer_id).then_some((ControlType::Abort, state.epoch))
                 })?;
             }
         }
@@ -329,8 +334,38 @@ impl Coordinator {
     }
 }
 
-fn by_producer(known: &LatestStates) -> SortedMap<i64, &StateValue> {
-    known.by_id.values().map(|(_, state)| (state.producer_id, state)).collect()
+/// Describes an orphan, without its partitions: by its open record in `__transaction_state` if it has one, and if not
+/// by `entry`, a partition's view of its producer.
+fn describe_orphan(
+    id: String,
+    producer_id: i64,
+    entry: &ProducerEntry,
+    open_state: Option<&StateValue>,
+    now_ms: i64,
+) -> Listed {
+    let mut state = StateValue {
+        producer_id,
+        epoch: entry.epoch,
+        // The timeout is unknown.
+        timeout_ms: -1,
+        status: Status::Ongoing,
+        partitions: Vec::new(),
+        first_offsets: Vec::new(),
+        updated_ms: now_ms,
+        started_ms: entry.last_timestamp,
+    };
+    if let Some(recorded) = open_state {
+        state.epoch = recorded.epoch.max(entry.epoch);
+        state.timeout_ms = recorded.timeout_ms;
+        state.status = recorded.status;
+        state.started_ms = recorded.started_ms;
+    }
+    let age = u64::try_from(now_ms.saturating_sub(state.started_ms)).ok().map(Duration::from_millis);
+    Listed { id, state, age }
+}
+
+fn by_producer(latest: &LatestStates) -> SortedMap<i64, &StateValue> {
+    latest.by_id.values().map(|(_, state)| (state.producer_id, state)).collect()
 }
 
 fn open_transactions_in(log: &Log) -> Result<Vec<(i64, ProducerEntry)>> {

@@ -19,7 +19,7 @@
 use std::collections::HashMap;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
-use super::slot::TxnSlot;
+use super::slot::{COORDINATOR_EPOCH, TxnSlot};
 use super::{Coordinator, StateValue};
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::{Log, LogEnv, Markers, SyncRequest, publish_commits};
@@ -133,14 +133,15 @@ impl Coordinator {
         }
         // Account for the separate sync of the decisions, which a journal would save.
         self.env.journal.note_extra_syncs(&self.env, 1);
-        let data = SyncRequest::durable(logs);
-        // The outcome of each log is stored in `data`. The next round can sync its partitions while this one decides.
-        self.env.sync_together(&data, None);
+        let sync_request = SyncRequest::durable(logs);
+        // The outcome of each log is stored in `sync_request`. The next round can sync its partitions while this one
+        // decides.
+        self.env.sync_together(&sync_request, None);
         *progress = RoundProgress::Synced;
         self.rounds.start_next_round();
         let mut synced = Vec::with_capacity(round.len());
         for commit in round {
-            match commit.logs.iter().find_map(|log| data.failure_of(log)) {
+            match commit.logs.iter().find_map(|log| sync_request.failure_of(log)) {
                 Some(error) => commit.fail(error.clone()),
                 None => synced.push(commit),
             }
@@ -166,12 +167,12 @@ impl Coordinator {
                     commit.fail(error.clone());
                 }
             }
-            RoundProgress::InJournal(states) | RoundProgress::Deciding(states) => {
+            RoundProgress::InJournal(state_log) | RoundProgress::Deciding(state_log) => {
                 // The next recovery of this log finds out which decisions it has.
-                let error = states.poison(&error);
+                let error = state_log.poison(&error);
                 for commit in without_outcome {
                     // `Offset::MAX`: it is not known where the decision ends.
-                    commit.set_in_doubt(&states, Offset::MAX, &error);
+                    commit.set_in_doubt(&state_log, Offset::MAX, &error);
                 }
             }
         }
@@ -186,25 +187,25 @@ impl Coordinator {
         logs: &[Arc<Log>],
         progress: &mut RoundProgress,
     ) -> Option<()> {
-        let states = self.states.log().ok()?;
+        let state_log = self.states.log().ok()?;
         let commits = Vec::from_iter(round);
         // Keeps `hold_decisions` waiting until the markers are written.
         let _deciding = self.decisions.read();
         let mut batches = self.states.seal(&self.decisions_of(&commits)).ok()?;
         // `progress` tells `end_after_panic` whether decisions may have been written.
-        *progress = RoundProgress::InJournal(Arc::clone(&states));
-        let Some(decided) = self.env.commit_in_journal_with(logs, &states, &mut batches) else {
+        *progress = RoundProgress::InJournal(Arc::clone(&state_log));
+        let Some(decided) = self.env.commit_in_journal_with(logs, &state_log, &mut batches) else {
             *progress = RoundProgress::Syncing;
             return None;
         };
-        *progress = RoundProgress::Deciding(Arc::clone(&states));
+        *progress = RoundProgress::Deciding(Arc::clone(&state_log));
         self.rounds.start_next_round();
         match decided {
             Ok(()) => write_commit_markers(&self.env, &commits),
             Err(error) => {
                 for commit in &commits {
                     // `Offset::MAX`: it is not known where the decision ends.
-                    commit.set_in_doubt(&states, Offset::MAX, &error);
+                    commit.set_in_doubt(&state_log, Offset::MAX, &error);
                 }
                 self.states.retry_later();
             }
@@ -220,8 +221,8 @@ impl Coordinator {
     /// Writes and syncs `PrepareCommit` for transactions whose records are durable, and then writes their markers. A
     /// transaction fails if its decision was certainly not written, and is in doubt if it may not be durable.
     fn decide(&self, commits: &[&Arc<Commit>], progress: &mut RoundProgress) {
-        let states = match self.states.log() {
-            Ok(states) => states,
+        let state_log = match self.states.log() {
+            Ok(state_log) => state_log,
             Err(error) => {
                 for commit in commits {
                     commit.fail(error.clone());
@@ -232,15 +233,16 @@ impl Coordinator {
         // Keeps `hold_decisions` waiting until the markers are written.
         let _deciding = self.decisions.read();
         let decisions = self.decisions_of(commits);
-        *progress = RoundProgress::Deciding(Arc::clone(&states));
-        let written = self.states.write(&states, &decisions);
+        *progress = RoundProgress::Deciding(Arc::clone(&state_log));
+        let written = self.states.write(&state_log, &decisions);
         // The write can succeed in part: the first `count` decisions are in the log.
         let (decided, unwritten) = commits.split_at(written.count);
         for commit in unwritten {
             let error = written.outcome.as_ref().err().cloned().unwrap_or_else(|| ErrorKind::Closed.into());
-            match states.failure() {
-                // A part of the write may have reached the device.
-                Some(failure) => commit.set_in_doubt(&states, Offset::MAX, failure),
+            match state_log.failure() {
+                // A part of the write may have reached the device. `Offset::MAX`: it is not known where the decision
+                // ends.
+                Some(failure) => commit.set_in_doubt(&state_log, Offset::MAX, failure),
                 None => commit.fail(error),
             }
         }
@@ -248,11 +250,11 @@ impl Coordinator {
             return;
         }
         // Sync the decisions. `None` means no deadline, so `Ok` means that they are durable.
-        match states.wait_committed(written.end, None) {
+        match state_log.wait_committed(written.end, None) {
             Ok(_) => write_commit_markers(&self.env, decided),
             Err(error) => {
                 for commit in decided {
-                    commit.set_in_doubt(&states, written.end, &error);
+                    commit.set_in_doubt(&state_log, written.end, &error);
                 }
             }
         }
@@ -276,24 +278,23 @@ fn write_commit_markers(env: &LogEnv, commits: &[&Arc<Commit>]) {
             producers.push((identity.id, identity.epoch));
         }
     }
-    // The 0 is the coordinator epoch of the markers.
-    let written = by_log
-        .into_values()
-        .filter_map(|(log, producers)| Markers::write(&log, &producers, ControlType::Commit, 0).ok());
+    let written = by_log.into_values().filter_map(|(log, producers)| {
+        Markers::write(&log, &producers, ControlType::Commit, COORDINATOR_EPOCH).ok()
+    });
     let written: Vec<Markers> = written.collect();
     let producers = commits.iter().map(|commit| (commit.slot.identity.id, commit.slot.identity.epoch));
     publish_commits(env, producers, &written);
     // For each log instance: the offset after its markers.
-    let mut ends: HashMap<u64, Offset> = HashMap::new();
+    let mut marker_ends: HashMap<u64, Offset> = HashMap::new();
     for Markers { log, end, .. } in &written {
         // A marker that could not be written is retried by `TxnSlot::advance`.
         if let Ok(end) = end {
-            ends.insert(log.instance(), *end);
+            marker_ends.insert(log.instance(), *end);
             log.ask_for_sync_within(super::MARKER_SYNC);
         }
     }
     for commit in commits {
-        commit.slot.committed(|log| ends.get(&log.instance()).copied());
+        commit.slot.committed(|log| marker_ends.get(&log.instance()).copied());
         commit.end(Ok(()));
     }
 }
@@ -333,13 +334,13 @@ impl Commit {
         self.end(Err(error));
     }
 
-    /// Ends the commit with [`ErrorKind::TransactionInDoubt`]. `end` is the offset after the decision in `states`, or
-    /// `Offset::MAX` if that is unknown.
-    fn set_in_doubt(&self, states: &Log, end: Offset, cause: &Error) {
+    /// Ends the commit with [`ErrorKind::TransactionInDoubt`]. `end` is the offset after the decision in `state_log`,
+    /// or `Offset::MAX` if that is unknown.
+    fn set_in_doubt(&self, state_log: &Log, end: Offset, cause: &Error) {
         let transactional_id = self.slot.id.clone();
         let why = cause.to_string();
         let error = Error::caused_by(ErrorKind::TransactionInDoubt { transactional_id, why }, cause);
-        self.slot.set_in_doubt(states, end, &error);
+        self.slot.set_in_doubt(state_log, end, &error);
         self.end(Err(error));
     }
 }

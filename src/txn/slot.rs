@@ -31,6 +31,12 @@ use crate::types::Offset;
 /// The largest `transaction.timeout.ms`, which means no limit.
 const NO_TIMEOUT: Duration = Duration::from_millis(i32::MAX as u64);
 
+/// The marker end of a partition that needs no further marker. Offset 0 counts as synced at once.
+const NO_MARKER_NEEDED: Offset = 0;
+
+/// The coordinator epoch in the markers of this process's transactions.
+pub(super) const COORDINATOR_EPOCH: i32 = 0;
+
 /// A log and the offset after a marker in it.
 pub(crate) type MarkerEnd = (Arc<Log>, Offset);
 
@@ -104,6 +110,13 @@ struct SlotState {
 enum IfBusy {
     Return,
     Wait,
+}
+
+/// Who asks for an abort.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AbortedBy {
+    Owner,
+    AnyThread,
 }
 
 /// Clears [`SlotState::is_writing_markers`] when it is dropped, so that a close does not wait for a thread that has
@@ -213,12 +226,12 @@ impl TxnSlot {
         if are_enlisted {
             return Ok(());
         }
-        let states = self.states.log()?;
+        let state_log = self.states.log()?;
         let clock = &self.states.env.clock;
         // The monotonic time starts the timeout, and the wall-clock time goes into the state record.
         let now = clock.monotonic();
         let now_ms = clock.now_ms();
-        let is_first_write = self.with_state_locked(&states, |state| {
+        let is_first_write = self.with_state_locked(&state_log, |state| {
             if !state.takes_records() {
                 return Err(self.refusal());
             }
@@ -231,7 +244,7 @@ impl TxnSlot {
             }
             state.started.get_or_insert((now, now_ms));
             let value = self.state_record(state, Status::Ongoing, now_ms);
-            let written = self.states.write_without_notifying(&states, &self.id, &value);
+            let written = self.states.write_without_notifying(&state_log, &self.id, &value);
             // Roll back: a partition counts as enlisted only once the record lists it.
             if written.is_err() {
                 state.partitions.truncate(previous_len);
@@ -286,6 +299,7 @@ impl TxnSlot {
     /// must be written.
     pub(super) fn decision(&self, now_ms: i64) -> StateValue {
         let first_offset = |log: Arc<Log>| {
+            // -1 stands for a partition in which the transaction has no record.
             let first = log.producers.first_of_transaction(self.identity.id).ok().flatten();
             ((log.topic().to_owned(), log.partition()), first.unwrap_or(-1))
         };
@@ -329,22 +343,22 @@ impl TxnSlot {
 
     /// Aborts the transaction if it is open. Does nothing if it has ended, or while its owner commits it.
     pub(crate) fn abort_if_open(&self, why: &Error) -> Result<()> {
-        self.abort(why, false)
+        self.abort(why, AbortedBy::AnyThread)
     }
 
     /// Aborts the transaction on behalf of its owner, even if its commit has begun.
     pub(crate) fn abort_as_owner(&self, why: &Error) -> Result<()> {
-        self.abort(why, true)
+        self.abort(why, AbortedBy::Owner)
     }
 
-    /// Aborts the transaction and writes its markers, unless it has ended. Once its commit has begun, this does nothing
-    /// unless `by_owner` is set. An error means that a marker is missing, which maintenance retries.
-    fn abort(&self, why: &Error, by_owner: bool) -> Result<()> {
+    /// Aborts the transaction and writes its markers, unless it has ended. Once its commit has begun, only the owner
+    /// can do that. An error means that a marker is missing, which maintenance retries.
+    fn abort(&self, why: &Error, by: AbortedBy) -> Result<()> {
         {
             let mut state = self.state.lock();
             match state.phase {
                 Phase::Open => {}
-                Phase::Committing if by_owner => {}
+                Phase::Committing if by == AbortedBy::Owner => {}
                 _ => return Ok(()),
             }
             let _ = self.aborted.set(why.clone());
@@ -394,16 +408,7 @@ impl TxnSlot {
             while state.is_writing_markers && if_busy == IfBusy::Wait {
                 self.changed.wait(&mut state);
             }
-            // A commit has work left if a marker may be missing or a callback has not been called. A completed abort
-            // has if a partition may have lost its marker.
-            let kind = match state.phase {
-                Phase::Committed if state.may_lack_markers() || !state.on_end.is_empty() => {
-                    ControlType::Commit
-                }
-                Phase::Aborted => ControlType::Abort,
-                Phase::AbortComplete if state.may_lack_markers() => ControlType::Abort,
-                _ => return Ok(()),
-            };
+            let Some(kind) = state.markers_due() else { return Ok(()) };
             // Another thread is writing them, and the caller does not want to wait.
             if state.is_writing_markers {
                 return Ok(());
@@ -445,12 +450,12 @@ impl TxnSlot {
 
     /// Appends `PrepareAbort`, unless it is written already.
     fn prepare_abort(&self) -> Result<()> {
-        let states = self.states.log()?;
+        let state_log = self.states.log()?;
         let now_ms = self.states.env.clock.now_ms();
-        self.with_state_locked(&states, |state| {
+        self.with_state_locked(&state_log, |state| {
             if !state.has_prepare_abort {
                 let value = self.state_record(state, Status::PrepareAbort, now_ms);
-                self.states.write_without_notifying(&states, &self.id, &value)?;
+                self.states.write_without_notifying(&state_log, &self.id, &value)?;
                 state.has_prepare_abort = true;
             }
             Ok(())
@@ -460,12 +465,12 @@ impl TxnSlot {
     /// Appends `CompleteAbort` after the markers of an abort, and `PrepareAbort` first if that has failed before.
     fn complete_abort(&self) -> Result<()> {
         self.prepare_abort()?;
-        let states = self.states.log()?;
+        let state_log = self.states.log()?;
         let now_ms = self.states.env.clock.now_ms();
-        self.with_state_locked(&states, |state| {
+        self.with_state_locked(&state_log, |state| {
             if state.phase == Phase::Aborted {
                 let value = self.state_record(state, Status::CompleteAbort, now_ms);
-                self.states.write_without_notifying(&states, &self.id, &value)?;
+                self.states.write_without_notifying(&state_log, &self.id, &value)?;
                 state.phase = Phase::AbortComplete;
             }
             Ok(())
@@ -483,8 +488,8 @@ impl TxnSlot {
             log.wait_committed(end, None)?
         } else {
             // The log was reopened, so it contains exactly what has reached the device.
-            let known = cache.since_opening(&log, &self.states)?.by_id.get(&self.id);
-            known.is_some_and(|(_, state)| {
+            let last_record = cache.since_opening(&log, &self.states)?.by_id.get(&self.id);
+            last_record.is_some_and(|(_, state)| {
                 (state.status, state.producer_id, state.epoch)
                     == (Status::PrepareCommit, self.identity.id, self.identity.epoch)
             })
@@ -507,14 +512,14 @@ impl TxnSlot {
     /// Moves the id towards its next transaction, without waiting: writes `CompleteCommit` once the markers of the last
     /// commit are synced, and frees the id once that record is synced. Returns what the id still waits for.
     pub(crate) fn prepare_next(&self) -> Result<Awaits> {
-        let states = self.states.log()?;
+        let state_log = self.states.log()?;
         let may_have_lost_marker = {
             let mut state = self.state.lock();
             match state.phase {
                 Phase::Free => return Ok(Awaits::Nothing),
                 // `CompleteCommit` ends at `end`. The id is free once the high watermark has reached that.
-                Phase::Complete(instance, end) if instance == states.instance() => {
-                    if states.high_watermark() < end {
+                Phase::Complete(instance, end) if instance == state_log.instance() => {
+                    if state_log.high_watermark() < end {
                         return Ok(Awaits::Completion);
                     }
                     state.phase = Phase::Free;
@@ -534,21 +539,21 @@ impl TxnSlot {
             return Ok(Awaits::Markers);
         }
         let is_marked = self.state.lock().is_marked_durably();
-        if is_marked { self.complete_commit(&states) } else { Ok(Awaits::Markers) }
+        if is_marked { self.complete_commit(&state_log) } else { Ok(Awaits::Markers) }
     }
 
     /// Appends `CompleteCommit`, without a sync, if all markers are still durable.
-    fn complete_commit(&self, states: &Arc<Log>) -> Result<Awaits> {
+    fn complete_commit(&self, state_log: &Arc<Log>) -> Result<Awaits> {
         let now_ms = self.states.env.clock.now_ms();
-        self.with_state_locked(states, |state| {
+        self.with_state_locked(state_log, |state| {
             if !state.is_marked_durably() {
                 return Ok(Awaits::Markers);
             }
             let value = self.state_record(state, Status::CompleteCommit, now_ms);
-            let end = self.states.write_without_notifying(states, &self.id, &value)?;
+            let end = self.states.write_without_notifying(state_log, &self.id, &value)?;
             // Readers no longer need the published commit, because every partition has its marker.
             self.states.env.producers.outcomes.forget_commit(self.identity.id, self.identity.epoch);
-            state.phase = Phase::Complete(states.instance(), end);
+            state.phase = Phase::Complete(state_log.instance(), end);
             state.partitions.clear();
             Ok(Awaits::Completion)
         })
@@ -561,8 +566,8 @@ impl TxnSlot {
         }
         // With the markers synced, `prepare_next` writes `CompleteCommit`, which is synced here.
         if self.prepare_next()? != Awaits::Nothing {
-            let states = self.states.log()?;
-            states.wait_committed(states.log_end(), None)?;
+            let state_log = self.states.log()?;
+            state_log.wait_committed(state_log.log_end(), None)?;
         }
         Ok(())
     }
@@ -683,6 +688,20 @@ impl SlotState {
         self.partitions.iter().any(|partition| Arc::ptr_eq(&partition.log, log))
     }
 
+    /// Returns the kind of markers for which `write_markers` has work left, if it has any.
+    fn markers_due(&self) -> Option<ControlType> {
+        match self.phase {
+            // A marker may be missing, or a callback has not been called.
+            Phase::Committed if self.may_lack_markers() || !self.on_end.is_empty() => {
+                Some(ControlType::Commit)
+            }
+            Phase::Aborted => Some(ControlType::Abort),
+            // A partition may have lost its marker.
+            Phase::AbortComplete if self.may_lack_markers() => Some(ControlType::Abort),
+            _ => None,
+        }
+    }
+
     fn may_lack_markers(&self) -> bool {
         self.partitions.iter().any(TxnPartition::may_lack_marker)
     }
@@ -723,7 +742,7 @@ impl TxnPartition {
         }
         let Some(log) = self.current_log(topics)? else {
             // The topic was deleted, so no marker is needed.
-            self.marker = Some(0);
+            self.marker = Some(NO_MARKER_NEEDED);
             return Ok(());
         };
         if self.marker.is_some() && Arc::ptr_eq(&log, &self.log) {
@@ -732,9 +751,15 @@ impl TxnPartition {
         }
         // If the reopened log has no open transaction of this producer, the marker has survived. It is durable, because
         // a log is synced when it is opened.
-        let has_marker = self.marker.is_some() && log.producers.first_of_transaction(producer.0)?.is_none();
-        // The marker end 0 counts as synced at once. The last argument of `append` is the coordinator epoch.
-        self.marker = Some(if has_marker { 0 } else { Markers::append(&log, &[producer], kind, 0)? });
+        let (producer_id, _epoch) = producer;
+        let has_survived =
+            self.marker.is_some() && log.producers.first_of_transaction(producer_id)?.is_none();
+        let marker_end = if has_survived {
+            NO_MARKER_NEEDED
+        } else {
+            Markers::append(&log, &[producer], kind, COORDINATOR_EPOCH)?
+        };
+        self.marker = Some(marker_end);
         self.log = log;
         Ok(())
     }
@@ -744,10 +769,8 @@ impl TxnPartition {
         if self.log.is_in_use() {
             return Ok(Some(Arc::clone(&self.log)));
         }
-        match topics
-            .known(self.log.topic())
-            .and_then(|topic| topic.log_without_offset_check(self.log.partition()))
-        {
+        let topic = topics.known(self.log.topic());
+        match topic.and_then(|topic| topic.log_without_offset_check(self.log.partition())) {
             Ok(log) => Ok(Some(log)),
             Err(error) => match error.kind() {
                 ErrorKind::UnknownTopic { .. }

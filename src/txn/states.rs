@@ -97,29 +97,29 @@ impl States {
     /// Reads the last committed record of every id, in all partitions. Damaged partitions and records are skipped, and
     /// noted in the result.
     pub(super) fn read(&self) -> Result<LatestStates> {
-        let mut known = LatestStates::default();
+        let mut latest = LatestStates::default();
         for log in Topics::internal_logs(self.topics.find(STATE_TOPIC)?) {
-            // `is_invalid` is set if a value in this partition cannot be decoded.
-            let (log, mut is_invalid) = match log {
+            let log = match log {
                 Err(error) if matches!(error.kind(), ErrorKind::Damaged { .. }) => {
-                    known.is_damaged = true;
+                    latest.is_damaged = true;
                     continue;
                 }
-                log => (log?, false),
+                log => log?,
             };
-            let is_damaged = read_states(&log, &mut Cursor::default(), |_, id, state| match state {
+            let mut has_undecodable_value = false;
+            let has_damaged_batch = read_states(&log, &mut Cursor::default(), |_, id, state| match state {
                 Some(Ok(state)) => {
-                    known.by_id.insert(id, (log.partition(), state));
+                    latest.by_id.insert(id, (log.partition(), state));
                 }
-                Some(Err(_)) => is_invalid = true,
+                Some(Err(_)) => has_undecodable_value = true,
                 // A tombstone: the id has expired.
                 None => {
-                    known.by_id.remove(&id);
+                    latest.by_id.remove(&id);
                 }
             })?;
-            known.is_damaged |= is_damaged || is_invalid;
+            latest.is_damaged |= has_damaged_batch || has_undecodable_value;
         }
-        Ok(known)
+        Ok(latest)
     }
 
     /// Returns a batch for each of these states.
@@ -137,11 +137,13 @@ impl States {
             Err(error) => return StatesWritten { outcome: Err(error), ..written },
         };
         // An append can take only some of the batches, but at least one.
-        while let Some(rest) = batches.get_mut(written.count..).filter(|rest| !rest.is_empty()) {
-            match log.append_blocking(rest, None, Purpose::Commit) {
+        while let Some(unwritten) = batches.get_mut(written.count..).filter(|unwritten| !unwritten.is_empty())
+        {
+            match log.append_blocking(unwritten, None, Purpose::Commit) {
                 Ok(count) => {
                     written.count += count;
-                    written.end = rest.get(count - 1).map_or(written.end, |last| last.header().next_offset());
+                    written.end =
+                        unwritten.get(count - 1).map_or(written.end, |last| last.header().next_offset());
                 }
                 Err(error) => return StatesWritten { outcome: Err(error), ..written },
             }
@@ -196,14 +198,15 @@ pub(super) fn read_states(
     mut visit: impl FnMut(Offset, String, Option<std::result::Result<StateValue, Malformed>>),
 ) -> Result<bool> {
     let mut is_damaged = false;
-    while let Some(found) = cursor.advance(log, ReadOptions::for_replay())? {
-        is_damaged |= matches!(found, CursorItem::Damage(..));
-        let CursorItem::Records(records) = found else { continue };
+    while let Some(item) = cursor.advance(log, ReadOptions::for_replay())? {
+        is_damaged |= matches!(item, CursorItem::Damage(..));
+        let CursorItem::Records(records) = item else { continue };
         for record in records.batches().flat_map(|batch| batch.records()) {
             // A record without a valid key is skipped, and does not count as damage.
             let Some(Ok(id)) = record.key().map(codec::decode_key) else { continue };
             let mut state = record.value().map(StateValue::decode);
-            if let (Some(Ok(state)), Some(first_offsets)) = (&mut state, record.headers().get(FIRST_OFFSETS))
+            if let Some(Ok(state)) = &mut state
+                && let Some(first_offsets) = record.headers().get(FIRST_OFFSETS)
             {
                 state.decode_first_offsets(first_offsets);
             }
