@@ -16,6 +16,9 @@ use crate::sorted::sort;
 use crate::time::CheckedTime;
 use crate::types::Offset;
 
+/// Stands for the largest timestamp of a segment in which no record has one.
+const NO_RECORD_TIMESTAMP: i64 = -1;
+
 /// What determines the age of a segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -93,25 +96,28 @@ impl<'a> Ages<'a> {
         Ages { env, dir, now, files: OnceCell::new() }
     }
 
-    /// Returns the time that determines the age of the segment at `base`, whose largest record timestamp is `claimed`
+    /// Returns the time that determines the age of the segment at `base`, whose largest record timestamp is `record_ms`
     /// (see [`stamp`]). If the records and the file are both dated in the future, uses the modification time of the
     /// next segment file that is not.
     pub(crate) fn judge(
         &self,
         base: Offset,
-        claimed: Option<i64>,
+        record_ms: Option<i64>,
         modified_ms: impl FnOnce() -> Result<i64>,
     ) -> Result<Stamp> {
-        let claimed = claimed.map(|ms| self.corrected(ms));
+        let record_ms = record_ms.map(|ms| self.corrected(ms));
         let modified_ms = || Ok(self.corrected(modified_ms()?));
-        let own = stamp(claimed, modified_ms, self.env.opened_ms, self.now.now_ms)?;
-        if own.by != AgeBasis::Opened {
-            return Ok(own);
+        let own_stamp = stamp(record_ms, modified_ms, self.env.opened_ms, self.now.now_ms)?;
+        if own_stamp.by != AgeBasis::Opened {
+            return Ok(own_stamp);
         }
         let files = self.files()?;
         // `files` has pairs of base offset and modification time. Take the first one after this segment.
-        let later = files.get(files.partition_point(|(other, _)| *other <= base));
-        Ok(later.map_or(own, |(_, ms)| Stamp { ms: *ms, by: AgeBasis::LaterFile }))
+        let later = files.get(files.partition_point(|(file_base, _)| *file_base <= base));
+        Ok(match later {
+            Some((_, modified_ms)) => Stamp { ms: *modified_ms, by: AgeBasis::LaterFile },
+            None => own_stamp,
+        })
     }
 
     /// Returns the time of a segment's newest record.
@@ -142,22 +148,25 @@ impl<'a> Ages<'a> {
         if let Some(began_ms) = segment.began_ms() {
             return Ok(self.corrected(began_ms));
         }
-        // `written` is the time of the last write. -1 means "no record timestamp", which makes `judge` use the file's
-        // time. Its basis is other than `File` only if that time is in the future.
-        let written = self.judge(segment.base(), Some(-1), || segment.modified_ms())?;
-        let claimed = readable(segment.first_timestamp())?.flatten();
-        if let Some(claimed) =
-            claimed.filter(|ms| written.by != AgeBasis::File && is_future(*ms, self.now.now_ms))
+        // Without a record timestamp, `judge` returns the modification time of the file, or a substitute if that is in
+        // the future.
+        let last_write = self.judge(segment.base(), Some(NO_RECORD_TIMESTAMP), || segment.modified_ms())?;
+        let is_file_in_future = last_write.by != AgeBasis::File;
+        if let Some(uncorrected_first_ms) = readable(segment.first_timestamp())?.flatten()
+            && is_file_in_future
+            && is_future(uncorrected_first_ms, self.now.now_ms)
         {
-            // The clock was set back.
-            return Ok(claimed);
+            // Both the file and its first record are dated in the future, so the clock was set back.
+            return Ok(uncorrected_first_ms);
         }
-        let span = i64::try_from(span_ms).unwrap_or(i64::MAX).max(1);
-        // If the file's own time is not usable, there is nothing to compare the first timestamp with, so it is
-        // accepted.
-        let fits = |first: &i64| written.by != AgeBasis::File || written.ms.saturating_sub(*first) <= span;
-        // Rounding down gives the same result in each run, however often the segment is written.
-        Ok(self.first_timestamp(segment)?.filter(fits).unwrap_or(written.ms - written.ms.rem_euclid(span)))
+        let span_ms = i64::try_from(span_ms).unwrap_or(i64::MAX).max(1);
+        match self.first_timestamp(segment)? {
+            // There is no usable file time to compare the first timestamp with.
+            Some(first_ms) if is_file_in_future => Ok(first_ms),
+            Some(first_ms) if last_write.ms.saturating_sub(first_ms) <= span_ms => Ok(first_ms),
+            // Rounding down gives the same result in each run, however often the segment is written.
+            _ => Ok(last_write.ms - last_write.ms.rem_euclid(span_ms)),
+        }
     }
 
     fn first_timestamp(&self, segment: &Segment) -> Result<Option<i64>> {
@@ -175,7 +184,8 @@ impl<'a> Ages<'a> {
         if is_since_jump { before_jump } else { self.env.restored_time(ms) }
     }
 
-    /// Lists the directory on first use, and returns the cached field `files`.
+    /// Returns the base offset and modification time of each `.log` file that is not dated in the future, sorted. The
+    /// directory is listed only at the first call.
     fn files(&self) -> Result<&[(Offset, i64)]> {
         if let Some(files) = self.files.get() {
             return Ok(files);

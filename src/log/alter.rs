@@ -24,9 +24,8 @@ impl Log {
             return;
         }
         let was_indexed = self.config().index.is_on();
-        // `None` if the durability stays as it is.
-        let new_durability = Some(config.durability).filter(|new| *new != self.config().durability);
-        if new_durability == Some(Durability::Disk) {
+        let changes_durability = config.durability != self.config().durability;
+        if changes_durability && config.durability == Durability::Disk {
             // Readers in other processes need the committed end in `logstead-committed` before a record waits for a
             // sync.
             self.flush.committed_file.open(self);
@@ -42,7 +41,7 @@ impl Log {
                 self.ends.high_watermark.fetch_max(next_offset, Ordering::SeqCst);
             }
         });
-        if new_durability == Some(Durability::PageCache) {
+        if changes_durability && config.durability == Durability::PageCache {
             self.clear_committed_file();
         }
         // Records written under the old settings may have no flush deadline yet.

@@ -22,7 +22,7 @@ use crate::sync::{Arc, AtomicI64, ChangeFlag, Condvar, Mutex, MutexGuard, Orderi
 use crate::types::Offset;
 
 /// The interval at which appends check that the active segment's file was not moved or deleted.
-const NAME_AGE_MS: u64 = 1_000;
+const NAME_CHECK_INTERVAL_MS: u64 = 1_000;
 
 /// The end of a log, and the lock under which records are appended.
 #[derive(Debug)]
@@ -31,7 +31,7 @@ pub(super) struct LogWriter {
     rolled: Condvar,
     pub(super) in_flight: AppendsInFlight,
     /// The wall-clock time of the last successful [`Log::check_not_moved`].
-    found_at_ms: AtomicI64,
+    name_checked_at_ms: AtomicI64,
 }
 
 /// The end of the log, where records are appended.
@@ -71,7 +71,7 @@ impl LogWriter {
             tail: Mutex::ranked(Rank::LogEnd, tail),
             rolled: Condvar::new(),
             in_flight: AppendsInFlight::default(),
-            found_at_ms: AtomicI64::new(i64::MIN),
+            name_checked_at_ms: AtomicI64::new(i64::MIN),
         }
     }
 
@@ -193,13 +193,14 @@ impl Log {
     /// to it would be missing at the next open.
     #[cold]
     fn check_not_moved(&self) -> Result<()> {
-        let Some(moved) = self.segments.last().filter(|active| active.check_name().is_err()) else {
+        let Some(active) = self.segments.last() else { return Ok(()) };
+        if active.check_name().is_ok() {
             return Ok(());
-        };
+        }
         // If the log has failed or was closed, that error takes precedence.
         self.check_writable()?;
         // A deleted file of a `Disk` topic needs no error here: its sync fails, and poisons the log.
-        if self.settings.on_disk() && moved.file(Open::Write)?.is_unlinked()? {
+        if self.settings.on_disk() && active.file(Open::Write)?.is_unlinked()? {
             return Ok(());
         }
         let why = "the directory or its last segment was moved, deleted or replaced while it was open; restore it, or \
@@ -249,9 +250,9 @@ impl Log {
         self.producers.prepare_to_write()?;
         // In a topic that has grown, durably record first if a sender has chosen the partition of a key.
         self.placement.record(self, batches)?;
-        if now_ms.abs_diff(self.writer.found_at_ms.load(Ordering::Relaxed)) >= NAME_AGE_MS {
+        if now_ms.abs_diff(self.writer.name_checked_at_ms.load(Ordering::Relaxed)) >= NAME_CHECK_INTERVAL_MS {
             self.check_not_moved()?;
-            self.writer.found_at_ms.store(now_ms, Ordering::Relaxed);
+            self.writer.name_checked_at_ms.store(now_ms, Ordering::Relaxed);
         }
         if self.settings.gives_timestamps() {
             // New timestamps need a new checksum, so they are set before the tail is locked.
@@ -289,12 +290,12 @@ impl Log {
         batches: &mut [Sealed],
         end: &mut Offset,
     ) -> Result<()> {
-        let mut rest = batches;
-        while !rest.is_empty() {
-            let count = self.after_syncs(|| self.append_with_reserve(rest, None, Purpose::Commit))?;
-            let (done, left) = rest.split_at_mut(count);
-            *end = done.last().map_or(*end, |last| last.header().next_offset());
-            rest = left;
+        let mut pending = batches;
+        while !pending.is_empty() {
+            let count = self.after_syncs(|| self.append_with_reserve(pending, None, Purpose::Commit))?;
+            let (appended, not_appended) = pending.split_at_mut(count);
+            *end = appended.last().map_or(*end, |last| last.header().next_offset());
+            pending = not_appended;
         }
         Ok(())
     }
@@ -368,8 +369,7 @@ impl Log {
                     return Ok(1);
                 }
                 FirstBatch::Append if !tail.is_full_for(&[], batch, limits, now_ms) => {
-                    // The first batch fits into the active segment. `group` becomes the batches that are written with
-                    // it.
+                    // The first batch fits into the active segment. `group` is all batches that are written with it.
                     let allowed_count = self.count_within_buffer(&tail, batches);
                     let batches = batches.get_mut(..allowed_count).unwrap_or_default();
                     let count = self.assign_offsets(&tail, batches, limits, now_ms);
@@ -467,9 +467,9 @@ impl Log {
 
     /// Returns an error if the batches would overflow the offset range. A log from a broker can end at any offset.
     fn check_offsets_left(&self, next: Offset, batches: &[Sealed]) -> Result<()> {
-        let wanted: Offset =
+        let needed_offsets: Offset =
             batches.iter().map(|batch| Offset::from(batch.header().last_offset_delta) + 1).sum();
-        if wanted < Offset::MAX - next {
+        if needed_offsets < Offset::MAX - next {
             return Ok(());
         }
         let why = format!("it ends at offset {next}, and there are not enough larger offsets");
@@ -485,12 +485,13 @@ impl Log {
         let mut count = 0;
         while let Some((pending, [batch, ..])) = batches.split_at_mut_checked(count) {
             bytes += batch.bytes().len() as u64;
-            // `follows`: the batch may be in the same write as the `pending` ones, which have their offsets already.
-            let follows =
-                count == 0 || may_follow(pending, batch) && !tail.is_full_for(pending, batch, limits, now_ms);
-            // A batch that was accepted under a higher limit can be larger than the window. It is written alone.
-            let is_alone = count == 0 && tail.config.unsynced_window() == Some(window_left);
-            if bytes > window_left && !is_alone || !follows {
+            let is_first = count == 0;
+            let can_share_write =
+                is_first || may_follow(pending, batch) && !tail.is_full_for(pending, batch, limits, now_ms);
+            // A batch that was accepted under a higher limit can exceed the window of unsynced bytes. It goes alone.
+            let has_window_to_itself = is_first && tail.config.unsynced_window() == Some(window_left);
+            let must_wait_for_sync = bytes > window_left && !has_window_to_itself;
+            if must_wait_for_sync || !can_share_write {
                 break;
             }
             batch.place(next, self.leader_epoch);
@@ -508,16 +509,18 @@ impl Log {
         let limits = self.roll_limits(&tail.config);
         let now_ms = self.env.clock.now_ms();
         let len = batches.iter().map(|batch| batch.bytes().len()).sum();
-        let is_plain =
+        // The bytes must be stored as they are, and readers must not see them before a sync.
+        let allows_placeholders =
             self.encryption.is_none() && !self.settings.gives_timestamps() && self.settings.on_disk();
-        let fits = is_plain
-            && !tail.rolling
-            && tail.active.written() > 0
-            && !tail.is_full_for(&[], first, limits, now_ms)
-            && count_within_size_limit(&tail.config, batches).is_ok_and(|count| count == batches.len())
-            && self.env.quota.has_capacity(len as u64)
-            && self.assign_offsets(tail, batches, limits, now_ms) == batches.len();
-        if !fits {
+        let can_use_active_segment =
+            !tail.rolling && tail.active.written() > 0 && !tail.is_full_for(&[], first, limits, now_ms);
+        if !allows_placeholders || !can_use_active_segment {
+            return None;
+        }
+        let is_within_size_limits = count_within_size_limit(&tail.config, batches)
+            .is_ok_and(|count| count == batches.len())
+            && self.env.quota.has_capacity(len as u64);
+        if !is_within_size_limits || self.assign_offsets(tail, batches, limits, now_ms) != batches.len() {
             return None;
         }
         let written = tail.active.write_zeros(len, limits.bytes);
@@ -566,8 +569,7 @@ impl Log {
         let old = Arc::clone(&tail.active);
         let config = Arc::clone(&tail.config);
         drop(tail);
-        // A `tracing` subscriber can panic. Clear `rolling` then, or other threads would wait forever for the new
-        // segment.
+        // A `tracing` subscriber can panic. Clear `rolling` then, or other threads would wait forever.
         let rolled =
             catch_unwind(AssertUnwindSafe(|| self.roll(&config, &old, base))).unwrap_or_else(|panic| {
                 self.fail(&ErrorKind::Panicked { work: "created a segment" }.into());
@@ -602,26 +604,27 @@ impl Log {
         let Some(span_ms) = span_ms(&self.config()) else { return Ok(None) };
         let active = self.writer.wait_for_roll();
         let now_ms = self.env.clock.now_ms();
-        // `left` below is the time in milliseconds until the roll, and `None` for an empty segment.
         let began_ms = if active.written() > 0 { active.began_ms() } else { None };
-        let left = began_ms.map(|began_ms| time_left(began_ms, span_ms, now_ms));
-        if left.is_some_and(|left| left <= 0) {
-            // Do not roll if another thread has replaced the segment meanwhile.
-            self.roll_active_if(|_| self.segments.last().is_some_and(|last| Arc::ptr_eq(&last, &active)))?;
+        // An empty segment can get its first record at any moment, so it is checked again after a whole span.
+        let Some(began_ms) = began_ms else { return Ok(Some(Duration::from_millis(span_ms))) };
+        let left_ms = time_left(began_ms, span_ms, now_ms);
+        if left_ms > 0 {
+            return Ok(Some(Duration::from_millis(left_ms.unsigned_abs())));
         }
-        // An empty segment can get its first record at any moment.
-        Ok(Some(Duration::from_millis(left.filter(|left| *left > 0).map_or(span_ms, i64::unsigned_abs))))
+        // Do not roll if another thread has replaced the segment meanwhile.
+        self.roll_active_if(|_| self.segments.last().is_some_and(|last| Arc::ptr_eq(&last, &active)))?;
+        Ok(Some(Duration::from_millis(span_ms)))
     }
 
-    /// Like [`Log::roll_active`], but only if `wanted` accepts the log's end. Returns true if the active
+    /// Like [`Log::roll_active`], but only if `is_due_at` accepts the log's end. Returns true if the active
     /// segment is empty now.
-    pub(super) fn roll_active_if(self: &Arc<Self>, wanted: impl Fn(Offset) -> bool) -> Result<bool> {
+    pub(super) fn roll_active_if(self: &Arc<Self>, is_due_at: impl Fn(Offset) -> bool) -> Result<bool> {
         // Loads the state of the producers: its snapshot is written with the next segment, and the segments
         // that it is read from may be removed soon.
         self.producers.prepare_to_write()?;
         let tail = self.writer.after_roll(self.writer.tail.lock());
         self.check_writable()?;
-        if tail.active.written() == 0 || !wanted(tail.next_offset) {
+        if tail.active.written() == 0 || !is_due_at(tail.next_offset) {
             return Ok(tail.active.written() == 0);
         }
         drop(self.roll_with(tail).inspect_err(|_| self.notify_failure())?);
@@ -637,10 +640,10 @@ impl Log {
         let _lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
         self.close_late_index();
         let _frozen = self.env.freeze_clock();
-        // `true` waits for the lock.
-        let _names = self.lock_file_names(true)?;
-        for chosen in self.segments.overlapping(Offset::MIN..offset.saturating_add(1), |_| true) {
-            chosen.segment.remove_index_files();
+        let waits_for_lock = true;
+        let _names = self.lock_file_names(waits_for_lock)?;
+        for located in self.segments.overlapping(Offset::MIN..offset.saturating_add(1)) {
+            located.segment.remove_index_files();
         }
         Ok(())
     }
@@ -651,9 +654,8 @@ impl Log {
         span!("roll", topic = %self.topic, partition = self.partition, base);
         self.prepare_change()?;
         old.cut_zeros()?;
-        // A transient error only fails this roll. Any other poisons the log.
-        let fail = |error: Error| if error.is_transient() { error } else { self.fail(&error) };
-        old.check_name().map_err(fail)?;
+        let poison_if_fatal = |error: Error| if error.is_transient() { error } else { self.fail(&error) };
+        old.check_name().map_err(poison_if_fatal)?;
         // The producer snapshot and the transaction index describe the existing segments, so they are written before
         // readers see the new one. A crash may lose them.
         if base > old.base() {
@@ -661,15 +663,16 @@ impl Log {
                 // All records of the old segment are deleted, so a recovery removes it as soon as the new one exists.
                 self.producers.keep(base)?;
             }
-            // `false` writes without a sync, here and in the next line.
-            let _ = self.producers.take_snapshot(false);
-            old.flush_aborted(false)?;
+            let sync = false;
+            let _ = self.producers.take_snapshot(sync);
+            old.flush_aborted(sync)?;
             let is_checkpointed =
                 self.flush.unsynced.add_unfinished(old.base()..base, &self.env.flush.unsynced);
             // The recovery point checkpoint may already cover the old segment. Recovery would then not repair it, so it
             // must be synced now.
             if is_checkpointed || old.is_unchanged_since_open() {
-                old.flush_aborted(true).and_then(|()| old.sync()).map_err(fail)?;
+                let sync = true;
+                old.flush_aborted(sync).and_then(|()| old.sync()).map_err(poison_if_fatal)?;
                 old.complete_or_remove_index();
             }
         }
@@ -773,12 +776,12 @@ fn is_marker(batches: &[Sealed]) -> bool {
 
 /// Returns how many batches come before one that is too large, or an error if the first one is.
 fn count_within_size_limit(config: &TopicConfig, batches: &[Sealed]) -> Result<usize> {
-    for (i, batch) in batches.iter().enumerate() {
+    for (index, batch) in batches.iter().enumerate() {
         match check_size(config, batch.bytes().len()) {
             // The batch was accepted before the limit was lowered.
             Err(_) if batch.bytes().len() <= batch.accepted_bytes => {}
-            Err(error) if i == 0 => return Err(error),
-            Err(_) => return Ok(i),
+            Err(error) if index == 0 => return Err(error),
+            Err(_) => return Ok(index),
             Ok(()) => {}
         }
     }

@@ -146,19 +146,18 @@ impl CapacityClaim {
     /// Claims `bytes` more if `allowance` permits it. Takes no lock: it checks, adds, checks again and rolls back.
     fn add(&mut self, bytes: u64, allowance: Allowance, wait: Option<&CapacityWait>) -> bool {
         let space = self.log.space();
-        // `batch` is the size of the whole claim after this addition.
-        let batch = self.bytes + bytes;
-        if !space.has_capacity(bytes, batch, allowance, wait) {
+        let batch_bytes = self.bytes + bytes;
+        if !space.has_capacity(bytes, batch_bytes, allowance, wait) {
             return false;
         }
         space.claim(bytes);
         // A concurrent sender may have claimed the same capacity since the first check. 0 bytes are asked for, because
         // this sender's own are counted now.
-        if !space.has_capacity(0, batch, allowance, wait) {
+        if !space.has_capacity(0, batch_bytes, allowance, wait) {
             space.release(bytes);
             return false;
         }
-        self.bytes = batch;
+        self.bytes = batch_bytes;
         true
     }
 }
@@ -212,25 +211,25 @@ impl Space<'_> {
         self.log.env.quota.release_claim(bytes);
     }
 
-    /// Returns true if the queue and the store both have capacity for `bytes` more, which belong to a batch of `batch`
-    /// bytes.
+    /// Returns true if the queue and the store both have capacity for `bytes` more, which belong to a batch of
+    /// `batch_bytes`.
     fn has_capacity(
         &self,
         bytes: u64,
-        batch: u64,
+        batch_bytes: u64,
         allowance: Allowance,
         wait: Option<&CapacityWait>,
     ) -> bool {
-        self.queue_has_capacity(bytes, batch, allowance.in_queue, wait)
+        self.queue_has_capacity(bytes, batch_bytes, allowance.in_queue, wait)
             && self.store_has_capacity(bytes, allowance.in_store)
     }
 
-    /// Returns true if the log is no queue, or can take `bytes` more within the allowance. `batch` is the size in bytes
+    /// Returns true if the log is no queue, or can take `bytes` more within the allowance. `batch_bytes` is the size
     /// of the whole batch to which they belong.
     fn queue_has_capacity(
         &self,
         bytes: u64,
-        batch: u64,
+        batch_bytes: u64,
         allowed: QueueAllowance,
         wait: Option<&CapacityWait>,
     ) -> bool {
@@ -240,7 +239,9 @@ impl Space<'_> {
             // Capacity that earlier waiters have asked for is left to them.
             QueueAllowance::Limit => total + self.log.demand.requests.bytes_before(wait) <= limit,
             // The limit may be exceeded by one and a quarter segments, or by this batch if that is larger.
-            QueueAllowance::OneSegmentMore => total <= limit + batch.max(queue_segment_bytes(limit) / 4 * 5),
+            QueueAllowance::OneSegmentMore => {
+                total <= limit + batch_bytes.max(queue_segment_bytes(limit) / 4 * 5)
+            }
             QueueAllowance::OldestJob => total <= limit.saturating_mul(OLDEST_JOB_TIMES),
         }
     }
@@ -273,10 +274,10 @@ impl Space<'_> {
 
     /// Returns an error if this is a queue that cannot take so much even when it is empty.
     pub(crate) fn check_fits_queue(&self, bytes: u64) -> Result<()> {
-        let Some(of_queue) = self.log.queue_bytes() else { return Ok(()) };
+        let Some(queue_limit) = self.log.queue_bytes() else { return Ok(()) };
         let (limit, setting) = match self.log.env.quota.limit() {
-            Some(of_store) if of_store < of_queue => (of_store, "max_store_bytes"),
-            _ => (of_queue, TopicConfig::QUEUE_MAX_BYTES),
+            Some(store_limit) if store_limit < queue_limit => (store_limit, "max_store_bytes"),
+            _ => (queue_limit, TopicConfig::QUEUE_MAX_BYTES),
         };
         if bytes > limit {
             return Err(
@@ -290,11 +291,13 @@ impl Space<'_> {
     /// readers stop at its first record, so no segment from there on can be deleted. `own_bytes` is the size that the
     /// transaction has appended.
     pub(crate) fn check_transaction_fits(&self, producer_id: i64, own_bytes: u64, bytes: u64) -> Result<()> {
-        let first = self.log.producers.first_of_transaction(producer_id)?;
-        let Some((limit, first)) = self.log.queue_bytes().zip(first) else { return Ok(()) };
-        // The segments from the transaction's first record on, which cannot be deleted before it ends.
-        let kept = self.log.segments.overlapping(first..self.log.log_end(), |_| true);
-        if kept.iter().map(|kept| kept.segment.written()).sum::<u64>() + bytes <= limit {
+        let first_offset = self.log.producers.first_of_transaction(producer_id)?;
+        let Some(limit) = self.log.queue_bytes() else { return Ok(()) };
+        let Some(first_offset) = first_offset else { return Ok(()) };
+        // The segments from the transaction's first record on cannot be deleted before it ends.
+        let undeletable = self.log.segments.overlapping(first_offset..self.log.log_end());
+        let undeletable_bytes: u64 = undeletable.iter().map(|located| located.segment.written()).sum();
+        if undeletable_bytes + bytes <= limit {
             Ok(())
         } else if own_bytes + bytes + queue_segment_bytes(limit) <= limit {
             // The transaction alone would fit. Records of other senders fill the queue, so report it as full.
@@ -342,24 +345,25 @@ impl Space<'_> {
             return Ok(claim);
         }
         let job = Handling::of(purpose);
-        // `is_queue`: the log is a queue, and its readers can free the space that is lacking.
-        let is_queue = self.log.queue_bytes().is_some() && !self.lacks_only_disk_space(bytes, wait);
+        let readers_can_free_space =
+            self.log.queue_bytes().is_some() && !self.lacks_only_disk_space(bytes, wait);
         // The pool is queried before space is freed, so that a commit in between is not missed.
         let awaits_own_commit = job.as_ref().is_some_and(|job| self.awaits_commit_of(job));
-        let is_stopped = job.as_ref().is_some_and(|job| job.ends_at_stop && job.pool.is_stop_asked());
+        let is_pool_stopping = job.as_ref().is_some_and(|job| job.ends_at_stop && job.pool.is_stop_asked());
         // Waiting helps only if a commit can free space. A job whose pool is stopping does not wait, nor does a
         // callback.
-        let may_wait = (is_queue || awaits_own_commit) && !is_stopped && !callback::is_inside();
+        let may_wait =
+            (readers_can_free_space || awaits_own_commit) && !is_pool_stopping && !callback::is_inside();
         let was_waiting = wait.has_begun();
-        let waits = may_wait && wait.join(self.log, bytes);
-        if !waits {
+        let is_waiting = may_wait && wait.join(self.log, bytes);
+        if !is_waiting {
             wait.leave(self.log);
         }
 
         // An async task must not block, so maintenance frees the space of a queue for it.
-        let is_left_to_maintenance = is_queue && wait.is_of_task();
+        let is_left_to_maintenance = readers_can_free_space && wait.is_of_task();
         if !is_left_to_maintenance {
-            self.free_space(bytes, waits);
+            self.free_space(bytes, is_waiting);
         }
         self.log.check_writable()?;
         if let Some(claim) = self.try_claim(bytes, purpose, Some(wait)) {
@@ -368,7 +372,7 @@ impl Space<'_> {
         // The oldest job exceeds the limit only as a last resort: not while a pending commit or maintenance may free
         // space.
         let has_freed_space = !is_left_to_maintenance || was_waiting;
-        let may_fit_within_limit = waits && (awaits_own_commit || !has_freed_space);
+        let may_fit_within_limit = is_waiting && (awaits_own_commit || !has_freed_space);
         if let Some(job) = &job
             && !may_fit_within_limit
             && let Some(claim) = self.try_claim_for_oldest(bytes, job, wait)
@@ -419,9 +423,9 @@ impl Space<'_> {
     }
 
     /// Frees space for `bytes`: deletes the records that the groups of a queue have committed, and then what a full
-    /// store may delete. If that is not enough and the sender `waits`, the queue is synced, because only committed
+    /// store may delete. If that is not enough and `sender_waits` is set, the queue is synced, because only committed
     /// records can be read and deleted. Inside a callback the work is left to maintenance.
-    fn free_space(&self, bytes: u64, waits: bool) {
+    fn free_space(&self, bytes: u64, sender_waits: bool) {
         let env = &self.log.env;
         if callback::is_inside() {
             env.cleaner.request_check(self.log.key(), Duration::ZERO);
@@ -434,11 +438,11 @@ impl Space<'_> {
         if self.log.queue_bytes().is_some()
             && let Some(store) = env.hooks()
         {
-            let is_enough = || self.has_capacity(bytes, bytes, Allowance::default(), None);
-            let trim = || store.trim_queue(self.log.topic(), self.log.partition, &is_enough);
+            let bytes_fit = || self.has_capacity(bytes, bytes, Allowance::default(), None);
+            let trim = || store.trim_queue(self.log.topic(), self.log.partition, &bytes_fit);
             trim();
             let end = self.log.log_end();
-            if waits && !is_enough() && self.log.high_watermark() < end {
+            if sender_waits && !bytes_fit() && self.log.high_watermark() < end {
                 // A failed sync is reported to the other users of the partition.
                 let _ = self.log.wait_committed(end, None);
                 trim();

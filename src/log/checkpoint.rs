@@ -32,14 +32,12 @@ pub(crate) const INCOMPLETE: &str = "incomplete";
 /// Returns whether the checkpoint in a directory is complete, or `None` if it is not a checkpoint.
 pub(super) fn is_finished(storage: &dyn Storage, root: &Path) -> Result<Option<bool>> {
     match read_small(storage, &root.join(MARKER)) {
-        Ok(bytes) => {
-            // A marker with a wrong checksum counts as finished, like the damaged one below.
-            let is_finished = |bytes: Vec<u8>| {
-                check_sum(&bytes).map_or(true, |text| text.lines().nth(1) != Some(INCOMPLETE))
-            };
-            Ok(bytes.map(is_finished))
+        Ok(None) => Ok(None),
+        Ok(Some(bytes)) => {
+            // Only an intact marker can say that the checkpoint is incomplete.
+            let is_incomplete = check_sum(&bytes).is_ok_and(|text| text.lines().nth(1) == Some(INCOMPLETE));
+            Ok(Some(!is_incomplete))
         }
-        // A damaged marker does not say that it is incomplete.
         Err(error) if error.is_corrupt() => Ok(Some(true)),
         Err(error) => Err(error),
     }
@@ -134,9 +132,11 @@ impl PendingSnapshot {
         let mut outdated = Vec::new();
         for (pending, log) in all.iter_mut().zip(&logs) {
             // Take the segment list again if a roll, retention or compaction has changed it since `begin`.
-            let is_last =
-                |last: Arc<Segment>| pending.segments.last().is_some_and(|own| Arc::ptr_eq(own, &last));
-            if !(log.segments.last().is_some_and(is_last) && log.segments.contains_run(&pending.segments)) {
+            let has_same_active_segment = log.segments.last().is_some_and(|active| {
+                pending.segments.last().is_some_and(|captured| Arc::ptr_eq(captured, &active))
+            });
+            let is_list_current = has_same_active_segment && log.segments.contains_run(&pending.segments);
+            if !is_list_current {
                 outdated.push(std::mem::replace(&mut pending.segments, log.segments.all()));
             }
             // A roll changes the list before it changes the active segment of the tail.
@@ -147,8 +147,8 @@ impl PendingSnapshot {
             pending.cleaned = log.compaction.cleaned();
             // Batches below this offset may be gone, so an older producer state cannot be brought up to date by a
             // replay.
-            let whole_from = pending.log_start.max(pending.cleaned.sparse_below);
-            if pending.producers.as_ref().is_ok_and(|producers| producers.end() < whole_from) {
+            let replayable_from = pending.log_start.max(pending.cleaned.sparse_below);
+            if pending.producers.as_ref().is_ok_and(|producers| producers.end() < replayable_from) {
                 pending.producers = log.producers.state();
             }
         }
@@ -169,9 +169,9 @@ impl PendingSnapshot {
             epochs,
             producers,
         } = self;
-        // `is_final`: the records are synced, and so are the lengths and indexes of all closed segments.
-        let is_final = log.is_synced(end) && log.flush.unsynced.first_unfinished().is_none();
-        if !log.env.is_read_only() && (!is_final || log.high_watermark() < end) {
+        // Sync unless the records are synced already, and so are the lengths and indexes of all closed segments.
+        let are_files_synced = log.is_synced(end) && log.flush.unsynced.first_unfinished().is_none();
+        if !log.env.is_read_only() && (!are_files_synced || log.high_watermark() < end) {
             log.sync_all()?;
         }
         // The value that `begin` has read is stale if the log start has moved since.
@@ -304,13 +304,14 @@ impl LogSnapshot {
         let Cleaned { sparse_below, needed_to, .. } = pending.cleaned;
         // The state at `end` can be reconstructed if the log still starts at or before `end`, no removed record was
         // replaced by one at or after `end`, and the segment that contains `end` is not compacted.
-        let is_unchanged_since = |last: &&Arc<Segment>| {
-            pending.log_start <= end && needed_to <= end && sparse_below <= last.base()
-        };
-        let Some(last) = pending.segments.last().filter(is_unchanged_since) else { return Ok(None) };
+        let Some(last) = pending.segments.last() else { return Ok(None) };
+        let can_reconstruct = pending.log_start <= end && needed_to <= end && sparse_below <= last.base();
+        if !can_reconstruct {
+            return Ok(None);
+        }
         // The snapshot ends where the batch at `end` begins, or with the segment if there is no such batch.
         pending.position = match last.find(end) {
-            Ok(landing) => landing.map_or(last.written(), |landing| landing.position),
+            Ok(batch) => batch.map_or(last.written(), |batch| batch.position),
             Err(Fault::Disk(error)) => return Err(error),
             Err(Fault::Bytes { position, why }) => {
                 let why = format!("{} is damaged at byte {position}: {why}", last.path().display());

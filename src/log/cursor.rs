@@ -38,13 +38,13 @@ impl Cursor {
     /// [`CursorItem::Reopened`], and the reader must begin again with a new cursor.
     pub(crate) fn replay(&mut self, log: &Log, options: ReadOptions) -> Result<Option<CursorItem>> {
         let from = self.next;
-        let found = self.advance(log, options)?;
+        let item = self.advance(log, options)?;
         // Loaded after the read, because the read may already have seen the compacted segments.
         let cleaned = log.compaction.cleaned();
         let was_compacted = std::mem::replace(&mut self.exchanges, cleaned.exchanges) != cleaned.exchanges;
         // A read from offset 0 is the first one, so the reader has no values that could be stale.
         let is_overtaken = was_compacted && 0 < from && from < cleaned.sparse_below;
-        Ok(if is_overtaken { Some(CursorItem::Reopened) } else { found })
+        Ok(if is_overtaken { Some(CursorItem::Reopened) } else { item })
     }
 
     /// Returns the next batches, gap or damaged range, and advances past it. Returns `None` at the end of the log.
@@ -59,20 +59,26 @@ impl Cursor {
         if from >= end {
             return Ok(None);
         }
-        // `next` is the new position of the cursor. An error for damage names the offset at which reading can resume;
-        // the cursor advances by at least one. If `from` is below the log start, any error counts as a gap.
-        let (next, found) = match log.read(from, options) {
+        let (new_position, item) = match log.read(from, options) {
             Ok(records) => match records.next_offset() {
                 Some(next) => (next, CursorItem::Records(records)),
                 None => (end, CursorItem::Gap(from..end)),
             },
-            Err(error) => match (error.resume_at().map(|(_, at)| at.max(from + 1)), log.log_start()) {
-                (_, start) if from < start => (start, CursorItem::Gap(from..start)),
-                (Some(next), _) => (next, CursorItem::Damage(from..next, error)),
-                (None, _) => return Err(error),
-            },
+            Err(error) => {
+                // An error for damage names the offset at which reading can resume. Advance by at least one.
+                let resume_at = error.resume_at().map(|(_, offset)| offset.max(from + 1));
+                let log_start = log.log_start();
+                if from < log_start {
+                    // The offsets are deleted, so the error does not matter.
+                    (log_start, CursorItem::Gap(from..log_start))
+                } else if let Some(resume_at) = resume_at {
+                    (resume_at, CursorItem::Damage(from..resume_at, error))
+                } else {
+                    return Err(error);
+                }
+            }
         };
-        self.next = next;
-        Ok(Some(found))
+        self.next = new_position;
+        Ok(Some(item))
     }
 }

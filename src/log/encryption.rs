@@ -53,22 +53,22 @@ impl Encryption {
     /// a record cannot be decrypted, returns the records before it and its offset, or its error if it is the first one
     /// wanted.
     ///
-    /// `section` has the encrypted records. `region` wraps the buffer with the decrypted ones, and `make` builds the
-    /// result from that.
+    /// `section` has the encrypted records. `pin_buffer` wraps the buffer with the decrypted ones, and `make_slice`
+    /// builds the result from that.
     pub(super) fn open(
         &self,
         header: &BatchHeader,
         section: &[u8],
         (from, to): (Offset, Offset),
-        make: impl FnOnce(Region) -> BatchSlice,
-        region: impl FnOnce(Vec<u8>) -> Region,
+        make_slice: impl FnOnce(Region) -> BatchSlice,
+        pin_buffer: impl FnOnce(Vec<u8>) -> Region,
     ) -> Result<(BatchSlice, Option<Offset>)> {
         let Opened { buffer, records, keys, failed } = self.cipher.open(header, section, from..to)?;
-        let part = make(region(buffer).slice(records)).decrypted(keys);
+        let decrypted_records = make_slice(pin_buffer(buffer).slice(records)).decrypted(keys);
         match failed {
-            None => Ok((part, None)),
+            None => Ok((decrypted_records, None)),
             Some((offset, error)) if offset <= from.max(header.base_offset) => Err(error),
-            Some((offset, _)) => Ok((part.before(offset), Some(offset))),
+            Some((offset, _)) => Ok((decrypted_records.before(offset), Some(offset))),
         }
     }
 }
@@ -134,9 +134,9 @@ impl Log {
         loop {
             let end = expected_end.unwrap_or_else(|| self.log_end());
             let mut encrypted = encryption.cipher.seal(batches, &keys, end)?;
-            for (new, old) in encrypted.iter_mut().zip(&*batches) {
-                new.accepted_bytes = old.accepted_bytes;
-                new.has_chosen_keys = old.has_chosen_keys;
+            for (encrypted_batch, plain_batch) in encrypted.iter_mut().zip(&*batches) {
+                encrypted_batch.accepted_bytes = plain_batch.accepted_bytes;
+                encrypted_batch.has_chosen_keys = plain_batch.has_chosen_keys;
             }
             let appended = self.append_plain(&mut encrypted, Some(end), now_ms);
             let is_overtaken = |error: &Error| matches!(error.kind(), ErrorKind::OffsetMismatch { .. });
@@ -146,7 +146,8 @@ impl Log {
             }
             // Copy the offsets, epoch and timestamp of the appended batches to the caller's plain ones. They are no
             // duplicates; `place_duplicate` just sets these fields.
-            for (batch, stored) in batches.iter_mut().zip(&encrypted).take(*appended.as_ref().unwrap_or(&0)) {
+            let appended_count = *appended.as_ref().unwrap_or(&0);
+            for (batch, stored) in batches.iter_mut().zip(&encrypted).take(appended_count) {
                 let stored = stored.header();
                 batch.place_duplicate(stored.base_offset, stored.leader_epoch, stored.max_timestamp);
             }

@@ -33,18 +33,20 @@ impl Maxima {
         found.map_or(segments.len(), |older| begin + older)
     }
 
-    /// Returns `first`, or a later index before which all timestamps are smaller than `timestamp`.
+    /// Uses the running maxima of the segments' timestamps to skip old segments. Returns the index `first`, or a later
+    /// index before which all timestamps are smaller than `timestamp`.
     fn search(&self, segments: &[Arc<Segment>], first: usize, timestamp: i64) -> usize {
         let mut list = self.list.lock();
         // Extend the running maxima over the segments that the list lacks, up to the first whose timestamp is not
         // cached.
-        let maxima = &mut list.get_or_insert_default().0;
-        for segment in segments.iter().skip(maxima.len()) {
-            let Some(youngest) = segment.cached_max_timestamp() else { break };
-            maxima.push(maxima.last().map_or(youngest, |before| youngest.max(*before)));
+        let running_maxima = &mut list.get_or_insert_default().0;
+        for segment in segments.iter().skip(running_maxima.len()) {
+            let Some(max_timestamp) = segment.cached_max_timestamp() else { break };
+            running_maxima
+                .push(running_maxima.last().map_or(max_timestamp, |before| max_timestamp.max(*before)));
         }
         // If a segment before `first` has such a timestamp, the list says nothing about later ones.
-        maxima.partition_point(|youngest| *youngest < timestamp).max(first)
+        running_maxima.partition_point(|max_timestamp| *max_timestamp < timestamp).max(first)
     }
 
     fn is_older(&self, segment: &Segment, timestamp: i64) -> bool {

@@ -235,16 +235,24 @@ impl Log {
         let _lead = synced?;
         active.check_name()?;
         // A failure to record the stop does not fail the close. It is reported at the end, with that of the hints.
-        let stop = self.flush.committed_file.write_stop(self, &active);
+        let stop_recorded = self.flush.committed_file.write_stop(self, &active);
         if self.settings.on_disk() {
             // After a clean shutdown, recovery prefers `logstead-committed` to the recovery point checkpoint, which has
             // no checksum.
             self.flush.committed_file.sync()?;
         }
-        // Complete the index files. `flush_aborted(true)` writes the transaction index and syncs it.
+        self.complete_index_files(&active)?;
+        let hints_written = self.write_last_hints(&active);
+        self.report(Work::Close, &stop_recorded.and(hints_written));
+        Ok(())
+    }
+
+    /// Writes and syncs the index files and the leader epochs at a close. A full disk is no error, because all records
+    /// are stored and the next open rebuilds these files.
+    fn complete_index_files(self: &Arc<Self>, active: &Segment) -> Result<()> {
         active.end_index();
-        match active.flush_aborted(true).and_then(|()| active.sync_index()) {
-            // All records are stored, and the next open rebuilds the index files.
+        let sync = true;
+        match active.flush_aborted(sync).and_then(|()| active.sync_index()) {
             Err(full) if full.is_full() => self.health.set_lacks_index(),
             written => written?,
         }
@@ -255,8 +263,6 @@ impl Log {
             Err(full) if full.is_full() => self.health.set_lacks_index(),
             written => written?,
         }
-        let hints = self.write_last_hints(&active);
-        self.report(Work::Close, &stop.and(hints));
         Ok(())
     }
 
@@ -288,7 +294,8 @@ impl Log {
         self.health.close();
         self.writer.wait_for_roll();
         self.wait_for_maintenance();
-        // Waits for a running sync, which uses the files.
+        // Wait for a running sync, which uses the files: first for the leader of the group commit, without a deadline,
+        // and then for any other thread that syncs them.
         drop(self.lead_until(None));
         drop(self.flush.file_sync.take_turn());
         self.close_late_index();

@@ -27,11 +27,10 @@ pub(crate) fn read_offsets(storage: &dyn Storage, path: &Path) -> Result<Offsets
     let mut offsets = Offsets::new();
     for line in read_lines(storage, path)? {
         let entry = match *line.split_whitespace().collect::<Vec<_>>() {
-            [topic, partition, offset] => partition
-                .parse()
-                .ok()
-                .zip(offset.parse::<Offset>().ok().filter(|o| *o >= 0))
-                .map(|(p, o)| ((topic.to_owned(), p), o)),
+            [topic, partition, offset] => match (partition.parse(), offset.parse::<Offset>()) {
+                (Ok(partition), Ok(offset @ 0..)) => Some(((topic.to_owned(), partition), offset)),
+                _ => None,
+            },
             _ => None,
         };
         let why = || format!("the line {line:?} does not have the form `topic partition offset`");
@@ -55,16 +54,22 @@ pub(crate) fn read_epochs(storage: &dyn Storage, path: &Path) -> Result<Vec<(i32
     let mut epochs: Vec<(i32, Offset)> = Vec::new();
     for line in read_lines(storage, path)? {
         let entry = match *line.split_whitespace().collect::<Vec<_>>() {
-            [epoch, start] => epoch.parse().ok().zip(start.parse().ok()),
+            [epoch, start] => match (epoch.parse::<i32>(), start.parse::<Offset>()) {
+                (Ok(epoch @ 0..), Ok(start @ 0..)) => Some((epoch, start)),
+                _ => None,
+            },
             _ => None,
         };
-        let follows = |&(epoch, start): &(i32, Offset)| {
-            epoch >= 0 && start >= 0 && epochs.last().is_none_or(|last| last.0 < epoch && last.1 <= start)
-        };
-        let why = || {
-            format!("the line {line:?} does not have the form `epoch start-offset` with increasing numbers")
-        };
-        epochs.push(entry.filter(follows).ok_or_else(|| Error::bad_file(path, why()))?);
+        if let Some((epoch, start)) = entry
+            && epochs.last().is_none_or(|&(last_epoch, last_start)| last_epoch < epoch && last_start <= start)
+        {
+            epochs.push((epoch, start));
+        } else {
+            let why = format!(
+                "the line {line:?} does not have the form `epoch start-offset` with increasing numbers"
+            );
+            return Err(Error::bad_file(path, why));
+        }
     }
     Ok(epochs)
 }
@@ -85,14 +90,14 @@ fn read_lines(storage: &dyn Storage, path: &Path) -> Result<Vec<String>> {
         Some(version) => return Err(Error::bad_file(path, format!("its version {version:?} is unknown"))),
     }
     let count = lines.next().unwrap_or_default();
-    let rest: Vec<String> = lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();
-    if count.parse() != Ok(rest.len()) {
+    let entries: Vec<String> = lines.filter(|line| !line.is_empty()).map(str::to_owned).collect();
+    if count.parse() != Ok(entries.len()) {
         return Err(Error::bad_file(
             path,
-            format!("it should have {count:?} entries, but has {}", rest.len()),
+            format!("it should have {count:?} entries, but has {}", entries.len()),
         ));
     }
-    Ok(rest)
+    Ok(entries)
 }
 
 fn text_of(lines: impl ExactSizeIterator<Item = String>) -> String {

@@ -90,8 +90,8 @@ impl Log {
         let active =
             segments.last().cloned().ok_or_else(|| opening.damaged("it has no segment file".to_owned()))?;
         let Opening { dir, hints, mut events, marks, proven, has_markers, .. } = opening;
-        // `slot` is the committed end that `logstead-committed` has, if any. `stop` is its record of the last close.
-        let Marks { committed: slot, cleaned, stop, .. } = marks;
+        // `stop` is the record of the last close in `logstead-committed`.
+        let Marks { committed: committed_end, cleaned, stop, .. } = marks;
         let compaction = compact::CompactionState::new(cleaned, hints.cleaned_to);
         let segments = Arc::new(Segments::new(segments));
         let ends = Arc::new(Ends::new(log_start, next_offset));
@@ -124,7 +124,8 @@ impl Log {
             producers,
             waiters,
             compaction,
-            // A reader cannot know whether its writer has crashed.
+            // Index files are trusted only for the offsets that no crash can have replaced. A read-only store cannot
+            // know whether its writer has crashed, and sets no such bound.
             key_index: LazyKeyIndex::new(if env.is_read_only() { Offset::MAX } else { proven }),
             follow: if env.is_read_only() { Some(Box::default()) } else { None },
             encryption: if config.encrypted {
@@ -138,11 +139,12 @@ impl Log {
         let ends_as_closed = stop
             .is_some_and(|stop| (stop.end.segment_base, stop.end.end_offset) == (active.base(), next_offset));
         if hints.clean && ends_as_closed && events.is_empty() {
-            log.flush.committed_file.set_untouched(slot);
+            log.flush.committed_file.set_untouched(committed_end);
         }
+        let may_lack_aborts = has_markers && !hints.clean;
         match log.follower() {
             Some(follower) => follower.begin()?,
-            None => events.extend(log.begin_writing(&active, has_markers && !hints.clean, slot.is_some())?),
+            None => events.extend(log.begin_writing(&active, may_lack_aborts, committed_end.is_some())?),
         }
         Ok((log, events))
     }
@@ -187,9 +189,10 @@ impl Log {
             env.cleaner.request_check(self.key(), CHECK_PAUSE.min(Duration::from_millis(span_ms)));
         }
         // The transactions in a broker's log belong to its producers, which cannot continue here.
-        let open = if self.is_created_here { Vec::new() } else { self.producers.open_transactions()? };
+        let open_transactions =
+            if self.is_created_here { Vec::new() } else { self.producers.open_transactions()? };
         let event =
             |(producer_id, first_offset)| RecoveryEvent::OpenTransaction { producer_id, first_offset };
-        Ok(open.into_iter().map(event).collect())
+        Ok(open_transactions.into_iter().map(event).collect())
     }
 }

@@ -30,11 +30,11 @@ pub(crate) fn read_up_to(log: &Log, position: Offset, level: IsolationLevel) -> 
     }
     let from = position.max(start);
     // Fast path: the batch at `from` has a record at each of its offsets, and the reader is sure to get them.
-    let is_record = |batch: BatchHeader| {
+    let is_surely_readable = |batch: BatchHeader| {
         let may_be_aborted = batch.is_transactional() && level == IsolationLevel::ReadCommitted;
         batch.is_full() && !batch.is_control() && !may_be_aborted
     };
-    if from >= log.high_watermark() || batch_with(log, from).is_some_and(is_record) {
+    if from >= log.high_watermark() || batch_with(log, from).is_some_and(is_surely_readable) {
         return from;
     }
     // A search for the smallest timestamp finds the next record that the reader gets, whatever its time.
@@ -54,18 +54,19 @@ pub(crate) fn deleted_records_end(log: &Log, start: Offset) -> Offset {
 /// Returns the size of the batches that a reader at `position` has not read to their end.
 pub(crate) fn bytes_from(log: &Log, position: Offset) -> u64 {
     let from = read_up_to(log, position.max(log.log_start()), IsolationLevel::ReadCommitted);
-    let unread = |segment: &Segment| {
+    let unread_bytes = |segment: &Segment| {
         if segment.base() >= from {
             return segment.written();
         }
         // What cannot be read counts as unread.
         segment.written().saturating_sub(segment.written_position(from).unwrap_or(0))
     };
-    let segments = log.segments.overlapping(from..Offset::MAX, |_| true);
-    segments.iter().map(|chosen| unread(&chosen.segment)).sum()
+    let segments = log.segments.overlapping(from..Offset::MAX);
+    segments.iter().map(|located| unread_bytes(&located.segment)).sum()
 }
 
-/// Returns the lowest position that has read everything up to `end`.
+/// Returns the lowest position from which a reader has no record left to read below `end`: the offset after the last
+/// such record. It is a binary search.
 pub(crate) fn records_end(log: &Log, end: Offset, level: IsolationLevel) -> Offset {
     let mut low = 0;
     let mut high = end;

@@ -120,49 +120,53 @@ impl Log {
         from: Offset,
         options: ReadOptions,
     ) -> Result<Records> {
-        let committed = self.high_watermark();
+        let high_watermark = self.high_watermark();
         let start = self.log_start();
-        if !(start..=committed).contains(&from) {
-            return Err(self.out_of_range(from, start..committed));
+        if !(start..=high_watermark).contains(&from) {
+            return Err(self.out_of_range(from, start..high_watermark));
         }
-        let end = self.read_end_once(options.isolation_level)?.min(committed).min(options.up_to);
+        let end = self.read_end_once(options.isolation_level)?.min(high_watermark).min(options.up_to);
         let end = self.readable_end(from..end)?;
         let mut records = Records::default();
-        let mut at = from;
-        while at < end {
-            let Some(chosen) = self.segment_of(at) else { break };
-            if at < chosen.segment.base() && at < self.log_start() {
+        let mut next_offset = from;
+        while next_offset < end {
+            let Some(located) = self.segment_of(next_offset) else { break };
+            if next_offset < located.segment.base() && next_offset < self.log_start() {
                 // The segment was deleted meanwhile, and later records are not what the caller asked for.
                 match records.next_offset() {
                     Some(_) => break,
-                    None => return Err(self.out_of_range(from, self.log_start()..committed)),
+                    None => return Err(self.out_of_range(from, self.log_start()..high_watermark)),
                 }
             }
             // A log of this crate has no gap before a segment, so a segment file is missing. 0 is the byte position to
             // report.
-            if self.is_created_here && at < chosen.segment.base() {
-                return Err(self.missing(&chosen, 0, at..chosen.segment.base().min(end)));
+            if self.is_created_here && next_offset < located.segment.base() {
+                return Err(self.missing(&located, 0, next_offset..located.segment.base().min(end)));
             }
             let max_bytes = options.max_bytes.saturating_sub(records.stored_bytes());
             if max_bytes >= LARGE_READ_BYTES {
-                chosen.segment.disable_map_if_truncated();
+                located.segment.disable_map_if_truncated();
             }
             let options_here = ReadOptions { max_bytes, ..options };
-            match self.read_segment(cursor, &chosen, at, end, options_here, &mut records) {
+            match self.read_segment(cursor, &located, next_offset, end, options_here, &mut records) {
                 Ok(()) => {}
                 // Returns what comes before the damage. The next read starts at the damage.
                 Err(_) if records.next_offset().is_some() => break,
-                Err(fault) => self.read_after_damage(&chosen, at..end, options, &mut records, fault)?,
+                Err(fault) => {
+                    self.read_after_damage(&located, next_offset..end, options, &mut records, fault)?
+                }
             }
             match records.next_offset() {
                 // Compaction has left no records here.
-                None => at = chosen.next_base.min(end),
+                None => next_offset = located.next_base.min(end),
                 // The segment is read to its end, and the caller wants more.
-                Some(next) if next >= chosen.next_base && records.stored_bytes() < options.max_bytes => {
-                    at = next;
+                Some(next) if next >= located.next_base && records.stored_bytes() < options.max_bytes => {
+                    next_offset = next;
                 }
                 // Only batches that compaction has emptied were read so far. Go on, so that the caller gets records.
-                Some(next) if next > at && !options.keeps_stored && records.are_compacted_away() => at = next,
+                Some(next) if next > next_offset && !options.keeps_stored && records.are_compacted_away() => {
+                    next_offset = next
+                }
                 Some(_) => break,
             }
         }
@@ -174,14 +178,13 @@ impl Log {
     /// must first be rewritten from the journal are not readable.
     #[inline]
     fn readable_end(&self, offsets: Range<Offset>) -> Result<Offset> {
-        // `waiting` has the offsets that await the rewrite. The branches: none of them is wanted; the first one comes
-        // after some readable offsets; the read begins in them.
-        let waiting = self.awaits_rewrite();
-        let first = waiting.start.max(offsets.start);
-        if first >= waiting.end.min(offsets.end) {
+        let unreadable = self.awaits_rewrite();
+        let first_unreadable = unreadable.start.max(offsets.start);
+        let overlaps_unreadable = first_unreadable < unreadable.end.min(offsets.end);
+        if !overlaps_unreadable {
             Ok(offsets.end)
-        } else if first > offsets.start {
-            Ok(first)
+        } else if first_unreadable > offsets.start {
+            Ok(first_unreadable)
         } else {
             Err(self.not_rewritten())
         }
@@ -207,8 +210,8 @@ impl Log {
         {
             return Ok(Some(record));
         }
-        if let Some(chosen) = self.segments.of(offset) {
-            chosen.segment.will_read_offset(offset);
+        if let Some(located) = self.segments.of(offset) {
+            located.segment.will_read_offset(offset);
         }
         // A limit of one byte reads exactly one batch. Its first remaining record is a later one if `offset` has none.
         let options = ReadOptions {
@@ -223,13 +226,13 @@ impl Log {
     /// The fast path of [`Log::get`]: returns the record at `offset` if its batch was already verified by an earlier
     /// read. On `None`, which includes all errors, the caller must read the batch.
     fn get_from_verified_batch(&self, offset: Offset) -> Option<SharedRecord> {
-        let chosen = self.segment_of(offset)?;
-        let CheckedBatch { position, header, section } = chosen.segment.find_checked(offset)?;
-        if header.last_offset() >= chosen.next_base {
+        let located = self.segment_of(offset)?;
+        let CheckedBatch { position, header, section } = located.segment.find_checked(offset)?;
+        if header.last_offset() >= located.next_base {
             return None;
         }
-        let known = record_start(&chosen.segment, position, &header, &section, offset);
-        let part = BatchSlice::new(&self.source, (position, header), section, offset, known);
+        let search_start = record_start(&located.segment, position, &header, &section, offset);
+        let part = BatchSlice::new(&self.source, (position, header), section, offset, search_start);
         // The read metrics count the records from `offset` to the end of the batch.
         self.source.read.add((header.next_offset() - offset) as u64, header.size() as u64);
         Some(SharedRecord::first_of(part))
@@ -259,15 +262,15 @@ impl Log {
     fn try_read_at_position(&self, from: Offset, position: u32, options: ReadOptions) -> Option<Records> {
         // If the segment was rewritten, the hint can point into a record, whose content must not be mistaken for a
         // batch.
-        let chosen = self.segment_of(from).filter(|chosen| chosen.segment.can_check_positions())?;
-        chosen.segment.will_read_position(position.into());
-        let first_batch = chosen.segment.batch_at(position.into()).ok()??;
+        let located = self.segment_of(from).filter(|located| located.segment.can_check_positions())?;
+        located.segment.will_read_position(position.into());
+        let first_batch = located.segment.batch_at(position.into()).ok()??;
         let header = &first_batch.header;
         if !(header.base_offset..header.next_offset()).contains(&from) {
             return None;
         }
         let mut records = Records::default();
-        self.read_from(&chosen, first_batch, from, from + 1, options, &mut records).ok()?;
+        self.read_from(&located, first_batch, from, from + 1, options, &mut records).ok()?;
         records.next_offset().map(|_| records)
     }
 
@@ -303,30 +306,30 @@ impl Log {
         timestamp: i64,
         level: IsolationLevel,
     ) -> Result<Option<(Offset, i64)>> {
-        let mut at = self.log_start().max(from);
+        let mut search_from = self.log_start().max(from);
         let wanted_end = self.read_end_once(level)?;
-        let end = self.readable_end(at..wanted_end)?;
+        let end = self.readable_end(search_from..wanted_end)?;
         loop {
-            at = self.segments.skip_older(at, timestamp);
-            let Some(chosen) = self.segment_of(at) else { break };
-            if at >= end {
+            search_from = self.segments.skip_older(search_from, timestamp);
+            let Some(located) = self.segment_of(search_from) else { break };
+            if search_from >= end {
                 break;
             }
             // Retention has deleted the segment meanwhile.
-            if at < chosen.segment.base() && at < self.log_start() {
-                at = self.log_start();
+            if search_from < located.segment.base() && search_from < self.log_start() {
+                search_from = self.log_start();
                 continue;
             }
             // A log of this crate has no gap before a segment, so a segment file is missing.
-            if self.is_created_here && at < chosen.segment.base() {
-                return Err(self.missing(&chosen, 0, at..chosen.segment.base().min(end)));
+            if self.is_created_here && search_from < located.segment.base() {
+                return Err(self.missing(&located, 0, search_from..located.segment.base().min(end)));
             }
-            match self.search_time(&chosen, at, end, timestamp, level) {
+            match self.search_time(&located, search_from, end, timestamp, level) {
                 Ok(Some(found)) => return Ok(Some(found)),
-                Ok(None) => at = chosen.next_base,
+                Ok(None) => search_from = located.next_base,
                 // Records were deleted during the search.
-                Err(_) if at < self.log_start() => at = self.log_start(),
-                Err(fault) => return Err(self.error_for_fault(&chosen, at, end, fault)),
+                Err(_) if search_from < self.log_start() => search_from = self.log_start(),
+                Err(fault) => return Err(self.error_for_fault(&located, search_from, end, fault)),
             }
         }
         // Nothing was found. That is no answer if `readable_end` has shortened the range.
@@ -337,22 +340,22 @@ impl Log {
     /// offset and timestamp.
     fn search_time(
         &self,
-        chosen: &LocatedSegment,
+        located: &LocatedSegment,
         start: Offset,
         end: Offset,
         timestamp: i64,
         isolation_level: IsolationLevel,
     ) -> Result<Option<(Offset, i64)>, Fault> {
-        let segment = &chosen.segment;
+        let segment = &located.segment;
         let had_index = segment.has_index_in_memory();
         // All records of the segment are older, so it is skipped without reading them.
         if segment.youngest()? < timestamp {
             if segment.is_contiguous() || segment.lost_from().is_some() {
                 // The largest timestamp is only reliable if no records are missing at the end. Seeking the last offset
                 // fails if some are.
-                self.seek_batch(chosen, chosen.next_base.min(end) - 1)?;
+                self.seek_batch(located, located.next_base.min(end) - 1)?;
             }
-            if segment.is_sealed() && chosen.next_base <= end {
+            if segment.is_sealed() && located.next_base <= end {
                 // The next search skips this segment, so its index need not stay in memory.
                 segment.set_complete();
                 if !had_index {
@@ -362,16 +365,17 @@ impl Log {
             return Ok(None);
         }
         // The time index gives an offset at or before the record. Scan from there, `SEARCH_BYTES` at a time.
-        let mut at = chosen.segment.offset_before(timestamp)?.max(start);
-        while at < chosen.next_base.min(end) {
-            let Some(first_batch) =
-                self.seek_batch(chosen, at)?.filter(|first_batch| first_batch.header.base_offset < end)
+        let mut scan_from = located.segment.offset_before(timestamp)?.max(start);
+        while scan_from < located.next_base.min(end) {
+            let Some(first_batch) = self
+                .seek_batch(located, scan_from)?
+                .filter(|first_batch| first_batch.header.base_offset < end)
             else {
                 break;
             };
             let options =
                 ReadOptions { isolation_level, ..ReadOptions::max_bytes(SEARCH_BYTES).without_values() };
-            let mut walk = self.walk(chosen, first_batch, start, end, options)?;
+            let mut walk = self.walk(located, first_batch, start, end, options)?;
             walk.not_older_than = timestamp;
             while let Some(part) = walk.next(&mut Records::default())? {
                 let mut records = Records::default();
@@ -381,7 +385,7 @@ impl Log {
                 }
             }
             // At least one batch was read, so the search makes progress.
-            at = walk.expected.unwrap_or(end);
+            scan_from = walk.expected.unwrap_or(end);
         }
         Ok(None)
     }
@@ -395,11 +399,11 @@ impl Log {
 
     /// Returns the segment for `offset`. In a read-only store, also records it as recently read.
     pub(super) fn segment_of(&self, offset: Offset) -> Option<LocatedSegment> {
-        let chosen = self.segments.of(offset)?;
+        let located = self.segments.of(offset)?;
         if let Some(follower) = self.follower() {
-            follower.record_read(&chosen.segment);
+            follower.record_read(&located.segment);
         }
-        Some(chosen)
+        Some(located)
     }
 
     /// Reads batches of one segment into `records`. Begins at `cursor` if that points to `from` in this segment, and
@@ -407,33 +411,34 @@ impl Log {
     fn read_segment(
         &self,
         cursor: &mut Option<ReadCursor>,
-        chosen: &LocatedSegment,
+        located: &LocatedSegment,
         from: Offset,
         end: Offset,
         options: ReadOptions,
         records: &mut Records,
     ) -> Result<(), Fault> {
-        let known = cursor.as_ref().filter(|cursor| cursor.offset == from && cursor.is_of(&chosen.segment));
-        let known = match known {
-            Some(cursor) => chosen.segment.find_at(cursor.position, from)?,
-            None => None,
+        let batch_at_cursor = match cursor.as_ref() {
+            Some(cursor) if cursor.offset == from && cursor.is_of(&located.segment) => {
+                located.segment.find_at(cursor.position, from)?
+            }
+            _ => None,
         };
-        let first_batch = match known {
+        let first_batch = match batch_at_cursor {
             Some(first_batch) => first_batch,
-            None => match self.seek_batch(chosen, from)? {
+            None => match self.seek_batch(located, from)? {
                 Some(first_batch) => first_batch,
                 None => return Ok(()),
             },
         };
-        let next = self.read_from(chosen, first_batch, from, end, options, records)?;
+        let next = self.read_from(located, first_batch, from, end, options, records)?;
         // Update a cursor of this segment in place. Otherwise replace it, by `None` if the next position is unknown.
         match (cursor, next) {
-            (Some(cursor), Some((position, offset))) if cursor.is_of(&chosen.segment) => {
+            (Some(cursor), Some((position, offset))) if cursor.is_of(&located.segment) => {
                 cursor.position = position;
                 cursor.offset = offset;
             }
             (cursor, next) => {
-                let segment = Arc::downgrade(&chosen.segment);
+                let segment = Arc::downgrade(&located.segment);
                 *cursor = next.map(|(position, offset)| ReadCursor { segment, position, offset });
             }
         }
@@ -442,17 +447,17 @@ impl Log {
 
     /// Finds the batch where a read of `from` begins. Fails if records are missing: in a segment without compaction
     /// gaps the batch must contain `from`.
-    fn seek_batch(&self, chosen: &LocatedSegment, from: Offset) -> Result<Option<FoundBatch>, Fault> {
-        let first_batch = chosen.segment.find(from)?;
-        let is_contiguous = chosen.segment.is_contiguous();
+    fn seek_batch(&self, located: &LocatedSegment, from: Offset) -> Result<Option<FoundBatch>, Fault> {
+        let first_batch = located.segment.find(from)?;
+        let is_contiguous = located.segment.is_contiguous();
         let why = Invalid::Field { name: "base offset", why: "the records before it are missing" };
         match &first_batch {
             Some(first_batch) if is_contiguous && from < first_batch.header.base_offset => {
                 Err(Fault::Bytes { position: first_batch.position, why })
             }
-            None if is_contiguous => Err(Fault::Bytes { position: chosen.segment.visible(), why }),
-            None if chosen.segment.lost_from().is_some() => {
-                Err(Fault::Bytes { position: chosen.segment.visible(), why: END_IS_MISSING })
+            None if is_contiguous => Err(Fault::Bytes { position: located.segment.visible(), why }),
+            None if located.segment.lost_from().is_some() => {
+                Err(Fault::Bytes { position: located.segment.visible(), why: END_IS_MISSING })
             }
             _ => Ok(first_batch),
         }
@@ -462,7 +467,7 @@ impl Log {
     /// position and the offset of the next batch, if they are known.
     fn read_from(
         &self,
-        chosen: &LocatedSegment,
+        located: &LocatedSegment,
         first_batch: FoundBatch,
         from: Offset,
         end: Offset,
@@ -472,21 +477,21 @@ impl Log {
         if first_batch.header.base_offset >= end {
             return Ok(None);
         }
-        let mut walk = self.walk(chosen, first_batch, from, end, options)?;
-        let enough = records.stored_bytes().saturating_add(options.max_bytes.max(1));
+        let mut walk = self.walk(located, first_batch, from, end, options)?;
+        let target_bytes = records.stored_bytes().saturating_add(options.max_bytes.max(1));
         let is_mapped = walk.region.is_mapped();
-        // A mapped read can end before `enough` bytes: when it has as many records as the caller uses at once and fills
+        // A mapped read can end before `target_bytes`: when it has as many records as the caller uses at once and fills
         // the CPU's cache, or when it has reached the limit on batches.
         let ends_early = |records: &Records| {
             let fills_cache =
                 records.len() >= options.records_at_once && records.stored_bytes() >= CACHED_BYTES;
             is_mapped && (fills_cache || records.batch_count() >= options.batches_max)
         };
-        while records.stored_bytes() < enough && !ends_early(records) {
+        while records.stored_bytes() < target_bytes && !ends_early(records) {
             match walk.next(records) {
                 Ok(Some(part)) => {
                     if options.keeps_stored {
-                        let file = chosen.segment.file(Open::Read).ok();
+                        let file = located.segment.file(Open::Read).ok();
                         let mapped_file = if is_mapped { file.cloned().map(SharedFile) } else { None };
                         let bytes = walk.region.slice(walk.last_at..walk.at);
                         records.keep_stored(&part, bytes, mapped_file);
@@ -507,7 +512,7 @@ impl Log {
     #[cold]
     fn read_after_damage(
         &self,
-        chosen: &LocatedSegment,
+        located: &LocatedSegment,
         offsets: Range<Offset>,
         options: ReadOptions,
         records: &mut Records,
@@ -515,44 +520,44 @@ impl Log {
     ) -> Result<()> {
         let from = offsets.start;
         let end = offsets.end;
-        if let Some(error) = self.non_corruption_error(chosen, &fault) {
+        if let Some(error) = self.non_corruption_error(located, &fault) {
             return Err(error);
         }
-        let found = match chosen.segment.find_after_damage(from) {
-            Ok(found) => found,
-            Err(fault) => return Err(self.error_for_fault(chosen, from, end, fault)),
+        let intact_batch = match located.segment.find_after_damage(from) {
+            Ok(intact_batch) => intact_batch,
+            Err(fault) => return Err(self.error_for_fault(located, from, end, fault)),
         };
-        let resume_at = match found {
+        let resume_at = match intact_batch {
             // A batch with a valid checksum contains `from`. If reading it fails all the same, resume after it.
             Some(first_batch) if first_batch.header.base_offset <= from => {
-                match self.read_from(chosen, first_batch, from, end, options, records) {
+                match self.read_from(located, first_batch, from, end, options, records) {
                     Ok(_) => return Ok(()),
                     Err(Fault::Disk(error)) => return Err(error),
                     Err(Fault::Bytes { .. }) => first_batch.header.next_offset(),
                 }
             }
             Some(first_batch) => first_batch.header.base_offset,
-            None => chosen.next_base,
+            None => located.next_base,
         };
-        Err(self.corrupt(chosen, from..resume_at.min(chosen.next_base).min(end), fault))
+        Err(self.corrupt(located, from..resume_at.min(located.next_base).min(end), fault))
     }
 
     /// Reads or maps the bytes from the batch `first_batch` on, at least that whole batch, and returns an iterator over
     /// their batches.
     fn walk<'l>(
         &'l self,
-        chosen: &'l LocatedSegment,
+        located: &'l LocatedSegment,
         first_batch: FoundBatch,
         from: Offset,
         end: Offset,
         options: ReadOptions,
     ) -> Result<BatchWalk<'l>, Fault> {
         let want = options.max_bytes.max(first_batch.header.size()) as u64;
-        let region = chosen.segment.read(first_batch.position, want)?;
+        let region = located.segment.read(first_batch.position, want)?;
         let expected = first_batch.expected_base;
         Ok(BatchWalk {
             log: self,
-            chosen,
+            located,
             from,
             end,
             check_crcs: options.check_crcs,
@@ -571,32 +576,32 @@ impl Log {
 
     /// Turns invalid bytes into an error that says which offsets are lost and where reading can continue.
     #[cold]
-    fn error_for_fault(&self, chosen: &LocatedSegment, from: Offset, end: Offset, fault: Fault) -> Error {
-        if let Some(error) = self.non_corruption_error(chosen, &fault) {
+    fn error_for_fault(&self, located: &LocatedSegment, from: Offset, end: Offset, fault: Fault) -> Error {
+        if let Some(error) = self.non_corruption_error(located, &fault) {
             return error;
         }
         let next_good = match fault {
-            Fault::Bytes { position, .. } => chosen.segment.resync(position),
+            Fault::Bytes { position, .. } => located.segment.resync(position),
             Fault::Disk(_) => Ok(None),
         };
         // Resume at the next valid batch if its offset is after `from` and in this segment, or else at the next
         // segment.
-        let next_good = match next_good {
-            Ok(Some((_, offset))) if (from + 1..chosen.next_base).contains(&offset) => offset,
-            Ok(_) => chosen.next_base,
+        let resume_at = match next_good {
+            Ok(Some((_, offset))) if (from + 1..located.next_base).contains(&offset) => offset,
+            Ok(_) => located.next_base,
             Err(error) => return error,
         };
-        self.corrupt(chosen, from..next_good.min(end), fault)
+        self.corrupt(located, from..resume_at.min(end), fault)
     }
 
     /// Returns the error for a fault that is not corruption: an I/O error, an unsupported format or codec, or a batch
     /// that decompresses to too much. Returns `None` for corruption.
-    fn non_corruption_error(&self, chosen: &LocatedSegment, fault: &Fault) -> Option<Error> {
+    fn non_corruption_error(&self, located: &LocatedSegment, fault: &Fault) -> Option<Error> {
         match fault {
             Fault::Disk(error) => Some(error.clone()),
             // This crate writes no old formats, so in its own logs they are damage.
             Fault::Bytes { position, why: Invalid::Magic(magic) } if !self.is_created_here => {
-                let file = chosen.segment.path();
+                let file = located.segment.path();
                 let position = *position;
                 let magic = *magic;
                 Some(ErrorKind::UnsupportedMagic { file, position, magic }.into())
@@ -605,7 +610,7 @@ impl Log {
                 Some(ErrorKind::CodecMissing { codec }.into())
             }
             Fault::Bytes { position, why: Invalid::TooLarge { needed, limit } } => {
-                let file = chosen.segment.path();
+                let file = located.segment.path();
                 let position = *position;
                 let needed = *needed;
                 let limit = *limit;
@@ -616,7 +621,7 @@ impl Log {
     }
 
     /// Builds the error for `offsets` that cannot be read because of `fault`.
-    fn corrupt(&self, chosen: &LocatedSegment, offsets: Range<Offset>, fault: Fault) -> Error {
+    fn corrupt(&self, located: &LocatedSegment, offsets: Range<Offset>, fault: Fault) -> Error {
         let (position, why) = match fault {
             Fault::Disk(error) => return error,
             // The OS can drop a page whose write-back has failed before the next sync reports the failure. The journal
@@ -626,7 +631,7 @@ impl Log {
             }
             Fault::Bytes { position, why } => (position, why.to_string()),
         };
-        let file = chosen.segment.path();
+        let file = located.segment.path();
         let resume_at = offsets.end;
         self.with_partition(ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into())
     }
@@ -646,8 +651,8 @@ impl Log {
         error
     }
 
-    fn missing(&self, chosen: &LocatedSegment, position: u64, offsets: Range<Offset>) -> Error {
-        let file = chosen.segment.path();
+    fn missing(&self, located: &LocatedSegment, position: u64, offsets: Range<Offset>) -> Error {
+        let file = located.segment.path();
         let resume_at = offsets.end;
         let why = "records are missing".to_owned();
         self.with_partition(ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into())
@@ -663,33 +668,33 @@ fn record_start(
     section: &Region,
     from: Offset,
 ) -> RecordStart {
-    let skipped = u32::try_from(from.saturating_sub(header.base_offset)).unwrap_or(0);
-    if skipped == 0 {
+    let offsets_before_from = u32::try_from(from.saturating_sub(header.base_offset)).unwrap_or(0);
+    if offsets_before_from == 0 {
         return RecordStart::default();
     }
     let count = u32::try_from(header.count).unwrap_or(0);
-    // `before(n)` returns the position of the record with the index `n` in the batch, or of one shortly before it.
-    let before =
+    // Returns the position of the record with the index `number` in the batch, or of one shortly before it.
+    let start_of_record =
         |number| segment.record_before(position + BATCH_HEADER_BYTES as u64, section.bytes(), count, number);
     if header.is_full() {
-        return before(skipped);
+        return start_of_record(offsets_before_from);
     }
     // Compaction has removed records, so the offset does not give the record's index. Use a binary search.
-    let mut found = RecordStart::default();
+    let mut best_start = RecordStart::default();
     let mut low = 0;
     let mut high = count;
     while high - low > LINEAR_SEARCH_MAX {
         let middle = low + (high - low) / 2;
-        let start = before(middle);
+        let start = start_of_record(middle);
         let record = RecordIter::new(section.bytes().get(start.position..).unwrap_or_default()).next();
         if record.is_some_and(|record| header.base_offset + Offset::from(record.offset_delta) <= from) {
-            found = start;
+            best_start = start;
             low = middle;
         } else {
             high = middle;
         }
     }
-    found
+    best_start
 }
 
 /// Up to this many records are decoded one after the other to find an offset.
@@ -718,7 +723,7 @@ enum WalkStep {
 /// Goes through the batches that were read, and checks each before it is returned.
 struct BatchWalk<'l> {
     log: &'l Log,
-    chosen: &'l LocatedSegment,
+    located: &'l LocatedSegment,
     from: Offset,
     end: Offset,
     check_crcs: bool,
@@ -756,8 +761,8 @@ impl BatchWalk<'_> {
         // Parse the header, and check its offsets.
         let position = self.first_batch.position + self.at as u64;
         let fault = |why| Fault::Bytes { position, why };
-        let rest = self.region.bytes().get(self.at..).unwrap_or_default();
-        let header = match BatchHeader::parse(rest) {
+        let unread_bytes = self.region.bytes().get(self.at..).unwrap_or_default();
+        let header = match BatchHeader::parse(unread_bytes) {
             Err(Invalid::Short { have, need }) => return self.ends_short(have, need),
             parsed => parsed.map_err(fault)?,
         };
@@ -770,14 +775,14 @@ impl BatchWalk<'_> {
         let expected = self.expected;
         self.check_offsets(&header, expected).map_err(fault)?;
         let size = header.size();
-        let Some((batch, following)) = rest.split_at_checked(size) else {
-            return self.ends_short(rest.len(), size);
+        let Some((batch, following)) = unread_bytes.split_at_checked(size) else {
+            return self.ends_short(unread_bytes.len(), size);
         };
         if let Some(next_header) = following.first() {
             prefetch(next_header);
         }
         // Verify the checksum and the digest.
-        let segment = &self.chosen.segment;
+        let segment = &self.located.segment;
         let is_verified = self.region.is_mapped() && segment.was_checked(position, size);
         if !is_verified {
             if self.check_crcs {
@@ -796,7 +801,7 @@ impl BatchWalk<'_> {
             return Ok(WalkStep::Skipped(header.next_offset()));
         }
         // Unpack the records. `section` has them without the batch header, decompressed.
-        let segment = &self.chosen.segment;
+        let segment = &self.located.segment;
         let batch = &self.region.bytes()[start..start + size];
         let (header, section) = if header.is_legacy() {
             let (header, section) = unpack(&header, batch).map_err(fault)?;
@@ -832,12 +837,18 @@ impl BatchWalk<'_> {
         {
             return self.decrypt(encryption, (position, header), section.bytes());
         }
-        let known = if section.is_mapped() {
+        let search_start = if section.is_mapped() {
             record_start(segment, position, &header, &section, self.from)
         } else {
             RecordStart::default()
         };
-        Ok(WalkStep::Batch(BatchSlice::new(&self.log.source, (position, header), section, self.from, known)))
+        Ok(WalkStep::Batch(BatchSlice::new(
+            &self.log.source,
+            (position, header),
+            section,
+            self.from,
+            search_start,
+        )))
     }
 
     /// Decrypts the wanted records of a batch.
@@ -848,12 +859,12 @@ impl BatchWalk<'_> {
         section: &[u8],
     ) -> Result<WalkStep, Fault> {
         let source = &self.log.source;
-        let make =
+        let make_slice =
             |section| BatchSlice::new(source, (position, header), section, self.from, RecordStart::default());
         let region = |buffer| Region::pinned(buffer, &source.pins);
         let wanted = (self.from, self.decrypt_to);
         let (part, failed_at) =
-            encryption.open(&header, section, wanted, make, region).map_err(Fault::Disk)?;
+            encryption.open(&header, section, wanted, make_slice, region).map_err(Fault::Disk)?;
         // The records before one that cannot be decrypted are returned. The walk ends there, and the next read gets the
         // error.
         self.end = failed_at.unwrap_or(self.end);
@@ -870,10 +881,11 @@ impl BatchWalk<'_> {
         }
         if !self.txn_offsets.contains(&header.base_offset) {
             // The range grows with what was read, so the cost follows the size of the read and not that of the log.
-            let before = self.txn_offsets.end - self.txn_offsets.start;
-            let count =
-                before.max(header.next_offset() - header.base_offset).saturating_mul(TXN_OFFSETS_GROWTH);
-            let end = header.base_offset.saturating_add(count).min(self.end).min(self.chosen.next_base);
+            let previous_range_len = self.txn_offsets.end - self.txn_offsets.start;
+            let range_len = previous_range_len
+                .max(header.next_offset() - header.base_offset)
+                .saturating_mul(TXN_OFFSETS_GROWTH);
+            let end = header.base_offset.saturating_add(range_len).min(self.end).min(self.located.next_base);
             self.txn_ends = self.log.transaction_ends(header.base_offset..end)?;
             self.txn_offsets = header.base_offset..end;
             // Retention may have removed the segment meanwhile, and with it the list of its aborted transactions.
@@ -897,14 +909,15 @@ impl BatchWalk<'_> {
     /// Checks the header fields that Kafka's checksum does not cover against the previous batch.
     fn check_offsets(&self, header: &BatchHeader, expected: Option<Offset>) -> Result<(), Invalid> {
         let wrong = |why| Err(Invalid::Field { name: "base offset", why });
-        if header.base_offset < self.chosen.segment.base() || header.last_offset() >= self.chosen.next_base {
+        if header.base_offset < self.located.segment.base() || header.last_offset() >= self.located.next_base
+        {
             return wrong("it does not belong to its segment");
         }
         match expected {
             Some(expected) if header.base_offset < expected => {
                 wrong("it is smaller than that of the previous batch")
             }
-            Some(expected) if self.chosen.segment.is_contiguous() && header.base_offset != expected => {
+            Some(expected) if self.located.segment.is_contiguous() && header.base_offset != expected => {
                 wrong("it does not follow the previous batch")
             }
             _ => Ok(()),

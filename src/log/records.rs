@@ -57,13 +57,13 @@ pub(crate) struct BatchSlice {
 
 impl BatchSlice {
     /// Returns the records of the batch at `position` from offset `from` on. If that is not the first one, the
-    /// search for it starts at `known`.
+    /// search for it starts at `search_start`.
     pub(crate) fn new(
         source: &Arc<Source>,
         (position, header): (u64, BatchHeader),
         section: Region,
         from: Offset,
-        known: RecordStart,
+        search_start: RecordStart,
     ) -> Self {
         let next = header.next_offset();
         let len = u32::try_from(header.count).unwrap_or(0);
@@ -78,19 +78,19 @@ impl BatchSlice {
             position,
             keys: None,
         };
-        // `before` is the number of offsets of the batch that lie below `from`.
-        let before = u32::try_from(from.saturating_sub(part.header.base_offset)).unwrap_or(0);
-        if before == 0 {
+        let offsets_before_from = u32::try_from(from.saturating_sub(part.header.base_offset)).unwrap_or(0);
+        if offsets_before_from == 0 {
             return part;
         }
-        // Jump to `known`, which is the record with the index `known.number`. From there, a batch without gaps steps
-        // over a count of records; one with compaction gaps compares their offsets.
-        let start = u32::try_from(known.position).unwrap_or(u32::MAX);
-        let part = BatchSlice { start, len: len - known.number.min(len), ..part };
+        // Jump to `search_start`, which is the record with the index `search_start.number`. From there, a batch without
+        // gaps steps over a count of records; one with compaction gaps compares their offsets.
+        let start = u32::try_from(search_start.position).unwrap_or(u32::MAX);
+        let part = BatchSlice { start, len: len - search_start.number.min(len), ..part };
         if part.header.is_full() {
-            part.without_first(before - known.number.min(before))
+            part.without_first(offsets_before_from - search_start.number.min(offsets_before_from))
         } else {
-            part.split(|record| record.offset() < from).1
+            let (_, from_here) = part.split(|record| record.offset() < from);
+            from_here
         }
     }
 
@@ -125,29 +125,30 @@ impl BatchSlice {
     fn split(self, mut in_front: impl FnMut(&RecordRef<'_>) -> bool) -> (BatchSlice, BatchSlice) {
         let mut records = RecordIter::new(self.bytes());
         let mut count = 0;
-        // `count` records are in front so far, and `rest` bytes follow them. `next` is the offset after the front half.
-        let mut rest = records.rest().len();
-        let mut next = self.next;
+        // `count` records are in the front half so far.
+        let mut back_bytes = records.rest().len();
+        let mut offset_after_front = self.next;
         while count < self.len
             && let Some(raw) = records.next()
         {
             let record = RecordRef { part: &self, raw };
             if !in_front(&record) {
-                next = record.offset();
+                offset_after_front = record.offset();
                 break;
             }
             count += 1;
-            rest = records.rest().len();
+            back_bytes = records.rest().len();
         }
         // Positions in a section fit in 32 bits.
-        let back_start = self.section.len() - rest;
+        let back_start = self.section.len() - back_bytes;
         let start = u32::try_from(back_start).unwrap_or(u32::MAX);
         let back = BatchSlice { start, len: self.len - count, ..self.clone() };
-        (BatchSlice { len: count, next, ..self }, back)
+        (BatchSlice { len: count, next: offset_after_front, ..self }, back)
     }
 
     /// Splits the records in two, after the first `count`.
     fn split_at(self, count: u32) -> (BatchSlice, BatchSlice) {
+        // In a batch with gaps between its offsets, only decoding the records gives the offset of the split.
         if !self.header.is_full() {
             let mut taken = 0;
             return self.split(|_| {
@@ -225,13 +226,13 @@ impl<'a> Iterator for BatchSliceIter<'a> {
     #[inline(always)]
     fn next(&mut self) -> Option<RecordRef<'a>> {
         self.left = self.left.checked_sub(1)?;
-        let before = self.records.rest().len();
+        let bytes_left_before = self.records.rest().len();
         let raw = self.records.next()?;
         let rest = self.records.rest();
         // Most records have similar sizes, so the size of this one predicts where the record `RECORDS_AHEAD` later
         // begins.
-        if let Some(soon) = rest.get((before - rest.len()).wrapping_mul(RECORDS_AHEAD)) {
-            prefetch(soon);
+        if let Some(upcoming_byte) = rest.get((bytes_left_before - rest.len()).wrapping_mul(RECORDS_AHEAD)) {
+            prefetch(upcoming_byte);
         }
         Some(RecordRef { part: self.part, raw })
     }
@@ -312,13 +313,13 @@ impl Records {
     /// Adds records of one partition after the earlier ones of that partition, so that they stay together.
     pub(crate) fn extend_partition(&mut self, other: Records) {
         let source = other.parts.first().map(|part| &part.source);
-        let last =
+        let last_of_partition =
             source.and_then(|source| self.parts.iter().rposition(|part| Arc::ptr_eq(&part.source, source)));
-        let added = other.parts.len();
+        let added_count = other.parts.len();
         self.extend(other);
         // Move the parts that were just appended to directly after the last earlier part of their partition.
-        if let Some(last) = last {
-            self.parts[last + 1..].rotate_right(added);
+        if let Some(last_of_partition) = last_of_partition {
+            self.parts[last_of_partition + 1..].rotate_right(added_count);
         }
     }
 

@@ -19,15 +19,16 @@ const RETRIES_MAX: usize = 100;
 /// Runs a step that reads the files of segments, and repeats it if they have changed meanwhile. The caller holds no
 /// lock of the log.
 pub(crate) fn retried<T>(log: &Log, mut read: impl FnMut() -> Result<T>) -> Result<T> {
-    let mut left = RETRIES_MAX;
+    let mut retries_left = RETRIES_MAX;
     loop {
         let result = read();
         let Err(error) = &result else { return result };
-        if left == 0 {
+        if retries_left == 0 {
             return result;
         }
-        left -= 1;
-        if !may_succeed_after(log, error, left == 0)? {
+        retries_left -= 1;
+        let is_last_attempt = retries_left == 0;
+        if !may_succeed_after(log, error, is_last_attempt)? {
             return result;
         }
     }

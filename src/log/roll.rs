@@ -43,15 +43,15 @@ pub(crate) fn should_roll(check: &RollCheck) -> bool {
         Some(first) => check.now_ms.saturating_sub(first),
         None => check.now_ms.saturating_sub(check.began_ms),
     };
-    let is_longer = |ms: u64| i128::from(age_ms) > i128::from(ms);
+    let is_older_than = |ms: u64| i128::from(age_ms) > i128::from(ms);
     // Roll a segment that has been active for longer than `span_ms` if the batch would extend its retention: the batch
     // is more than `span_ms` newer than the first one, or the segment has no usable timestamp and is aged by its last
     // write.
-    let is_late = |span_ms: u64| {
+    let exceeds_span = |span_ms: u64| {
         time_left(check.began_ms, span_ms, check.now_ms) < 0
-            && (is_longer(span_ms) || !is_usable(&check.max_timestamp))
+            && (is_older_than(span_ms) || !is_usable(&check.max_timestamp))
     };
-    let too_old = is_longer(check.segment_ms) || check.span_ms.is_some_and(is_late);
+    let too_old = is_older_than(check.segment_ms) || check.span_ms.is_some_and(exceeds_span);
     // An empty segment takes a batch of any size. It rolls only for full indexes or an offset overflow.
     (check.segment_bytes > 0 && (too_large || too_old)) || check.indexes_full || offset_overflow
 }

@@ -73,8 +73,13 @@ impl Segments {
         Some(LocatedSegment { segment, next_base })
     }
 
+    /// Returns the segments that may hold a part of `offsets`.
+    pub(super) fn overlapping(&self, offsets: Range<Offset>) -> Vec<LocatedSegment> {
+        self.overlapping_where(offsets, |_| true)
+    }
+
     /// Returns the segments that may hold a part of `offsets` and for which `keep` returns true.
-    pub(super) fn overlapping(
+    pub(super) fn overlapping_where(
         &self,
         offsets: Range<Offset>,
         keep: impl Fn(&Segment) -> bool,
@@ -83,11 +88,11 @@ impl Segments {
         let first = list.partition_point(|segment| segment.base() <= offsets.start).saturating_sub(1);
         let overlapping =
             list.iter().enumerate().skip(first).take_while(|(_, segment)| segment.base() < offsets.end);
-        let chosen = |(i, segment): (usize, &Arc<Segment>)| LocatedSegment {
+        let locate = |(i, segment): (usize, &Arc<Segment>)| LocatedSegment {
             segment: Arc::clone(segment),
             next_base: list.get(i + 1).map_or(Offset::MAX, |next| next.base()),
         };
-        overlapping.filter(|(_, segment)| keep(segment)).map(chosen).collect()
+        overlapping.filter(|(_, segment)| keep(segment)).map(locate).collect()
     }
 
     /// Returns `at`, or the base of the first later segment that may have a record with at least this timestamp. Uses
@@ -138,20 +143,22 @@ impl Segments {
         self.changed(&list);
     }
 
-    /// Replaces the whole list with the segments that a read-only store has found on disk. With `keeps_known`,
+    /// Replaces the whole list with the segments that a read-only store has found on disk. With `reuses_unchanged`,
     /// unchanged sealed segments are reused, with their maps and indexes.
-    pub(super) fn take_over(&self, mut found: Vec<Arc<Segment>>, keeps_known: bool) {
+    pub(super) fn take_over(&self, mut on_disk: Vec<Arc<Segment>>, reuses_unchanged: bool) {
         let mut list = self.list.write();
-        if keeps_known {
-            for segment in found.iter_mut().filter(|segment| segment.is_sealed()) {
-                let same = list.binary_search_by_key(&segment.base(), |known| known.base());
-                let same = same.ok().and_then(|same| list.get(same));
-                if let Some(same) = same.filter(|s| s.is_sealed() && s.written() == segment.written()) {
-                    *segment = Arc::clone(same);
+        if reuses_unchanged {
+            for segment in on_disk.iter_mut().filter(|segment| segment.is_sealed()) {
+                if let Ok(index) = list.binary_search_by_key(&segment.base(), |current| current.base())
+                    && let Some(current) = list.get(index)
+                    && current.is_sealed()
+                    && current.written() == segment.written()
+                {
+                    *segment = Arc::clone(current);
                 }
             }
         }
-        *list = found;
+        *list = on_disk;
         self.changed(&list);
     }
 

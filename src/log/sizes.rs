@@ -66,18 +66,22 @@ fn within_limits(config: &TopicConfig, store_scale: Option<u64>, closed_bytes: u
     let retention = &config.retention;
     let hold = &config.retention.hold;
     // A hold can keep much more than `retention.bytes`. Segments sized by that setting alone would split the held
-    // records into thousands of files. So `of_held` is a size that grows with the log, and `retention.bytes` does not
-    // push segments below it.
-    let hold_parts = if BufferBounds::of(config).is_some() { BUFFER_PARTS } else { FINE_PARTS };
-    let of_held =
-        (closed_bytes / PARTS).max(WORTH_CLOSING).min(hold.max_bytes.unwrap_or(u64::MAX) / hold_parts);
-    let of_held = if hold.groups.is_empty() { 0 } else { of_held };
+    // records into thousands of files. So with a hold, `retention.bytes` does not push segments below a minimum that
+    // grows with the log.
+    let min_bytes_for_hold = if hold.groups.is_empty() {
+        0
+    } else {
+        let hold_parts = if BufferBounds::of(config).is_some() { BUFFER_PARTS } else { FINE_PARTS };
+        let share_of_log = (closed_bytes / PARTS).max(WORTH_CLOSING);
+        let share_of_hold = hold.max_bytes.unwrap_or(u64::MAX) / hold_parts;
+        share_of_log.min(share_of_hold)
+    };
     let mut largest = config.segment_bytes;
     let mut limit_to = |bytes: u64| largest = largest.min(bytes.max(BYTES_MIN));
     if config.cleanup.delete
         && let Some(bytes) = retention.bytes
     {
-        limit_to((bytes / PARTS).max(of_held));
+        limit_to((bytes / PARTS).max(min_bytes_for_hold));
     }
     if config.cleanup.delete
         && let Some(bytes) = hold.max_bytes
@@ -194,9 +198,10 @@ impl LogCore {
         };
         // Jobs may exceed the limit of a store by less than they may exceed that of a queue. So for the size of its
         // segments, a queue counts as at most half of the store.
-        let of_store = self.env.quota.scale().map_or(u64::MAX, |scale| scale / 2);
-        let of_queue = config.retention.queue_bytes.map(|limit| queue_segment_bytes(limit.min(of_store)));
-        RollLimits { bytes: bytes.min(of_queue.unwrap_or(bytes)), span_ms: span_ms(config) }
+        let half_of_store = self.env.quota.scale().map_or(u64::MAX, |scale| scale / 2);
+        let queue_cap_bytes =
+            config.retention.queue_bytes.map(|limit| queue_segment_bytes(limit.min(half_of_store)));
+        RollLimits { bytes: bytes.min(queue_cap_bytes.unwrap_or(bytes)), span_ms: span_ms(config) }
     }
 
     /// Returns the store's size limit from which the size of segments is derived.

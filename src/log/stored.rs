@@ -54,16 +54,18 @@ impl StoredBatches {
         let mut total = 0;
         for run in self.batches.chunk_by(StoredBatch::is_followed_by) {
             // A run is a sequence of batches that are adjacent in one mapped file.
-            let (Some(first), len) = (run.first(), run.iter().map(StoredBatch::size).sum::<u64>()) else {
-                continue;
-            };
+            let Some(first) = run.first() else { continue };
+            let len: u64 = run.iter().map(StoredBatch::size).sum();
             let range = first.position..first.position + len;
-            // Write normally whatever `sendfile` has not sent of this contiguous run.
-            let mut sent = first.file.as_ref().map_or(0, |file| file.0.send(range, target));
+            // Send as much of the run as possible with `sendfile`, and write the remainder normally.
+            let mut bytes_to_skip = match &first.file {
+                Some(SharedFile(file)) => file.send(range, target),
+                None => 0,
+            };
             for batch in run {
-                let rest = usize::try_from(sent).ok().and_then(|sent| batch.bytes().get(sent..));
-                target.write_bytes(rest.unwrap_or_default())?;
-                sent = sent.saturating_sub(batch.size());
+                let unsent = usize::try_from(bytes_to_skip).ok().and_then(|skip| batch.bytes().get(skip..));
+                target.write_bytes(unsent.unwrap_or_default())?;
+                bytes_to_skip = bytes_to_skip.saturating_sub(batch.size());
             }
             total += len;
         }

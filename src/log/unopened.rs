@@ -24,22 +24,22 @@ impl UnopenedStats {
         // Unreadable files are not reported here, but when the partition is opened.
         let hints = hints.now(env)?;
         let marks = Marks::read(env.storage.as_ref(), dir, &hints, Listing::Once)?;
-        let logs = marks.live_logs();
+        let log_files = marks.live_logs();
         let log_start = marks.log_start();
         // After a crash, the base of an empty last segment may be beyond the real end of the log, so it is ignored.
         let may_have_crashed = hints.is_created_here && !hints.clean;
-        let last = logs.iter().rfind(|(_, len)| *len > 0 || !may_have_crashed);
+        let last = log_files.iter().rfind(|(_, len)| *len > 0 || !may_have_crashed);
         let last_base = last.map(|(base, _)| *base);
         // The writer may have preallocated the last segment, so its committed position counts, and not its length.
-        let used = |(base, len): &(Offset, u64)| match marks.committed {
+        let used_bytes = |(base, len): &(Offset, u64)| match marks.committed {
             Some(committed) if committed.segment_base == *base => (*len).min(committed.position.into()),
             _ => *len,
         };
         Ok(UnopenedStats {
             log_start,
             log_end: marks.proven_end.max(last_base).unwrap_or(0).max(log_start),
-            segments: logs.len() as u64,
-            bytes: logs.iter().map(used).sum(),
+            segments: log_files.len() as u64,
+            bytes: log_files.iter().map(used_bytes).sum(),
         })
     }
 }

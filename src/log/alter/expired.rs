@@ -16,8 +16,12 @@ use crate::log::age::{AgeBasis, is_plausible};
 use crate::log::retention::RetentionDecision;
 use crate::log::retention::log_start::{LogStartMove, RetentionInput};
 use crate::log::sizes::{largest_bytes, span_ms};
+use crate::segment::Segment;
 use crate::sync::Arc;
 use crate::types::Offset;
+
+/// Stands for an offset that is not inside the segment. It is below every log start.
+const NOT_INSIDE: Offset = -1;
 
 impl Log {
     /// If a segment spans more time than `config` allows, returns for how many milliseconds its records may stay after
@@ -39,18 +43,20 @@ impl Log {
 
     /// Plans what retention removes now: whole segments, and the first records of the next one.
     pub(crate) fn plan_retention(self: &Arc<Self>, input: &RetentionInput) -> Result<Option<LogStartMove>> {
-        let whole = self.retention().plan(input)?;
+        let whole_segments = self.retention().plan(input)?;
         if self.retention().is_worth_closing(input.rules.released) {
             // Only a closed segment can be released as a whole while records are appended.
             self.retention().close_before_deleting(input.rules.released)?;
         }
         // Take the furthest new log start: that of the whole segments, or one inside the next segment by age or by
-        // size. The -1 for "not inside the segment" never wins.
-        let plan = match self.expired_inside(input).map(|(to, _)| to).max(self.excess_inside(input)) {
-            Some(to) if to > whole.map_or(self.log_start(), |whole| whole.to) => {
+        // size.
+        let start_by_age = self.expired_inside(input).map(|(to, _)| to);
+        let start_by_size = self.excess_inside(input);
+        let plan = match start_by_age.max(start_by_size) {
+            Some(to) if to > whole_segments.map_or(self.log_start(), |whole_segments| whole_segments.to) => {
                 Some(self.retention().plan_to(to)?)
             }
-            _ => whole,
+            _ => whole_segments,
         };
         Ok(plan.map(|plan| plan.despite(input.rules.held.as_ref())))
     }
@@ -64,35 +70,26 @@ impl Log {
             return None;
         }
         let limit = rules.retention_bytes?;
-        // The decisions end with the first segment that retention keeps, so `at` is its index.
-        let at = self.retention().decide(input, false).ok()?.len().checked_sub(1)?;
-        let segment = input.segments.get(at)?;
-        let view = input.views.get(at)?;
+        let kept_index = self.retention().decide_up_to_first_kept(input).ok()?.len().checked_sub(1)?;
+        let segment = input.segments.get(kept_index)?;
+        let view = input.views.get(kept_index)?;
         if !Log::is_oversized(&self.config(), view.bytes) || rules.high_watermark < view.end {
             return None;
         }
-        let total: u64 = input.views.iter().skip(at).map(|view| view.bytes).sum();
-        // Binary search for the first batch that must stay so that at least `bytes` remain.
-        let first_within = |bytes: u64| {
-            let excess = total.saturating_sub(bytes);
-            let mut low = view.base;
-            let mut high = view.end;
-            while low < high {
-                let middle = low + (high - low) / 2;
-                match segment.find(middle).ok()? {
-                    Some(batch) if batch.position + batch.header.size() as u64 <= excess => low = middle + 1,
-                    _ => high = middle,
-                }
-            }
-            Some(low)
-        };
-        let mut to = first_within(limit)?;
+        let total: u64 = input.views.iter().skip(kept_index).map(|view| view.bytes).sum();
+        // Returns the first offset that must stay so that at least `bytes` remain in the log.
+        let first_within =
+            |bytes: u64| first_offset_beyond(segment, view.base..view.end, total.saturating_sub(bytes));
+        let mut new_start = first_within(limit)?;
         if let Some(held) = &rules.held {
-            // A hold keeps the records from its group's position on, but only within its own size limit. Without a
-            // limit, -1 leaves the position alone to decide.
-            to = to.min(held.position.max(held.max_bytes.map_or(Some(-1), first_within)?));
+            // A hold keeps the records from its group's position on, but only within its own size limit.
+            let first_held = match held.max_bytes {
+                Some(max_bytes) => held.position.max(first_within(max_bytes)?),
+                None => held.position,
+            };
+            new_start = new_start.min(first_held);
         }
-        Some(if (view.base + 1..view.end).contains(&to) { to } else { -1 })
+        Some(if (view.base + 1..view.end).contains(&new_start) { new_start } else { NOT_INSIDE })
     }
 
     /// Applies `retention.ms` inside the oldest segment that retention keeps, if that spans too much time. Returns the
@@ -103,23 +100,23 @@ impl Log {
         if !rules.delete {
             return None;
         }
-        let ms = rules.retention_ms?;
-        let decisions = self.retention().decide(input, false).ok()?;
-        // The decisions end with the first segment that retention keeps, so `at` is its index.
-        let at = decisions.len().checked_sub(1)?;
-        let decision = decisions.get(at)?;
-        let segment = input.segments.get(at)?;
-        let view = input.views.get(at)?;
+        let retention_ms = rules.retention_ms?;
+        let decisions = self.retention().decide_up_to_first_kept(input).ok()?;
+        let kept_index = decisions.len().checked_sub(1)?;
+        let decision = decisions.get(kept_index)?;
+        let segment = input.segments.get(kept_index)?;
+        let view = input.views.get(kept_index)?;
         let stamp = decision.stamp.filter(|stamp| stamp.by == AgeBasis::Records)?;
-        let first = segment.first_timestamp().ok()?.filter(|first| is_plausible(*first, rules.now_ms))?;
+        let first_ms =
+            segment.first_timestamp().ok()?.filter(|first_ms| is_plausible(*first_ms, rules.now_ms))?;
         // The search below compares raw timestamps, which are too low if the clock was set back when they were taken.
-        if self.env.restored_time(first) != first {
+        if self.env.restored_time(first_ms) != first_ms {
             return None;
         }
         // Use `began_ms` only from this run. For an older segment it is an estimate that assumes the current settings.
         let began = segment.began_ms().filter(|began| *began >= self.env.opened_ms);
-        let first = began.map_or(first, |began| began.max(first));
-        let slack = Log::expiry_slack_ms(&self.config(), first..stamp.ms, segment.modified_ms().ok()?)?;
+        let first_ms = began.map_or(first_ms, |began| began.max(first_ms));
+        let slack_ms = Log::expiry_slack_ms(&self.config(), first_ms..stamp.ms, segment.modified_ms().ok()?)?;
         if decision.fate != RetentionDecision::Young {
             return None;
         }
@@ -129,14 +126,33 @@ impl Log {
                 self.find_time(rules.now_ms.saturating_sub_unsigned(ms), IsolationLevel::ReadUncommitted);
             found.ok().map(|found| found.map_or(view.end, |(offset, _)| offset))
         };
-        let mut to = first_within(ms)?;
+        let mut new_start = first_within(retention_ms)?;
         if let Some(held) = &rules.held {
-            // A hold keeps the records from its group's position on, but only within its own age limit. Without a
-            // limit, -1 leaves the position alone to decide.
-            to = to.min(held.position.max(held.max_ms.map_or(Some(-1), first_within)?));
+            // A hold keeps the records from its group's position on, but only within its own age limit.
+            let first_held = match held.max_ms {
+                Some(max_ms) => held.position.max(first_within(max_ms)?),
+                None => held.position,
+            };
+            new_start = new_start.min(first_held);
         }
         // An offset outside of this segment is left to the retention of whole segments.
-        let to = if (view.base + 1..view.end).contains(&to) { to } else { -1 };
-        Some((to, rules.now_ms.saturating_add_unsigned(slack)))
+        let new_start = if (view.base + 1..view.end).contains(&new_start) { new_start } else { NOT_INSIDE };
+        let next_check_ms = rules.now_ms.saturating_add_unsigned(slack_ms);
+        Some((new_start, next_check_ms))
     }
+}
+
+/// Binary search for the first of `offsets` whose batch does not lie within the first `excess_bytes` of the segment.
+/// Returns the end of `offsets` if there is none, and `None` if the segment cannot be read.
+fn first_offset_beyond(segment: &Segment, offsets: Range<Offset>, excess_bytes: u64) -> Option<Offset> {
+    let mut low = offsets.start;
+    let mut high = offsets.end;
+    while low < high {
+        let middle = low + (high - low) / 2;
+        match segment.find(middle).ok()? {
+            Some(batch) if batch.position + batch.header.size() as u64 <= excess_bytes => low = middle + 1,
+            _ => high = middle,
+        }
+    }
+    Some(low)
 }

@@ -50,7 +50,7 @@ impl Space<'_> {
     /// Records the slowest group after retention has deleted what it can, and reports or clears a stall. Returns the
     /// time until the next check, if the queue still has no capacity for a refused sender.
     pub(crate) fn note_holder(&self, held: Option<&Held>) -> Option<Duration> {
-        let Some((max_bytes, held)) = self.log.queue_bytes().zip(held) else {
+        let (Some(max_bytes), Some(held)) = (self.log.queue_bytes(), held) else {
             // The log is no queue, or no group holds it. Reporting `Ok` clears an earlier stall.
             self.log.report(Work::Queue, &Ok(()));
             return None;
@@ -64,7 +64,7 @@ impl Space<'_> {
         }
 
         let mut stall = self.log.demand.stall.lock();
-        let has_moved = stall.holder.as_ref().is_some_and(|before| *before != holder);
+        let has_moved = stall.holder.as_ref().is_some_and(|previous_holder| *previous_holder != holder);
         if !lacks_capacity {
             stall.since = None;
         } else if has_moved {

@@ -56,7 +56,7 @@ impl Space<'_> {
     /// Wakes the waiting senders if the request of the first one in this log fits now.
     pub(super) fn wake_first_if_it_fits(&self) {
         let senders = &self.log.env.senders;
-        if !senders.any.load(Ordering::SeqCst) || self.log.check_process().is_err() {
+        if !senders.has_waiters.load(Ordering::SeqCst) || self.log.check_process().is_err() {
             return;
         }
         let Some(first) = self.log.demand.requests.0.lock().first().copied() else { return };
@@ -73,7 +73,7 @@ pub(crate) struct CapacityWait {
     timeout: Duration,
     is_of_task: bool,
     /// Whether the timeout has expired, so that the current attempt is the last one.
-    is_over: AtomicBool,
+    is_timed_out: AtomicBool,
     /// Set when it first has to wait.
     waiter: OnceLock<Arc<Waiter>>,
 }
@@ -100,14 +100,19 @@ struct WaiterState {
 
 impl CapacityWait {
     pub(crate) fn of_thread(timeout: Duration) -> CapacityWait {
-        let is_over = AtomicBool::new(timeout.is_zero());
-        CapacityWait { timeout, is_of_task: false, is_over, waiter: OnceLock::new() }
+        let is_timed_out = AtomicBool::new(timeout.is_zero());
+        CapacityWait { timeout, is_of_task: false, is_timed_out, waiter: OnceLock::new() }
     }
 
     /// Creates the wait of an async task. Even with a timeout of zero, it gives maintenance one chance to delete what
     /// was read.
     pub(crate) fn of_task(timeout: Duration) -> CapacityWait {
-        CapacityWait { timeout, is_of_task: true, is_over: AtomicBool::new(false), waiter: OnceLock::new() }
+        CapacityWait {
+            timeout,
+            is_of_task: true,
+            is_timed_out: AtomicBool::new(false),
+            waiter: OnceLock::new(),
+        }
     }
 
     pub(crate) fn is_of_task(&self) -> bool {
@@ -121,12 +126,12 @@ impl CapacityWait {
     /// Registers the sender as waiting for `bytes` in a log, unless it already is. Returns false if its timeout has
     /// expired.
     pub(super) fn join(&self, log: &Arc<Log>, bytes: u64) -> bool {
-        if self.is_over.load(Ordering::Relaxed) {
+        if self.is_timed_out.load(Ordering::Relaxed) {
             return false;
         }
         let waiter = self.waiter.get_or_init(|| log.env.senders.add(log, self.is_of_task));
         let mut state = waiter.state.lock();
-        if state.needs.iter().any(|(known, _)| Arc::ptr_eq(known, log)) {
+        if state.needs.iter().any(|(waited_log, _)| Arc::ptr_eq(waited_log, log)) {
             return true;
         }
         state.needs.push((Arc::clone(log), bytes));
@@ -138,7 +143,7 @@ impl CapacityWait {
     /// Stops waiting for a log, because waiting cannot help there.
     pub(crate) fn leave(&self, log: &Arc<Log>) {
         let Some(waiter) = self.waiter.get() else { return };
-        waiter.state.lock().needs.retain(|(known, _)| !Arc::ptr_eq(known, log));
+        waiter.state.lock().needs.retain(|(waited_log, _)| !Arc::ptr_eq(waited_log, log));
         log.demand.requests.remove(waiter.number);
     }
 
@@ -180,7 +185,7 @@ impl CapacityWait {
 
     fn waiter_with_needs(&self) -> Option<&Arc<Waiter>> {
         let waiter = self.waiter.get()?;
-        if self.is_over.load(Ordering::Relaxed) || waiter.state.lock().needs.is_empty() {
+        if self.is_timed_out.load(Ordering::Relaxed) || waiter.state.lock().needs.is_empty() {
             return None;
         }
         Some(waiter)
@@ -195,7 +200,7 @@ impl CapacityWait {
 
     fn check_timeout(&self) {
         if self.waiter.get().is_some_and(|waiter| waiter.began.elapsed() >= self.timeout) {
-            self.is_over.store(true, Ordering::Relaxed);
+            self.is_timed_out.store(true, Ordering::Relaxed);
         }
     }
 }
@@ -230,7 +235,7 @@ impl Waiter {
 #[derive(Debug, Default)]
 pub(crate) struct WaitingSenders {
     waiters: Mutex<Vec<Arc<Waiter>>>,
-    any: AtomicBool,
+    has_waiters: AtomicBool,
     next_number: AtomicU64,
     has_own_positions: AtomicBool,
 }
@@ -252,18 +257,18 @@ impl WaitingSenders {
         });
         let mut waiters = self.waiters.lock();
         waiters.push(Arc::clone(&waiter));
-        self.any.store(true, Ordering::SeqCst);
+        self.has_waiters.store(true, Ordering::SeqCst);
         waiter
     }
 
     fn remove(&self, waiter: &Arc<Waiter>) {
         let mut waiters = self.waiters.lock();
         waiters.retain(|other| !Arc::ptr_eq(other, waiter));
-        self.any.store(!waiters.is_empty(), Ordering::SeqCst);
+        self.has_waiters.store(!waiters.is_empty(), Ordering::SeqCst);
     }
 
     fn all(&self) -> Vec<Arc<Waiter>> {
-        if self.any.load(Ordering::SeqCst) { self.waiters.lock().clone() } else { Vec::new() }
+        if self.has_waiters.load(Ordering::SeqCst) { self.waiters.lock().clone() } else { Vec::new() }
     }
 
     /// Makes all waiters retry: wakes threads, and schedules maintenance for tasks. Calls no user code.
@@ -294,19 +299,19 @@ impl WaitingSenders {
     pub(crate) fn serve_tasks(&self) {
         let mut tasks = self.all();
         tasks.retain(|waiter| waiter.state.lock().due.take().is_some());
-        let mut needs: Vec<(Arc<Log>, u64)> = Vec::new();
+        let mut total_needs: Vec<(Arc<Log>, u64)> = Vec::new();
         for task in &tasks {
-            let own = task.state.lock().needs.clone();
-            for (log, bytes) in own {
-                match needs.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &log)) {
+            let task_needs = task.state.lock().needs.clone();
+            for (log, bytes) in task_needs {
+                match total_needs.iter_mut().find(|(counted_log, _)| Arc::ptr_eq(counted_log, &log)) {
                     Some((_, total)) => *total += bytes,
-                    None => needs.push((log, bytes)),
+                    None => total_needs.push((log, bytes)),
                 }
             }
         }
-        for (log, bytes) in needs {
-            // `true`: the senders wait, so the queue may be synced for them.
-            log.space().free_space(bytes, true);
+        for (log, bytes) in total_needs {
+            let sender_waits = true;
+            log.space().free_space(bytes, sender_waits);
         }
         for task in tasks {
             task.notify.notify();

@@ -51,13 +51,14 @@ impl Compactor<'_> {
     #[cfg(any(feature = "events", feature = "encryption"))]
     pub(crate) fn erase(&self, call: &'static str, offsets: &[Offset]) -> Result<()> {
         callback::check_outside(call)?;
-        let before = self.log.log_start();
+        let log_start = self.log.log_start();
         // The first segment can still store records below the log start. The rewrite must reach those too.
-        let has_deleted =
-            !self.log.env.is_read_only() && self.log.segments.first_base().is_some_and(|base| base < before);
-        let last_deleted = if has_deleted { Some(before - 1) } else { None };
-        if let Some(last) = offsets.last().copied().max(last_deleted) {
-            self.change(Change::Erase(Erased { before, offsets }), last, &AT_ONCE)?;
+        let stores_deleted_records = !self.log.env.is_read_only()
+            && self.log.segments.first_base().is_some_and(|base| base < log_start);
+        let last_deleted = if stores_deleted_records { Some(log_start - 1) } else { None };
+        // `None` is less than any offset, so there is no rewrite only if both are missing.
+        if let Some(last_to_erase) = offsets.last().copied().max(last_deleted) {
+            self.change(Change::Erase(Erased { before: log_start, offsets }), last_to_erase, &AT_ONCE)?;
         }
         {
             let _frozen = self.log.env.freeze_clock();
@@ -125,7 +126,7 @@ impl Compactor<'_> {
         self.log.check_writable()?;
         let config = self.log.config();
         let now = self.log.env.checked_now();
-        let mut closed = self.closed(&config, now, true)?;
+        let mut closed = self.closed_segments(&config, now, super::SegmentDetail::ForPass)?;
         closed.keep_synced(self.log);
         let aborted = self.log.producers.aborted_in(self.log.log_start()..closed.active_base)?;
         let producers = self.log.producers.last_of_each(closed.active_base)?;
@@ -150,16 +151,12 @@ impl Compactor<'_> {
         });
         for group in groups {
             let base = pass.closed.infos.get(group.start).map_or(0, |info| info.base);
-            let bases = base..pass.closed.next_base(group.end - 1);
-            let has_one_of = |offsets: &[Offset]| {
-                let first = offsets.get(offsets.partition_point(|offset| *offset < base));
-                first.is_some_and(|offset| bases.contains(offset))
-            };
+            let group_offsets = base..pass.closed.next_base(group.end - 1);
             let is_affected = match change {
-                Change::Remove(offsets) => has_one_of(offsets),
+                Change::Remove(offsets) => has_any_in(offsets, &group_offsets),
                 #[cfg(any(feature = "events", feature = "encryption"))]
                 Change::Erase(Erased { before, offsets }) => {
-                    has_one_of(offsets) || pass.has_records_before(group.clone(), before)?
+                    has_any_in(offsets, &group_offsets) || pass.has_records_before(group.clone(), before)?
                 }
                 #[cfg(feature = "encryption")]
                 Change::Encrypt(cipher) => pass.has_old_keys(group.clone(), cipher)?,
@@ -172,17 +169,22 @@ impl Compactor<'_> {
                 self.log.key_index().begin_erasure()?;
             }
             // The transaction index of a segment has the transactions whose markers are in it.
-            let markers = aborted.iter().filter(|txn| bases.contains(&txn.last_offset));
+            let markers = aborted.iter().filter(|txn| group_offsets.contains(&txn.last_offset));
             let mut transactions = TransactionTracker::with_kept(markers.copied().collect());
-            // The 0 is the horizon for tombstones of old formats, which a change does not use.
-            let rewritten = pass.rewrite_group(group.clone(), &mut filter, &mut transactions, 0);
-            // `needed_to` is 0: the removal does not depend on later records that replace the removed ones.
+            // A change expires no tombstones, and its removals do not depend on later records that replace them.
+            let legacy_horizon_ms = 0;
+            let needed_to = 0;
+            let rewritten =
+                pass.rewrite_group(group.clone(), &mut filter, &mut transactions, legacy_horizon_ms);
             rewritten
-                .and_then(|rewritten| pass.exchange(group, rewritten, 0))
+                .and_then(|rewritten| pass.exchange(group, rewritten, needed_to))
                 .inspect_err(|_| pass.discard(base))?;
             #[cfg(any(feature = "events", feature = "encryption"))]
             if let Change::Erase(Erased { before, offsets }) = change {
-                let is_erased = |at| at < before || bases.contains(&at) && offsets.binary_search(&at).is_ok();
+                let is_erased = |offset| {
+                    offset < before
+                        || group_offsets.contains(&offset) && offsets.binary_search(&offset).is_ok()
+                };
                 self.log.key_index().erase_recent(&is_erased);
             }
             // The progress file is only valid for one count of swaps, so save it again.
@@ -194,13 +196,20 @@ impl Compactor<'_> {
     }
 }
 
+/// Returns true if one of the sorted `offsets` lies in `range`.
+fn has_any_in(offsets: &[Offset], range: &std::ops::Range<Offset>) -> bool {
+    let first_candidate = offsets.get(offsets.partition_point(|offset| *offset < range.start));
+    first_candidate.is_some_and(|offset| range.contains(offset))
+}
+
 #[cfg(any(feature = "events", feature = "encryption"))]
 impl CompactionPass<'_> {
     /// Returns `true` if these segments have a record before an offset.
     fn has_records_before(&self, group: Range<usize>, before: Offset) -> Result<bool> {
         for index in group {
-            let Some(segment) = self.closed.segments.get(index).filter(|one| one.base() < before) else {
-                break;
+            let segment = match self.closed.segments.get(index) {
+                Some(segment) if segment.base() < before => segment,
+                _ => break,
             };
             let mut source = BatchReader::open(segment, self.closed.next_base(index), segment.base())?;
             while let Some(batch) = source.next()? {

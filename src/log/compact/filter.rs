@@ -176,34 +176,33 @@ impl<'r> Filter<'r> {
         let is_own_commit = marker == Some(ControlType::Commit) && is_for_transactions(header.producer_id);
         // Obsolete data is dropped at once. An obsolete marker stays until its delete horizon has passed, except for a
         // commit marker of this crate under `drops_commits`.
-        let is_dropped = is_obsolete
-            && (!header.is_control() || horizon_passed || self.rules.drops_commits && is_own_commit);
-        // `stays_empty`: if no record remains, the batch is kept as a bare header instead of being dropped. That is
-        // needed if the header has the last state of its producer, or if it marks the end of the log (only in format
-        // 2).
-        let stays_empty = self.is_last_of_producer(header)
+        let may_drop_marker = horizon_passed || self.rules.drops_commits && is_own_commit;
+        let is_dropped = is_obsolete && (!header.is_control() || may_drop_marker);
+        // If no record remains, the batch is kept as a bare header if that has the last state of its producer, or if it
+        // marks the end of the log (only in format 2).
+        let keeps_header = self.is_last_of_producer(header)
             || header.next_offset() == self.rules.high_watermark && !header.is_legacy();
         self.counted.read += u64::from(header.count.unsigned_abs());
         if is_dropped {
-            return Ok(if stays_empty {
+            return Ok(if keeps_header {
                 FilterOutcome::Emptied(empty_batch(header))
             } else {
                 FilterOutcome::Dropped
             });
         }
         // Decide for each record whether it stays.
-        let mut kept = 0_u32;
-        let mut tombstone = false;
+        let mut kept_count = 0_u32;
+        let mut keeps_tombstone = false;
         self.stays.clear();
         for record in RecordIter::new(section) {
             let stays = self.keeps(batch, &record);
-            kept += u32::from(stays);
-            tombstone |= stays && record.value.is_none();
+            kept_count += u32::from(stays);
+            keeps_tombstone |= stays && record.value.is_none();
             self.stays.push(stays);
         }
-        self.counted.kept += u64::from(kept);
-        if kept == 0 {
-            return Ok(if stays_empty {
+        self.counted.kept += u64::from(kept_count);
+        if kept_count == 0 {
+            return Ok(if keeps_header {
                 FilterOutcome::Emptied(empty_batch(header))
             } else {
                 FilterOutcome::Dropped
@@ -213,7 +212,7 @@ impl<'r> Filter<'r> {
         // one sets it.
         let needs_horizon = !header.is_legacy()
             && header.delete_horizon().is_none()
-            && (tombstone || is_obsolete && header.is_control());
+            && (keeps_tombstone || is_obsolete && header.is_control());
         let horizon = if needs_horizon {
             Some(self.rules.now_ms.saturating_add(self.rules.delete_retention_ms))
         } else {
@@ -221,14 +220,14 @@ impl<'r> Filter<'r> {
         };
         // Schedule the pass that removes the tombstones. Those after the end of the map are left to a later pass.
         if let Some(horizon) = horizon
-            && tombstone
+            && keeps_tombstone
             && header.last_offset() <= self.rules.map.latest()
         {
             let recheck_ms = self.rules.now_ms.saturating_add(self.rules.delete_retention_ms.max(RECHECK_MS));
             // A tombstone that remains after its horizon is needed for another partition, so it is checked again later.
             self.first_horizon = self.first_horizon.min(if horizon_passed { recheck_ms } else { horizon });
         }
-        if kept == header.count.unsigned_abs() && !needs_horizon {
+        if kept_count == header.count.unsigned_abs() && !needs_horizon {
             return Ok(FilterOutcome::Copied);
         }
         Ok(FilterOutcome::Rewritten(self.rewrite(batch, horizon)?))
@@ -240,7 +239,8 @@ impl<'r> Filter<'r> {
         self.stays.clear();
         self.stays.extend(RecordIter::new(batch.section).map(|record| {
             let offset = header.base_offset + Offset::from(record.offset_delta);
-            header.is_control() || offset >= erased.before && erased.offsets.binary_search(&offset).is_err()
+            let is_erased = || offset < erased.before || erased.offsets.binary_search(&offset).is_ok();
+            header.is_control() || !is_erased()
         }));
         if self.stays.iter().all(|stays| *stays) {
             return Ok(FilterOutcome::Copied);

@@ -66,15 +66,15 @@ pub(crate) struct OffsetMap {
 impl OffsetMap {
     /// Creates a map that grows up to `bytes`, for the keys of this many records.
     pub(crate) fn new(bytes: usize, records: u64) -> OffsetMap {
-        let slots = (bytes / ENTRY_BYTES).max(2);
+        let slot_count = (bytes / ENTRY_BYTES).max(2);
         let records = usize::try_from(records).unwrap_or(usize::MAX);
-        let tables = (slots.min(records) / TABLE_SLOTS_MIN).clamp(1, TABLES_MAX);
+        let table_count = (slot_count.min(records) / TABLE_SLOTS_MIN).clamp(1, TABLES_MAX);
         let mut secret = [0; 16];
         // If this fails, the secret stays zero: the hash still works, but is predictable.
         let _ = getrandom::fill(&mut secret);
         OffsetMap {
-            tables: (0..tables).map(|_| Table::default()).collect(),
-            slots_max: slots / tables,
+            tables: (0..table_count).map(|_| Table::default()).collect(),
+            slots_max: slot_count / table_count,
             is_full: false,
             hasher: SipHasher24::new_with_key(&secret),
             latest: -1,
@@ -131,8 +131,8 @@ impl OffsetMap {
 
     #[inline]
     fn put_entry(&mut self, entry: Entry) -> bool {
-        let at = self.table_of(entry.hash);
-        let table = &mut self.tables[at];
+        let table_index = self.table_of(entry.hash);
+        let table = &mut self.tables[table_index];
         if self.is_full || !table.ensure_capacity(self.slots_max) {
             self.is_full = true;
             return false;
@@ -222,8 +222,8 @@ impl Table {
             page[0] = 0;
         }
         let old = std::mem::replace(self, Table { slots: larger, len: 0 });
-        for at in 0..old.capacity() {
-            if let Some(entry) = old.slot(at) {
+        for slot_index in 0..old.capacity() {
+            if let Some(entry) = old.slot(slot_index) {
                 self.put(entry);
             }
         }
@@ -233,20 +233,21 @@ impl Table {
     /// Inserts or replaces an entry. Returns the previous offset of the key.
     #[inline]
     fn put(&mut self, entry: Entry) -> Option<Offset> {
-        let at = self.find_slot(entry.hash);
-        let before = self.slot(at);
+        let slot_index = self.find_slot(entry.hash);
+        let previous_entry = self.slot(slot_index);
         // View the bytes as words of 8 bytes, and those as slots. The offset is stored plus one, because 0 marks a free
         // slot.
         let slots: &mut [Slot] = self.slots.as_chunks_mut().0.as_chunks_mut().0;
-        *slots.get_mut(at)? = [entry.hash[0], entry.hash[1], entry.offset as u64 + 1].map(u64::to_ne_bytes);
-        self.len += usize::from(before.is_none());
-        Some(before?.offset)
+        *slots.get_mut(slot_index)? =
+            [entry.hash[0], entry.hash[1], entry.offset as u64 + 1].map(u64::to_ne_bytes);
+        self.len += usize::from(previous_entry.is_none());
+        Some(previous_entry?.offset)
     }
 
     /// Returns `None` for a free slot.
     #[inline]
-    fn slot(&self, at: usize) -> Option<Entry> {
-        entry_in(self.slots().get(at)?)
+    fn slot(&self, slot_index: usize) -> Option<Entry> {
+        entry_in(self.slots().get(slot_index)?)
     }
 
     #[inline]
@@ -264,11 +265,11 @@ impl Table {
     #[inline]
     fn find_slot(&self, hash: [u64; 2]) -> usize {
         let slots = self.slots();
-        let mut at = self.home_slot(hash);
-        while slots.get(at).and_then(entry_in).is_some_and(|entry| entry.hash != hash) {
-            at = if at + 1 == slots.len() { 0 } else { at + 1 };
+        let mut slot_index = self.home_slot(hash);
+        while slots.get(slot_index).and_then(entry_in).is_some_and(|entry| entry.hash != hash) {
+            slot_index = if slot_index + 1 == slots.len() { 0 } else { slot_index + 1 };
         }
-        at
+        slot_index
     }
 }
 

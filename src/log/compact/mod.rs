@@ -118,7 +118,7 @@ pub(crate) struct CompactionState {
     /// The content of `logstead-progress`. `None` until the file was read or a pass has set it.
     progress: Mutex<Option<Box<Progress>>>,
     /// The error that has made the log uncleanable, and the log start at that time.
-    given_up: Mutex<Option<(Error, Offset)>>,
+    uncleanable_by: Mutex<Option<(Error, Offset)>>,
 }
 
 impl CompactionState {
@@ -130,7 +130,7 @@ impl CompactionState {
             rewrites: AtomicU64::new(0),
             cleaned_to: AtomicI64::new(cleaned_to.unwrap_or(-1)),
             progress: Mutex::default(),
-            given_up: Mutex::default(),
+            uncleanable_by: Mutex::default(),
         };
         state.set_cleaned(cleaned);
         state
@@ -195,7 +195,7 @@ impl CompactionState {
     /// Returns the error that has made the log uncleanable, if any. It no longer applies once the log start has moved,
     /// because the damage may have been deleted.
     pub(crate) fn uncleanable(&self, log_start: Offset) -> Option<Error> {
-        self.given_up.lock().clone().filter(|(_, start)| *start == log_start).map(|(why, _)| why)
+        self.uncleanable_by.lock().clone().filter(|(_, start)| *start == log_start).map(|(why, _)| why)
     }
 
     /// Keeps passes from running, as a running one does.
@@ -213,6 +213,15 @@ impl Drop for CompactionClaim<'_> {
     fn drop(&mut self) {
         self.0.claims.fetch_sub(1, Ordering::SeqCst);
     }
+}
+
+/// How much is collected about the closed segments.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum SegmentDetail {
+    /// The sizes and timestamps that decide whether a compaction is due.
+    ForPlanning,
+    /// Also the index sizes, the generations and the directory listing, which only a pass needs.
+    ForPass,
 }
 
 /// Compacts a log, and rewrites records that are erased or get another key.
@@ -247,7 +256,7 @@ impl<'l> Compactor<'l> {
             return Ok(None);
         }
         let now = self.log.env.checked_now();
-        let closed = self.closed(&config, now, false)?;
+        let closed = self.closed_segments(&config, now, SegmentDetail::ForPlanning)?;
         Ok(Some(plan::cleanable(&self.view(&closed)?, &config, now.now_ms)))
     }
 
@@ -285,9 +294,14 @@ impl<'l> Compactor<'l> {
         })
     }
 
-    /// Collects the closed segments with the sizes and timestamps that planning needs. The index sizes, the generations
-    /// and the directory listing, which only a pass needs, are collected if `for_pass` is true.
-    fn closed(&self, config: &TopicConfig, now: CheckedTime, for_pass: bool) -> Result<ClosedSegments> {
+    /// Collects the closed segments with their sizes and timestamps.
+    fn closed_segments(
+        &self,
+        config: &TopicConfig,
+        now: CheckedTime,
+        detail: SegmentDetail,
+    ) -> Result<ClosedSegments> {
+        let for_pass = detail == SegmentDetail::ForPass;
         let log = self.log;
         let mut segments = self.log.segments.all();
         let Some(active) = segments.pop() else {
@@ -295,7 +309,7 @@ impl<'l> Compactor<'l> {
         };
         let mut files = if for_pass { log.env.storage.list(&log.dir)? } else { Vec::new() };
         sort_by(&mut files, |one, other| one.name.cmp(&other.name));
-        let len = |name: String| {
+        let listed_len = |name: String| {
             let found = files.binary_search_by(|file| file.name.cmp(&name)).ok();
             found.and_then(|at| files.get(at)).map_or(0, |file| file.len)
         };
@@ -319,8 +333,8 @@ impl<'l> Compactor<'l> {
                 info.first_timestamp = Some(ages.oldest(segment, span_ms)?);
             }
             if for_pass {
-                info.index_bytes = len(name::offset_index(info.base));
-                info.time_index_bytes = len(name::time_index(info.base));
+                info.index_bytes = listed_len(name::offset_index(info.base));
+                info.time_index_bytes = listed_len(name::time_index(info.base));
             }
             // With retention by age, only segments of one generation are merged: their ages fall into the same period
             // of `span_ms`, and come from the same source (records or file).
@@ -363,12 +377,12 @@ impl<'l> Compactor<'l> {
             Ok(report) => Ok(report),
             Err(Stopped::Cancelled | Stopped::Overtaken) => Ok(None),
             Err(Stopped::Failed(error)) => {
-                let unreadable = matches!(
+                let cannot_decompress = matches!(
                     error.kind(),
                     ErrorKind::CodecMissing { .. } | ErrorKind::UnpackedTooLarge { .. }
                 );
-                if error.is_corrupt() || unreadable {
-                    *self.log.compaction.given_up.lock() = Some((error.clone(), self.log.log_start()));
+                if error.is_corrupt() || cannot_decompress {
+                    *self.log.compaction.uncleanable_by.lock() = Some((error.clone(), self.log.log_start()));
                 }
                 Err(error)
             }
@@ -385,7 +399,7 @@ impl<'l> Compactor<'l> {
         if !config.cleanup.compact {
             return Ok(None);
         }
-        let mut closed = self.closed(&config, now, true)?;
+        let mut closed = self.closed_segments(&config, now, SegmentDetail::ForPass)?;
         // Checked after listing the segments, so the list has none that was closed by the holder of a
         // [`CompactionClaim`].
         if !options.wait && self.log.compaction.claims.load(Ordering::SeqCst) > 0 {
@@ -401,17 +415,18 @@ impl<'l> Compactor<'l> {
         }
         let mut pass = CompactionPass::new(self.log, options, config, closed, now.now_ms);
         pass.is_needed = self.is_needed;
-        // This progress is assumed for a log that only a broker has compacted. When its tombstones expire is unknown,
-        // so they are scanned for that.
-        if cleanable.cleanable_bytes == 0 && self.log.compaction.progress() == Progress::assumed(0, true) {
+        // A log that only a broker has compacted has no saved progress, and the crate has swapped none of its segments.
+        // When its tombstones expire is unknown, so they are scanned for that.
+        if cleanable.cleanable_bytes == 0 && self.log.compaction.progress() == Progress::compacted_by_broker()
+        {
             pass.find_horizon(&cleanable)?;
         }
         // There are three reasons for a pass: uncompacted segments, expired tombstones, and empty segments on a full
         // disk.
         let has_old_tombstones =
             cleanable.clean_bytes > 0 && self.log.compaction.progress().first_horizon <= now.now_ms;
-        let merges = options.is_disk_full && pass.can_merge_empty_segments(&cleanable);
-        if cleanable.cleanable_bytes == 0 && !has_old_tombstones && !merges {
+        let merges_empty_segments = options.is_disk_full && pass.can_merge_empty_segments(&cleanable);
+        if cleanable.cleanable_bytes == 0 && !has_old_tombstones && !merges_empty_segments {
             return Ok(None);
         }
         // A caller that waits wants everything compacted, so do not just resume an interrupted pass.
@@ -420,7 +435,7 @@ impl<'l> Compactor<'l> {
         }
         let began = Instant::now();
         let aborted = self.log.producers.aborted_in(self.log.log_start()..cleanable.first_uncleanable)?;
-        let producers = self.log.producers.last_of_each(pass.closed.active_base)?;
+        let last_batches = self.log.producers.last_of_each(pass.closed.active_base)?;
         let (map, map_was_full) = pass.build_offset_map(&cleanable, &aborted)?;
         let end = map.latest() + 1;
         let mut report = CompactionReport {
@@ -438,7 +453,7 @@ impl<'l> Compactor<'l> {
             map_was_full,
             time: Duration::ZERO,
         };
-        pass.rewrite(&cleanable, &map, &aborted, &producers, &mut report)?;
+        pass.rewrite(&cleanable, &map, &aborted, &last_batches, &mut report)?;
         // Recovery takes this offset for the end of the segments with gaps, so a repeated pass does not lower it.
         self.log.compaction.cleaned_to.fetch_max(end, Ordering::AcqRel);
         self.log.env.ask_for_offset_files();

@@ -111,8 +111,9 @@ impl<'o> Output<'o> {
         let indexes = self.index.end();
         write_file(name::offset_index(self.base), &indexes.offsets)?;
         write_file(name::time_index(self.base), &indexes.times)?;
-        let mut files =
-            [name::log, name::offset_index, name::time_index, name::digest].map(|of| of(self.base)).to_vec();
+        let mut files = [name::log, name::offset_index, name::time_index, name::digest]
+            .map(|name_of| name_of(self.base))
+            .to_vec();
         if !aborted.is_empty() {
             files.push(name::txn_index(self.base));
             write_file(name::txn_index(self.base), &txn_index::encoded(aborted))?;

@@ -64,9 +64,9 @@ impl ClosedSegments {
     fn files_of(&self, group: Range<usize>) -> SortedSet<String> {
         let end = self.next_base(group.end - 1);
         let infos = self.infos.get(group).unwrap_or_default();
-        let first =
+        let first_listed =
             self.files.partition_point(|(base, _)| infos.first().is_none_or(|first| *base < first.base));
-        let listed = self.files.iter().skip(first).take_while(|(base, _)| *base < end);
+        let listed = self.files.iter().skip(first_listed).take_while(|(base, _)| *base < end);
         let mut names = SortedSet::new();
         names.extend(listed.map(|(_, name)| name.clone()));
         names.extend(infos.iter().flat_map(|info| name::files_of(info.base)));
@@ -75,11 +75,11 @@ impl ClosedSegments {
 
     /// Truncates the list before the first segment whose files are not final and durable yet.
     pub(super) fn keep_synced(&mut self, log: &Log) {
-        let unfinished = log.flush.unsynced.first_unfinished();
-        let mut dirty =
-            self.segments.iter().enumerate().filter(|(_, it)| it.is_dirty() || unfinished == Some(it.base()));
-        let Some((first, base)) = dirty.next().map(|(i, segment)| (i, segment.base())) else { return };
-        self.active_base = base;
+        let first_unfinished_base = log.flush.unsynced.first_unfinished();
+        let is_unsynced =
+            |segment: &Arc<Segment>| segment.is_dirty() || first_unfinished_base == Some(segment.base());
+        let Some(first) = self.segments.iter().position(is_unsynced) else { return };
+        self.active_base = self.segments[first].base();
         self.segments.truncate(first);
         self.infos.truncate(first);
     }
@@ -94,7 +94,7 @@ pub(super) struct CompactionPass<'p> {
     now_ms: i64,
     throttle: Throttle,
     /// The base of the first segment that the pass still has to replace.
-    needs_from: Offset,
+    next_base_to_replace: Offset,
     /// See [`Filter::is_needed`].
     pub(super) is_needed: &'p dyn Fn(Offset) -> bool,
 }
@@ -122,8 +122,17 @@ impl<'p> CompactionPass<'p> {
         now_ms: i64,
     ) -> Self {
         let throttle = Throttle::new(options.bytes_per_second);
-        let needs_from = Offset::MAX;
-        CompactionPass { log, options, config, closed, now_ms, throttle, needs_from, is_needed: &|_| false }
+        let next_base_to_replace = Offset::MAX;
+        CompactionPass {
+            log,
+            options,
+            config,
+            closed,
+            now_ms,
+            throttle,
+            next_base_to_replace,
+            is_needed: &|_| false,
+        }
     }
 
     /// Splits a range of closed segments into groups, each of which is merged into one segment of at most `bytes_max`.
@@ -146,11 +155,11 @@ impl<'p> CompactionPass<'p> {
     /// Returns true if a pass would merge an empty segment of the compacted part with another one.
     pub(super) fn can_merge_empty_segments(&self, cleanable: &Cleanable) -> bool {
         let infos = &self.closed.infos;
-        let clean = infos.partition_point(|info| info.base < cleanable.first_dirty);
+        let clean_count = infos.partition_point(|info| info.base < cleanable.first_dirty);
         let has_empty = |group: &Range<usize>| {
             infos.get(group.clone()).is_some_and(|merged| merged.iter().any(|info| info.bytes == 0))
         };
-        let groups = self.groups(0..clean, cleanable.first_uncleanable, u64::MAX);
+        let groups = self.groups(0..clean_count, cleanable.first_uncleanable, u64::MAX);
         groups.iter().any(|group| group.len() > 1 && has_empty(group))
     }
 
@@ -163,8 +172,10 @@ impl<'p> CompactionPass<'p> {
             return Err(Stopped::Cancelled);
         }
         log.check_writable()?;
-        // `needs_from` is the base of the first segment that this pass still has to replace.
-        if log.log_start() > self.needs_from && log.segments.first_base() > Some(self.needs_from) {
+        // Retention has overtaken the pass if it has removed the first segment that the pass still has to replace.
+        if log.log_start() > self.next_base_to_replace
+            && log.segments.first_base() > Some(self.next_base_to_replace)
+        {
             return Err(Stopped::Overtaken);
         }
         self.throttle.take(bytes, &|| stop() || log.check_writable().is_err());
@@ -186,7 +197,8 @@ impl<'p> CompactionPass<'p> {
                 self.check_progress(batch.bytes.len() as u64)?;
             }
         }
-        self.save(cleanable.first_dirty, first_horizon, None);
+        let paused = None;
+        self.save(cleanable.first_dirty, first_horizon, paused);
         Ok(())
     }
 
@@ -197,23 +209,25 @@ impl<'p> CompactionPass<'p> {
         cleanable: &Cleanable,
         aborted: &[AbortedTxn],
     ) -> Result<(OffsetMap, bool), Stopped> {
-        let dirty =
-            cleanable.first_dirty..cleanable.paused.map_or(cleanable.first_uncleanable, |paused| paused.end);
+        // A resumed pass keeps the range of the interrupted one.
+        let dirty_end = cleanable.paused.map_or(cleanable.first_uncleanable, |paused| paused.end);
+        let dirty = cleanable.first_dirty..dirty_end;
         // If the process has a memory limit, the map takes at most an eighth of it.
         let map_bytes = self.options.map_bytes.min(crate::sys::memory_share(8));
         let mut map = OffsetMap::for_offsets(map_bytes, dirty.clone());
-        self.needs_from =
+        self.next_base_to_replace =
             self.closed.infos.get(self.first_to_rewrite(cleanable)).map_or(Offset::MAX, |info| info.base);
         let mut read_bytes = 0;
-        let gathered = self.fill(&mut map, dirty.clone(), aborted, &mut read_bytes);
-        if matches!(gathered, Err(Stopped::Cancelled)) && read_bytes >= LONG_READ_BYTES {
+        let fill_result = self.fill(&mut map, dirty.clone(), aborted, &mut read_bytes);
+        if matches!(fill_result, Err(Stopped::Cancelled)) && read_bytes >= LONG_READ_BYTES {
             // The next pass covers half of the offsets that this one has read, so that it has time left to rewrite
             // segments.
             let end = dirty.start.midpoint(map.latest()) + 1;
-            let begun = cleanable.paused.unwrap_or(Paused { end, rewritten_to: 0, first_horizon: i64::MAX });
-            self.pause(cleanable, Paused { end, ..begun });
+            let earlier_progress =
+                cleanable.paused.unwrap_or(Paused { end, rewritten_to: 0, first_horizon: i64::MAX });
+            self.pause(cleanable, Paused { end, ..earlier_progress });
         }
-        let is_full = gathered?;
+        let is_full = fill_result?;
         if is_full && map.len() == 0 {
             // The map could not take a single key, so no later pass would make progress either.
             return Err(Error::io(&self.log.dir, "compact", &std::io::ErrorKind::OutOfMemory.into()).into());
@@ -233,10 +247,10 @@ impl<'p> CompactionPass<'p> {
         let first = self.closed.infos.partition_point(|info| info.base <= dirty.start).saturating_sub(1);
         let mut transactions = TransactionTracker::new(aborted);
         for index in first..self.closed.segments.len() {
-            let Some(segment) = self.closed.segments.get(index).filter(|s| s.base() < dirty.end) else {
-                break;
+            let segment = match self.closed.segments.get(index) {
+                Some(segment) if segment.base() < dirty.end => Arc::clone(segment),
+                _ => break,
             };
-            let segment = Arc::clone(segment);
             let next_base = self.closed.next_base(index);
             let mut source = BatchReader::open(&segment, next_base, dirty.start)?;
             while let Some(batch) = source.next()?.filter(|batch| batch.header.base_offset < dirty.end) {
@@ -288,7 +302,7 @@ impl<'p> CompactionPass<'p> {
         report: &mut CompactionReport,
     ) -> Result<(), Stopped> {
         // Set up the filter. A resumed pass skips the segments that were rewritten before the interruption.
-        let first = self.first_to_rewrite(cleanable);
+        let first_index = self.first_to_rewrite(cleanable);
         let end = map.latest() + 1;
         let mut filter = Filter::new(FilterRules {
             map,
@@ -301,44 +315,49 @@ impl<'p> CompactionPass<'p> {
         });
         filter.is_needed = self.is_needed;
         filter.first_horizon = cleanable.paused.map_or(i64::MAX, |paused| paused.first_horizon);
-        let old_horizon = self.old_horizon(cleanable)?;
-        let before = self.log.compaction.progress();
-        let mut transactions = if first == 0 {
+        let legacy_horizon_ms = self.legacy_horizon_ms(cleanable)?;
+        let earlier_progress = self.log.compaction.progress();
+        let mut transactions = if first_index == 0 {
             TransactionTracker::new(aborted)
         } else {
             TransactionTracker::continuing(aborted)
         };
         let count_below_end = |closed: &ClosedSegments| closed.infos.partition_point(|info| info.base < end);
-        if self.is_space_short(first..count_below_end(&self.closed), cleanable) {
-            self.empty_replaced_segments(first, map, &mut filter, report)?;
+        if self.is_space_short(first_index..count_below_end(&self.closed), cleanable) {
+            self.empty_replaced_segments(first_index, map, &mut filter, report)?;
         }
         // Counted again, because emptying segments has merged some of them.
-        let count = count_below_end(&self.closed);
-        for group in self.groups(first..count, cleanable.first_uncleanable, u64::MAX) {
+        let end_index = count_below_end(&self.closed);
+        for group in self.groups(first_index..end_index, cleanable.first_uncleanable, u64::MAX) {
             let base = self.closed.infos.get(group.start).map_or(0, |info| info.base);
-            let rewritten = self.rewrite_group(group.clone(), &mut filter, &mut transactions, old_horizon);
+            let rewritten =
+                self.rewrite_group(group.clone(), &mut filter, &mut transactions, legacy_horizon_ms);
             let exchanged = rewritten.and_then(|rewritten| self.exchange(group.clone(), rewritten, end));
-            let new = exchanged.inspect_err(|_| self.discard(base))?;
-            self.needs_from = self.closed.next_base(group.end - 1);
-            if group.end < count {
+            let new_segment = exchanged.inspect_err(|_| self.discard(base))?;
+            self.next_base_to_replace = self.closed.next_base(group.end - 1);
+            if group.end < end_index {
                 self.pause(
                     cleanable,
-                    Paused { end, rewritten_to: self.needs_from, first_horizon: filter.first_horizon },
+                    Paused {
+                        end,
+                        rewritten_to: self.next_base_to_replace,
+                        first_horizon: filter.first_horizon,
+                    },
                 );
             }
-            let old = self.closed.infos.get(group).unwrap_or_default();
-            report.segments_before += old.len() as u64;
-            report.bytes_before += old.iter().map(|info| info.bytes).sum::<u64>();
+            let old_infos = self.closed.infos.get(group).unwrap_or_default();
+            report.segments_before += old_infos.len() as u64;
+            report.bytes_before += old_infos.iter().map(|info| info.bytes).sum::<u64>();
             report.segments_after += 1;
-            report.bytes_after += new.written();
+            report.bytes_after += new_segment.written();
             report.records_before = filter.counted.read;
             report.records_after = filter.counted.kept;
         }
         // If the pass ended inside the compacted part, the rest can have tombstones, so the earlier horizon still
         // applies.
         let is_partial = end < cleanable.first_uncleanable.min(self.log.compaction.cleaned().sparse_below);
-        let of_rest = if is_partial { before.first_horizon } else { i64::MAX };
-        let first_horizon = filter.first_horizon.min(of_rest);
+        let horizon_of_rest = if is_partial { earlier_progress.first_horizon } else { i64::MAX };
+        let first_horizon = filter.first_horizon.min(horizon_of_rest);
         let record_bytes = report.bytes_after.checked_div(report.records_after);
         let done = Progress {
             cleaned_to: end,
@@ -380,8 +399,14 @@ impl<'p> CompactionPass<'p> {
             let old = self.closed.infos.get(group.clone()).unwrap_or_default();
             let Some(base) = old.first().map(|info| info.base) else { continue };
             let old_bytes: u64 = old.iter().map(|info| info.bytes).sum();
-            // These segments have no markers and keep no record, so neither transactions nor a horizon (0) matter.
-            let rewritten = self.rewrite_group(group.clone(), filter, &mut TransactionTracker::default(), 0);
+            // These segments have no markers and keep no record, so neither transactions nor a horizon matter.
+            let legacy_horizon_ms = 0;
+            let rewritten = self.rewrite_group(
+                group.clone(),
+                filter,
+                &mut TransactionTracker::default(),
+                legacy_horizon_ms,
+            );
             let exchanged =
                 rewritten.and_then(|rewritten| self.exchange(group.clone(), rewritten, map.latest() + 1));
             let new = exchanged.inspect_err(|_| self.discard(base))?;
@@ -452,9 +477,9 @@ impl<'p> CompactionPass<'p> {
 
     /// Tombstones of the old formats have no delete horizon. They are removed from segments that were last
     /// written before the returned time, which depends on the last compacted segment.
-    fn old_horizon(&self, cleanable: &Cleanable) -> Result<i64> {
-        let clean = self.closed.infos.partition_point(|info| info.base < cleanable.first_dirty);
-        let Some(last) = clean.checked_sub(1).and_then(|last| self.closed.segments.get(last)) else {
+    fn legacy_horizon_ms(&self, cleanable: &Cleanable) -> Result<i64> {
+        let clean_count = self.closed.infos.partition_point(|info| info.base < cleanable.first_dirty);
+        let Some(last) = clean_count.checked_sub(1).and_then(|last| self.closed.segments.get(last)) else {
             return Ok(0);
         };
         let retention = i64::try_from(self.config.delete_retention_ms).unwrap_or(i64::MAX);
@@ -462,14 +487,14 @@ impl<'p> CompactionPass<'p> {
     }
 
     /// Filters the batches of a group of segments, and writes those that remain to one new `.cleaned` segment.
-    /// Tombstones of formats 0 and 1 stay only in segments whose file is newer than `old_horizon`, in milliseconds
-    /// since 1970.
+    /// Tombstones of formats 0 and 1 stay only in segments whose file is newer than `legacy_horizon_ms`, in
+    /// milliseconds since 1970.
     pub(super) fn rewrite_group(
         &mut self,
         group: Range<usize>,
         filter: &mut Filter<'_>,
         transactions: &mut TransactionTracker,
-        old_horizon: i64,
+        legacy_horizon_ms: i64,
     ) -> Result<output::NewSegment, Stopped> {
         let log = Arc::clone(self.log);
         let base = self.closed.infos.get(group.start).map_or(0, |info| info.base);
@@ -487,7 +512,7 @@ impl<'p> CompactionPass<'p> {
                 let unpacked = Unpacked {
                     header: &header,
                     section: &batch.section,
-                    keeps_old_tombstones: modified_ms > old_horizon,
+                    keeps_old_tombstones: modified_ms > legacy_horizon_ms,
                 };
                 let outcome = filter.filter(unpacked, transactions).map_err(|refused| {
                     let fault = match refused {
@@ -497,25 +522,25 @@ impl<'p> CompactionPass<'p> {
                     };
                     source::damage(&segment, header.base_offset..header.next_offset(), fault)
                 })?;
-                // The bytes written for this batch. The throttle counts them together with those read.
-                let mut written = 0;
+                // The throttle counts the written bytes together with those read.
+                let mut written_bytes = 0;
                 match outcome {
                     FilterOutcome::Dropped => {}
                     FilterOutcome::Copied => {
-                        written = batch.bytes.len();
+                        written_bytes = batch.bytes.len();
                         output.push(&header, batch.bytes)?;
                     }
                     FilterOutcome::Rewritten(sealed) => {
-                        written = sealed.bytes().len();
+                        written_bytes = sealed.bytes().len();
                         output.push(sealed.header(), sealed.bytes())?;
                         filter.recycle(sealed);
                     }
                     FilterOutcome::Emptied(empty) => {
-                        written = empty.len();
+                        written_bytes = empty.len();
                         output.push(&header, &empty)?;
                     }
                 }
-                let bytes = batch.bytes.len() + written;
+                let bytes = batch.bytes.len() + written_bytes;
                 self.check_progress(bytes as u64)?;
             }
         }
@@ -533,10 +558,9 @@ impl<'p> CompactionPass<'p> {
         let log = self.log;
         let sparse_below = self.log.compaction.cleaned().sparse_below;
         for segment in self.closed.segments.iter().take(count) {
-            let base = segment.base_needing_no_gaps_marker();
-            if let Some(base) =
-                base.filter(|base| *base >= sparse_below && *base >= log.segments.first_base().unwrap_or(0))
-            {
+            let Some(base) = segment.base_needing_no_gaps_marker() else { continue };
+            // Skip segments that are compacted already, or that retention has removed meanwhile.
+            if base >= sparse_below && base >= log.segments.first_base().unwrap_or(0) {
                 Digested::write_without_gaps(log.env.storage.as_ref(), &log.dir, base)?;
             }
         }
@@ -579,8 +603,7 @@ impl<'p> CompactionPass<'p> {
         let exchanged = swap::exchange(files, &mut cleaned, swap, needed_to);
         log.compaction.set_cleaned(cleaned);
         match exchanged {
-            // `left` names old files that could not be removed.
-            Ok(left) => log.retention().delete_later(left),
+            Ok(unremoved_files) => log.retention().delete_later(unremoved_files),
             Err(ExchangeFailure::NotBegun(error)) => return Err(error.into()),
             // The directory may have the old or the new segments. The next open decides.
             Err(ExchangeFailure::Begun(error)) => return Err(log.poison(&error).into()),
@@ -599,11 +622,11 @@ impl<'p> CompactionPass<'p> {
         // Incremented again, because a read between `set_cleaned` and `replace` has still seen the old segments.
         log.compaction.rewrites.fetch_add(1, Ordering::AcqRel);
         log.key_index.note_exchange(swap.base..end);
-        let before = old.iter().map(|old| old.written()).sum::<u64>();
+        let old_bytes = old.iter().map(|old| old.written()).sum::<u64>();
         let quota = &log.env.quota;
-        match before.checked_sub(rewritten.bytes) {
-            Some(less) => quota.subtract(less),
-            None => quota.add(rewritten.bytes - before),
+        match old_bytes.checked_sub(rewritten.bytes) {
+            Some(freed_bytes) => quota.subtract(freed_bytes),
+            None => quota.add(rewritten.bytes - old_bytes),
         }
         // Each old entry becomes the new segment, which releases the old files and keeps the indexes of later groups
         // valid.

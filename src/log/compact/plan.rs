@@ -106,9 +106,11 @@ fn from_segment(closed: &[SegmentInfo], offset: Offset) -> &[SegmentInfo] {
 /// `min.compaction.lag.ms`.
 pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i64) -> Cleanable {
     // Find the range. It begins where the last pass ended, or at the log start if that offset is outside of the log.
-    let valid_cleaned_to = view.cleaned_to.filter(|at| (view.log_start..=view.log_end).contains(at));
-    let first_dirty =
-        valid_cleaned_to.map_or(view.log_start, |at| at.min(view.progress.cleaned_to).max(view.log_start));
+    let valid_cleaned_to = view.cleaned_to.filter(|offset| (view.log_start..=view.log_end).contains(offset));
+    let first_dirty = match valid_cleaned_to {
+        Some(cleaned_to) => cleaned_to.min(view.progress.cleaned_to).max(view.log_start),
+        None => view.log_start,
+    };
     // If the offset is in the active segment, all closed ones were compacted.
     let dirty = if first_dirty >= view.active_base { &[] } else { from_segment(view.closed, first_dirty) };
     let min_lag = i64::try_from(config.min_compaction_lag_ms).unwrap_or(i64::MAX);
@@ -116,24 +118,19 @@ pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
         0 => None,
         lag => dirty.iter().find(|segment| segment.largest_timestamp > now_ms.saturating_sub(lag)),
     };
-    let bound = view.stable_end.min(view.active_base).min(too_young.map_or(Offset::MAX, |p| p.base));
-    let bound = bound.max(first_dirty);
-    // The segment that contains the bound is not compacted.
-    let first_uncleanable = if bound >= view.active_base {
-        view.active_base
-    } else {
-        from_segment(view.closed, bound).first().map_or(view.active_base, |segment| segment.base)
-    };
-    // Measure it. `clean` and `cleanable` are numbers of segments.
+    let first_uncleanable = first_uncleanable(view, first_dirty, too_young);
+    // Measure the compacted part and the range.
     let sum = |segments: &[SegmentInfo]| segments.iter().map(|segment| segment.bytes).sum();
-    let clean = view.closed.partition_point(|segment| segment.base < first_dirty);
-    let cleanable = dirty.partition_point(|segment| segment.base < first_uncleanable.max(first_dirty));
-    let max_lag = i64::try_from(config.max_compaction_lag_ms).unwrap_or(i64::MAX);
-    let oldest = dirty.iter().filter_map(|segment| segment.first_timestamp).filter(|t| *t > 0).min();
-    let clean_bytes: u64 = sum(view.closed.get(..clean).unwrap_or_default());
-    let cleanable_bytes = sum(dirty.get(..cleanable).unwrap_or_default());
+    let clean_count = view.closed.partition_point(|segment| segment.base < first_dirty);
+    let cleanable_count = dirty.partition_point(|segment| segment.base < first_uncleanable.max(first_dirty));
+    let clean_bytes: u64 = sum(view.closed.get(..clean_count).unwrap_or_default());
+    let cleanable_bytes = sum(dirty.get(..cleanable_count).unwrap_or_default());
     // Compute the deadlines, in milliseconds since 1970.
-    let max_lag_ends_ms = oldest.map(|oldest| oldest.saturating_add(max_lag).saturating_add(1));
+    let max_lag_ms = i64::try_from(config.max_compaction_lag_ms).unwrap_or(i64::MAX);
+    let oldest_dirty_ms =
+        dirty.iter().filter_map(|segment| segment.first_timestamp).filter(|ms| *ms > 0).min();
+    let max_lag_ends_ms =
+        oldest_dirty_ms.map(|oldest_ms| oldest_ms.saturating_add(max_lag_ms).saturating_add(1));
     let tombstones_due_ms =
         view.progress.first_horizon.saturating_add_unsigned(config.delete_retention_ms / TOMBSTONE_PARTS);
     let min_lag_ends_ms = too_young.map(|segment| segment.largest_timestamp.saturating_add(min_lag));
@@ -144,25 +141,42 @@ pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
     };
     // Estimate what a pass would free: each new offset is taken to supersede one compacted record of mean size.
     let record_bytes = record_bytes(view, first_dirty, clean_bytes);
-    let replaced_by =
+    let bytes_replaced_by =
         |from: Offset, to: Offset| u64::try_from(to - from).unwrap_or(0).saturating_mul(record_bytes);
-    let is_active_worth_closing =
-        replaced_by(view.active_base, view.log_end).min(clean_bytes) >= view.active_bytes + WORTH_CLOSING;
+    let is_active_worth_closing = bytes_replaced_by(view.active_base, view.log_end).min(clean_bytes)
+        >= view.active_bytes + WORTH_CLOSING;
     let ratio_with_active =
-        share(replaced_by(first_dirty, view.log_end), sum(view.closed) + view.active_bytes);
+        share(bytes_replaced_by(first_dirty, view.log_end), sum(view.closed) + view.active_bytes);
+    let exceeds_max_lag = cleanable_bytes > 0 && max_lag_ends_ms.is_some_and(|end_ms| end_ms <= now_ms);
+    let has_due_tombstones = clean_bytes + cleanable_bytes > 0 && tombstones_due_ms <= now_ms;
     Cleanable {
         first_dirty,
         first_uncleanable,
         clean_bytes,
         cleanable_bytes,
-        replaced_bytes: if cleanable_bytes > 0 { replaced_by(first_dirty, first_uncleanable) } else { 0 },
+        replaced_bytes: if cleanable_bytes > 0 {
+            bytes_replaced_by(first_dirty, first_uncleanable)
+        } else {
+            0
+        },
         is_due_with_active: is_active_worth_closing && ratio_with_active > config.min_cleanable_dirty_ratio.0,
-        overdue: cleanable_bytes > 0 && max_lag_ends_ms.is_some_and(|at| at <= now_ms)
-            || clean_bytes + cleanable_bytes > 0 && tombstones_due_ms <= now_ms,
+        overdue: exceeds_max_lag || has_due_tombstones,
         next_ms: deadlines.filter(|at| *at > now_ms).min(),
         is_blocked: view.stable_end < view.active_base,
         paused: view.progress.paused.filter(is_resumable),
         reset: view.cleaned_to.is_some() && valid_cleaned_to.is_none(),
+    }
+}
+
+/// Returns the base of the first segment that must not be compacted: the active one, the one with the last stable
+/// offset, or `too_young`, whichever comes first. It is not before the segment that contains `first_dirty`.
+fn first_uncleanable(view: &CleanerView<'_>, first_dirty: Offset, too_young: Option<&SegmentInfo>) -> Offset {
+    let too_young_base = too_young.map_or(Offset::MAX, |segment| segment.base);
+    let bound = view.stable_end.min(view.active_base).min(too_young_base).max(first_dirty);
+    if bound >= view.active_base {
+        view.active_base
+    } else {
+        from_segment(view.closed, bound).first().map_or(view.active_base, |segment| segment.base)
     }
 }
 
@@ -183,36 +197,34 @@ pub(crate) fn groups(
     first_uncleanable: Offset,
 ) -> Vec<Range<usize>> {
     let mut groups = Vec::new();
-    let mut rest = 0..closed.len();
-    while let Some(first) = rest.next() {
-        let Some(head) = closed.get(first) else { break };
-        // The sizes in bytes of the group's `.log` files, offset indexes and time indexes.
-        let mut bytes = head.bytes;
-        let mut index = head.index_bytes;
-        let mut times = head.time_index_bytes;
+    let mut first = 0;
+    while let Some(head) = closed.get(first) {
+        let mut log_bytes = head.bytes;
+        let mut index_bytes = head.index_bytes;
+        let mut time_index_bytes = head.time_index_bytes;
         let mut end = first + 1;
         let mut generation = head.generation;
         while let Some(segment) = closed.get(end) {
             // An empty segment can always join. Otherwise one would remain for every 2^31 offsets.
-            let last = closed.get(end + 1).map_or(first_uncleanable, |next| next.base) - 1;
-            let offsets_fit = segment.bytes == 0 || last - head.base <= Offset::from(i32::MAX);
-            if bytes + segment.bytes > limits.segment_bytes
-                || index + segment.index_bytes > limits.index_bytes
-                || times + segment.time_index_bytes > limits.index_bytes
-                || !offsets_fit
-                || end - first >= limits.segments
-                || generation.zip(segment.generation).is_some_and(|(one, other)| one != other)
-            {
+            let last_offset = closed.get(end + 1).map_or(first_uncleanable, |next| next.base) - 1;
+            let offsets_fit = segment.bytes == 0 || last_offset - head.base <= Offset::from(i32::MAX);
+            let files_fit = log_bytes + segment.bytes <= limits.segment_bytes
+                && index_bytes + segment.index_bytes <= limits.index_bytes
+                && time_index_bytes + segment.time_index_bytes <= limits.index_bytes;
+            let is_group_full = end - first >= limits.segments;
+            let generations_differ =
+                generation.is_some() && segment.generation.is_some() && generation != segment.generation;
+            if !files_fit || !offsets_fit || is_group_full || generations_differ {
                 break;
             }
             generation = generation.or(segment.generation);
-            bytes += segment.bytes;
-            index += segment.index_bytes;
-            times += segment.time_index_bytes;
+            log_bytes += segment.bytes;
+            index_bytes += segment.index_bytes;
+            time_index_bytes += segment.time_index_bytes;
             end += 1;
         }
         groups.push(first..end);
-        rest = end..closed.len();
+        first = end;
     }
     groups
 }

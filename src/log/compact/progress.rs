@@ -50,6 +50,13 @@ impl Progress {
         }
     }
 
+    /// Returns what is assumed for a log that only a broker has compacted.
+    pub(super) fn compacted_by_broker() -> Progress {
+        let exchanges = 0;
+        let is_compacted = true;
+        Progress::assumed(exchanges, is_compacted)
+    }
+
     /// Returns `None` if the file cannot be read, or if segments were exchanged since it was written.
     pub(super) fn read(storage: &dyn Storage, dir: &Path, exchanges: u64) -> Option<Progress> {
         Progress::parse(&read_small(storage, &dir.join(FILE.0)).ok()??, exchanges)
@@ -64,14 +71,15 @@ impl Progress {
         // These two lines are optional, and are searched by name. The others have a fixed order.
         let replaced_to = lines.clone().find_map(|line| line.strip_prefix("replaced-to ")?.parse().ok());
         let record_bytes = lines.clone().find_map(|line| line.strip_prefix("record-bytes ")?.parse().ok());
-        let mut field = |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ')?.parse::<i64>().ok();
-        let cleaned_to = field("cleaned-to")?;
-        let first_horizon = field("horizon")?;
-        let paused = match field("paused-end") {
+        let mut next_field =
+            |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ')?.parse::<i64>().ok();
+        let cleaned_to = next_field("cleaned-to")?;
+        let first_horizon = next_field("horizon")?;
+        let paused = match next_field("paused-end") {
             Some(end) => Some(Paused {
                 end,
-                rewritten_to: field("paused-at")?,
-                first_horizon: field("paused-horizon")?,
+                rewritten_to: next_field("paused-at")?,
+                first_horizon: next_field("paused-horizon")?,
             }),
             None => None,
         };

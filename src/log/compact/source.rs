@@ -38,7 +38,7 @@ pub(super) struct BatchReader<'s> {
     /// The position of the chunk in the segment.
     chunk_at: u64,
     /// `None` if there is nothing to read.
-    pass: Option<ReadOnce<'s>>,
+    read_once: Option<ReadOnce<'s>>,
 }
 
 impl<'s> BatchReader<'s> {
@@ -55,8 +55,8 @@ impl<'s> BatchReader<'s> {
             }
         };
         let file = if position < segment.visible() { Some(segment.file(Open::Read)?) } else { None };
-        // `pass` tracks this one sequential read of the file, and knows whether the file was in the page cache.
-        let pass = file.map(|file| ReadOnce::begin(file.as_ref(), position..segment.visible()));
+        // Tracks this one sequential read of the file, and knows whether the file was in the page cache.
+        let read_once = file.map(|file| ReadOnce::begin(file.as_ref(), position..segment.visible()));
         Ok(BatchReader {
             segment,
             next_base,
@@ -65,7 +65,7 @@ impl<'s> BatchReader<'s> {
             region: None,
             copy: MappedVec::new(),
             chunk_at: position,
-            pass,
+            read_once,
         })
     }
 
@@ -87,12 +87,12 @@ impl<'s> BatchReader<'s> {
             return Ok(None);
         }
         let offsets = self.expected..self.next_base;
-        let bad = |why| corrupt(segment, position, offsets.clone(), why);
-        let header = BatchHeader::parse(self.bytes(BATCH_HEADER_BYTES as u64)?).map_err(bad)?;
+        let corrupt_here = |why| corrupt(segment, position, offsets.clone(), why);
+        let header = BatchHeader::parse(self.bytes(BATCH_HEADER_BYTES as u64)?).map_err(corrupt_here)?;
         let size = header.size();
         if size as u64 > end - position {
             let have = usize::try_from(end - position).unwrap_or(usize::MAX);
-            return Err(bad(Invalid::Short { have, need: size }));
+            return Err(corrupt_here(Invalid::Short { have, need: size }));
         }
         let expected = self.expected;
         let next_base = self.next_base;
@@ -103,7 +103,7 @@ impl<'s> BatchReader<'s> {
         self.expected = header.next_offset();
         // The same bytes are borrowed again, because the first borrow had to end before `self` was updated.
         let bytes = self.slice(position, size);
-        let (header, section) = unpacked(bytes).map_err(bad)?;
+        let (header, section) = unpacked(bytes).map_err(corrupt_here)?;
         Ok(Some(Batch { header, bytes, section }))
     }
 
@@ -111,8 +111,8 @@ impl<'s> BatchReader<'s> {
     fn bytes(&mut self, len: u64) -> Result<&[u8]> {
         let left = self.segment.visible() - self.position;
         let len = len.min(left);
-        let have = self.chunk_at + self.chunk().len() as u64;
-        if self.position + len > have {
+        let chunk_end = self.chunk_at + self.chunk().len() as u64;
+        if self.position + len > chunk_end {
             self.read_chunk(len.max(CHUNK_BYTES).min(left))?;
         }
         Ok(self.slice(self.position, usize::try_from(len).unwrap_or(usize::MAX)))
@@ -124,11 +124,11 @@ impl<'s> BatchReader<'s> {
         let mut copy = std::mem::replace(&mut self.copy, MappedVec::new());
         self.region = None;
         self.chunk_at = self.position;
-        match self.pass.as_mut().filter(|pass| pass.is_cold()) {
+        match self.read_once.as_mut().filter(|read_once| read_once.is_cold()) {
             // The file was not in the page cache. Read into a copy, because pages that are read through the map cannot
             // be evicted afterwards.
-            Some(pass) => {
-                pass.reach(self.position);
+            Some(read_once) => {
+                read_once.reach(self.position);
                 copy.resize(usize::try_from(len).unwrap_or(usize::MAX), 0);
                 let read = self.segment.file(Open::Read)?.read_at(&mut copy, self.position)?;
                 copy.truncate(read);
@@ -168,11 +168,11 @@ fn check(
         return wrong("it belongs to the next segment");
     }
     // The header of a wrapper (old message formats) has only its last offset. Unpacking checks the others.
-    let first = if header.is_legacy() { header.last_offset() } else { header.base_offset };
-    if first < expected {
+    let first_offset = if header.is_legacy() { header.last_offset() } else { header.base_offset };
+    if first_offset < expected {
         return wrong("it is smaller than that of the previous batch");
     }
-    if segment.is_contiguous() && first != expected {
+    if segment.is_contiguous() && first_offset != expected {
         return wrong("it does not follow the previous batch");
     }
     Ok(())

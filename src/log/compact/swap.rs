@@ -93,17 +93,17 @@ impl Cleaned {
     }
 
     fn of_lines(mut lines: Lines<'_>) -> Option<Cleaned> {
-        let number = |text: &str| text.parse::<Offset>().ok().filter(|n| *n >= 0);
-        let mut field = |name: &str| number(lines.next()?.strip_prefix(name)?.strip_prefix(' ')?);
-        let sparse_below = field("sparse-below")?;
-        let needed_to = field("needed-to")?;
-        let exchanges = field("exchanges")?.unsigned_abs();
+        let parse_offset = |text: &str| text.parse::<Offset>().ok().filter(|n| *n >= 0);
+        let mut next_field = |name: &str| parse_offset(lines.next()?.strip_prefix(name)?.strip_prefix(' ')?);
+        let sparse_below = next_field("sparse-below")?;
+        let needed_to = next_field("needed-to")?;
+        let exchanges = next_field("exchanges")?.unsigned_abs();
         let swap = match lines.next().map(|line| line.split(' ').collect::<Vec<_>>()).as_deref() {
             None => None,
             Some(["swap", base, end, bytes, sum]) => {
                 let bytes = bytes.parse().ok()?;
                 let sum = u32::from_str_radix(sum, 16).ok()?;
-                Some(Swap { base: number(base)?, end: number(end)?, bytes, sum })
+                Some(Swap { base: parse_offset(base)?, end: parse_offset(end)?, bytes, sum })
             }
             Some(_) => return None,
         };
@@ -158,8 +158,8 @@ impl<'f> SwapFiles<'f> {
         Ok(SwapFiles::new(storage, dir, listed(storage, dir)?))
     }
 
-    fn ending(&self, suffix: &'static str, bases: Range<Offset>) -> Vec<String> {
-        ending(&self.names, suffix, bases).map(str::to_owned).collect()
+    fn stems_with_suffix(&self, suffix: &'static str, bases: Range<Offset>) -> Vec<String> {
+        stems_with_suffix(&self.names, suffix, bases).map(str::to_owned).collect()
     }
 
     fn rename(&mut self, from: &str, to: String) -> Result<()> {
@@ -171,7 +171,7 @@ impl<'f> SwapFiles<'f> {
 
     /// Returns the whole names of the files with this suffix.
     fn with_suffix(&self, suffix: &'static str, bases: Range<Offset>) -> Vec<String> {
-        ending(&self.names, suffix, bases).map(|plain| format!("{plain}{suffix}")).collect()
+        stems_with_suffix(&self.names, suffix, bases).map(|stem| format!("{stem}{suffix}")).collect()
     }
 
     fn remove_deleted(&mut self, bases: Range<Offset>) -> Result<()> {
@@ -212,16 +212,16 @@ pub(super) fn exchange(
     let done = Cleaned { swap: None, ..begun };
     // Check the new file, and write the manifest of step 5 in advance under a temporary name. The step numbers are
     // those at the top of this file.
-    let mut begin = || {
+    let mut prepare = || {
         // The `.deleted` files of an earlier exchange must not be mistaken for the old segments of this one.
         files.remove_deleted(swap.base..swap.end)?;
-        let new = dir.join(name::log(swap.base) + CLEANED);
-        if !matches_manifest(storage, &new, swap)? {
-            return Err(Error::bad_file(&new, "its content differs from what was written"));
+        let new_log = dir.join(name::log(swap.base) + CLEANED);
+        if !matches_manifest(storage, &new_log, swap)? {
+            return Err(Error::bad_file(&new_log, "its content differs from what was written"));
         }
         write_new(storage, &dir.join(DONE_NAME), &done.encode())
     };
-    begin().map_err(ExchangeFailure::NotBegun)?;
+    prepare().map_err(ExchangeFailure::NotBegun)?;
     // Step 2: writing this manifest commits the exchange.
     if let Err(error) = begun.write(storage, dir) {
         // If the manifest is unchanged, for example because the disk is full, the exchange has not begun.
@@ -234,7 +234,7 @@ pub(super) fn exchange(
     }
     *cleaned = begun;
     // Steps 3 to 5: rename the files, and put the prepared manifest in place.
-    roll_forward(&mut files, swap, false)
+    roll_forward(&mut files, swap, NewLogName::Temporary)
         .and_then(|()| storage.rename(&dir.join(DONE_NAME), &dir.join(FILE_NAME)))
         .and_then(|()| storage.sync_dir(dir))
         .map_err(ExchangeFailure::Begun)?;
@@ -295,32 +295,39 @@ fn listed(storage: &dyn Storage, dir: &Path) -> Result<SortedSet<String>> {
 }
 
 /// Returns those of `names` that have this suffix and belong to segments in `bases`, without the suffix.
-fn ending<'n>(
+fn stems_with_suffix<'n>(
     names: &'n SortedSet<String>,
     suffix: &'static str,
     bases: Range<Offset>,
 ) -> impl Iterator<Item = &'n str> {
     names.iter().filter_map(move |name| {
-        let (base, plain, found_suffix) = name::split_suffix(name)?;
-        (found_suffix == suffix && bases.contains(&base)).then_some(plain)
+        let (base, stem, found_suffix) = name::split_suffix(name)?;
+        (found_suffix == suffix && bases.contains(&base)).then_some(stem)
     })
 }
 
-/// Does the renames of steps 3 and 4 that are still missing; it is idempotent. `may_be_renamed` is true if the new
-/// `.log` may already have its regular name.
-fn roll_forward(files: &mut SwapFiles<'_>, swap: Swap, may_be_renamed: bool) -> Result<()> {
+/// The name that the new `.log` of an exchange can have at the moment.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NewLogName {
+    /// It ends in `.cleaned` or `.swap`.
+    Temporary,
+    /// It may also have its regular name, because an earlier run was interrupted at an unknown step.
+    Any,
+}
+
+/// Does the renames of an exchange that are still missing, and syncs the directory after each step. It is idempotent.
+fn roll_forward(files: &mut SwapFiles<'_>, swap: Swap, new_log_name: NewLogName) -> Result<()> {
     let storage = files.storage;
     let dir = files.dir;
     let base = swap.base;
-    // Step 3: the new files go from `.cleaned` to `.swap`, and then the old ones become `.deleted`. `plain` is a file
-    // name without such a suffix.
-    for plain in files.ending(CLEANED, base..base + 1) {
-        files.rename(&format!("{plain}{CLEANED}"), plain + SWAP)?;
+    // Step 3: the new files go from `.cleaned` to `.swap`, and then the old ones become `.deleted`.
+    for stem in files.stems_with_suffix(CLEANED, base..base + 1) {
+        files.rename(&format!("{stem}{CLEANED}"), stem + SWAP)?;
     }
     storage.sync_dir(dir)?;
-    let moving = name::log(base) + SWAP;
-    if files.names.contains(&moving) {
-        for old in files.ending("", base..swap.end) {
+    let swap_log = name::log(base) + SWAP;
+    if files.names.contains(&swap_log) {
+        for old in files.stems_with_suffix("", base..swap.end) {
             // The snapshot of the producers at the base is still valid.
             if SegmentFile::parse(&old) != Some(SegmentFile::Snapshot(base)) {
                 unless_missing(files.rename(&old, format!("{old}{DELETED}")))?;
@@ -328,15 +335,15 @@ fn roll_forward(files: &mut SwapFiles<'_>, swap: Swap, may_be_renamed: bool) -> 
         }
         storage.sync_dir(dir)?;
         // Until this rename, the next open and a broker take all files with regular names for old ones.
-        files.rename(&moving, name::log(base))?;
+        files.rename(&swap_log, name::log(base))?;
         storage.sync_dir(dir)?;
-    } else if !may_be_renamed {
+    } else if new_log_name == NewLogName::Temporary {
         let why = "another program removed it while it was being renamed".to_owned();
-        return Err(ErrorKind::BadFile { file: dir.join(moving), why }.into());
+        return Err(ErrorKind::BadFile { file: dir.join(swap_log), why }.into());
     }
     // The rest of step 4: the other new files get their regular names.
-    for plain in files.ending(SWAP, base..base + 1) {
-        files.rename(&format!("{plain}{SWAP}"), plain)?;
+    for stem in files.stems_with_suffix(SWAP, base..base + 1) {
+        files.rename(&format!("{stem}{SWAP}"), stem)?;
     }
     storage.sync_dir(dir)
 }
@@ -345,27 +352,27 @@ fn roll_forward(files: &mut SwapFiles<'_>, swap: Swap, may_be_renamed: bool) -> 
 fn roll_back(storage: &dyn Storage, dir: &Path, swap: Swap) -> Result<bool> {
     let names = listed(storage, dir)?;
     let log = name::log(swap.base);
-    let old: Vec<&str> = ending(&names, DELETED, swap.base..swap.end).collect();
+    let old: Vec<&str> = stems_with_suffix(&names, DELETED, swap.base..swap.end).collect();
     // The first old `.log` must exist, as `.deleted` or still under its regular name.
-    let moved = old.contains(&log.as_str());
-    if !moved && !names.contains(&log) {
+    let is_marked_deleted = old.contains(&log.as_str());
+    if !is_marked_deleted && !names.contains(&log) {
         return Ok(false);
     }
-    // Each renamed `.log` must consist of valid batches only, which is the second result of `scan_spans`.
-    for plain in &old {
-        let is_log = matches!(SegmentFile::parse(plain), Some(SegmentFile::Log(_)));
-        if is_log && !scan_spans(storage, &dir.join(format!("{plain}{DELETED}")), swap.base)?.1 {
+    // Each renamed `.log` must consist of valid batches only.
+    for stem in &old {
+        let is_log = matches!(SegmentFile::parse(stem), Some(SegmentFile::Log(_)));
+        if is_log && !scan_spans(storage, &dir.join(format!("{stem}{DELETED}")), swap.base)?.is_all_valid {
             return Ok(false);
         }
     }
     // Give the old files their names back, and only then remove the new ones.
-    for plain in &old {
-        storage.rename(&dir.join(format!("{plain}{DELETED}")), &dir.join(plain))?;
+    for stem in &old {
+        storage.rename(&dir.join(format!("{stem}{DELETED}")), &dir.join(stem))?;
     }
     storage.sync_dir(dir)?;
     for suffix in [SWAP, CLEANED] {
-        for plain in ending(&names, suffix, swap.base..swap.base + 1) {
-            storage.remove_file(&dir.join(format!("{plain}{suffix}")))?;
+        for stem in stems_with_suffix(&names, suffix, swap.base..swap.base + 1) {
+            storage.remove_file(&dir.join(format!("{stem}{suffix}")))?;
         }
     }
     storage.sync_dir(dir)?;
@@ -394,18 +401,8 @@ pub(crate) fn recover_swaps(
     };
     if let Some(swap) = cleaned.swap {
         let log = dir.join(name::log(swap.base));
-        // The new `.log` has one of three names, depending on the step at which the exchange was interrupted.
-        let mut whole = false;
-        for suffix in [CLEANED, SWAP, ""] {
-            let path = dir.join(name::log(swap.base) + suffix);
-            whole = whole
-                || match matches_manifest(storage, &path, swap) {
-                    Err(error) if error.is_not_found() => false,
-                    whole => whole?,
-                };
-        }
-        if whole {
-            roll_forward(&mut SwapFiles::listed(storage, dir)?, swap, true)?;
+        if is_new_log_intact(storage, dir, swap)? {
+            roll_forward(&mut SwapFiles::listed(storage, dir)?, swap, NewLogName::Any)?;
             events.push(RecoveryEvent::SwapFinished { file: log });
         } else if roll_back(storage, dir, swap)? {
             let why = "the compacted segment is damaged".to_owned();
@@ -424,6 +421,20 @@ pub(crate) fn recover_swaps(
     Ok(cleaned)
 }
 
+/// Returns true if the new `.log` of `swap` has the length and the checksum in the manifest. It has one of three names,
+/// depending on the step at which the exchange was interrupted.
+fn is_new_log_intact(storage: &dyn Storage, dir: &Path, swap: Swap) -> Result<bool> {
+    for suffix in [CLEANED, SWAP, ""] {
+        let path = dir.join(name::log(swap.base) + suffix);
+        match matches_manifest(storage, &path, swap) {
+            Ok(true) => return Ok(true),
+            Err(error) if !error.is_not_found() => return Err(error),
+            Ok(false) | Err(_) => {}
+        }
+    }
+    Ok(false)
+}
+
 /// Why an interrupted exchange could not be completed.
 #[derive(Debug)]
 pub(crate) enum SwapRecoveryError {
@@ -439,26 +450,43 @@ impl From<crate::error::Error> for SwapRecoveryError {
 }
 
 /// The first and the last offset of a batch. Compactions never change them.
-type Span = (Offset, Offset);
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Span {
+    first: Offset,
+    last: Offset,
+}
 
 fn span(header: &BatchHeader) -> Span {
     // The first offset of a wrapper (old message formats) is not known here.
-    (if header.is_legacy() { header.last_offset() } else { header.base_offset }, header.last_offset())
+    let first = if header.is_legacy() { header.last_offset() } else { header.base_offset };
+    Span { first, last: header.last_offset() }
 }
 
-/// Returns the offset spans of the valid batches at the start of a file, and whether the file contains nothing else.
-fn scan_spans(storage: &dyn Storage, path: &Path, base: Offset) -> Result<(Vec<Span>, bool)> {
+/// The offset spans of the valid batches at the start of a file.
+struct ScannedSpans {
+    spans: Vec<Span>,
+    /// Whether the file contains nothing else.
+    is_all_valid: bool,
+}
+
+/// Reads a `.log` file from the device, up to its end or to the first batch that is invalid or out of order.
+fn scan_spans(storage: &dyn Storage, path: &Path, base: Offset) -> Result<ScannedSpans> {
     let file = storage.open(path, Open::Read)?;
     file.drop_cache()?;
     let mut scan = Scan::new(file.as_ref(), 0, file.len()?).of_broker(base).reading_ahead();
     let mut spans: Vec<Span> = Vec::new();
+    let verify_crc = true;
     loop {
-        match scan.next(true)? {
-            ScanStep::End => return Ok((spans, true)),
-            ScanStep::Batch { header, .. } if spans.last().is_none_or(|last| last.1 < span(&header).0) => {
+        match scan.next(verify_crc)? {
+            ScanStep::End => return Ok(ScannedSpans { spans, is_all_valid: true }),
+            ScanStep::Batch { header, .. }
+                if spans.last().is_none_or(|previous| previous.last < span(&header).first) =>
+            {
                 spans.push(span(&header));
             }
-            ScanStep::Batch { .. } | ScanStep::Bad { .. } => return Ok((spans, false)),
+            ScanStep::Batch { .. } | ScanStep::Bad { .. } => {
+                return Ok(ScannedSpans { spans, is_all_valid: false });
+            }
         }
     }
 }
@@ -475,88 +503,103 @@ fn recover_broker_swaps(
 ) -> Result<(), SwapRecoveryError> {
     let names = listed(storage, dir)?;
     let all = 0..Offset::MAX;
-    let swaps: Vec<Offset> = ending(&names, SWAP, all.clone())
-        .filter_map(|plain| match SegmentFile::parse(plain) {
+    let swap_bases: Vec<Offset> = stems_with_suffix(&names, SWAP, all.clone())
+        .filter_map(|stem| match SegmentFile::parse(stem) {
             Some(SegmentFile::Log(base)) => Some(base),
             _ => None,
         })
         .collect();
-    for base in swaps {
-        let log = name::log(base);
-        let names = listed(storage, dir)?;
-        // `new` has the offset span of each valid batch of the new segment. `whole` is false if invalid bytes follow
-        // them.
-        let (new, whole) = scan_spans(storage, &dir.join(format!("{log}{SWAP}")), base)?;
-        let end = new.last().map_or(base, |last| last.1) + 1;
-        // A broker renames the first of the old segments first.
-        let old_exists = names.contains(&log);
-        let old_has_all = match new.first() {
-            Some(_) => covers(storage, dir, &names, &new)?,
-            None => old_exists || covers(storage, dir, &names, &[(base, base)])?,
-        };
-        if whole && !old_has_all {
-            // Roll forward. Length and checksum are 0, because the renames use neither.
-            roll_forward(&mut SwapFiles::listed(storage, dir)?, Swap { base, end, bytes: 0, sum: 0 }, false)?;
-            if is_created_here && cleaned.sparse_below < end {
-                cleaned.sparse_below = end;
-                cleaned.write(storage, dir)?;
-            }
-            events.push(RecoveryEvent::SwapFinished { file: dir.join(log) });
-            continue;
-        }
-        if !whole && !old_exists {
-            return Err(SwapRecoveryError::Neither(format!(
-                "{log}{SWAP} is left from an interrupted compaction and damaged, and the original files are \
-                 gone; restore the partition from a backup"
-            )));
-        }
-        // Roll back: remove the new files.
-        for plain in ending(&names, SWAP, base..base + 1) {
-            storage.remove_file(&dir.join(format!("{plain}{SWAP}")))?;
-        }
-        storage.sync_dir(dir)?;
-        let why = if whole {
-            "the original files still have all its records".to_owned()
-        } else {
-            "it is damaged, and the original files still exist".to_owned()
-        };
-        events.push(RecoveryEvent::SwapUndone { file: dir.join(format!("{log}{SWAP}")), why });
+    for base in swap_bases {
+        recover_broker_swap(storage, dir, base, is_created_here, cleaned, events)?;
     }
     // Completes the renames of exchanges whose `.log` already has its regular name.
     let names = listed(storage, dir)?;
-    let mut renamed = false;
-    for plain in ending(&names, SWAP, all) {
-        storage.rename(&dir.join(format!("{plain}{SWAP}")), &dir.join(plain))?;
-        renamed = true;
+    let mut has_renamed = false;
+    for stem in stems_with_suffix(&names, SWAP, all) {
+        storage.rename(&dir.join(format!("{stem}{SWAP}")), &dir.join(stem))?;
+        has_renamed = true;
     }
-    if renamed {
+    if has_renamed {
         storage.sync_dir(dir)?;
     }
     Ok(())
 }
 
+/// Swaps in the `.swap` segment with this base that a broker has left, if it is valid and the old segments no longer
+/// have all its batches. If they do, or if it is damaged, it is removed. Fails if both sides are incomplete.
+fn recover_broker_swap(
+    storage: &dyn Storage,
+    dir: &Path,
+    base: Offset,
+    is_created_here: bool,
+    cleaned: &mut Cleaned,
+    events: &mut Vec<RecoveryEvent>,
+) -> Result<(), SwapRecoveryError> {
+    let log = name::log(base);
+    let names = listed(storage, dir)?;
+    let ScannedSpans { spans: new_spans, is_all_valid } =
+        scan_spans(storage, &dir.join(format!("{log}{SWAP}")), base)?;
+    let end = new_spans.last().map_or(base, |span| span.last) + 1;
+    // A broker renames the first of the old segments first.
+    let old_exists = names.contains(&log);
+    let old_has_all = if new_spans.is_empty() {
+        old_exists || covers(storage, dir, &names, &[Span { first: base, last: base }])?
+    } else {
+        covers(storage, dir, &names, &new_spans)?
+    };
+    if is_all_valid && !old_has_all {
+        // Roll forward. Length and checksum are 0, because the renames use neither.
+        let swap = Swap { base, end, bytes: 0, sum: 0 };
+        roll_forward(&mut SwapFiles::listed(storage, dir)?, swap, NewLogName::Temporary)?;
+        if is_created_here && cleaned.sparse_below < end {
+            cleaned.sparse_below = end;
+            cleaned.write(storage, dir)?;
+        }
+        events.push(RecoveryEvent::SwapFinished { file: dir.join(log) });
+        return Ok(());
+    }
+    if !is_all_valid && !old_exists {
+        return Err(SwapRecoveryError::Neither(format!(
+            "{log}{SWAP} is left from an interrupted compaction and damaged, and the original files are \
+                 gone; restore the partition from a backup"
+        )));
+    }
+    // Roll back: remove the new files.
+    for stem in stems_with_suffix(&names, SWAP, base..base + 1) {
+        storage.remove_file(&dir.join(format!("{stem}{SWAP}")))?;
+    }
+    storage.sync_dir(dir)?;
+    let why = if is_all_valid {
+        "the original files still have all its records".to_owned()
+    } else {
+        "it is damaged, and the original files still exist".to_owned()
+    };
+    events.push(RecoveryEvent::SwapUndone { file: dir.join(format!("{log}{SWAP}")), why });
+    Ok(())
+}
+
 /// Returns true if the segments with regular names still contain each of the batches in `new`.
 fn covers(storage: &dyn Storage, dir: &Path, names: &SortedSet<String>, new: &[Span]) -> Result<bool> {
-    let (Some(first), Some(last)) = (new.first(), new.last()) else { return Ok(true) };
+    let (Some(first_span), Some(last_span)) = (new.first(), new.last()) else { return Ok(true) };
     let mut logs: Vec<Offset> = names
         .iter()
         .filter_map(|name| match SegmentFile::parse(name) {
-            Some(SegmentFile::Log(base)) if base <= last.1 => Some(base),
+            Some(SegmentFile::Log(base)) if base <= last_span.last => Some(base),
             _ => None,
         })
         .collect();
     sort(&mut logs);
-    let from = logs.partition_point(|base| *base <= first.0).saturating_sub(1);
+    let first_index = logs.partition_point(|base| *base <= first_span.first).saturating_sub(1);
     // Both sequences are sorted. Tick off the next batch of `new` whenever an old segment has the same span.
-    let mut left = new.iter().peekable();
-    for base in logs.into_iter().skip(from) {
-        for old in scan_spans(storage, &dir.join(name::log(base)), base)?.0 {
-            if left.peek().is_some_and(|next| **next == old) {
-                left.next();
+    let mut unmatched = new.iter().peekable();
+    for base in logs.into_iter().skip(first_index) {
+        for old in scan_spans(storage, &dir.join(name::log(base)), base)?.spans {
+            if unmatched.peek().is_some_and(|next| **next == old) {
+                unmatched.next();
             }
         }
     }
-    Ok(left.peek().is_none())
+    Ok(unmatched.peek().is_none())
 }
 
 /// Reads the manifest for a read-only store. If it is damaged, any closed segment may have gaps.
@@ -572,15 +615,16 @@ pub(crate) fn readable(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
 /// name.
 pub(crate) fn apply_exchange_to_listing(swap: Swap, entries: &mut Vec<Entry>) -> Option<String> {
     let log = name::log(swap.base);
-    let moving = format!("{log}{SWAP}");
-    let at = entries.iter().position(|entry| entry.name == moving)?;
+    let swap_log = format!("{log}{SWAP}");
+    let at = entries.iter().position(|entry| entry.name == swap_log)?;
     let new = entries.swap_remove(at);
+    // Leave out the files of the replaced segments that still have regular names.
     entries.retain(|entry| match name::split_suffix(&entry.name) {
         Some((base, _, "")) => !(swap.base..swap.end).contains(&base),
         _ => true,
     });
     entries.push(Entry { name: log, ..new });
-    Some(moving)
+    Some(swap_log)
 }
 
 /// Removes the files of an abandoned compaction.
@@ -588,7 +632,7 @@ pub(crate) fn discard(storage: &dyn Storage, dir: &Path, base: Offset) {
     // The next open or the next exchange removes what is left.
     let _ = storage.remove_file(&dir.join(DONE_NAME));
     let Ok(names) = listed(storage, dir) else { return };
-    for plain in ending(&names, CLEANED, base..base + 1) {
-        let _ = storage.remove_file(&dir.join(format!("{plain}{CLEANED}")));
+    for stem in stems_with_suffix(&names, CLEANED, base..base + 1) {
+        let _ = storage.remove_file(&dir.join(format!("{stem}{CLEANED}")));
     }
 }

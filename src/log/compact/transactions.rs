@@ -49,22 +49,28 @@ impl TransactionTracker {
         if !header.is_control() {
             return self.is_aborted_data(header);
         }
-        // `is_first`: the pass began in the middle of the log, and this is its first marker of the producer. The data
-        // may lie before the start of the pass, so the marker stays.
-        let is_first =
-            marker.is_some() && self.ended.as_mut().is_some_and(|ended| ended.insert(header.producer_id));
+        // If the pass began in the middle of the log, the data of a producer's first marker may lie before the start of
+        // the pass, so that marker stays.
+        let may_have_unseen_data = match &mut self.ended {
+            Some(producers_with_marker) if marker.is_some() => {
+                producers_with_marker.insert(header.producer_id)
+            }
+            _ => false,
+        };
         match marker {
             // This marker was already removed from its batch.
             None => true,
             Some(ControlType::Abort) => match self.aborted.remove(&header.producer_id) {
-                Some((txn, has_data)) if has_data || is_first => {
+                Some((txn, has_data)) if has_data || may_have_unseen_data => {
                     self.kept.push(txn);
                     false
                 }
                 _ => true,
             },
-            // `committed` has the producer if data of this transaction was seen.
-            Some(ControlType::Commit) => !self.committed.remove(&header.producer_id) && !is_first,
+            Some(ControlType::Commit) => {
+                let has_data = self.committed.remove(&header.producer_id);
+                !has_data && !may_have_unseen_data
+            }
             Some(ControlType::Other(_)) => false,
         }
     }
@@ -97,7 +103,8 @@ impl TransactionTracker {
             && let Some((_, txn)) = self.ahead.pop_first()
         {
             if !has_ended(&txn) {
-                self.aborted.entry(txn.producer_id).or_insert((txn, false));
+                let has_data = false;
+                self.aborted.entry(txn.producer_id).or_insert((txn, has_data));
             }
         }
     }

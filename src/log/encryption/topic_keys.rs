@@ -32,7 +32,7 @@ const UNKNOWN_MAX: usize = 1_024;
 #[derive(Debug, Default)]
 pub(super) struct KeyringCheck {
     is_accepted: AtomicBool,
-    is_noted: AtomicBool,
+    has_recorded_key: AtomicBool,
     /// The topic's keys, if the keyring was refused. It may get one of them later.
     unknown: Mutex<SortedSet<KeyId>>,
 }
@@ -46,10 +46,13 @@ impl Encryption {
         }
         cipher.check_keyring()?;
         // After an earlier refusal the topic's keys are known already, so only they are looked up again.
-        let before = checked.unknown.lock().clone();
+        let refused_keys = checked.unknown.lock().clone();
         let mut search = KeySearch { cipher, unknown: SortedSet::new() };
-        let is_known =
-            if before.is_empty() { search.topic(&log.env, &log.topic)? } else { search.any_of(before)? };
+        let is_known = if refused_keys.is_empty() {
+            search.knows_key_of_topic(&log.env, &log.topic)?
+        } else {
+            search.knows_any_of(refused_keys)?
+        };
         // The keyring is accepted if it knows a key, and also if the search has found no key at all.
         let unknown = if is_known { None } else { search.unknown.first() };
         let Some(key) = unknown.map(KeyId::to_string) else {
@@ -64,10 +67,10 @@ impl Encryption {
     /// to be written, which is stored if the keyring has none for records without a record key.
     pub(super) fn record_first_key(&self, log: &LogCore, id: Option<KeyId>) {
         let Some(id) = id else { return };
-        if self.checked.is_noted.load(Ordering::Relaxed) || log.check_writable().is_err() {
+        if self.checked.has_recorded_key.load(Ordering::Relaxed) || log.check_writable().is_err() {
             return;
         }
-        self.checked.is_noted.store(true, Ordering::Relaxed);
+        self.checked.has_recorded_key.store(true, Ordering::Relaxed);
         if log.env.keyring.is_first_use(log.topic()) {
             // Errors are ignored, because the records name their keys too.
             let _ = write(&log.env, &log.topic, self.cipher.key_for(None).map_or(id, |key| key.id()));
@@ -83,7 +86,9 @@ pub(crate) fn keys_in_use(log: &Arc<Log>) -> Result<SortedSet<KeyId>> {
     let sealed = snapshot.sealed.iter().map(|segment| (segment, segment.written()));
     for (segment, len) in sealed.chain([(&snapshot.last, snapshot.position)]).filter(|(_, len)| *len > 0) {
         let file = segment.file(Open::Read)?;
-        let mut batches = segment.batches(file.as_ref(), 0..len, segment.base(), true)?.reading_ahead();
+        let is_next_offset_exact = true;
+        let mut batches =
+            segment.batches(file.as_ref(), 0..len, segment.base(), is_next_offset_exact)?.reading_ahead();
         loop {
             match batches.next()? {
                 segment::BatchOrDamage::Batch { position, header } => {
@@ -137,7 +142,7 @@ struct KeySearch<'s> {
 }
 
 impl KeySearch<'_> {
-    fn any_of(&mut self, ids: impl IntoIterator<Item = KeyId>) -> Result<bool> {
+    fn knows_any_of(&mut self, ids: impl IntoIterator<Item = KeyId>) -> Result<bool> {
         for id in ids {
             // `unknown` also serves as the set of keys that were looked up already.
             if self.unknown.insert(id) && !matches!(self.cipher.find(id)?, KeyLookup::Unknown) {
@@ -149,8 +154,8 @@ impl KeySearch<'_> {
 
     /// Checks the key in [`TOPIC_KEYS`], and then those in each partition. It reads their files directly, because the
     /// caller may not open other logs.
-    fn topic(&mut self, env: &LogEnv, topic: &TopicName) -> Result<bool> {
-        if self.any_of(read(env, topic)?)? {
+    fn knows_key_of_topic(&mut self, env: &LogEnv, topic: &TopicName) -> Result<bool> {
+        if self.knows_any_of(read(env, topic)?)? {
             return Ok(true);
         }
         let storage = env.storage.as_ref();
@@ -158,11 +163,11 @@ impl KeySearch<'_> {
             let is_partition =
                 |(name, number): (&str, &str)| name == topic.as_str() && number.parse::<u32>().is_ok();
             if entry.name.rsplit_once('-').is_some_and(is_partition) {
-                match self.partition(storage, &env.root.join(&entry.name)) {
+                match self.knows_key_of_partition(storage, &env.root.join(&entry.name)) {
                     // Skip an unreadable partition: another one may have a known key.
                     Err(error) if error.is_not_found() || error.is_corrupt() || error.is_unreadable() => {}
                     Ok(false) => {}
-                    found => return found,
+                    known_or_failed => return known_or_failed,
                 }
             }
         }
@@ -171,25 +176,27 @@ impl KeySearch<'_> {
 
     /// Checks the keys of the first encrypted batch of each segment, and of all batches of the last segment, up to
     /// [`UNKNOWN_MAX`] unknown ones.
-    fn partition(&mut self, storage: &dyn Storage, dir: &Path) -> Result<bool> {
+    fn knows_key_of_partition(&mut self, storage: &dyn Storage, dir: &Path) -> Result<bool> {
         let mut logs = storage.list(dir)?;
         logs.retain(|entry| {
             entry.len > 0 && matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Log(_)))
         });
         sort_by(&mut logs, |a, b| a.name.cmp(&b.name));
-        for (i, entry) in logs.iter().enumerate() {
+        for (index, entry) in logs.iter().enumerate() {
+            let is_last_segment = index + 1 == logs.len();
             let file = match storage.open(&dir.join(&entry.name), Open::Read) {
                 Err(error) if error.is_not_found() => continue,
                 file => file?,
             };
             let mut scan = Scan::new(file.as_ref(), 0, file.len()?);
-            while let ScanStep::Batch { position, header } = scan.next(true)? {
+            let verify_crc = true;
+            while let ScanStep::Batch { position, header } = scan.next(verify_crc)? {
                 let mut ids = SortedSet::new();
                 key_ids(&header, scan.batch(position, &header)?, |id| ids.extend([id]))?;
                 // In all segments but the last, the first encrypted batch is enough. The last one is read up to the
                 // limit.
-                let is_enough = !ids.is_empty() && (i + 1 < logs.len() || self.unknown.len() >= UNKNOWN_MAX);
-                if self.any_of(ids)? {
+                let is_enough = !ids.is_empty() && (!is_last_segment || self.unknown.len() >= UNKNOWN_MAX);
+                if self.knows_any_of(ids)? {
                     return Ok(true);
                 }
                 if is_enough {

@@ -74,9 +74,9 @@ impl CleanerQueue {
     /// Schedules a check of a partition at most `pause` after its last check.
     pub(crate) fn request_check(&self, partition: (String, i32), pause: Duration) {
         let mut checks = self.checks.lock();
-        let known = checks.partitions.entry(partition).or_insert(Duration::MAX);
-        if pause < *known {
-            *known = pause;
+        let requested_pause = checks.partitions.entry(partition).or_insert(Duration::MAX);
+        if pause < *requested_pause {
+            *requested_pause = pause;
             drop(checks);
             self.wake_checks.wake_always();
         }

@@ -312,12 +312,12 @@ impl LogEnv {
     pub(crate) fn retry_on_full_disk<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
         loop {
             // A count of deletions, which reveals whether another thread has freed space since this attempt.
-            let removals = self.quota.removals();
+            let removals_before = self.quota.removals();
             let written = write();
             if !is_disk_full(&written) {
                 return written;
             }
-            if !self.free_space(Need::Disk) && self.quota.removals() == removals {
+            if !self.free_space(Need::Disk) && self.quota.removals() == removals_before {
                 return written;
             }
         }
@@ -429,12 +429,12 @@ impl LogEnv {
     /// Syncs the logs that have waited longest if too many have unsynced files, because such files must stay open.
     /// Called after an append; the leader of a group commit must not call it.
     pub(crate) fn bound_dirty(&self) {
-        let max = self.max_open_files() / 2;
+        let unsynced_logs_max = self.max_open_files() / 2;
         // An append from inside a delivery hook must not wait for a sync. The next append does it.
         if callback::is_inside() {
             return;
         }
-        let oldest = self.flush.unsynced.oldest_over(max);
+        let oldest = self.flush.unsynced.oldest_over(unsynced_logs_max);
         if !oldest.is_empty() {
             // A sync reports its own failure.
             let _ = self.sync_each(oldest);
@@ -445,10 +445,10 @@ impl LogEnv {
     pub(crate) fn sync_each(&self, logs: Vec<Arc<Log>>) -> Result<()> {
         // The caller may hold a lock. So notifications are collected, and sent by the caller's thread when that is
         // allowed.
-        let gathered = Arc::new(callback::Notifications::default());
-        let shared = Arc::clone(&gathered);
+        let notifications = Arc::new(callback::Notifications::default());
+        let shared = Arc::clone(&notifications);
         let synced = self.pool.for_each(logs, move |log| shared.hold(|| log.sync_all()));
-        gathered.notify();
+        notifications.notify();
         synced
     }
 
@@ -464,10 +464,10 @@ impl LogEnv {
     pub(super) fn note_committed(&self, bytes: u64) {
         // At least 1 is added, so that the counter is 0 only while nothing was committed. The first commit wakes the
         // timer, which then schedules the late write.
-        let before = self.flush.committed_bytes.fetch_add(bytes.max(1), Ordering::SeqCst);
-        if before + bytes >= FEW_COMMITS_BYTES {
+        let earlier_bytes = self.flush.committed_bytes.fetch_add(bytes.max(1), Ordering::SeqCst);
+        if earlier_bytes + bytes >= FEW_COMMITS_BYTES {
             self.ask_for_offset_files();
-        } else if before == 0 {
+        } else if earlier_bytes == 0 {
             self.flush.timer.wake();
         }
     }

@@ -27,7 +27,7 @@ impl Queues {
         let mut by_group = self.by_group.lock();
         for group in config.get_hold_for() {
             let logs = Arc::make_mut(by_group.entry(group.clone()).or_default());
-            logs.retain(|known| known.strong_count() > 0 && !known.ptr_eq(&new));
+            logs.retain(|listed| listed.strong_count() > 0 && !listed.ptr_eq(&new));
             logs.push(Weak::clone(&new));
         }
         self.any.store(true, Ordering::Relaxed);

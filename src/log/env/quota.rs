@@ -412,16 +412,19 @@ impl Quota {
         count_records: &dyn Fn() -> Option<u64>,
     ) {
         let Some(headroom) = self.headroom.get() else { return };
-        let before = self.record_bytes();
+        let bytes_before_query = self.record_bytes();
         // With much free space, or if it is unknown, the disk sets no limit until the next measurement.
-        let Some(free) = free_bytes().filter(|free| headroom.is_near_with(*free)) else {
-            headroom.set_far();
-            self.disk_due.set(self.added() + DISK_STEP_BYTES_MAX);
-            return;
+        let free = match free_bytes() {
+            Some(free) if headroom.is_near_with(free) => free,
+            _ => {
+                headroom.set_far();
+                self.disk_due.set(self.added() + DISK_STEP_BYTES_MAX);
+                return;
+            }
         };
         // Use the smaller of the sizes before and after the query, so that a concurrent append or deletion cannot raise
         // the limit.
-        let mut record_bytes = self.record_bytes().min(before);
+        let mut record_bytes = self.record_bytes().min(bytes_before_query);
         if !self.is_counted.load(Ordering::SeqCst) {
             let Some(counted) = count_records() else { return };
             self.set_records(counted);

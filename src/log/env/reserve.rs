@@ -131,7 +131,8 @@ impl Reserve {
         };
         // Try to restore the reserve if more of it is missing than this write may use. New records, which may use none,
         // also do so when a check is due.
-        if self.lacks_more_than(usable_parts) || usable_parts == 0 && self.is_check_due() {
+        let is_for_new_records = usable_parts == 0;
+        if self.lacks_more_than(usable_parts) || is_for_new_records && self.is_check_due() {
             self.restore();
             self.check_lacks_at_most(usable_parts)?;
         }
@@ -188,12 +189,12 @@ impl Reserve {
         if !self.is_short() && !self.quota.disk_has_capacity(files.lacking_bytes(part_bytes)) {
             part_bytes = 0;
         }
-        let (whole_parts, filled) = self.fill(files, part_bytes);
+        let (whole_parts, fill_result) = self.fill(files, part_bytes);
         // A small store can do without the inodes that it did not get.
-        let filled = if is_wanted { filled } else { Ok(()) };
-        self.failures.report(Work::Files, "the reserve", &filled);
+        let fill_result = if is_wanted { fill_result } else { Ok(()) };
+        self.failures.report(Work::Files, "the reserve", &fill_result);
         // Only a full disk counts as a missing part. After other errors, the next roll tries again.
-        let missing_parts = if is_disk_full(&filled) { PARTS - whole_parts } else { 0 };
+        let missing_parts = if is_disk_full(&fill_result) { PARTS - whole_parts } else { 0 };
         self.missing_parts.store(missing_parts, Ordering::SeqCst);
     }
 
@@ -221,8 +222,8 @@ impl Reserve {
         if *users > 0 {
             return Ok(());
         }
-        // Only the error matters here, not the number of complete parts.
-        self.fill(files, INBOX_BYTES.max(self.wanted_bytes() / PARTS)).1
+        let (_, fill_result) = self.fill(files, INBOX_BYTES.max(self.wanted_bytes() / PARTS));
+        fill_result
     }
 }
 

@@ -102,9 +102,9 @@ impl Committed {
     /// Returns true if `bytes`, the content of the file, name an earlier end than this one, or are torn or too short.
     /// Returns false for a cleared file: it belongs to a `PageCache` topic, which has no committed end.
     pub(in crate::log) fn is_later_than(&self, bytes: &[u8]) -> bool {
-        let Some(slot) = bytes.first_chunk::<{ Self::BYTES }>() else { return true };
-        *slot != [0; Self::BYTES]
-            && Committed::decode(slot).is_none_or(|stored| stored.end_offset < self.end_offset)
+        let Some(committed_end) = bytes.first_chunk::<{ Self::BYTES }>() else { return true };
+        *committed_end != [0; Self::BYTES]
+            && Committed::decode(committed_end).is_none_or(|stored| stored.end_offset < self.end_offset)
     }
 
     /// Reads the committed end from a partition's directory. Returns `None` if the file proves nothing.
@@ -153,10 +153,11 @@ pub(in crate::log) fn sync_unproven(
     if Committed::read(storage, dir)?.is_some_and(|stored| stored.end_offset >= end) {
         return Ok(());
     }
-    // `proven` is the index of the segment that contains the recovery point. Earlier ones are durable.
-    let proven = segments.partition_point(|segment| segment.base() <= recovery_point).saturating_sub(1);
+    // The segments before the one that contains the recovery point are durable.
+    let first_unproven =
+        segments.partition_point(|segment| segment.base() <= recovery_point).saturating_sub(1);
     let sync = || {
-        for segment in segments.iter().skip(proven).filter(|segment| segment.written() > 0) {
+        for segment in segments.iter().skip(first_unproven).filter(|segment| segment.written() > 0) {
             segment.file(Open::Read)?.sync_data()?;
         }
         storage.sync_dir(dir)
@@ -173,8 +174,8 @@ pub(in crate::log) fn sync_unproven(
 pub(in crate::log) fn read_consistent(storage: &dyn Storage, dir: &Path) -> Result<Option<Vec<u8>>> {
     let path = dir.join(FILE_NAME);
     let is_consistent = |bytes: &[u8]| {
-        let slot = bytes.get(..Committed::BYTES).unwrap_or(bytes);
-        slot.iter().all(|byte| *byte == 0) || Committed::decode(slot).is_some()
+        let committed_end = bytes.get(..Committed::BYTES).unwrap_or(bytes);
+        committed_end.iter().all(|byte| *byte == 0) || Committed::decode(committed_end).is_some()
     };
     let mut bytes = read_small(storage, &path)?;
     for _ in 0..ATTEMPTS {
@@ -190,20 +191,21 @@ pub(in crate::log) fn read_consistent(storage: &dyn Storage, dir: &Path) -> Resu
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stop {
     pub(crate) end: Committed,
-    /// The position of the last batch, or `u32::MAX` if it is not known.
-    last: u32,
+    /// The position of the last batch, or `UNKNOWN_POSITION`.
+    last_batch_position: u32,
     /// The CRC-32 of that batch's header.
-    sum: u32,
+    header_sum: u32,
 }
 
 impl Stop {
     const BYTES: usize = Committed::BYTES + 12;
+    const UNKNOWN_POSITION: u32 = u32::MAX;
 
     fn encode(&self) -> [u8; Self::BYTES] {
         let mut bytes = [0; Self::BYTES];
         bytes[..24].copy_from_slice(&self.end.encode());
-        bytes[24..28].copy_from_slice(&self.last.to_be_bytes());
-        bytes[28..32].copy_from_slice(&self.sum.to_be_bytes());
+        bytes[24..28].copy_from_slice(&self.last_batch_position.to_be_bytes());
+        bytes[28..32].copy_from_slice(&self.header_sum.to_be_bytes());
         let sum = crc32fast::hash(&bytes[..32]);
         bytes[32..].copy_from_slice(&sum.to_be_bytes());
         bytes
@@ -211,18 +213,22 @@ impl Stop {
 
     fn decode(bytes: &[u8; Self::BYTES]) -> Option<Stop> {
         let number = |at: usize| Some(u32::from_be_bytes(*bytes.get(at..)?.first_chunk()?));
-        let stop = Stop { end: Committed::decode(&bytes[..24])?, last: number(24)?, sum: number(28)? };
+        let stop = Stop {
+            end: Committed::decode(&bytes[..24])?,
+            last_batch_position: number(24)?,
+            header_sum: number(28)?,
+        };
         (number(32)? == crc32fast::hash(&bytes[..32])).then_some(stop)
     }
 
-    /// Reads the stop that the last clean shutdown has written. `slot` is the committed end in the same file, and must
+    /// Reads the stop that the last clean shutdown has written. `committed_end` is from the same file, and must
     /// match it. A program that does not know this file may have appended since. So the stop counts only if the store's
     /// recovery point agrees, or if the last segment is unchanged, as after the whole directory was restored from an
     /// older copy.
     pub(crate) fn read(
         storage: &dyn Storage,
         dir: &Path,
-        slot: Option<Committed>,
+        committed_end: Option<Committed>,
         recovery_point: Option<Offset>,
     ) -> Result<Option<Stop>> {
         let mut bytes = [0; Self::BYTES];
@@ -231,11 +237,12 @@ impl Stop {
             Err(error) if error.is_not_found() => {}
             Err(error) => return Err(error),
         }
-        let Some(stop) = Stop::decode(&bytes).filter(|stop| slot.is_none_or(|slot| slot == stop.end)) else {
+        let Some(stop) = Stop::decode(&bytes) else { return Ok(None) };
+        if committed_end.is_some_and(|committed_end| committed_end != stop.end) {
             return Ok(None);
-        };
-        let agrees = recovery_point.is_none_or(|point| point == stop.end.end_offset);
-        Ok((agrees || stop.matches_last_segment(storage, dir)?).then_some(stop))
+        }
+        let recovery_point_agrees = recovery_point.is_none_or(|point| point == stop.end.end_offset);
+        Ok((recovery_point_agrees || stop.matches_last_segment(storage, dir)?).then_some(stop))
     }
 
     /// Returns true if the last segment in the directory is the one of this stop, unchanged.
@@ -251,7 +258,7 @@ impl Stop {
             }
         });
         // Without the checksum of the last batch's header, only an empty segment can be proven to be the same.
-        let is_proven = self.last != u32::MAX || self.end.position == 0;
+        let is_proven = self.last_batch_position != Self::UNKNOWN_POSITION || self.end.position == 0;
         match logs.max() {
             Some((base, len))
                 if is_proven && (base, len) == (self.end.segment_base, self.end.position.into()) =>
@@ -280,12 +287,14 @@ impl Stop {
             );
             return Ok(Some((0, why)));
         }
-        if self.last == u32::MAX || header_sum(file, self.last)? == self.sum {
+        if self.last_batch_position == Self::UNKNOWN_POSITION
+            || header_sum(file, self.last_batch_position)? == self.header_sum
+        {
             return Ok(None);
         }
         let why = "the header of the last batch has changed since the store was closed: it is damaged, or the \
                    file was replaced";
-        Ok(Some((u64::from(self.last), why.to_owned())))
+        Ok(Some((u64::from(self.last_batch_position), why.to_owned())))
     }
 }
 
@@ -303,12 +312,12 @@ pub(in crate::log) struct CommittedFile {
     /// Whether the log was closed cleanly, and neither it nor this file was written since.
     is_untouched: AtomicBool,
     /// The committed end in the file while `is_untouched` is set.
-    found: Mutex<Option<Committed>>,
+    stored_end: Mutex<Option<Committed>>,
 }
 
 impl CommittedFile {
-    pub(in crate::log) fn set_untouched(&self, found: Option<Committed>) {
-        *self.found.lock() = found;
+    pub(in crate::log) fn set_untouched(&self, stored_end: Option<Committed>) {
+        *self.stored_end.lock() = stored_end;
         self.is_untouched.store(true, Ordering::Release);
     }
 
@@ -322,9 +331,9 @@ impl CommittedFile {
     #[cold]
     pub(in crate::log) fn touch(&self) {
         // Exempt from the lock order: only the storage layer's locks are taken under this one.
-        let mut found = self.found.lock_unordered();
-        if let Some(slot) = found.take() {
-            self.write_slot(slot);
+        let mut stored_end = self.stored_end.lock_unordered();
+        if let Some(committed_end) = stored_end.take() {
+            self.write_committed_end(committed_end);
         }
         self.is_untouched.store(false, Ordering::Release);
     }
@@ -345,16 +354,16 @@ impl CommittedFile {
 
     /// Writes the committed end.
     pub(in crate::log) fn write(&self, active: &Segment, position: u64, end_offset: Offset) {
-        let slot = Committed::at(active, position, end_offset);
+        let committed_end = Committed::at(active, position, end_offset);
         // A file that has this end from the last clean close is not written, so that a run that only reads changes
         // nothing.
         if self.is_untouched() {
-            if *self.found.lock() == Some(slot) {
+            if *self.stored_end.lock() == Some(committed_end) {
                 return;
             }
             self.touch();
         }
-        self.write_slot(slot);
+        self.write_committed_end(committed_end);
     }
 
     /// Returns a memory map of the committed end, for a commit that writes the ends of many logs at once.
@@ -366,10 +375,10 @@ impl CommittedFile {
         self.map.get_or_init(|| file.map_hint(Committed::BYTES)).as_ref()
     }
 
-    fn write_slot(&self, slot: Committed) {
+    fn write_committed_end(&self, committed_end: Committed) {
         let Some(file) = self.file.get() else { return };
         // If this fails, recovery reads more but loses nothing.
-        let _ = file.write_hint(&slot.encode(), 0);
+        let _ = file.write_hint(&committed_end.encode(), 0);
     }
 
     /// Removes the committed end, so that readers in other processes return everything that is written.
@@ -402,14 +411,18 @@ impl CommittedFile {
             return Ok(());
         };
         let end = Committed { segment_base: active.base(), position, end_offset: log.log_end() };
-        // `last` is the position of the last batch. If it is unknown, the stop has `u32::MAX` and a checksum of 0.
-        let last = match active.find(end.end_offset - 1) {
-            Ok(last) => last.and_then(|last| u32::try_from(last.position).ok()),
+        let last_batch_position = match active.find(end.end_offset - 1) {
+            Ok(batch) => batch.and_then(|batch| u32::try_from(batch.position).ok()),
             Err(Fault::Bytes { .. }) => None,
             Err(Fault::Disk(error)) => return Err(error),
         };
-        let sum = last.map_or(Ok(0), |last| header_sum(active.file(Open::Read)?.as_ref(), last))?;
-        let stop = Stop { end, last: last.unwrap_or(u32::MAX), sum };
+        let stop = match last_batch_position {
+            Some(last_batch_position) => {
+                let header_sum = header_sum(active.file(Open::Read)?.as_ref(), last_batch_position)?;
+                Stop { end, last_batch_position, header_sum }
+            }
+            None => Stop { end, last_batch_position: Stop::UNKNOWN_POSITION, header_sum: 0 },
+        };
         file.write_hint(&stop.encode(), Committed::BYTES as u64)
     }
 }
@@ -421,7 +434,7 @@ mod tests {
     #[test]
     fn a_stop_round_trips_and_every_flipped_bit_is_detected() {
         let end = Committed { segment_base: 40, position: 4_158, end_offset: 1_047 };
-        let stop = Stop { end, last: 4_000, sum: 7 };
+        let stop = Stop { end, last_batch_position: 4_000, header_sum: 7 };
         let bytes = stop.encode();
         assert_eq!(Stop::decode(&bytes), Some(stop));
         for bit in 0..Stop::BYTES * 8 {

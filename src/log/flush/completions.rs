@@ -34,10 +34,10 @@ struct CompletionQueue {
 impl CompletionQueue {
     /// Removes and returns the first completion, if the outcome for its records is known.
     fn next(&mut self, log: &Log) -> Option<(Arc<dyn Completion>, Result<Durability>)> {
-        let end = self.waiting.front()?.0;
-        let committed = log.high_watermark() >= end;
+        let &(end, _) = self.waiting.front()?;
+        let is_committed = log.high_watermark() >= end;
         let outcome = match log.failure() {
-            _ if committed => Ok(log.durability(end)),
+            _ if is_committed => Ok(log.durability(end)),
             Some(failure) => Err(failure.clone()),
             None => return None,
         };

@@ -85,6 +85,14 @@ impl SyncLeader {
     }
 }
 
+/// The segments that a sync of a log covers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::log) enum SyncScope {
+    /// The sealed ones. In a `PageCache` topic with `flush.ms`, the active one is synced too.
+    Sealed,
+    All,
+}
+
 /// The right to sync a log, which one thread has at a time. Dropping it lets another thread have it.
 #[derive(Debug)]
 pub(crate) struct LeaderGuard<'l> {
@@ -103,11 +111,11 @@ impl LeaderGuard<'_> {
     /// Gives the threads that the last leader has woken time to append again, so that the next sync covers
     /// all of them and not only the first.
     pub(crate) fn gather(&self) {
-        let flush = &self.log.flush.leader;
-        let expected = flush.woken.load(Ordering::Relaxed);
+        let leader = &self.log.flush.leader;
+        let expected = leader.woken.load(Ordering::Relaxed);
         if expected >= 2 {
-            let last_sync = Duration::from_micros(flush.sync_micros.load(Ordering::Relaxed));
-            gather(last_sync, || flush.waiters.load(Ordering::Relaxed) >= expected);
+            let last_sync = Duration::from_micros(leader.sync_micros.load(Ordering::Relaxed));
+            gather(last_sync, || leader.waiters.load(Ordering::Relaxed) >= expected);
         }
     }
 
@@ -128,7 +136,8 @@ impl LeaderGuard<'_> {
     }
 
     fn sync_files(&self) -> Result<()> {
-        self.log.sync(self.log.settings.on_disk()).map(drop)
+        let scope = if self.log.settings.on_disk() { SyncScope::All } else { SyncScope::Sealed };
+        self.log.sync(scope).map(drop)
     }
 }
 
@@ -219,8 +228,7 @@ impl Log {
         if self.flush.unsynced.bytes() <= self.config().flush_bytes && !self.must_sync_before_roll() {
             return Ok(true);
         }
-        // `true` includes the active segment.
-        match self.sync(true) {
+        match self.sync(SyncScope::All) {
             Err(error) if self.failure().is_none() => Err(error),
             // If the log failed, the next append returns the error.
             _ => Ok(true),
@@ -237,7 +245,7 @@ impl Log {
     /// dropped.
     pub(in crate::log) fn sync_everything(self: &Arc<Self>) -> Result<LeaderGuard<'_>> {
         let lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
-        self.sync(true)?;
+        self.sync(SyncScope::All)?;
         self.close_late_index();
         Ok(lead)
     }
@@ -247,15 +255,15 @@ impl Log {
         self.flush.late_index.close(self);
     }
 
-    /// Syncs the sealed segments, and the active one if `active_too` is set. Then moves the recovery point
+    /// Syncs the sealed segments, and the active one if `scope` says so. Then moves the recovery point
     /// and the high watermark. Only the leader may call this. Returns the end that the log had when the sync
     /// began: the active segment, the position in it, and the next offset.
-    pub(in crate::log) fn sync(&self, active_too: bool) -> Result<(Arc<Segment>, u64, Offset)> {
+    pub(in crate::log) fn sync(&self, scope: SyncScope) -> Result<(Arc<Segment>, u64, Offset)> {
         if let Some(failure) = self.failure() {
             return Err(failure.clone());
         }
         // Every sync restarts the `flush.ms` timer, so with that setting it must include the active segment.
-        let active_too = active_too || self.settings.syncs_page_cache();
+        let active_too = scope == SyncScope::All || self.settings.syncs_page_cache();
         // Fix what this sync covers, with the tail locked: the end of the log, and the sealed segments in `covered`.
         let ((active, position, end), covered) = self.flush.unsynced.begin(|| {
             let mut tail = self.writer.lock_end();
@@ -293,8 +301,8 @@ impl Log {
         drop(file_sync_turn);
         // Without the active segment nothing is committed, even if the topic has just become a `Disk` topic.
         let commits = active_too && self.settings.on_disk();
-        // Publish the result. Everything below `proven` is durable now.
-        let proven = if active_too { end } else { active.base() };
+        // Publish the result.
+        let durable_end = if active_too { end } else { active.base() };
         if commits {
             for segment in &covered.sealed {
                 segment.publish_to_readers(segment.written());
@@ -302,16 +310,20 @@ impl Log {
             self.flush.committed_file.write(&active, position, end);
         }
         let committed = commits.then_some((active.as_ref(), position));
-        // `before` is the previous recovery point, and `bytes` the number of bytes that this sync has covered.
-        let (before, bytes) = self.publish_durable(&self.ends.recovery_point, proven, committed);
+        let (old_recovery_point, synced_bytes) =
+            self.publish_durable(&self.ends.recovery_point, durable_end, committed);
         if active_too {
-            self.write_recovery_hints(&active, bytes);
+            self.write_recovery_hints(&active, synced_bytes);
         }
         // Checkpointing the recovery point can be deferred, except for the first one: it proves that the partition is
         // not empty, even if its directory is lost.
-        let can_wait = commits && before > 0 && covered.sealed.is_empty();
-        if before < proven {
-            if can_wait { self.env.note_committed(bytes) } else { self.env.ask_for_offset_files() }
+        let can_defer_checkpoint = commits && old_recovery_point > 0 && covered.sealed.is_empty();
+        if old_recovery_point < durable_end {
+            if can_defer_checkpoint {
+                self.env.note_committed(synced_bytes)
+            } else {
+                self.env.ask_for_offset_files()
+            }
         }
         Ok((active, position, end))
     }
@@ -402,7 +414,7 @@ impl Log {
     pub(in crate::log) fn start_committed_file(self: &Arc<Self>) {
         let Some(_lead) = self.lead_until(None) else { return };
         // If the sync fails, the next append returns the error.
-        if let Ok((active, position, end)) = self.sync(true) {
+        if let Ok((active, position, end)) = self.sync(SyncScope::All) {
             self.flush.committed_file.write(&active, position, end);
         }
     }

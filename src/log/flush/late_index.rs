@@ -27,17 +27,15 @@ impl LateIndex {
     /// is left to maintenance if it is small and belongs to a `Disk` topic that this crate has created.
     pub(super) fn add(&self, log: &Log, sealed: &[Arc<Segment>]) {
         for segment in sealed {
-            // `self.segment` holds at most one segment, and `close` syncs the indexes of that one and takes it out. So
-            // this call makes way for the next segment.
+            // Only one segment can be deferred, so sync the indexes of the previous one first.
             self.close(log);
-            // `can_wait`: the sync of this segment's indexes may be deferred. Its time index must be written now,
-            // though without a sync.
-            let can_wait = log.settings.on_disk()
+            // The time index must be written now even if its sync is deferred.
+            let can_defer_sync = log.settings.on_disk()
                 && log.is_created_here
                 && segment.written() <= LATE_BYTES_MAX
                 && segment.write_time_index().is_ok();
             *self.segment.lock() = Some(Arc::clone(segment));
-            if can_wait {
+            if can_defer_sync {
                 // Schedules the maintenance that writes the store's offset files, which also calls `close` for each
                 // open log.
                 log.env.ask_for_offset_files();

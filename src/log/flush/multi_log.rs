@@ -37,7 +37,7 @@ struct RoundQueue {
 pub(crate) struct SyncRequest {
     targets: Vec<SyncTarget>,
     /// Set once the request is met, or has failed.
-    failed: OnceLock<Arc<SyncErrors>>,
+    sync_errors: OnceLock<Arc<SyncErrors>>,
 }
 
 /// The records of a log up to an offset.
@@ -67,21 +67,21 @@ impl SyncRequest {
     }
 
     fn new(targets: Vec<SyncTarget>) -> Arc<SyncRequest> {
-        Arc::new(SyncRequest { targets, failed: OnceLock::new() })
+        Arc::new(SyncRequest { targets, sync_errors: OnceLock::new() })
     }
 
     /// Returns true if the request is met or has failed. Once true, the result never changes.
     pub(in crate::log) fn is_over(&self) -> bool {
-        if self.failed.get().is_none() && self.targets.iter().all(SyncTarget::is_reached) {
+        if self.sync_errors.get().is_none() && self.targets.iter().all(SyncTarget::is_reached) {
             // An empty set of errors marks the request as met.
-            let _ = self.failed.set(Arc::default());
+            let _ = self.sync_errors.set(Arc::default());
         }
-        self.failed.get().is_some()
+        self.sync_errors.get().is_some()
     }
 
     /// Returns the error if this log could not be synced.
     pub(crate) fn failure_of(&self, log: &Log) -> Option<&Error> {
-        self.failed.get()?.get(&log.instance())
+        self.sync_errors.get()?.get(&log.instance())
     }
 }
 
@@ -125,10 +125,13 @@ impl SyncRounds {
         if let [target] = request.targets.as_slice()
             && !target.durable
         {
-            return target.log.wait_committed(target.end, deadline).unwrap_or_else(|error| {
-                let failed = SortedMap::from([(target.log.instance(), error)]);
-                request.failed.set(Arc::new(failed)).is_ok()
-            });
+            return match target.log.wait_committed(target.end, deadline) {
+                Ok(in_time) => in_time,
+                Err(error) => {
+                    let errors = SortedMap::from([(target.log.instance(), error)]);
+                    request.sync_errors.set(Arc::new(errors)).is_ok()
+                }
+            };
         }
         let mut queue = self.queue.lock();
         queue.waiting.push(Arc::clone(request));
@@ -149,10 +152,10 @@ impl SyncRounds {
         gather(last_round, || self.queue.lock().waiting.len() >= expected);
         let requests = std::mem::take(&mut self.queue.lock().waiting);
         let round = SyncRound { rounds: self, leader: request, requests, began: Instant::now() };
-        let failed = Arc::new(sync_all_of(&round.requests));
+        let sync_errors = Arc::new(sync_all_of(&round.requests));
         for request in &round.requests {
             // If the request was met already, this is ignored.
-            let _ = request.failed.set(Arc::clone(&failed));
+            let _ = request.sync_errors.set(Arc::clone(&sync_errors));
         }
         true
     }
@@ -180,7 +183,7 @@ impl Drop for SyncRound<'_> {
         queue.took = self.began.elapsed();
         // If the leader has panicked, its unfinished requests are queued again, and one of their threads leads.
         let is_unfinished = |request: &&Arc<SyncRequest>| {
-            request.failed.get().is_none() && !Arc::ptr_eq(request, self.leader)
+            request.sync_errors.get().is_none() && !Arc::ptr_eq(request, self.leader)
         };
         queue.waiting.extend(self.requests.iter().filter(is_unfinished).cloned());
         self.rounds.moved.notify_all();
@@ -190,9 +193,10 @@ impl Drop for SyncRound<'_> {
 /// Syncs the logs of these requests, each log once: with one frame of the journal as far as possible, and the remaining
 /// logs in their own files, in parallel.
 fn sync_all_of(round: &[Arc<SyncRequest>]) -> SyncErrors {
-    // Evaluated anew at each call, so the second one leaves out what the journal has committed.
-    let all = || round.iter().flat_map(|request| &request.targets).filter(|target| !target.is_reached());
-    let mut logs = Vec::from_iter(all().map(|target| Arc::clone(&target.log)));
+    // A closure, so that the second call leaves out the targets that the journal has reached in between.
+    let unreached_targets =
+        || round.iter().flat_map(|request| &request.targets).filter(|target| !target.is_reached());
+    let mut logs = Vec::from_iter(unreached_targets().map(|target| Arc::clone(&target.log)));
     // One request names each log once.
     if round.len() > 1 {
         sort_by_key(&mut logs, |log| log.instance());
@@ -205,17 +209,17 @@ fn sync_all_of(round: &[Arc<SyncRequest>]) -> SyncErrors {
         env.commit_in_journal(&logs);
     }
     let mut remaining: SortedMap<u64, SyncTarget> = SortedMap::new();
-    for target in all() {
+    for target in unreached_targets() {
         remaining.entry(target.log.instance()).or_insert_with(|| target.clone()).include(target);
     }
     let remaining = remaining.into_values().collect();
-    let failed: Arc<Mutex<SyncErrors>> = Arc::default();
-    let errors = Arc::clone(&failed);
-    // The errors are collected by log.
+    let sync_errors: Arc<Mutex<SyncErrors>> = Arc::default();
+    let errors = Arc::clone(&sync_errors);
+    // The result is not needed, because each error is collected under the instance of its log.
     let _ = env.pool.for_each(remaining, move |target: &SyncTarget| {
         target.reach().inspect_err(|error| drop(errors.lock().insert(target.log.instance(), error.clone())))
     });
-    std::mem::take(&mut *failed.lock())
+    std::mem::take(&mut *sync_errors.lock())
 }
 
 #[cfg(test)]

@@ -187,9 +187,10 @@ impl Log {
     pub(in crate::log) fn must_sync_before_roll(&self) -> bool {
         // Each sealed segment whose sync has not ended holds a clone of this `Arc`. The one subtracted is the store's
         // own.
-        let of_store = Arc::strong_count(&self.env.flush.unsynced.unfinished) - 1;
-        let are_too_many = self.flush.unsynced.unfinished.lock().len() >= SEALED_MAX
-            || of_store >= self.env.max_open_files() / 4 && self.has_unsynced();
+        let unsynced_in_store = Arc::strong_count(&self.env.flush.unsynced.unfinished) - 1;
+        let log_has_too_many = self.flush.unsynced.unfinished.lock().len() >= SEALED_MAX;
+        let are_too_many =
+            log_has_too_many || unsynced_in_store >= self.env.max_open_files() / 4 && self.has_unsynced();
         // An append from inside a delivery hook must not wait for a sync. The next append does it.
         are_too_many && !callback::is_inside()
     }
@@ -197,10 +198,10 @@ impl Log {
     /// Schedules a background sync: after `flush.ms` where that applies, and at once if a segment of a `PageCache`
     /// topic was sealed. Also adds the log to the store's list of unsynced logs.
     pub(in crate::log) fn schedule_sync(self: &Arc<Self>) {
-        let is_due = self.settings.flush_ms() > 0 || self.flush.unsynced.sealed_len() > 0;
-        // `is_new`: this call has added the log to the list.
-        let is_new = !self.flush.unsynced.listed.load(Ordering::SeqCst) && self.env.flush.unsynced.add(self);
-        if !is_due {
+        let needs_background_sync = self.settings.flush_ms() > 0 || self.flush.unsynced.sealed_len() > 0;
+        let is_newly_listed =
+            !self.flush.unsynced.listed.load(Ordering::SeqCst) && self.env.flush.unsynced.add(self);
+        if !needs_background_sync {
             return;
         }
         if self.settings.syncs_page_cache() && self.flush.unsynced.sealed_len() > 0 {
@@ -211,9 +212,9 @@ impl Log {
         // Start the `flush.ms` timer if this is the first write since a sync began. 0 means "no write", so the time is
         // stored plus one. Maintenance is woken only if it may not know the deadline yet.
         let since_ms = &self.flush.unsynced.since_ms;
-        let is_first = since_ms.load(Ordering::SeqCst) == 0
+        let has_started_timer = since_ms.load(Ordering::SeqCst) == 0
             && since_ms.compare_exchange(0, now_ms + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok();
-        if (is_new || is_first)
+        if (is_newly_listed || has_started_timer)
             && let Some(due) = self.sync_due_at()
         {
             self.env.flush.timer.wake_by(now, due);
@@ -243,7 +244,8 @@ impl Log {
         let due_ms = u64::try_from((now + wait).as_millis()).unwrap_or(u64::MAX - 1);
         // A sync is due `flush.ms` after `since_ms`, so `since_ms` is backdated to give the wanted deadline.
         let since_ms = due_ms.saturating_sub(self.settings.flush_ms()) + 1;
-        let move_earlier = |before: u64| (before == 0 || before > since_ms).then_some(since_ms);
+        let move_earlier =
+            |old_since_ms: u64| (old_since_ms == 0 || old_since_ms > since_ms).then_some(since_ms);
         if self.flush.unsynced.since_ms.fetch_update(Ordering::SeqCst, Ordering::SeqCst, move_earlier).is_ok()
         {
             self.env.flush.timer.wake_by(now, now + wait);
@@ -311,29 +313,32 @@ impl UnsyncedLogs {
     /// list.
     pub(crate) fn due(&self, now: Duration) -> (Vec<Arc<Log>>, Option<Duration>) {
         let mut due = Vec::new();
-        let mut next: Option<Duration> = None;
+        let mut time_to_next: Option<Duration> = None;
         let mut logs = self.logs.lock();
         self.retain_unsynced(&mut logs);
         for log in logs.iter() {
             match log.sync_due_at() {
-                Some(at) if at <= now => due.push(Arc::clone(log)),
-                Some(at) => next = Some(next.map_or(at - now, |next| next.min(at - now))),
+                Some(due_at) if due_at <= now => due.push(Arc::clone(log)),
+                Some(due_at) => {
+                    time_to_next =
+                        Some(time_to_next.map_or(due_at - now, |time_to_next| time_to_next.min(due_at - now)))
+                }
                 None => {}
             }
         }
-        (due, next)
+        (due, time_to_next)
     }
 
     /// Removes the logs that have no unsynced data from the list.
     fn retain_unsynced(&self, logs: &mut VecDeque<Arc<Log>>) {
         logs.retain(|log| {
             let listed = &log.flush.unsynced.listed;
-            log.has_unsynced() || {
-                listed.store(false, Ordering::SeqCst);
-                // Check again: an append may have written just before, and did not add the log because it was
-                // listed.
-                log.has_unsynced() && !listed.swap(true, Ordering::SeqCst)
+            if log.has_unsynced() {
+                return true;
             }
+            listed.store(false, Ordering::SeqCst);
+            // Check again: an append may have written just before, and did not add the log because it was listed.
+            log.has_unsynced() && !listed.swap(true, Ordering::SeqCst)
         });
         self.len.store(logs.len(), Ordering::Relaxed);
     }
@@ -362,9 +367,9 @@ impl UnsyncedLogs {
         if logs.len() <= max {
             return Vec::new();
         }
-        let over = logs.len() - max + max / SYNCED_PART;
-        logs.rotate_left(over);
-        logs.iter().skip(logs.len() - over).map(Arc::clone).collect()
+        let sync_count = logs.len() - max + max / SYNCED_PART;
+        logs.rotate_left(sync_count);
+        logs.iter().skip(logs.len() - sync_count).map(Arc::clone).collect()
     }
 
     pub(in crate::log) fn forget(&self, log: &Arc<Log>) {

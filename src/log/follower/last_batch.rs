@@ -58,8 +58,8 @@ impl LastBatch {
             false
         } else {
             match segment.find(self.last_offset) {
-                Ok(found) => found.is_some_and(|found| {
-                    found.header.base_offset <= self.last_offset && found.header.crc != self.crc
+                Ok(batch) => batch.is_some_and(|batch| {
+                    batch.header.base_offset <= self.last_offset && batch.header.crc != self.crc
                 }),
                 Err(Fault::Disk(error)) if !error.is_moved() => return Err(error),
                 Err(_) => false,

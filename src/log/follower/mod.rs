@@ -78,7 +78,7 @@ impl Default for FollowerState {
 #[derive(Debug, Default)]
 struct FollowerProgress {
     /// The open `logstead-committed`, or `None` if it must be opened by name again.
-    slot: Option<Arc<dyn File>>,
+    committed_file: Option<Arc<dyn File>>,
     /// Whether a committed end was published at the last check.
     has_committed_end: bool,
     /// Whether there are records but no committed end, although there should be one.
@@ -91,9 +91,9 @@ struct FollowerProgress {
     /// The file id and the modification time of `partition.metadata`. They are different in a copy.
     identity_file: Option<((u64, u64), i64)>,
     /// The file id and the modification time of the leader epoch file from which the log start was read.
-    start_of: Option<((u64, u64), i64)>,
+    epoch_file_version: Option<((u64, u64), i64)>,
     /// Whether the store is a checkpoint, whose files are replaced under their names.
-    is_copy: bool,
+    is_checkpoint: bool,
     /// Whether the directory no longer belongs to this topic.
     gone: bool,
     /// Whether the directory was replaced by one that lacks known records.
@@ -137,11 +137,11 @@ impl<'l> Follower<'l> {
         let _frozen = env.freeze_clock();
         let mut state = self.follow.state.lock();
         state.compared_at = env.clock.monotonic();
-        state.is_copy = checkpoint::is_finished(env.storage.as_ref(), &env.root)?.is_some();
+        state.is_checkpoint = checkpoint::is_finished(env.storage.as_ref(), &env.root)?.is_some();
         state.identity = self.identity()?;
         state.identity_file = self.identity_file();
         // The start that the store read when it was opened may be outdated.
-        self.take_start()?;
+        self.adopt_log_start()?;
         self.remember_last(&mut state)
     }
 
@@ -156,17 +156,19 @@ impl<'l> Follower<'l> {
         let _frozen = env.freeze_clock();
         // Look at the files again, and retry the read if they were reopened, which `reloads` counts.
         let mut state = self.follow.state.lock();
-        let reloads = state.reloads;
+        let reloads_before = state.reloads;
         if error.is_moved() {
             self.reload(&mut state, Reload::Moved)?;
         } else {
             self.refresh_locked(&mut state, Duration::ZERO)?;
         }
-        if state.reloads != reloads {
+        if state.reloads != reloads_before {
             return Ok(true);
         }
         // Nothing was reloaded. A retry helps only if a file is missing from a checkpoint that is being refreshed.
-        if !(error.is_moved() && state.is_copy && checkpoint::is_unfinished(env)) {
+        let is_checkpoint_refreshing =
+            error.is_moved() && state.is_checkpoint && checkpoint::is_unfinished(env);
+        if !is_checkpoint_refreshing {
             return Ok(false);
         }
         if is_last_attempt {
@@ -189,12 +191,12 @@ impl<'l> Follower<'l> {
 
     /// Like [`Follower::refresh`]. Compares the names in the directory if the last comparison is `names_age` old.
     fn refresh_within(&self, names_age: Duration) -> Result<()> {
-        let before = self.log.high_watermark();
+        let old_high_watermark = self.log.high_watermark();
         let refreshed = {
             let _frozen = self.log.env.freeze_clock();
             self.refresh_locked(&mut self.follow.state.lock(), names_age)
         };
-        if self.log.high_watermark() != before || refreshed.is_err() {
+        if self.log.high_watermark() != old_high_watermark || refreshed.is_err() {
             self.log.waiters.notify();
         }
         refreshed
@@ -232,9 +234,9 @@ impl<'l> Follower<'l> {
             return Err(self.replaced());
         }
         let is_listing_due = self.log.env.clock.monotonic().saturating_sub(state.compared_at) >= names_age;
-        if is_listing_due || state.is_copy {
+        if is_listing_due || state.is_checkpoint {
             // Close `logstead-committed`, so that it is opened again: the name may now lead to another file.
-            state.slot = None;
+            state.committed_file = None;
         }
         let reload = match self.take_new_batches(state) {
             Ok(None) if is_listing_due => self.compare_names(state),
@@ -255,14 +257,13 @@ impl<'l> Follower<'l> {
         if !self.log.is_created_here || self.log.env.has_visibility(ReadVisibility::Written) {
             return self.take_written(state);
         }
-        // `slot` is the committed end in `logstead-committed`.
-        let is_by_name = state.slot.is_none() && !state.is_copy;
-        let slot = self.read_slot(state)?;
-        state.has_committed_end = matches!(slot, FileContent::At(_));
-        match slot {
-            // The file was just opened by name, so its end may belong to a directory that has replaced the one of the
-            // open segment.
-            FileContent::At(_) if is_by_name && self.has_lost_active() => Ok(Some(Reload::Moved)),
+        let opens_by_name = state.committed_file.is_none() && !state.is_checkpoint;
+        let content = self.read_committed_file(state)?;
+        state.has_committed_end = matches!(content, FileContent::At(_));
+        match content {
+            // `logstead-committed` was just opened by name, so its end may belong to a directory that has replaced the
+            // one of the open segment.
+            FileContent::At(_) if opens_by_name && self.has_lost_active() => Ok(Some(Reload::Moved)),
             FileContent::At(committed) => self.take_committed(state, committed),
             FileContent::Absent if self.log.config().durability == Durability::Disk => {
                 // The writer creates this file before the first record, unless that failed.
@@ -283,27 +284,27 @@ impl<'l> Follower<'l> {
 
     /// Returns true if the last known batch was overwritten in the open file of the active segment.
     fn is_overwritten(&self, state: &FollowerProgress) -> Result<bool> {
-        state
-            .last
-            .zip(self.log.segments.last())
-            .map_or(Ok(false), |(last, active)| last.is_overwritten(&active))
+        let (Some(last_batch), Some(active)) = (state.last, self.log.segments.last()) else {
+            return Ok(false);
+        };
+        last_batch.is_overwritten(&active)
     }
 
     /// Reads `logstead-committed`, and keeps it open for the next call unless the read fails.
-    fn read_slot(&self, state: &mut FollowerProgress) -> Result<FileContent> {
-        let file = match &state.slot {
+    fn read_committed_file(&self, state: &mut FollowerProgress) -> Result<FileContent> {
+        let file = match &state.committed_file {
             Some(file) => file,
             None => match self.log.env.storage.open(&self.log.dir.join(FILE_NAME), Open::Read) {
-                Ok(file) => state.slot.insert(file),
+                Ok(file) => state.committed_file.insert(file),
                 Err(error) if error.is_not_found() => return Ok(FileContent::Absent),
                 Err(error) => return Err(error),
             },
         };
-        let slot = FileContent::read(file.as_ref());
-        if slot.is_err() {
-            state.slot = None;
+        let content = FileContent::read(file.as_ref());
+        if content.is_err() {
+            state.committed_file = None;
         }
-        slot
+        content
     }
 
     /// Publishes the batches up to the writer's committed end. Returns why the files must be opened again if that end
@@ -313,29 +314,32 @@ impl<'l> Follower<'l> {
             return Ok(None);
         }
         let Some(active) = self.log.segments.last() else { return Ok(Some(Reload::Names)) };
-        // The new bytes of the active segment are `from..to`.
-        let from = active.written();
-        let to = u64::from(committed.position);
+        let known_bytes = active.written();
+        let committed_bytes = u64::from(committed.position);
         // Reopen if the end is in another segment, or the offset has advanced without the position. A file that is too
         // short for its committed end was replaced by another one.
-        if committed.segment_base != active.base() || to <= from || active.file(Open::Read)?.len()? < to {
+        if committed.segment_base != active.base()
+            || committed_bytes <= known_bytes
+            || active.file(Open::Read)?.len()? < committed_bytes
+        {
             return Ok(Some(Reload::Names));
         }
         if self.is_overwritten(state)? {
             return Ok(Some(Reload::Moved));
         }
-        if from == 0 {
+        if known_bytes == 0 {
             // An empty segment's file may have been opened by name only now, so it could belong to a later topic.
             self.check_identity(state)?;
         }
         // Checksums are not verified here, because every read verifies them.
-        let scanned = self.add_batches(&active, from..to, false)?;
-        if (scanned.end, scanned.next_offset) != (to, committed.end_offset) {
+        let verify_crcs = false;
+        let scanned = self.add_batches(&active, known_bytes..committed_bytes, verify_crcs)?;
+        if (scanned.end, scanned.next_offset) != (committed_bytes, committed.end_offset) {
             // These batches are committed but damaged. Reads report them and continue after them.
             active.set_damaged();
         }
         state.last = scanned.last.or(state.last);
-        active.set_end(to);
+        active.set_end(committed_bytes);
         active.set_next_offset(committed.end_offset);
         self.publish(committed.end_offset);
         Ok(None)
@@ -350,18 +354,19 @@ impl<'l> Follower<'l> {
             Err(error) if error.is_not_found() && active.written() == 0 => return Ok(None),
             file => file?,
         };
-        let from = active.written();
-        let len = file.len()?;
+        let known_bytes = active.written();
+        let file_len = file.len()?;
         // A file that has shrunk was truncated. One that has grown may have been truncated and written again.
-        if len < from || (len > from && self.is_overwritten(state)?) {
+        if file_len < known_bytes || (file_len > known_bytes && self.is_overwritten(state)?) {
             return Ok(Some(Reload::Cut));
         }
-        if len > from {
-            if from == 0 {
+        if file_len > known_bytes {
+            if known_bytes == 0 {
                 // An empty segment's file may have been opened by name only now, so it could belong to a later topic.
                 self.check_identity(state)?;
             }
-            let scanned = self.add_batches(&active, from..len, true)?;
+            let verify_crcs = true;
+            let scanned = self.add_batches(&active, known_bytes..file_len, verify_crcs)?;
             if let Some(last) = scanned.last {
                 state.last = Some(last);
                 active.set_end(scanned.end);
@@ -369,12 +374,12 @@ impl<'l> Follower<'l> {
             }
         }
         // A refresh of a checkpoint replaces files under their names, so the open one does not grow.
-        if state.is_copy && len == from && self.is_longer_by_name(&active, len)? {
+        if state.is_checkpoint && file_len == known_bytes && self.is_longer_by_name(&active, file_len)? {
             return Ok(Some(Reload::Names));
         }
         let end = self.log.high_watermark();
         // Bytes after the last whole batch are still being written, or damaged, and the log ends there.
-        if end == active.base() || active.written() < len {
+        if end == active.base() || active.written() < file_len {
             return Ok(None);
         }
         // If the writer has rolled, the next segment is named after the end of this one.
@@ -447,10 +452,10 @@ impl<'l> Follower<'l> {
         state.compared_at = self.log.env.clock.monotonic();
         // This comes first, because the files of a deleted topic would look like those of another compaction.
         self.check_identity(state)?;
-        let now = compact::readable(self.log.env.storage.as_ref(), &self.log.dir)?;
-        let known = self.log.compaction.cleaned();
+        let manifest = compact::readable(self.log.env.storage.as_ref(), &self.log.dir)?;
+        let known_manifest = self.log.compaction.cleaned();
         // Only these two fields are compared, because the others are unknown if the manifest is lost.
-        if (now.exchanges, now.swap) != (known.exchanges, known.swap) {
+        if (manifest.exchanges, manifest.swap) != (known_manifest.exchanges, known_manifest.swap) {
             return Ok(Some(Reload::Moved));
         }
         let entries = self.list(state)?;
@@ -460,21 +465,31 @@ impl<'l> Follower<'l> {
         if self.is_overwritten(state)? {
             return Ok(Some(if state.has_committed_end { Reload::Moved } else { Reload::Cut }));
         }
-        // Adopt a new log start from `logstead-start`, but not beyond the records that are known here.
+        self.adopt_changed_log_start(state, &entries)?;
+        Ok(if self.differs_from_listing(state, entries)? { Some(Reload::Names) } else { None })
+    }
+
+    /// Adopts a new log start from the writer's files in `entries`, but not beyond the records that are known here.
+    fn adopt_changed_log_start(&self, state: &mut FollowerProgress, entries: &[Entry]) -> Result<()> {
         if entries.iter().any(|entry| entry.name == start::FILE_NAME) {
-            let own = unreadable_is_none(start::read_start(self.log.env.storage.as_ref(), &self.log.dir))?;
-            self.log
-                .ends
-                .log_start
-                .fetch_max(own.unwrap_or(0).min(self.log.high_watermark()), Ordering::AcqRel);
+            let stored_start =
+                unreadable_is_none(start::read_start(self.log.env.storage.as_ref(), &self.log.dir))?;
+            let new_start = stored_start.unwrap_or(0).min(self.log.high_watermark());
+            self.log.ends.log_start.fetch_max(new_start, Ordering::AcqRel);
         }
         // Of Kafka's two files with the log start, the leader epoch file changes first when the start moves.
-        let epochs = entries.iter().find(|entry| entry.name == LEADER_EPOCHS);
-        let epochs = epochs.map(|entry| (entry.file, entry.modified_ms));
-        if epochs != state.start_of && self.take_start()? {
-            state.start_of = epochs;
+        let epoch_file = entries.iter().find(|entry| entry.name == LEADER_EPOCHS);
+        let epoch_file_version = epoch_file.map(|entry| (entry.file, entry.modified_ms));
+        if epoch_file_version != state.epoch_file_version && self.adopt_log_start()? {
+            state.epoch_file_version = epoch_file_version;
         }
-        // Compare the `.log` files with the known segments. `listed` has their bases and lengths.
+        Ok(())
+    }
+
+    /// Returns true if the `.log` files in `entries` do not match the known segments: one is missing, shorter or
+    /// replaced, or a later one exists.
+    fn differs_from_listing(&self, state: &FollowerProgress, entries: Vec<Entry>) -> Result<bool> {
+        // The bases and lengths of the `.log` files.
         let mut listed = Vec::new();
         for entry in entries {
             if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&entry.name) {
@@ -482,13 +497,14 @@ impl<'l> Follower<'l> {
             }
         }
         listed.sort_unstable();
-        let known = self.log.segments.all();
-        let last = known.last().map_or(-1, |last| last.base());
+        let segments = self.log.segments.all();
+        let last_base = segments.last().map_or(-1, |last| last.base());
         // If a committed end is published, later segments do not count yet.
-        let is_longer = !state.has_committed_end && listed.last().is_some_and(|(base, _)| *base > last);
-        for segment in &known {
-            let found = listed.binary_search_by_key(&segment.base(), |(base, _)| *base).ok();
-            let is_as_known = match found.and_then(|found| listed.get(found)) {
+        let has_later_segment =
+            !state.has_committed_end && listed.last().is_some_and(|(base, _)| *base > last_base);
+        for segment in &segments {
+            let index = listed.binary_search_by_key(&segment.base(), |(base, _)| *base).ok();
+            let is_as_known = match index.and_then(|index| listed.get(index)) {
                 Some((_, len)) if segment.is_sealed() => *len >= segment.written(),
                 // The open file's length is read after the listing, so it is at least the listed one, unless the name
                 // now belongs to another file.
@@ -497,33 +513,37 @@ impl<'l> Follower<'l> {
                 None => segment.written() == 0,
             };
             if !is_as_known {
-                return Ok(Some(Reload::Names));
+                return Ok(true);
             }
         }
-        Ok(if is_longer { Some(Reload::Names) } else { None })
+        Ok(has_later_segment)
     }
 
     /// Adopts the log start from the writer's files. Returns false if they disagree, which they do while the writer is
     /// changing them.
-    fn take_start(&self) -> Result<bool> {
+    fn adopt_log_start(&self) -> Result<bool> {
         let epochs = unreadable_is_none(
             read_epochs(self.log.env.storage.as_ref(), &self.log.dir.join(LEADER_EPOCHS)).map(Some),
         )?;
         // The first leader epoch begins at the log start. Only if that has advanced are the other files read.
-        let first = epochs.as_ref().and_then(|epochs| epochs.first()).map_or(0, |(_, start)| *start);
-        if first <= self.log.log_start() {
+        let first_epoch_start =
+            epochs.as_ref().and_then(|epochs| epochs.first()).map_or(0, |(_, start)| *start);
+        if first_epoch_start <= self.log.log_start() {
             return Ok(true);
         }
-        let saved = self.saved_offset(LOG_STARTS)?;
-        let hints =
-            OpenHints { log_start: saved, is_created_here: self.log.is_created_here, ..OpenHints::default() };
+        let checkpointed_start = self.saved_offset(LOG_STARTS)?;
+        let hints = OpenHints {
+            log_start: checkpointed_start,
+            is_created_here: self.log.is_created_here,
+            ..OpenHints::default()
+        };
         let marks = Marks::read(self.log.env.storage.as_ref(), &self.log.dir, &hints, Listing::Once)?;
         let start = marks.start.unwrap_or(0);
         // The new start may be after the last record that is known here.
         self.log.ends.log_start.fetch_max(start.min(self.log.high_watermark()), Ordering::AcqRel);
         // The files agree if the whole new start was adopted, and the store's offset file has caught up with the
         // epochs.
-        Ok(self.log.log_start() >= start && saved.unwrap_or(0) >= first)
+        Ok(self.log.log_start() >= start && checkpointed_start.unwrap_or(0) >= first_epoch_start)
     }
 
     /// Returns what one of the store's offset files says about this partition.
@@ -557,10 +577,13 @@ impl<'l> Follower<'l> {
     /// replaced.
     fn may_be_cut(&self, state: &FollowerProgress) -> bool {
         let log = self.log;
-        let shows_durable =
+        let reads_only_durable =
             log.config().durability == Durability::Disk && log.env.has_visibility(ReadVisibility::Committed);
-        !log.is_created_here
-            || (!shows_durable || state.is_copy) && state.identity_file == self.identity_file()
+        if !log.is_created_here {
+            return true;
+        }
+        let may_lose_records = !reads_only_durable || state.is_checkpoint;
+        may_lose_records && state.identity_file == self.identity_file()
     }
 
     #[cold]
@@ -587,12 +610,12 @@ impl<'l> Follower<'l> {
     fn reload(&self, state: &mut FollowerProgress, why: Reload) -> Result<()> {
         for _ in 0..ATTEMPTS {
             // A checkpoint that is being refreshed is incomplete, so the known segments are kept.
-            if state.is_copy && checkpoint::is_unfinished(&self.log.env) {
+            if state.is_checkpoint && checkpoint::is_unfinished(&self.log.env) {
                 return Ok(());
             }
             let hints = self.hints(why)?;
             let config = self.log.config();
-            let found = Opening::new(
+            let opened = Opening::new(
                 &self.log.env,
                 &self.log.topic,
                 self.log.partition,
@@ -601,12 +624,12 @@ impl<'l> Follower<'l> {
                 &self.log.source.pins,
             )
             .and_then(|mut opening| Ok((opening.segments()?, opening)));
-            let ((segments, next), mut opening) = match found {
+            let ((segments, log_end), mut opening) = match opened {
                 Ok((_, opening)) if opening.is_in_flux() => {
                     std::thread::sleep(PAUSE);
                     continue;
                 }
-                Ok(found) => found,
+                Ok(opened) => opened,
                 Err(error) if error.is_moved() => {
                     self.list(state)?;
                     std::thread::sleep(PAUSE);
@@ -614,11 +637,13 @@ impl<'l> Follower<'l> {
                 }
                 Err(error) => return Err(error),
             };
-            // Check that the files still have the last batch that was seen. `next` is their end offset.
-            let is_shorter = next < self.log.high_watermark();
-            let has_lost =
-                state.last.map_or(Ok(false), |last| last.is_lost(&opening, &segments, is_shorter))?;
-            if state.is_copy && checkpoint::is_unfinished(&self.log.env) {
+            // Check that the files still have the last batch that was seen.
+            let is_shorter = log_end < self.log.high_watermark();
+            let has_lost = match state.last {
+                Some(last_batch) => last_batch.is_lost(&opening, &segments, is_shorter)?,
+                None => false,
+            };
+            if state.is_checkpoint && checkpoint::is_unfinished(&self.log.env) {
                 // A refresh has started meanwhile, so the segments that were found may be incomplete.
                 return Ok(());
             }
@@ -634,21 +659,22 @@ impl<'l> Follower<'l> {
             // Adopt what was found.
             let log_start = opening.log_start(&segments);
             // The old state of the producers refers to segments that may be gone.
-            self.log.producers.replace(opening.producers(&segments, log_start, next)?);
+            self.log.producers.replace(opening.producers(&segments, log_start, log_end)?);
             if why == Reload::Cut || has_lost {
                 self.log.key_index.distrust();
             }
             // After a swap no segment is reused, because a new one may have the same base and length as the one that it
             // replaces.
             let is_exchanged = opening.marks.cleaned.exchanges != self.log.compaction.cleaned().exchanges;
-            self.replace_segments(segments, why == Reload::Names && !is_exchanged);
+            let reuses_unchanged = why == Reload::Names && !is_exchanged;
+            self.replace_segments(segments, reuses_unchanged);
             self.log.compaction.set_cleaned(opening.marks.cleaned);
             self.log.ends.log_start.fetch_max(log_start, Ordering::AcqRel);
-            self.publish(next);
+            self.publish(log_end);
             state.reloads += 1;
-            state.slot = None;
+            state.committed_file = None;
             // Read the log start again: the hints are older than the listing, which may have caught a deletion halfway.
-            self.take_start()?;
+            self.adopt_log_start()?;
             return self.remember_last(state);
         }
         // All attempts have failed. This makes a listing of the directory due.
@@ -683,13 +709,13 @@ impl<'l> Follower<'l> {
         })
     }
 
-    fn replace_segments(&self, segments: Vec<Arc<Segment>>, keeps_known: bool) {
+    fn replace_segments(&self, segments: Vec<Arc<Segment>>, reuses_unchanged: bool) {
         if let Some(last) = segments.last() {
             self.log.writer.set_active(last);
             // These segments would keep removed files open.
             self.follow.recent.lock().clear();
         }
-        self.log.segments.take_over(segments, keeps_known);
+        self.log.segments.take_over(segments, reuses_unchanged);
     }
 
     /// Records a read of a segment. Indexes that cannot be mapped are held in memory for at most [`INDEXES_MAX`]
@@ -716,9 +742,9 @@ pub(super) fn while_moving<T>(env: &LogEnv, open: impl Fn() -> Result<T>) -> Res
     if !env.is_read_only() {
         return open();
     }
-    let mut left = ATTEMPTS;
+    let mut attempts_left = ATTEMPTS;
     loop {
-        left -= 1;
+        attempts_left -= 1;
         let was_unfinished = checkpoint::is_unfinished(env);
         let opened = open();
         // Checked again afterwards: if a refresh has started meanwhile, the log may be incomplete.
@@ -726,7 +752,7 @@ pub(super) fn while_moving<T>(env: &LogEnv, open: impl Fn() -> Result<T>) -> Res
         if !is_unfinished && !opened.as_ref().is_err_and(Error::is_moved) {
             return opened;
         }
-        if left == 0 {
+        if attempts_left == 0 {
             return if is_unfinished { Err(checkpoint::unfinished(&env.root)) } else { opened };
         }
         std::thread::sleep(PAUSE);

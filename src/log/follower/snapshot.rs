@@ -145,8 +145,6 @@ impl DirectorySnapshot<'_> {
         // The newest segments come first, because the oldest ones are opened only if the budget of open files allows
         // it.
         while let Some((final_name, entry)) = listed.pop_last() {
-            // `Kept` says how the snapshot has a file: open, as bytes in memory, only by its name, or as an optional
-            // file (`Spare`).
             let kept = match SegmentFile::parse(&final_name) {
                 _ if entry.kind != EntryKind::File => Kept::Named,
                 // The key index is optional: it can be rebuilt from the records.
@@ -184,12 +182,12 @@ impl DirectorySnapshot<'_> {
     /// Lists the files with the names that they have when no exchange of segments is under way. Returns `None`
     /// if some were created, renamed or removed during the listing, so that it may lack others.
     fn list(&self, cleaned: &Cleaned) -> Result<Option<SortedMap<String, Entry>>> {
-        let before = self.storage.list(self.dir)?;
+        let first_listing = self.storage.list(self.dir)?;
         let entries = self.storage.list(self.dir)?;
         if compact::readable(self.storage.as_ref(), self.dir)? != *cleaned {
             return Ok(None);
         }
-        Ok(consistent_listing(&before, entries, cleaned.swap))
+        Ok(consistent_listing(&first_listing, entries, cleaned.swap))
     }
 
     /// Opens a file so that it can be read after the writer has removed it.
@@ -229,31 +227,23 @@ impl DirectorySnapshot<'_> {
 /// Returns the files of the second of two listings, or `None` if they disagree about the segments or the files of
 /// `swap`. A single listing can miss a file that is renamed meanwhile under both of its names.
 fn consistent_listing(
-    before: &[Entry],
+    first_listing: &[Entry],
     mut entries: Vec<Entry>,
     swap: Option<Swap>,
 ) -> Option<SortedMap<String, Entry>> {
-    let moving = |entries: &[Entry]| -> SortedMap<String, (u64, u64)> {
-        let of_swap = entries.iter().filter(|entry| {
-            let base = name::split_suffix(&entry.name).map(|(base, ..)| base);
-            swap.zip(base).is_some_and(|(swap, base)| (swap.base..swap.end).contains(&base))
-        });
-        of_swap.map(|entry| (entry.name.clone(), entry.file)).collect()
-    };
-    // `moving` has the names and ids of the files that the exchange works on. They must not have changed.
-    if moving(before) != moving(&entries) {
+    if files_of_swap(first_listing, swap) != files_of_swap(&entries, swap) {
         return None;
     }
-    let ids: HashMap<&str, (u64, u64)> =
-        before.iter().map(|entry| (entry.name.as_str(), entry.file)).collect();
+    let first_ids: HashMap<&str, (u64, u64)> =
+        first_listing.iter().map(|entry| (entry.name.as_str(), entry.file)).collect();
     let is_log = |entry: &Entry| matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Log(_)));
-    let is_known = |entry: &Entry| ids.get(entry.name.as_str()) == Some(&entry.file);
+    let is_in_first_listing = |entry: &Entry| first_ids.get(entry.name.as_str()) == Some(&entry.file);
     // The second listing has the final length of each segment whose successor the first has seen. A segment that is new
     // in the second listing is left out.
-    entries.retain(|entry| !is_log(entry) || is_known(entry));
-    let logs = |entries: &[Entry]| entries.iter().filter(|entry| is_log(entry)).count();
+    entries.retain(|entry| !is_log(entry) || is_in_first_listing(entry));
+    let count_logs = |entries: &[Entry]| entries.iter().filter(|entry| is_log(entry)).count();
     // A segment of the first listing was removed or replaced.
-    if logs(&entries) != logs(before) {
+    if count_logs(&entries) != count_logs(first_listing) {
         return None;
     }
     Some(match swap {
@@ -262,28 +252,37 @@ fn consistent_listing(
     })
 }
 
+/// Returns the names and ids of the files that an exchange works on. Without an exchange there are none.
+fn files_of_swap(entries: &[Entry], swap: Option<Swap>) -> SortedMap<String, (u64, u64)> {
+    let Some(swap) = swap else { return SortedMap::new() };
+    let is_of_swap = |entry: &&Entry| {
+        name::split_suffix(&entry.name).is_some_and(|(base, ..)| (swap.base..swap.end).contains(&base))
+    };
+    entries.iter().filter(is_of_swap).map(|entry| (entry.name.clone(), entry.file)).collect()
+}
+
 /// Resolves an exchange that is in progress: returns the files by the names that they will have after it or, if the new
 /// `.log` is still named `.cleaned`, by those that they had before it.
 fn resolve_swap(swap: Swap, entries: Vec<Entry>) -> SortedMap<String, Entry> {
     let log = name::log(swap.base);
-    let has = |suffix| entries.iter().any(|entry| entry.name == format!("{log}{suffix}"));
-    // `is_moving`: the new `.log` is named `.swap`, so files with regular names in the range are still the old ones.
-    // The producer snapshot at the base stays valid.
-    let is_moving = has(compact::SWAP);
-    let is_begun = !has(compact::CLEANED);
+    let has_new_log_with = |suffix| entries.iter().any(|entry| entry.name == format!("{log}{suffix}"));
+    // While the new `.log` is named `.swap`, files with regular names in the range are still the old ones. The producer
+    // snapshot at the base stays valid.
+    let are_regular_names_old = has_new_log_with(compact::SWAP);
+    let is_begun = !has_new_log_with(compact::CLEANED);
     let mut by_final_name = SortedMap::new();
     for entry in entries {
-        let Some((base, plain, suffix)) = name::split_suffix(&entry.name) else {
+        let Some((base, stem, suffix)) = name::split_suffix(&entry.name) else {
             by_final_name.insert(entry.name.clone(), entry);
             continue;
         };
-        let is_old = is_moving
+        let is_old = are_regular_names_old
             && suffix.is_empty()
             && (swap.base..swap.end).contains(&base)
-            && SegmentFile::parse(plain) != Some(SegmentFile::Snapshot(swap.base));
+            && SegmentFile::parse(stem) != Some(SegmentFile::Snapshot(swap.base));
         let is_new = is_begun && [compact::SWAP, compact::CLEANED].contains(&suffix) && base == swap.base;
         if is_new || (suffix.is_empty() && !is_old) {
-            by_final_name.insert(plain.to_owned(), entry);
+            by_final_name.insert(stem.to_owned(), entry);
         }
     }
     by_final_name

@@ -97,19 +97,23 @@ impl WatchedLogs {
 
     /// Returns how long the thread may wait for a report.
     fn timeout(&self) -> Option<Duration> {
-        match (self.polled.is_empty(), self.is_idle) {
-            (false, _) => Some(FOLLOW_INTERVAL),
-            (true, false) => Some(UNREPORTED_INTERVAL),
-            (true, true) => None,
+        if !self.polled.is_empty() {
+            Some(FOLLOW_INTERVAL)
+        } else if self.is_idle {
+            None
+        } else {
+            Some(UNREPORTED_INTERVAL)
         }
     }
 
     /// Removes the changed logs from `watched`, and returns each with whether file names have changed in its directory.
     fn take(&mut self, changes: Changes) -> Vec<(Weak<Log>, bool)> {
         match changes {
-            Changes::In(found) => found
+            Changes::In(reports) => reports
                 .iter()
-                .filter_map(|(number, names)| Some((self.watched.remove(number)?, *names)))
+                .filter_map(|(number, have_names_changed)| {
+                    Some((self.watched.remove(number)?, *have_names_changed))
+                })
                 .collect(),
             Changes::Anywhere => {
                 std::mem::take(&mut self.watched).into_values().map(|log| (log, true)).collect()
@@ -173,16 +177,16 @@ impl Watcher {
     fn add(&self, log: &Arc<Log>, dir: &Path) -> bool {
         // The state is locked first, so that an immediate report finds the log.
         let mut state = self.state.lock();
-        let number = if self.has_no_thread() { None } else { self.watch().watch(dir) };
-        match number {
-            Some(number) => {
+        let watch_number = if self.has_no_thread() { None } else { self.watch().watch(dir) };
+        match watch_number {
+            Some(watch_number) => {
                 // The request is repeated, because the store's directory can be replaced by another one.
                 if state.requested_at.is_none_or(|at| at.elapsed() >= UNREPORTED_INTERVAL) {
                     self.watch().ask_for_reports(&log.env.root);
                     state.requested_at = Some(Instant::now());
                 }
-                if let Some(before) = state.watched.insert(number, Arc::downgrade(log)) {
-                    state.end_quiet(&before);
+                if let Some(earlier_log) = state.watched.insert(watch_number, Arc::downgrade(log)) {
+                    state.end_quiet(&earlier_log);
                 }
                 // The thread sleeps without a timeout, and must resume its periodic checks.
                 if std::mem::take(&mut state.is_idle) {
@@ -274,8 +278,11 @@ impl Watcher {
                 reported
             };
             self.watch().set_handled();
-            for (log, names) in reported.iter().filter_map(|(log, names)| Some((log.upgrade()?, *names))) {
-                self.check_reported(&log, names);
+            for (log, have_names_changed) in reported
+                .iter()
+                .filter_map(|(log, have_names_changed)| Some((log.upgrade()?, *have_names_changed)))
+            {
+                self.check_reported(&log, have_names_changed);
             }
             self.check_unwatched();
             if checked_at.elapsed() >= UNREPORTED_INTERVAL {
@@ -286,16 +293,15 @@ impl Watcher {
         }
     }
 
-    /// Checks a log after a change was reported, and watches it again if readers are still waiting. `names` is true if
-    /// file names have changed in its directory.
-    fn check_reported(&self, log: &Arc<Log>, names: bool) {
+    /// Checks a log after a change was reported, and watches it again if readers are still waiting.
+    fn check_reported(&self, log: &Arc<Log>, have_names_changed: bool) {
         let Some(follow) = &log.follow else { return };
         // The report has ended the watch. Whoever sets `announced` again, this thread or a reader, adds the next one.
         follow.announced.store(false, Ordering::SeqCst);
-        let wanted = log.waiters.are_waiting() && !follow.announced.swap(true, Ordering::SeqCst);
-        let unwatched = wanted && !self.add(log, &log.dir);
+        let is_still_awaited = log.waiters.are_waiting() && !follow.announced.swap(true, Ordering::SeqCst);
+        let must_be_polled = is_still_awaited && !self.add(log, &log.dir);
         // An age of zero forces a listing of the directory.
-        check_for_waiters(log, if names || unwatched { Duration::ZERO } else { NAMES_AGE });
+        check_for_waiters(log, if have_names_changed || must_be_polled { Duration::ZERO } else { NAMES_AGE });
     }
 
     /// Checks the logs that are not watched and have waiting readers.
@@ -332,27 +338,22 @@ impl Watcher {
     /// The periodic check for many logs: refreshes those that are not quiet and a rotating few of the quiet ones, and
     /// marks the unchanged ones as quiet. Returns false if no logs can be quiet now, so that the caller must check all.
     fn check_many(&self) -> bool {
-        // `is_asked`: a reader has recently asked for the quiet logs. `turn` is where the rotation over the logs
-        // begins.
-        let (logs, quiet, is_asked, turn) = {
-            let mut state = self.state.lock();
-            state.quiet_checks = state.quiet_checks.wrapping_add(CHECKED_MAX);
-            let logs = Vec::from_iter(state.watched.values().filter_map(Weak::upgrade));
-            (
-                logs,
-                Arc::clone(&state.quiet),
-                state.asked_at.is_some_and(|at| at.elapsed() < QUIET_TIME),
-                state.quiet_checks,
-            )
-        };
-        let is_wanted = is_asked || logs.iter().any(|log| log.waiters.are_waiting());
-        if !is_wanted || !logs.first().is_some_and(|log| self.finds_quiet_logs(&log.env.root, logs.len())) {
+        // The counter advances each time, so that other quiet logs are checked.
+        let mut state = self.state.lock();
+        state.quiet_checks = state.quiet_checks.wrapping_add(CHECKED_MAX);
+        let logs = Vec::from_iter(state.watched.values().filter_map(Weak::upgrade));
+        let quiet = Arc::clone(&state.quiet);
+        let was_asked_recently = state.asked_at.is_some_and(|at| at.elapsed() < QUIET_TIME);
+        let rotation = state.quiet_checks;
+        drop(state);
+        let has_readers = was_asked_recently || logs.iter().any(|log| log.waiters.are_waiting());
+        if !has_readers || !logs.first().is_some_and(|log| self.finds_quiet_logs(&log.env.root, logs.len())) {
             return false;
         }
         let mut now_quiet = QuietLogs::clone(&quiet);
-        let turn = turn % logs.len();
-        for (i, log) in logs.iter().cycle().skip(turn).take(logs.len()).enumerate() {
-            if i < CHECKED_MAX || !quiet.contains(log) {
+        let first_index = rotation % logs.len();
+        for (rank, log) in logs.iter().cycle().skip(first_index).take(logs.len()).enumerate() {
+            if rank < CHECKED_MAX || !quiet.contains(log) {
                 let end = log.log_end();
                 // A log becomes quiet if it is up to date, has not grown, and its file system reports all changes.
                 if check_for_waiters(log, Duration::ZERO)

@@ -13,7 +13,7 @@ use crate::error::{Result, each};
 use crate::failures::Work;
 use crate::limits::JOURNAL_ENTRY_BYTES_MAX;
 use crate::log::flush::committed_file::Committed;
-use crate::log::flush::group_commit::LeaderGuard;
+use crate::log::flush::group_commit::{LeaderGuard, SyncScope};
 use crate::log::flush::unsynced::Covered;
 use crate::log::{Log, LogEnv};
 use crate::record::Sealed;
@@ -55,11 +55,13 @@ impl FrameLog<'_> {
     /// map, and advances the journaled end and, if `commits` is set, the high watermark. `took` is the time of the
     /// sync.
     fn publish(&self, took: Duration, has_written_maps: bool) {
-        let (log, Journaled { segment, position, offset }) = (self.log, &self.end);
+        let log = self.log;
+        let Journaled { segment, position, offset } = &self.end;
         log.flush.times.add(took);
         log.report(Work::Sync, &Ok(()));
         segment.set_journaled(*position);
-        if self.commits && !(has_written_maps && self.map.is_some()) {
+        let is_end_written = has_written_maps && self.map.is_some();
+        if self.commits && !is_end_written {
             log.flush.committed_file.write(segment, *position, *offset);
         }
         let committed = self.commits.then_some((segment.as_ref(), *position));
@@ -106,17 +108,18 @@ impl LogEnv {
         }
     }
 
-    /// Appends `last` to `log`, and makes it durable in one frame with all that was written to `others`. No crash
-    /// leaves `last` without those records. Returns `None`, and has appended nothing, if the journal cannot take all of
-    /// it.
+    /// Appends `final_batches` to `log`, and makes them durable in one frame with all that was written to `others`. No
+    /// crash leaves `final_batches` without those records. Returns `None`, and has appended nothing, if the journal
+    /// cannot take all of it.
     ///
-    /// The OS may write a page back at any time. So zeros are appended in place of `last`, and overwritten when the
-    /// frame is durable. After an error `log` is poisoned, and `last` is in doubt until the log is recovered.
+    /// The OS may write a page back at any time. So zeros are appended in place of `final_batches`, and overwritten
+    /// when the frame is durable. After an error `log` is poisoned, and `final_batches` are in doubt until the log is
+    /// recovered.
     pub(crate) fn commit_in_journal_with(
         &self,
         others: &[Arc<Log>],
         log: &Arc<Log>,
-        last: &mut [Sealed],
+        final_batches: &mut [Sealed],
     ) -> Option<Result<()>> {
         let _later = callback::DelayedNotifications::begin();
         let _frozen = self.freeze_clock();
@@ -130,15 +133,14 @@ impl LogEnv {
                 commit.add(other, Lead::Own { _guard: other.try_lead()? }, &mut [])?;
             }
         }
-        let added = commit.add(log, Lead::Own { _guard: lead }, last);
+        let added = commit.add(log, Lead::Own { _guard: lead }, final_batches);
         log.notify_appended(added.is_some());
         let (segment, position) = added?;
-        // `fill` overwrites the zeros with the real bytes.
-        let fill = || {
-            let parts: Vec<&[u8]> = last.iter().map(Sealed::bytes).collect();
+        let overwrite_placeholders = || {
+            let parts: Vec<&[u8]> = final_batches.iter().map(Sealed::bytes).collect();
             segment.file(Open::Write)?.write_all_at(&parts, position)
         };
-        Some(commit.finish_with(fill))
+        Some(commit.finish_with(overwrite_placeholders))
     }
 }
 
@@ -149,9 +151,15 @@ impl<'c> Commit<'c> {
         Some(Commit { env, place: env.journal.place()?, frame, members: Vec::with_capacity(logs) })
     }
 
-    /// Adds the bytes of a log that are not durable yet to the frame, followed by the batches `last`, for which it
-    /// appends placeholders. Returns the segment and the position of `last`, or `None` if the log cannot take part.
-    fn add(&mut self, log: &'c Arc<Log>, lead: Lead<'c>, last: &mut [Sealed]) -> Option<(Arc<Segment>, u64)> {
+    /// Adds the bytes of a log that are not durable yet to the frame, followed by `final_batches`, for which it
+    /// appends placeholders. Returns the segment and the position of `final_batches`, or `None` if the log cannot take
+    /// part.
+    fn add(
+        &mut self,
+        log: &'c Arc<Log>,
+        lead: Lead<'c>,
+        final_batches: &mut [Sealed],
+    ) -> Option<(Arc<Segment>, u64)> {
         let topic = log.topic();
         let partition = log.partition();
         // The tag is a part of the topic's id, read once. It keeps a replay from writing into a later topic of this
@@ -161,28 +169,35 @@ impl<'c> Commit<'c> {
         }
         let tag = *log.flush.topic_tag.get()?;
         // Build the entry for the bytes that are not durable, and check that the frame can take it together with
-        // `last`.
+        // `final_batches`.
         let mut tail = log.writer.lock_end();
         let segment = Arc::clone(tail.active());
         let next_offset = tail.next_offset();
         let (position, bytes) = tail.copies().not_durable(&segment)?;
         let entry = Entry { tag, topic, partition, base: segment.base(), position, next_offset, bytes };
-        let last_len: usize =
-            last.iter().map(|batch| Entry { bytes: batch.bytes(), ..entry }.encoded_len()).sum();
+        let final_len: usize =
+            final_batches.iter().map(|batch| Entry { bytes: batch.bytes(), ..entry }.encoded_len()).sum();
         if !can_be_journaled(log, &segment, self.place.device)
-            || self.frame.builder.len_with(entry.encoded_len() + last_len) > self.place.max_bytes
+            || self.frame.builder.len_with(entry.encoded_len() + final_len) > self.place.max_bytes
         {
             return None;
         }
         self.frame.builder.push(&entry);
-        // Each batch of `last` gets an entry of its own. The empty entry only carries the position after the previous
-        // one.
-        let last_at = entry.end();
-        let mut entry =
-            Entry { tag, topic, partition, base: segment.base(), position: last_at, next_offset, bytes: &[] };
+        // Each batch of `final_batches` gets an entry of its own. The empty entry only carries the position after the
+        // previous one.
+        let final_position = entry.end();
+        let mut entry = Entry {
+            tag,
+            topic,
+            partition,
+            base: segment.base(),
+            position: final_position,
+            next_offset,
+            bytes: &[],
+        };
         // If this fails, the caller drops the whole frame.
-        log.append_placeholders(&mut tail, last)?;
-        for batch in &*last {
+        log.append_placeholders(&mut tail, final_batches)?;
+        for batch in &*final_batches {
             let next_offset = batch.header().next_offset();
             entry = Entry { position: entry.end(), next_offset, bytes: batch.bytes(), ..entry };
             self.frame.builder.push(&entry);
@@ -193,7 +208,7 @@ impl<'c> Commit<'c> {
         let covered = log.flush.unsynced.cover_active();
         let commits = log.settings.on_disk();
         self.members.push(FrameLog { log, end, covered, commits, map: None, lead });
-        Some((segment, last_at))
+        Some((segment, final_position))
     }
 
     /// Writes and syncs the frame. Returns when that began, or `None` if it has failed.
@@ -224,29 +239,32 @@ impl<'c> Commit<'c> {
         self.frame.ends.write(&self.env.root, ends)
     }
 
-    /// Writes the frame and commits its logs. `fill` overwrites the placeholders of the last log, once all else is
+    /// Writes the frame and commits its logs. `overwrite_placeholders` is called for the last log, once all else is
     /// durable. If the frame fails, the logs' own files are synced instead, the last log after all others.
-    fn finish_with(mut self, fill: impl FnOnce() -> Result<()>) -> Result<()> {
+    fn finish_with(mut self, overwrite_placeholders: impl FnOnce() -> Result<()>) -> Result<()> {
         let written = self.write();
         let Some(last) = self.members.pop() else { return Ok(()) };
-        let done = match written {
+        let result = match written {
             Some(began) => {
                 // Readers in other processes must see the records of the other logs before they see the end of the last
                 // one.
                 self.publish(began);
-                fill().map(|()| last.publish(began.elapsed(), false))
+                let has_written_maps = false;
+                overwrite_placeholders().map(|()| last.publish(began.elapsed(), has_written_maps))
             }
             None => {
                 last.log.flush.unsynced.put_back(last.covered);
-                let others =
+                let others_synced =
                     each(self.members.drain(..).map(|FrameLog { log, covered, lead: _lead, .. }| {
                         log.flush.unsynced.put_back(covered);
-                        log.sync(true).map(drop)
+                        log.sync(SyncScope::All).map(drop)
                     }));
-                others.and_then(|()| fill()).and_then(|()| last.log.sync(true).map(drop))
+                others_synced
+                    .and_then(|()| overwrite_placeholders())
+                    .and_then(|()| last.log.sync(SyncScope::All).map(drop))
             }
         };
-        done.inspect_err(|error| drop(last.log.sync_failed(error)))
+        result.inspect_err(|error| drop(last.log.sync_failed(error)))
     }
 }
 
@@ -279,8 +297,8 @@ impl Journal {
         ends: impl Iterator<Item = (&'l Arc<Log>, &'l Journaled)>,
     ) -> bool {
         let now = env.clock.monotonic();
-        // `files[0]` takes the new frames. `at` is the byte position of this one.
-        let (file, mark, at, has_switched) = {
+        // `files[0]` takes the new frames.
+        let (file, mark, frame_position, has_switched) = {
             let files = &mut self.state.lock().files;
             let is_full =
                 self.options.is_some_and(|options| files[0].end + frame.len_with(0) > options.frames_end);
@@ -290,14 +308,14 @@ impl Journal {
             (Arc::clone(&files[0].file), files[0].mark, files[0].end, is_full)
         };
         let bytes = frame.finish(mark);
-        let written = file.write_at(bytes, at as u64).and_then(|()| file.sync_data());
+        let written = file.write_at(bytes, frame_position as u64).and_then(|()| file.sync_data());
         env.failures.report(Work::Journal, "", &written);
         let is_durable = written.is_ok();
         // Record the frame. A log is listed even if the frame has failed, but its `end` advances only if it is durable.
         let mut state = self.state.lock();
         state.used_at = now;
         let current = &mut state.files[0];
-        if at == FIRST_FRAME {
+        if frame_position == FIRST_FRAME {
             current.began_at = now;
         }
         current.end += if is_durable { bytes.len() } else { 0 };
@@ -306,8 +324,12 @@ impl Journal {
         for (log, end) in ends {
             let new = || JournaledLog { log: Arc::clone(log), first_base: end.segment.base(), end: None };
             let member = current.logs.entry(log.instance()).or_insert_with(new);
-            let earlier = if is_durable { member.end.replace(end.clone()) } else { None };
-            earlier_segments.extend(earlier.filter(|earlier| !Arc::ptr_eq(&earlier.segment, &end.segment)));
+            if is_durable
+                && let Some(earlier) = member.end.replace(end.clone())
+                && !Arc::ptr_eq(&earlier.segment, &end.segment)
+            {
+                earlier_segments.push(earlier);
+            }
         }
         if !is_durable {
             self.give_up(&mut state, now);
@@ -318,7 +340,7 @@ impl Journal {
         // is old.
         if has_switched || !is_durable {
             env.flush.timer.wake();
-        } else if at == FIRST_FRAME {
+        } else if frame_position == FIRST_FRAME {
             env.flush.timer.wake_by(now, now + FRAME_AGE);
         }
         is_durable

@@ -91,15 +91,15 @@ fn write_zeros(file: &dyn File, range: Range<usize>) -> Result<()> {
 /// Replaces the files, durably, by ones that have only these entries. Without entries this needs no free space.
 pub(super) fn keep_only(storage: &dyn Storage, root: &Path, entries: &[Entry<'_>]) -> Result<()> {
     let mark = if entries.is_empty() { NO_MARK } else { new_mark()? };
-    // `empty` reduces a file to its header. A full disk has no space for a new file, so the old one is truncated then.
-    let empty = |path: &Path| match replace(storage, path, &Header::encode(mark, FIRST_FRAME)) {
+    // A full disk has no space for a new file, so the old one is truncated then.
+    let reduce_to_header = |path: &Path| match replace(storage, path, &Header::encode(mark, FIRST_FRAME)) {
         Err(full) if full.is_full() => shorten(storage, path, mark, FIRST_FRAME).map_err(|_| full),
         replaced => replaced,
     };
     storage.create_dir(&root.join(DIR_NAME))?;
     let [first, second] = paths(root);
     if entries.is_empty() {
-        empty(&first)?;
+        reduce_to_header(&first)?;
     } else {
         let mut frame = FrameBuilder::default();
         frame.clear();
@@ -109,7 +109,7 @@ pub(super) fn keep_only(storage: &dyn Storage, root: &Path, entries: &[Entry<'_>
         let frame = frame.finish(mark);
         replace(storage, &first, &[&Header::encode(mark, FIRST_FRAME + frame.len()), frame].concat())?;
     }
-    empty(&second)
+    reduce_to_header(&second)
 }
 
 /// Truncates a file in place, durably. Its header gets the new length first. A hard-linked file is copied first.
@@ -146,20 +146,28 @@ pub(super) fn remove(storage: &dyn Storage, root: &Path) -> Result<()> {
 /// Returns the damaged or missing files of the journal, or its directory, if committed records may be lost. It changes
 /// nothing, and may run beside a writer.
 pub(crate) fn damage(storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>> {
-    // A writer adds the journal to the catalog after it has created the files, and takes it out before it removes them.
-    // The files of a running writer change, so then only a missing directory counts.
-    let can_be_checked = || -> Result<bool> {
-        let is_missing = || Ok::<_, Error>(!has(storage, root, DIR_NAME)? && is_named(storage, root)?);
-        Ok(is_named(storage, root)? && (!is_in_use(storage, root) || is_missing()?))
-    };
     // Checked before and after the read, because a writer may have started meanwhile.
-    if can_be_checked()? {
+    if can_be_checked(storage, root)? {
         let damaged = Content::read(storage, root, |file| file.drop_cache())?.judge(storage, root)?;
-        if !damaged.is_empty() && can_be_checked()? {
+        if !damaged.is_empty() && can_be_checked(storage, root)? {
             return Ok(damaged);
         }
     }
     noted_damage(storage, root)
+}
+
+/// Returns true if the store should have a journal, and its files can be checked for damage now. The files of a running
+/// writer change, so then only a missing directory counts.
+fn can_be_checked(storage: &dyn Storage, root: &Path) -> Result<bool> {
+    if !is_named(storage, root)? {
+        return Ok(false);
+    }
+    if !is_in_use(storage, root) {
+        return Ok(true);
+    }
+    // A writer adds the journal to the catalog after it has created the files, and takes it out before it removes them.
+    // So the catalog is read again after the listing.
+    Ok(!has(storage, root, DIR_NAME)? && is_named(storage, root)?)
 }
 
 fn noted_damage(storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>> {
@@ -238,8 +246,8 @@ impl Content {
                 }
                 // Version 1 empties the second file when it keeps entries in the first.
                 Header::Damaged => {
-                    let first = Header::decode(&content.files[0]);
-                    is_whole &= bytes.is_empty() && matches!(first, Header::Valid { len: None, .. });
+                    let first_header = Header::decode(&content.files[0]);
+                    is_whole &= bytes.is_empty() && matches!(first_header, Header::Valid { len: None, .. });
                 }
                 Header::Unknown => {
                     let why = format!(
@@ -252,8 +260,9 @@ impl Content {
             content.incomplete[number] = !is_whole;
             content.files[number] = bytes;
         }
-        let has_trailer =
-            |n: usize| content.mark(n).is_some_and(|mark| format::has_trailer(&content.files[n], mark));
+        let has_trailer = |number: usize| {
+            content.mark(number).is_some_and(|mark| format::has_trailer(&content.files[number], mark))
+        };
         content.being_emptied = [0, 1].map(has_trailer);
         Ok(content)
     }
@@ -280,11 +289,17 @@ impl Content {
     /// no frames, and the catalog does not name it.
     pub(super) fn judge(&self, storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>> {
         let frames = self.frames();
-        let has_gap = |n: usize| !self.being_emptied[n] && format::has_gap(&self.files[n], &frames[n]);
-        let is_damaged = |n: usize| self.incomplete[n] || has_gap(n);
+        let has_gap = |number: usize| {
+            !self.being_emptied[number] && format::has_gap(&self.files[number], &frames[number])
+        };
+        let is_damaged = |number: usize| self.incomplete[number] || has_gap(number);
         let damaged = paths(root).into_iter().enumerate().filter(|(number, _)| is_damaged(*number));
         let damaged = Vec::from_iter(damaged.map(|(_, path)| path));
-        if damaged.is_empty() || frames.iter().all(Vec::is_empty) && !is_named(storage, root)? {
+        if damaged.is_empty() {
+            return Ok(Vec::new());
+        }
+        let is_being_created_or_removed = frames.iter().all(Vec::is_empty) && !is_named(storage, root)?;
+        if is_being_created_or_removed {
             return Ok(Vec::new());
         }
         Ok(if has(storage, root, DIR_NAME)? { damaged } else { vec![root.join(DIR_NAME)] })
@@ -317,16 +332,17 @@ fn read_all(file: &dyn File, path: &Path) -> Result<(Vec<u8>, bool)> {
         let why = format!("it has {len} bytes, but at most {JOURNAL_FILE_BYTES_MAX} are allowed");
         return Err(ErrorKind::BadFile { file: path.to_owned(), why }.into());
     };
-    let read = |into: &mut [u8], at: usize| match file.read_at(into, at as u64) {
+    // Returns false if the device cannot read these bytes.
+    let try_read = |into: &mut [u8], position: usize| match file.read_at(into, position as u64) {
         Err(error) if error.is_unreadable() => Ok(false),
         read => read.map(|_| true),
     };
     let mut bytes = vec![0; len];
-    let is_whole = read(&mut bytes, 0)?;
+    let is_whole = try_read(&mut bytes, 0)?;
     if !is_whole {
         // Read again block by block, to save all that is readable. `FIRST_FRAME` is also the size of a block.
         for (number, block) in bytes.chunks_mut(FIRST_FRAME).enumerate() {
-            read(block, number * FIRST_FRAME)?;
+            try_read(block, number * FIRST_FRAME)?;
         }
     }
     Ok((bytes, is_whole))

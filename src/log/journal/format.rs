@@ -73,30 +73,34 @@ impl Header {
     }
 
     pub(super) fn decode(file: &[u8]) -> Header {
+        Header::decode_intact(file).unwrap_or(Header::Damaged)
+    }
+
+    /// Returns `None` if the header is too short, or has a wrong name or checksum.
+    fn decode_intact(file: &[u8]) -> Option<Header> {
         // Reads a checksum, and compares it with that of all bytes before it.
-        let check_sum = |rest: &mut Input<'_>| {
-            let sum = crc32fast::hash(file.get(..file.len() - rest.0.len())?);
-            (rest.number() == Some(sum)).then_some(())
+        let verify_checksum = |input: &mut Input<'_>| {
+            let Input(unread) = input;
+            let sum = crc32fast::hash(file.get(..file.len() - unread.len())?);
+            (input.number() == Some(sum)).then_some(())
         };
-        let decode = || {
-            let mut rest = Input(file);
-            let name = rest.array()?;
-            let version = rest.number()?;
-            let mark = rest.array()?;
-            check_sum(&mut rest)?;
-            if name != *NAME {
-                return None;
+        let mut input = Input(file);
+        let name = input.array()?;
+        let version = input.number()?;
+        let mark = input.array()?;
+        verify_checksum(&mut input)?;
+        if name != *NAME {
+            return None;
+        }
+        match version {
+            1 => Some(Header::Valid { mark, len: None }),
+            2..=VERSION => {
+                let len = usize::try_from(input.number::<u32>()?).ok()?;
+                verify_checksum(&mut input)?;
+                Some(Header::Valid { mark, len: Some(len) })
             }
-            match version {
-                1 => Some(Header::Valid { mark, len: None }),
-                2..=VERSION => {
-                    let len = usize::try_from(rest.number::<u32>()?).ok()?;
-                    check_sum(&mut rest).map(|()| Header::Valid { mark, len: Some(len) })
-                }
-                _ => Some(Header::Unknown),
-            }
-        };
-        decode().unwrap_or(Header::Damaged)
+            _ => Some(Header::Unknown),
+        }
     }
 }
 
@@ -128,18 +132,18 @@ impl<'b> Entry<'b> {
         ENTRY_FIELDS_BYTES + self.tag.map_or(0, |tag| 1 + tag.len()) + self.topic.len() + self.bytes.len()
     }
 
-    fn decode(rest: &mut Input<'b>) -> Option<Entry<'b>> {
+    fn decode(input: &mut Input<'b>) -> Option<Entry<'b>> {
         // A 0 announces a tag. Otherwise the first byte is the length of the topic's name, which is never 0.
-        let tag = match rest.0.first()? {
-            0 => Some(rest.number::<u8>().and_then(|_| rest.array())?),
+        let tag = match input.0.first()? {
+            0 => Some(input.number::<u8>().and_then(|_| input.array())?),
             _ => None,
         };
-        let topic = std::str::from_utf8(rest.counted::<u8>()?).ok()?;
-        let partition = rest.number()?;
-        let base = rest.number()?;
-        let position = rest.number::<u32>()?.into();
-        let next_offset = rest.number()?;
-        let bytes = rest.counted::<u32>()?;
+        let topic = std::str::from_utf8(input.counted::<u8>()?).ok()?;
+        let partition = input.number()?;
+        let base = input.number()?;
+        let position = input.number::<u32>()?.into();
+        let next_offset = input.number()?;
+        let bytes = input.counted::<u32>()?;
         let entry = Entry { tag, topic, partition, base, position, next_offset, bytes };
         let is_valid =
             partition >= 0 && (0..=next_offset).contains(&base) && entry.end() <= SEGMENT_BYTES_MAX;
@@ -211,15 +215,15 @@ pub(super) struct Frame<'b> {
 /// Returns the valid frames of a file, including those after a damaged one.
 pub(super) fn frames(file: &[u8], mark: Mark) -> Vec<Frame<'_>> {
     let mut frames = Vec::new();
-    let mut at = FIRST_FRAME;
-    while let Some((header, rest)) = file.get(at..).and_then(<[u8]>::split_first_chunk) {
+    let mut position = FIRST_FRAME;
+    while let Some((header, rest)) = file.get(position..).and_then(<[u8]>::split_first_chunk) {
         // Without a valid header here, try the next position at which a frame can begin.
         let Some((bytes, sum)) = entries_after(header, rest, mark) else {
-            at += ALIGNMENT;
+            position += ALIGNMENT;
             continue;
         };
-        let range = at..at + FRAME_HEADER_BYTES + bytes.len();
-        at = range.end.next_multiple_of(ALIGNMENT);
+        let range = position..position + FRAME_HEADER_BYTES + bytes.len();
+        position = range.end.next_multiple_of(ALIGNMENT);
         if crc32fast::hash(bytes) == sum
             && let Some(entries) = decode_entries(bytes)
         {
@@ -251,12 +255,13 @@ pub(super) fn has_gap(file: &[u8], frames: &[Frame<'_>]) -> bool {
     }
     let ends = frames.iter().map(|frame| frame.range.end.next_multiple_of(ALIGNMENT));
     let expected_starts = [FIRST_FRAME].into_iter().chain(ends);
-    let contiguous = expected_starts.zip(frames).take_while(|(at, frame)| frame.range.start == *at).count();
-    let (before, after) = frames.split_at(contiguous);
+    let contiguous_count =
+        expected_starts.zip(frames).take_while(|(at, frame)| frame.range.start == *at).count();
+    let (before_gap, after_gap) = frames.split_at(contiguous_count);
     // An interrupted write can leave any bytes, even a copy of an earlier frame. So only an unknown frame after the gap
     // proves damage.
-    let known: SortedSet<FrameHeader> = before.iter().map(|frame| frame.header).collect();
-    after.iter().any(|frame| !known.contains(&frame.header))
+    let earlier_headers: SortedSet<FrameHeader> = before_gap.iter().map(|frame| frame.header).collect();
+    after_gap.iter().any(|frame| !earlier_headers.contains(&frame.header))
 }
 
 /// Returns the encoded entries after a valid frame header, and the checksum that they should have.

@@ -46,9 +46,9 @@ impl Journal {
     pub(crate) fn create(&self, env: &LogEnv, announce: impl FnOnce() -> Result<()>) {
         let Some(options) = self.options else { return };
         let now = env.clock.monotonic();
-        let needed = 2 * options.file_bytes() as u64 * SPACE_SHARE;
+        let required_bytes = 2 * options.file_bytes() as u64 * SPACE_SHARE;
         let limits = [env.storage.free_bytes(&env.root), env.quota.limit()];
-        let has_space = limits.into_iter().flatten().all(|bytes| bytes >= needed);
+        let has_space = limits.into_iter().flatten().all(|bytes| bytes >= required_bytes);
         let create = || {
             // A fixed mark, because tests compare the files of two runs.
             let mark = if options.is_eager { *b"for test" } else { files::new_mark()? };
@@ -62,7 +62,7 @@ impl Journal {
         let mut state = self.state.lock();
         match created {
             Some(Ok((files, mark))) => {
-                let new = |(number, file)| JournalFile {
+                let journal_file = |(number, file)| JournalFile {
                     number,
                     file,
                     mark,
@@ -70,13 +70,16 @@ impl Journal {
                     began_at: now,
                     logs: SortedMap::new(),
                 };
-                state.files = files.into_iter().enumerate().map(new).collect();
+                state.files = files.into_iter().enumerate().map(journal_file).collect();
                 state.used_at = now;
                 self.set_phase(&mut state, Phase::Open);
             }
             Some(Err(_)) => self.give_up(&mut state, now),
             // Too little space: count the saved syncs anew, and wait before the next attempt.
-            None => (state.phase, state.not_before) = (Phase::default(), now + IDLE_TIME),
+            None => {
+                state.phase = Phase::default();
+                state.not_before = now + IDLE_TIME;
+            }
         }
     }
 

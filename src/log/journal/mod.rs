@@ -246,11 +246,10 @@ impl Journal {
     fn place(&self) -> Option<FrameSpace> {
         let state = self.state.lock();
         let (Phase::Open, [current, other]) = (state.phase, state.files.as_slice()) else { return None };
-        let used = if other.logs.is_empty() { FIRST_FRAME } else { current.end };
-        Some(FrameSpace {
-            max_bytes: self.options?.frames_end.saturating_sub(used),
-            device: current.file.id().0,
-        })
+        let used_bytes = if other.logs.is_empty() { FIRST_FRAME } else { current.end };
+        let max_bytes = self.options?.frames_end.saturating_sub(used_bytes);
+        let (device, _inode) = current.file.id();
+        Some(FrameSpace { max_bytes, device })
     }
 
     /// Returns the device of the journal, if at least a quarter of a file is free for frames.

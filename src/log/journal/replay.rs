@@ -33,32 +33,44 @@ pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> 
     }
     // Damage must be recorded before the journal is changed. If that fails, the partitions are still written, and the
     // error is handled below.
-    let noted = files::note_damage(storage, root, &damaged);
+    let damage_recorded = files::note_damage(storage, root, &damaged);
     let partitions: Vec<_> = format::by_partition(&entries).collect();
-    let write_all = || {
-        let failed = Mutex::new(Vec::new());
-        // The result is not needed, because `failed` collects each error with the entries of its partition.
-        let _ = in_parallel(threads, &partitions, |entries| {
-            let written = write_partition(storage, root, entries, content.modified_ms);
-            written.inspect_err(|error| failed.lock().push((*entries, error.clone())))
-        });
-        std::mem::take(&mut *failed.lock())
-    };
+    let write_all = || write_partitions(storage, root, threads, &partitions, content.modified_ms);
     let mut failed = write_all();
-    if noted.is_ok() && failed.iter().any(|(_, error)| error.is_full()) {
+    if damage_recorded.is_ok() && failed.iter().any(|(_, error)| error.is_full()) {
         // Free the unused space of the journal's own files, and try again.
         content.release_zeros(storage, root);
         failed = write_all();
     }
     // Rewrite the journal with only the entries that could not be written.
-    let kept: Vec<Entry<'_>> = failed.iter().flat_map(|(entries, _)| *entries).copied().collect();
-    match noted.and_then(|()| files::keep_only(storage, root, &kept)) {
-        Err(full) if full.is_full() => failed = partitions.iter().map(|all| (*all, full.clone())).collect(),
-        kept => kept?,
+    let unwritten: Vec<Entry<'_>> = failed.iter().flat_map(|(entries, _)| *entries).copied().collect();
+    match damage_recorded.and_then(|()| files::keep_only(storage, root, &unwritten)) {
+        // The journal still has all entries, so every partition counts as failed.
+        Err(full) if full.is_full() => {
+            failed = partitions.iter().map(|entries| (*entries, full.clone())).collect()
+        }
+        rewritten => rewritten?,
     }
     let key = |entries: &[Entry<'_>]| entries.first().map(|first| (first.topic.to_owned(), first.partition));
     let failed = failed.into_iter().filter_map(|(entries, error)| Some((key(entries)?, error))).collect();
     Ok(Replayed { damaged, failed })
+}
+
+/// Writes the entries of each partition, in parallel. Returns the entries of those that have failed, with the error.
+fn write_partitions<'e, 'b>(
+    storage: &dyn Storage,
+    root: &Path,
+    threads: usize,
+    partitions: &[&'e [Entry<'b>]],
+    journal_ms: i64,
+) -> Vec<(&'e [Entry<'b>], Error)> {
+    let failed = Mutex::new(Vec::new());
+    // The result is not needed, because `failed` collects each error.
+    let _ = in_parallel(threads, partitions, |entries| {
+        let written = write_partition(storage, root, entries, journal_ms);
+        written.inspect_err(|error| failed.lock().push((*entries, error.clone())))
+    });
+    std::mem::take(&mut *failed.lock())
 }
 
 /// Returns the tag of the topic to which a directory belongs, or `None` if its id is missing or damaged.
@@ -131,7 +143,7 @@ pub(super) fn write_partition(
         let path = dir.join(name::log(entries[0].base));
         match target(&listed, &entries[0]) {
             // The file is hard-linked. Replace it by a copy, so that the write does not change the other link.
-            Some(found) if found.links > 1 => detach(storage, &path, found.len)?,
+            Some(log_file) if log_file.links > 1 => detach(storage, &path, log_file.len)?,
             Some(_) => {}
             // The directory is empty, so its disk may not be mounted. The write below fails, and the journal keeps the
             // entries.

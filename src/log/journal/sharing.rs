@@ -80,7 +80,8 @@ impl<'l> Committing<'l> {
         }
         if !journal.takes_frames() {
             // Count the sync that a journal would have saved, so that the store gets one if this happens often.
-            journal.note_extra_syncs(&log.env, usize::from(is_contended));
+            let saved_syncs = usize::from(is_contended);
+            journal.note_extra_syncs(&log.env, saved_syncs);
             return None;
         }
         if !journal.can_take(log) {

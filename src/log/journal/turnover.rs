@@ -51,8 +51,8 @@ impl Journal {
     pub(super) fn stop(&self, env: &LogEnv) -> Result<bool> {
         let _frozen = env.freeze_clock();
         let turnover = self.begin_turnover(env);
-        // "Kept" are the entries of partitions that could not be written before. Without open files, the journal is
-        // left from an earlier process or was stopped before.
+        // First case: the journal still has entries that could not be written to their partitions before. Second case:
+        // it has no open files, because it is left from an earlier process or was stopped before.
         if self.has_kept(|_| true) {
             // The inner error is ignored: the users of a partition that cannot be written get it.
             let _ = turnover.release_kept(|_| true)?;
@@ -60,11 +60,8 @@ impl Journal {
             // The disk may have been too full for the replay to record damage. Do it before the files are removed.
             let storage = env.storage.as_ref();
             let root = &env.root;
-            files::note_damage(
-                storage,
-                root,
-                &Content::read(storage, root, |_| Ok(()))?.judge(storage, root)?,
-            )?;
+            let damaged = Content::read(storage, root, |_| Ok(()))?.judge(storage, root)?;
+            files::note_damage(storage, root, &damaged)?;
         } else {
             turnover.stop()?;
         }
@@ -132,8 +129,9 @@ impl Journal {
             self.state.lock().kept.iter().find(|kept| is_selected(kept)).and_then(|kept| kept.written_to);
         let Some(written_to) = written_to else { return Err(full) };
         let opened = open()?;
-        // The first of the pair is the log. If its recovery has cut off journaled records, they must be written again.
-        if opened.0.log_end() >= written_to {
+        // If the recovery of the log has cut off journaled records, they must be written again.
+        let (log, _) = &opened;
+        if log.log_end() >= written_to {
             return Ok(opened);
         }
         for kept in self.state.lock().kept.iter_mut().filter(|kept| is_selected(kept)) {
@@ -218,12 +216,13 @@ impl Turnover<'_> {
         }
         // `sync` returns the logs that could not be synced.
         let is_all_synced = self.sync(members)?.is_empty();
-        let clear = || files::clear(file.as_ref(), mark, end, options.frames_end);
-        let cleared = if is_all_synced { Some(clear()) } else { None };
-        if let Some(cleared) = &cleared {
-            self.env.failures.report(Work::Journal, "", cleared);
+        let mut is_cleared = false;
+        if is_all_synced {
+            let cleared = files::clear(file.as_ref(), mark, end, options.frames_end);
+            self.env.failures.report(Work::Journal, "", &cleared);
+            is_cleared = cleared.is_ok();
         }
-        if !matches!(cleared, Some(Ok(()))) {
+        if !is_cleared {
             let now = self.env.clock.monotonic();
             self.journal.give_up(&mut self.journal.state.lock(), now);
             return self.stop();
@@ -242,7 +241,7 @@ impl Turnover<'_> {
     /// of the logs whose sync has failed and that could not be rewritten either.
     fn stop(&self) -> Result<()> {
         let mut members = Vec::new();
-        let mut ends = Vec::new();
+        let mut file_ends = Vec::new();
         {
             let mut no_frame = self.journal.frame.lock();
             // Waiting for the lock has ended a frame in progress. Its buffers are not needed any more.
@@ -254,7 +253,7 @@ impl Turnover<'_> {
             }
             for file in &state.files {
                 members.extend(file.logs.values().cloned());
-                ends.push((file.number, file.mark, file.end));
+                file_ends.push((file.number, file.mark, file.end));
             }
         }
         self.env.flush.timer.wake();
@@ -273,7 +272,7 @@ impl Turnover<'_> {
             self.journal.state.lock().not_before = now + IDLE_TIME;
             let mut content = Content::read(self.env.storage.as_ref(), &self.env.root, |_| Ok(()))?;
             // Cut off what follows the last durable frame, because a failed frame must not be used.
-            for (number, mark, end) in ends {
+            for (number, mark, end) in file_ends {
                 content.truncate(number, mark, end);
             }
             // The error is ignored: the users of these logs have got one already, and the write is retried later.
@@ -295,12 +294,12 @@ impl Turnover<'_> {
         let mut kept = self.journal.state.lock().kept.clone();
         let content = Content::read(self.env.storage.as_ref(), &self.env.root, |_| Ok(()))?;
         let written = self.write_again(&content, &mut kept, is_selected);
-        let is_unchanged = kept.iter().all(|kept| kept.written_to.is_none());
-        let removed = if is_unchanged { Ok(()) } else { self.remove_written(&content, &mut kept) };
+        let is_none_written = kept.iter().all(|kept| kept.written_to.is_none());
+        let removed = if is_none_written { Ok(()) } else { self.remove_written(&content, &mut kept) };
         let is_empty = kept.is_empty();
         // The old list has references to logs, so it is dropped after the lock is released.
-        let before = std::mem::replace(&mut self.journal.state.lock().kept, kept);
-        drop(before);
+        let old_list = std::mem::replace(&mut self.journal.state.lock().kept, kept);
+        drop(old_list);
         // Nothing is kept any more, so maintenance can remove the journal at once.
         if is_empty {
             self.journal.state.lock().retry_at = Duration::ZERO;
@@ -361,7 +360,8 @@ impl Turnover<'_> {
         let threads = members.len().div_ceil(LOGS_PER_THREAD).min(self.env.pool.threads_max());
         let synced = in_parallel(threads, &members, |JournaledLog { log, end, .. }| {
             // A log without an `end` has only an entry in a failed frame, and needs no sync.
-            let Some(Err(error)) = end.as_ref().map(|end| sync_journaled(log, end)) else { return Ok(()) };
+            let Some(end) = end else { return Ok(()) };
+            let Err(error) = sync_journaled(log, end) else { return Ok(()) };
             match error.kind() {
                 _ if error.is_transient() => return Err(error),
                 ErrorKind::TopicDeleted { .. } => return Ok(()),
@@ -388,7 +388,8 @@ fn sync_journaled(log: &Log, end: &Journaled) -> Result<()> {
     log.sync_files(|| end.segment.sync_to(end.position))?;
     log.ends.recovery_point.fetch_max(end.offset, Ordering::AcqRel);
     drop(file_sync_turn);
-    // Passes 0 synced bytes, so that this does not count as a bulk load: the frames were small syncs.
-    log.write_recovery_hints(&end.segment, 0);
+    // The frames were small syncs, so this one must not count as a bulk load.
+    let synced_bytes = 0;
+    log.write_recovery_hints(&end.segment, synced_bytes);
     Ok(())
 }

@@ -56,9 +56,13 @@ enum PatchContent {
     End(Committed),
 }
 
-/// A frame: the number of its file, its position, and its header.
+/// Identifies a frame of the journal.
 #[derive(Clone, Copy, Debug)]
-struct Witness(usize, u64, FrameHeader);
+struct Witness {
+    file_number: usize,
+    position: u64,
+    header: FrameHeader,
+}
 
 impl JournalView {
     pub(crate) fn open(disk: Arc<dyn Storage>, root: &Path) -> Result<Arc<JournalView>> {
@@ -133,13 +137,13 @@ impl JournalView {
         let listed = self.disk.list(&dir)?;
         // A patch is tied to a witness: a frame with entries of the segment of `last`. It is valid while that frame
         // exists.
-        let mut add = |name: &str, file, last: &Entry<'_>, content| {
+        let mut add_patch = |name: &str, file, last: &Entry<'_>, content| {
             let witness = witnesses[&(last.topic, last.partition, last.base)];
             patches.insert(dir.join(name), Arc::new(Patch { file, witness, content }));
         };
         for entries in format::by_segment(entries) {
-            let Some(found) = target(&listed, &entries[0]) else { continue };
-            let file = self.disk.open(&dir.join(&found.name), Open::Read)?;
+            let Some(log_file) = target(&listed, &entries[0]) else { continue };
+            let file = self.disk.open(&dir.join(&log_file.name), Open::Read)?;
             // After a failed write-back, the cache can have pages that the device lacks.
             file.drop_cache()?;
             let mut missing = Vec::new();
@@ -150,12 +154,13 @@ impl JournalView {
                 }
             }
             if !missing.is_empty() {
-                add(&found.name, file.id(), &entries[0], PatchContent::Batches(missing));
+                add_patch(&log_file.name, file.id(), &entries[0], PatchContent::Batches(missing));
             }
         }
-        let slot = listed.iter().find(|file| file.name == committed_file::FILE_NAME);
-        if let Some((slot, end)) = slot.zip(later_end(self.disk.as_ref(), &dir, entries)) {
-            add(&slot.name, slot.file, &entries[entries.len() - 1], PatchContent::End(end));
+        let committed_file = listed.iter().find(|file| file.name == committed_file::FILE_NAME);
+        let later_end = later_end(self.disk.as_ref(), &dir, entries);
+        if let (Some(file), Some(end)) = (committed_file, later_end) {
+            add_patch(&file.name, file.file, &entries[entries.len() - 1], PatchContent::End(end));
         }
         Ok(())
     }
@@ -166,8 +171,9 @@ impl JournalView {
         let Some(patch) = self.patches.of(path, file) else { return Ok(None) };
         // The frame still exists if its header is at the same position of the journal. A missing journal leaves
         // `on_disk` zeroed, so it differs.
-        let (Witness(number, position, header), mut on_disk) = (patch.witness, FrameHeader::default());
-        let journal = self.disk.open(&files::paths(&self.root)[number], Open::Read);
+        let Witness { file_number, position, header } = patch.witness;
+        let mut on_disk = FrameHeader::default();
+        let journal = self.disk.open(&files::paths(&self.root)[file_number], Open::Read);
         match journal.and_then(|journal| journal.read_at(&mut on_disk, position)) {
             Err(error) if !error.is_moved() => Err(error),
             _ if on_disk == header => Ok(Some(patch)),
@@ -189,7 +195,8 @@ fn witnesses(content: &Content) -> Witnesses<'_> {
     for (number, frames) in content.frames().iter().enumerate() {
         for frame in frames {
             for entry in &frame.entries {
-                let witness = Witness(number, frame.range.start as u64, frame.header);
+                let witness =
+                    Witness { file_number: number, position: frame.range.start as u64, header: frame.header };
                 witnesses.insert((entry.topic, entry.partition, entry.base), witness);
             }
         }
@@ -307,29 +314,31 @@ impl File for ViewedFile {
 
     fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
         let Some(patch) = self.patch() else { return self.file.read_at(into, position) };
-        let read = self.file.read_at(into, position)?;
+        let read_len = self.file.read_at(into, position)?;
         match &patch.content {
-            PatchContent::Batches(all) => {
+            PatchContent::Batches(pieces) => {
                 // Patches can extend the file, and `patch.len(0)` is where the last one ends. The part of the read
                 // beyond the real file is zeroed, and then the patches that overlap the read are copied in.
                 let wanted = position..position.saturating_add(into.len() as u64);
-                let end = patch.len(0).clamp(position + read as u64, wanted.end);
+                let end = patch.len(0).clamp(position + read_len as u64, wanted.end);
                 let into = &mut into[..(end - position) as usize];
-                into[read..].fill(0);
-                let first = all.partition_point(|(at, bytes)| at + bytes.len() as u64 <= position);
-                for (at, bytes) in all[first..].iter().take_while(|(at, _)| *at < wanted.end) {
-                    lay_over(into, position, bytes, *at);
+                into[read_len..].fill(0);
+                let first = pieces.partition_point(|(start, bytes)| start + bytes.len() as u64 <= position);
+                for (start, bytes) in pieces[first..].iter().take_while(|(start, _)| *start < wanted.end) {
+                    lay_over(into, position, bytes, *start);
                 }
                 Ok(into.len())
             }
             // The journal's end replaces the stored one only if it is later, and the read includes the whole field.
             PatchContent::End(end)
-                if position == 0 && into.len() >= Committed::BYTES && end.is_later_than(&into[..read]) =>
+                if position == 0
+                    && into.len() >= Committed::BYTES
+                    && end.is_later_than(&into[..read_len]) =>
             {
                 lay_over(into, 0, &end.encode(), 0);
-                Ok(read.max(Committed::BYTES))
+                Ok(read_len.max(Committed::BYTES))
             }
-            PatchContent::End(_) => Ok(read),
+            PatchContent::End(_) => Ok(read_len),
         }
     }
 

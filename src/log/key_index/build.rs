@@ -38,7 +38,7 @@ impl IndexSpec {
     }
 }
 
-/// Passes the entries of the committed records in `offsets` to `take`. The last read can return later records too,
+/// Passes the entries of the committed records in `offsets` to `sink`. The last read can return later records too,
 /// which are indexed as far as they are below `limit`. Unreadable ranges get an entry of their own.
 pub(super) fn index_records(
     log: &Log,
@@ -46,7 +46,7 @@ pub(super) fn index_records(
     cursor: &mut Option<ReadCursor>,
     offsets: Range<Offset>,
     limit: Offset,
-    take: &mut EntrySink<'_>,
+    sink: &mut EntrySink<'_>,
 ) -> Result<()> {
     let chunk_entries = log.env.index_memory.run_entries.min(CHUNK_ENTRIES);
     let mut entries = Vec::new();
@@ -56,25 +56,25 @@ pub(super) fn index_records(
     } else {
         ReadOptions::for_replay()
     };
-    let mut at = offsets.start;
+    let mut next_offset = offsets.start;
     let mut mark = Mark::NONE;
-    while at < offsets.end {
+    while next_offset < offsets.end {
         if !log.env.is_read_only() && log.is_closed() {
             return Err(ErrorKind::Closed.into());
         }
-        let records = match log.read_on(cursor, at, options) {
+        let records = match log.read_on(cursor, next_offset, options) {
             Ok(records) => records,
             Err(error) => {
-                at = match (resume_offset(&error, at), error.kind()) {
+                next_offset = match (resume_offset(&error, next_offset), error.kind()) {
                     // Damaged or undecryptable records are recorded as unread, and indexing continues after them.
-                    (Some(next), _) => spec.add_unread(at..next.min(limit), &mut entries),
+                    (Some(next), _) => spec.add_unread(next_offset..next.min(limit), &mut entries),
                     // Retention has deleted the records meanwhile.
-                    (_, ErrorKind::OffsetOutOfRange { valid, .. }) if valid.start > at => {
+                    (_, ErrorKind::OffsetOutOfRange { valid, .. }) if valid.start > next_offset => {
                         valid.start.min(limit)
                     }
                     _ => return Err(error),
                 };
-                take(&mut entries, at, mark)?;
+                sink(&mut entries, next_offset, mark)?;
                 continue;
             }
         };
@@ -86,12 +86,12 @@ pub(super) fn index_records(
             for record in batch.records().take_while(|record| record.offset() < limit) {
                 spec.add(&record, batch.position(), &mut entries);
                 if entries.len() >= chunk_entries {
-                    take(&mut entries, record.offset() + 1, mark)?;
+                    sink(&mut entries, record.offset() + 1, mark)?;
                 }
             }
         }
-        at = records.next_offset().unwrap_or(offsets.end).min(limit);
-        take(&mut entries, at, mark)?;
+        next_offset = records.next_offset().unwrap_or(offsets.end).min(limit);
+        sink(&mut entries, next_offset, mark)?;
     }
     Ok(())
 }

@@ -16,13 +16,13 @@ impl KeyIndex<'_> {
         if !self.load()? {
             return Ok(());
         }
-        let keys = self.keys();
+        let index = self.index();
         let storage = self.log.env.storage.as_ref();
-        let _work = keys.work.lock();
-        if !keys.is_erasing.load(Ordering::Relaxed) {
+        let _work = index.work.lock();
+        if !index.is_erasing.load(Ordering::Relaxed) {
             storage.open(&self.log.dir.join(ERASURE_MARK), Open::Truncate)?;
             storage.sync_dir(&self.log.dir)?;
-            keys.is_erasing.store(true, Ordering::Relaxed);
+            index.is_erasing.store(true, Ordering::Relaxed);
         }
         Ok(())
     }
@@ -30,20 +30,20 @@ impl KeyIndex<'_> {
     /// Rebuilds the runs whose segments were replaced, and removes [`ERASURE_MARK`]. It also completes an erasure that
     /// has failed.
     pub(in crate::log) fn end_erasure(&self) -> Result<()> {
-        if !self.load()? || !self.keys().is_erasing.load(Ordering::Relaxed) {
+        if !self.load()? || !self.index().is_erasing.load(Ordering::Relaxed) {
             return Ok(());
         }
         let log = self.log;
-        let keys = self.keys();
-        let _merging = keys.merging.lock();
-        let _work = keys.work.lock();
-        keys.remove_deleted(log);
-        let runs = || Arc::clone(&keys.state.read().runs);
+        let index = self.index();
+        let _merging = index.merging.lock();
+        let _work = index.work.lock();
+        index.remove_deleted(log);
+        let runs = || Arc::clone(&index.state.read().runs);
         // Each call rebuilds one replaced range, and returns false when none is left.
-        while keys.rebuild_compacted(log, &runs())? {}
+        while index.rebuild_compacted(log, &runs())? {}
         log.check_writable()?;
         remove_unused(log, &runs())?;
-        keys.is_erasing.store(false, Ordering::Relaxed);
+        index.is_erasing.store(false, Ordering::Relaxed);
         remove_if_exists(log.env.storage.as_ref(), &log.dir.join(ERASURE_MARK)).map(drop)
     }
 
@@ -52,17 +52,17 @@ impl KeyIndex<'_> {
         let by = &self.log.config().index;
         if by.is_on() && may_write_index(self.log) {
             // An end of 0 loads the index without catching up with the log.
-            self.keys().update(self.log, by, 0)?;
+            self.index().update(self.log, by, 0)?;
         }
         Ok(self.exists() && may_write_index(self.log))
     }
 
     /// Removes entries that are in no file yet, after the segment with their records was replaced.
     pub(in crate::log) fn erase_recent(&self, is_erased: &dyn Fn(Offset) -> bool) {
-        let Some(keys) = self.log.key_index.loaded.get() else { return };
-        let mut cursor = keys.work.lock();
+        let Some(index) = self.log.key_index.loaded.get() else { return };
+        let mut cursor = index.work.lock();
         *cursor = None;
-        keys.state.write().tail.recent.remove(is_erased);
-        keys.count();
+        index.state.write().tail.recent.remove(is_erased);
+        index.count();
     }
 }

@@ -51,7 +51,7 @@ impl Visible {
 
     /// Returns true if a record that was read at [`Visible::level`] belongs to the result.
     fn includes(self, log: &Log, record: &SharedRecord) -> Result<bool> {
-        let Some(id) = record.transaction() else { return Ok(true) };
+        let Some(producer_id) = record.transaction() else { return Ok(true) };
         if matches!(self, Visible::AsRead(_)) {
             return Ok(true);
         }
@@ -59,14 +59,16 @@ impl Visible {
         // Undecided transactions are checked first: one that is not among them already has an outcome for the lookup
         // below.
         let (end, undecided) = log.undecided()?;
-        if offset >= end || undecided.iter().any(|(first, producer)| *producer == id && *first <= offset) {
+        if offset >= end
+            || undecided.iter().any(|(first, producer)| *producer == producer_id && *first <= offset)
+        {
             // The transaction is still open.
             return Ok(self == Visible::NotAborted);
         }
         let offsets = offset..offset + 1;
         let ends = retried(log, || log.transaction_ends(offsets.clone()))?;
         // The outcome of a deleted record may be gone with its segment.
-        Ok(offset >= log.log_start() && !ends.is_aborted(id, offsets)?)
+        Ok(offset >= log.log_start() && !ends.is_aborted(producer_id, offsets)?)
     }
 }
 
@@ -132,13 +134,14 @@ impl Locations {
         while !self.offsets.is_empty() {
             let location = if from_back { self.take_last()? } else { self.take_first()? };
             let Some(location) = location else { break };
-            // A location is an offset and a byte position. `offsets` shrinks past each one that is returned, which
-            // skips repeats: a record has several entries with one hash if it has a header twice.
-            if self.offsets.contains(&location.0) {
+            // `offsets` shrinks past each location that is returned, which skips repeats: a record has several entries
+            // with one hash if it has a header twice.
+            let (offset, _position) = location;
+            if self.offsets.contains(&offset) {
                 if from_back {
-                    self.offsets.end = location.0;
+                    self.offsets.end = offset;
                 } else {
-                    self.offsets.start = location.0 + 1;
+                    self.offsets.start = offset + 1;
                 }
                 return Ok(Some(location));
             }
@@ -149,9 +152,10 @@ impl Locations {
     /// Returns the lowest remaining location: from the runs in order, then from the run that was opened from the back,
     /// then from the recent entries.
     fn take_first(&mut self) -> Result<Option<RecordLocation>, Obstacle> {
+        let from_back = false;
         loop {
-            if let Some(found) = &mut self.front
-                && let Some(location) = found.take(false)?
+            if let Some(matches) = &mut self.front
+                && let Some(location) = matches.take(from_back)?
             {
                 return Ok(Some(location));
             }
@@ -160,8 +164,12 @@ impl Locations {
                 None => break,
             }
         }
-        let last = self.back.as_mut().map(|found| found.take(false)).transpose()?.flatten();
-        Ok(if last.is_some() { last } else { self.recent.pop_front()? })
+        if let Some(matches) = &mut self.back
+            && let Some(location) = matches.take(from_back)?
+        {
+            return Ok(Some(location));
+        }
+        Ok(self.recent.pop_front()?)
     }
 
     /// Returns the highest remaining location: from the recent entries, then from the runs in reverse, then from the
@@ -170,9 +178,10 @@ impl Locations {
         if let Some(location) = self.recent.pop_back()? {
             return Ok(Some(location));
         }
+        let from_back = true;
         loop {
-            if let Some(found) = &mut self.back
-                && let Some(location) = found.take(true)?
+            if let Some(matches) = &mut self.back
+                && let Some(location) = matches.take(from_back)?
             {
                 return Ok(Some(location));
             }
@@ -181,7 +190,10 @@ impl Locations {
                 None => break,
             }
         }
-        Ok(self.front.as_mut().map(|found| found.take(true)).transpose()?.flatten())
+        match &mut self.front {
+            Some(matches) => Ok(matches.take(from_back)?),
+            None => Ok(None),
+        }
     }
 }
 
@@ -275,28 +287,29 @@ impl KeyIndex<'_> {
         self.check_indexed(&wanted)?;
         let offsets = offsets.start.max(self.log.log_start())..offsets.end;
         let state = self.up_to_date()?;
-        // A search has either `locations` from the index, or an `unread` range to scan. The other one is empty
-        // (`0..0`).
-        let search = |offsets: Range<Offset>, is_indexed: bool| Search {
-            log: Arc::clone(self.log),
-            wanted: wanted.clone(),
-            visible,
-            mark: ReadMark::of(self.log),
-            locations: state.locations(&wanted, if is_indexed { offsets.clone() } else { 0..0 }),
-            unread: if is_indexed { 0..0 } else { offsets },
-            found: VecDeque::new(),
-            batch: None,
-            repairs: 0,
+        // A search has either `locations` from the index, or an `unread` range to scan. The other range is empty.
+        let new_search = |indexed: Range<Offset>, unread: Range<Offset>| {
+            SearchSource::One(Search {
+                log: Arc::clone(self.log),
+                wanted: wanted.clone(),
+                visible,
+                mark: ReadMark::of(self.log),
+                locations: state.locations(&wanted, indexed),
+                unread,
+                scanned: VecDeque::new(),
+                batch: None,
+                repairs: 0,
+            })
         };
+        let search_in_index = |offsets| new_search(offsets, 0..0);
+        let scan_of_log = |offsets| new_search(0..0, offsets);
         let mut searches = VecDeque::new();
         let mut next = offsets.start;
         for unread in state.spec.iter().flat_map(|spec| spec.unread.within(&offsets)) {
-            searches.extend(
-                [search(next..unread.start, true), search(unread.clone(), false)].map(SearchSource::One),
-            );
+            searches.extend([search_in_index(next..unread.start), scan_of_log(unread.clone())]);
             next = unread.end;
         }
-        searches.push_back(SearchSource::One(search(next..offsets.end, true)));
+        searches.push_back(search_in_index(next..offsets.end));
         Ok(KeyRecords { searches })
     }
 
@@ -363,7 +376,7 @@ impl IndexState {
 struct LastBatch {
     offsets: Range<Offset>,
     /// The matching records of the batch, collected when a second one is needed. `Some(None)` if that has failed.
-    found: Option<Option<Picked>>,
+    matches: Option<Option<Picked>>,
 }
 
 /// A search in a range of offsets of one partition.
@@ -372,13 +385,13 @@ struct Search {
     log: Arc<Log>,
     wanted: SearchTerm,
     visible: Visible,
-    /// The state of the log before `found` and `batch` were read.
+    /// The state of the log before `scanned` and `batch` were read.
     mark: ReadMark,
     locations: Locations,
     /// Offsets that the index lacks, until they are read.
     unread: Range<Offset>,
     /// Results that were found without `locations`.
-    found: VecDeque<Result<SharedRecord>>,
+    scanned: VecDeque<Result<SharedRecord>>,
     batch: Option<LastBatch>,
     repairs: usize,
 }
@@ -390,7 +403,7 @@ impl Search {
         let mark = ReadMark::of(&self.log);
         // Segments were replaced, so the cached batch is stale. The old mark is kept as long as buffered results have
         // to be checked against it.
-        if mark != self.mark && self.found.is_empty() {
+        if mark != self.mark && self.scanned.is_empty() {
             self.batch = None;
             self.mark = mark;
         }
@@ -407,13 +420,13 @@ impl Search {
     fn take_next(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
         if !self.unread.is_empty() {
             let unread = std::mem::take(&mut self.unread);
-            self.found = search_unread(&self.log, &self.wanted, unread, self.visible.level());
+            self.scanned = search_unread(&self.log, &self.wanted, unread, self.visible.level());
         }
         loop {
             let location = match self.locations.take(from_back) {
                 Ok(Some(location)) => location,
-                Ok(None) if from_back => return self.found.pop_back().transpose(),
-                Ok(None) => return self.found.pop_front().transpose(),
+                Ok(None) if from_back => return self.scanned.pop_back().transpose(),
+                Ok(None) => return self.scanned.pop_front().transpose(),
                 Err(Obstacle::Damaged(run)) => {
                     self.repair(&run)?;
                     continue;
@@ -440,8 +453,8 @@ impl Search {
         if self.repairs > REPAIRS_MAX {
             return Err(damaged.damaged());
         }
-        if let Some(keys) = self.log.key_index.loaded.get() {
-            keys.drop_run(&self.log, damaged);
+        if let Some(index) = self.log.key_index.loaded.get() {
+            index.drop_run(&self.log, damaged);
         }
         self.restart()
     }
@@ -450,7 +463,7 @@ impl Search {
     fn list_more(&mut self, from_back: bool) -> Result<()> {
         let is_listed = {
             let Locations { spec, hash, recent, .. } = &mut self.locations;
-            let state = self.log.key_index().keys().state.read();
+            let state = self.log.key_index().index().state.read();
             let is_same = state.spec.as_ref().map(Arc::as_ptr) == spec.as_ref().map(Arc::as_ptr);
             is_same && recent.list_more(&state.tail.recent, *hash, from_back)
         };
@@ -466,7 +479,7 @@ impl Search {
             // The records are damaged too, so the rest of the range is searched without the index.
             self.locations = state.locations(&self.wanted, 0..0);
             drop(state);
-            self.found = search_unread(&self.log, &self.wanted, offsets, self.visible.level());
+            self.scanned = search_unread(&self.log, &self.wanted, offsets, self.visible.level());
         } else {
             self.locations = state.locations(&self.wanted, offsets);
         }
@@ -476,30 +489,20 @@ impl Search {
     /// Returns the record at a location if it matches; hashes can collide. For a second location in the same batch, all
     /// matches of the batch are collected with one read.
     fn read(&mut self, location: RecordLocation) -> Result<Option<SharedRecord>> {
-        let offset = location.0;
+        let (offset, position) = location;
         let level = self.visible.level();
-        // The location is in the batch that was read last. Read that again from its first record, and cache all
-        // matches.
-        if let Some(batch) = self.batch.as_mut().filter(|batch| batch.offsets.contains(&offset)) {
-            let found = match &batch.found {
-                Some(found) => found,
+        if let Some(batch) = &mut self.batch
+            && batch.offsets.contains(&offset)
+        {
+            let matches = match &batch.matches {
+                Some(matches) => matches,
                 None => {
-                    let first = batch.offsets.start.max(self.log.log_start());
-                    let records = match read_at_location(&self.log, (first, location.1), level) {
-                        Err(_) if self.log.encryption.is_some() => None,
-                        records => records?,
-                    };
-                    let records = records.filter(|records| {
-                        records
-                            .batches()
-                            .next()
-                            .is_some_and(|found| found.base_offset() == batch.offsets.start)
-                    });
-                    let found = records.and_then(|records| records.pick(|record| self.wanted.is_in(record)));
-                    batch.found.insert(found)
+                    let matches =
+                        matches_in_batch(&self.log, &self.wanted, batch.offsets.start, position, level)?;
+                    batch.matches.insert(matches)
                 }
             };
-            let record = found.as_ref().and_then(|found| found.get(offset));
+            let record = matches.as_ref().and_then(|matches| matches.get(offset));
             // A read ends at a record that cannot be decrypted, so those after it are read one by one.
             if record.is_some() || self.log.encryption.is_none() {
                 return Ok(record);
@@ -509,10 +512,29 @@ impl Search {
         let Some(records) = read_at_location(&self.log, location, level)? else { return Ok(None) };
         let batch = records.batches().next().filter(|batch| batch.base_offset() <= offset);
         self.batch = batch
-            .map(|batch| LastBatch { offsets: batch.base_offset()..batch.last_offset() + 1, found: None });
+            .map(|batch| LastBatch { offsets: batch.base_offset()..batch.last_offset() + 1, matches: None });
         let record = records.iter().next().filter(|record| record.offset() == offset);
         Ok(record.filter(|record| self.wanted.is_in(record)).map(|record| record.share()))
     }
+}
+
+/// Reads the batch at `base_offset` and the byte `position` from its first record on, and returns the records that
+/// match. Returns `None` if the log no longer has that batch, or if the log is encrypted and the read fails.
+fn matches_in_batch(
+    log: &Log,
+    wanted: &SearchTerm,
+    base_offset: Offset,
+    position: u32,
+    level: IsolationLevel,
+) -> Result<Option<Picked>> {
+    let first_offset = base_offset.max(log.log_start());
+    let records = match read_at_location(log, (first_offset, position), level) {
+        Err(_) if log.encryption.is_some() => None,
+        records => records?,
+    };
+    let Some(records) = records else { return Ok(None) };
+    let is_same_batch = records.batches().next().is_some_and(|batch| batch.base_offset() == base_offset);
+    Ok(if is_same_batch { records.pick(|record| wanted.is_in(record)) } else { None })
 }
 
 /// An iterator over the records with a key or a header, returned by [`Partition::of_key`],
@@ -556,11 +578,11 @@ impl MergedSearch {
     /// checked again for removal and erasure.
     fn head(&mut self, from_back: bool) -> Result<&mut Option<SharedRecord>> {
         let MergedSearch { records, log, mark, front, back } = self;
-        for taken in [&mut *front, &mut *back] {
-            let Some(record) = taken else { continue };
+        for buffered in [&mut *front, &mut *back] {
+            let Some(record) = buffered else { continue };
             log.refresh()?;
             if mark.removal(log, record.offset())?.is_some() {
-                *taken = None;
+                *buffered = None;
             } else if let Some(erased) = record.forgotten(&log.env.keyring)? {
                 *record = erased;
             }
@@ -585,12 +607,18 @@ impl SearchSource {
         // Pairs of a timestamp and the slot that has the record. Only the chosen record is taken out of its slot.
         let mut heads = Vec::with_capacity(sources.len());
         for source in sources {
-            let near = source.head(from_back)?;
-            heads.extend(near.as_ref().map(|record| record.record().timestamp_ms()).map(|time| (time, near)));
+            let slot = source.head(from_back)?;
+            if let Some(timestamp_ms) = slot.as_ref().map(SharedRecord::timestamp_ms) {
+                heads.push((timestamp_ms, slot));
+            }
         }
         // Of equal ones, `min_by_key` returns the first and `max_by_key` the last.
         let heads = heads.into_iter();
-        let head = if from_back { heads.max_by_key(|head| head.0) } else { heads.min_by_key(|head| head.0) };
+        let head = if from_back {
+            heads.max_by_key(|(timestamp_ms, _)| *timestamp_ms)
+        } else {
+            heads.min_by_key(|(timestamp_ms, _)| *timestamp_ms)
+        };
         Ok(head.and_then(|(_, record)| record.take()))
     }
 }

@@ -42,40 +42,39 @@ impl KeyIndex<'_> {
             return Ok(MaintenanceResult::default());
         }
         if !config.index.is_on() {
-            if let Some(keys) = self.log.key_index.loaded.get() {
-                keys.discard(self.log);
+            if let Some(index) = self.log.key_index.loaded.get() {
+                index.discard(self.log);
             }
             return Ok(MaintenanceResult::default());
         }
-        let keys = self.keys();
+        let index = self.index();
         let end = self.log.high_watermark();
         // Steps are bounded, because a search may have to wait for one. A backlog below half a run is left to the next
         // search.
-        let run_entries = keys.memory.run_entries as Offset;
+        let run_entries = index.memory.run_entries as Offset;
         let backlog_min = run_entries / 2;
         let step = run_entries * 4;
-        let has_grown = keys.maintained_to.swap(end, Ordering::Relaxed) != end;
-        let indexed = keys.indexed_to(&config.index).map(|to| to.max(self.log.log_start()));
-        let is_behind = indexed.is_none_or(|to| end - to >= backlog_min);
+        let has_grown = index.maintained_to.swap(end, Ordering::Relaxed) != end;
+        let indexed_to = index.indexed_to(&config.index).map(|to| to.max(self.log.log_start()));
+        let is_behind = indexed_to.is_none_or(|to| end - to >= backlog_min);
         if is_behind {
-            keys.update(
-                self.log,
-                &config.index,
-                indexed.unwrap_or(self.log.log_start()).saturating_add(step).min(end),
-            )?;
+            let step_end = indexed_to.unwrap_or(self.log.log_start()).saturating_add(step).min(end);
+            index.update(self.log, &config.index, step_end)?;
         }
-        let _merging = keys.merging.lock();
+        let _merging = index.merging.lock();
         if !may_write_index(self.log) {
             return Ok(MaintenanceResult::default());
         }
-        keys.remove_deleted(self.log);
+        index.remove_deleted(self.log);
         // Merging waits while indexing is behind, unless there are too many files.
-        let backlog = keys.indexed_to(&config.index).map_or(Offset::MAX, |to| self.log.high_watermark() - to);
-        let may_merge = backlog < backlog_min || keys.state.read().runs.len() > RUNS_MAX;
-        let runs = Arc::clone(&keys.state.read().runs);
-        let final_runs = runs.get(..keys.final_run_count(&runs)).unwrap_or_default();
-        let has_worked = keys.rebuild_compacted(self.log, final_runs)? || may_merge && keys.merge(self.log);
-        Ok(MaintenanceResult { has_grown, has_more: has_worked || is_behind && backlog >= backlog_min })
+        let backlog =
+            index.indexed_to(&config.index).map_or(Offset::MAX, |to| self.log.high_watermark() - to);
+        let may_merge = backlog < backlog_min || index.state.read().runs.len() > RUNS_MAX;
+        let runs = Arc::clone(&index.state.read().runs);
+        let final_runs = runs.get(..index.final_run_count(&runs)).unwrap_or_default();
+        let has_worked = index.rebuild_compacted(self.log, final_runs)? || may_merge && index.merge(self.log);
+        let is_still_behind = is_behind && backlog >= backlog_min;
+        Ok(MaintenanceResult { has_grown, has_more: has_worked || is_still_behind })
     }
 
     /// Whether the log has an index, or had one that was switched off.
@@ -89,7 +88,7 @@ impl KeyIndex<'_> {
             .key_index
             .loaded
             .get()
-            .is_some_and(|keys| keys.maintained_to.load(Ordering::Relaxed) != self.log.high_watermark())
+            .is_some_and(|index| index.maintained_to.load(Ordering::Relaxed) != self.log.high_watermark())
     }
 
     /// Schedules maintenance after a change of settings, which builds the index or removes it if it was switched off.
@@ -97,7 +96,7 @@ impl KeyIndex<'_> {
         let is_on = self.log.config().index.is_on();
         if was_on && !is_on {
             // Create the in-memory index: maintenance only removes the files of a log that has one.
-            self.keys();
+            self.index();
         }
         if was_on || is_on {
             self.log.env.cleaner.request(CleanerWork::Index);
@@ -142,27 +141,32 @@ impl LoadedIndex {
         // Take one replaced range that begins within `runs` off the list. If the rebuild fails, it is put back.
         let offsets = {
             let mut exchanged = self.exchanged.lock();
-            let Some(at) = exchanged.iter().position(|offsets| offsets.start < end) else { return Ok(false) };
-            let offsets = exchanged.swap_remove(at);
+            let Some(position) = exchanged.iter().position(|offsets| offsets.start < end) else {
+                return Ok(false);
+            };
+            let offsets = exchanged.swap_remove(position);
             // The rest waits until its entries are in a full run.
             if offsets.end > end {
                 exchanged.push(end..offsets.end);
             }
             offsets.start..offsets.end.min(end)
         };
-        let first = runs.partition_point(|run| run.head.to <= offsets.start);
-        let old =
-            runs.get(first..runs.partition_point(|run| run.head.from < offsets.end)).unwrap_or_default();
+        let first_affected = runs.partition_point(|run| run.head.to <= offsets.start);
+        let end_affected = runs.partition_point(|run| run.head.from < offsets.end);
+        let affected_runs = runs.get(first_affected..end_affected).unwrap_or_default();
         // If less than half of a run is affected, only that part is indexed again: copying entries is much faster than
         // reading records.
-        let part = |run: &Run| {
+        let small_part_of = |run: &Run| {
             let part = offsets.start.max(run.head.from)..offsets.end.min(run.head.to);
             let is_small = part.end - part.start < (run.head.to - run.head.from) / 2;
             is_small.then_some(part)
         };
         // Adjacent runs that are rebuilt whole form one chunk. A run that is rebuilt in part is a chunk of its own.
-        for runs in old.chunk_by(|one, next| part(one).is_none() && part(next).is_none()) {
-            self.rebuild(log, runs, part(&runs[0])).inspect_err(|_| self.note_exchange(offsets.clone()))?;
+        for chunk in
+            affected_runs.chunk_by(|one, next| small_part_of(one).is_none() && small_part_of(next).is_none())
+        {
+            self.rebuild(log, chunk, small_part_of(&chunk[0]))
+                .inspect_err(|_| self.note_exchange(offsets.clone()))?;
         }
         Ok(true)
     }
@@ -173,18 +177,18 @@ impl LoadedIndex {
         let (Some(first), Some(last)) = (old.first(), old.last()) else { return Ok(()) };
         let spec = self.spec()?;
         let offsets = first.head.from.max(log.log_start())..last.head.to;
-        // Try to copy the old run with only `part` replaced by new entries. The runs in `parts` are temporary. If that
-        // is not possible, all offsets are indexed again.
+        // Try to copy the old run with only `part` replaced by new entries. The runs in `runs_of_part` are temporary.
+        // If that is not possible, all offsets are indexed again.
         let mut patched = None;
         if let Some(part) = part
             && spec.unread.within(&offsets).is_empty()
         {
-            let parts = self.build(log, &spec, part.clone())?;
-            if may_write_index(log) && parts.iter().all(|new| new.head.secret == first.head.secret) {
+            let runs_of_part = self.build(log, &spec, part.clone())?;
+            if may_write_index(log) && runs_of_part.iter().all(|new| new.head.secret == first.head.secret) {
                 let stop = || !log.is_in_use();
-                patched = first.patched(log.env.storage.as_ref(), &log.dir, &part, &parts, &stop).ok();
+                patched = first.patched(log.env.storage.as_ref(), &log.dir, &part, &runs_of_part, &stop).ok();
             }
-            remove_runs(log, &parts);
+            remove_runs(log, &runs_of_part);
         }
         let new = match patched {
             Some(run) => vec![Arc::new(run)],
@@ -202,7 +206,7 @@ impl LoadedIndex {
         let tier = |run: &Run| (run.head.count as usize / self.memory.run_entries).max(1).ilog(MERGED as _);
         // Runs can be merged if their offsets fit into 32 bits, they are of one tier, and they have no gap between
         // them.
-        let are_alike = |runs: &&[Arc<Run>]| {
+        let can_merge = |runs: &&[Arc<Run>]| {
             let first = &runs[0].head;
             let last = &runs[runs.len() - 1].head;
             last.to - first.from <= 1 << 32
@@ -210,8 +214,9 @@ impl LoadedIndex {
                 && runs.windows(2).all(|pair| pair[0].head.to == pair[1].head.from)
         };
         let final_runs = runs.get(..self.final_run_count(&runs)).unwrap_or_default();
-        let Some(old) = final_runs.windows(MERGED).find(are_alike) else { return false };
-        let merged = merge_runs(log, old, true);
+        let Some(old) = final_runs.windows(MERGED).find(can_merge) else { return false };
+        let sync = true;
+        let merged = merge_runs(log, old, sync);
         merged.is_some_and(|merged| self.replace(log, old, vec![merged]))
     }
 
@@ -227,22 +232,24 @@ impl LoadedIndex {
     fn replace(&self, log: &Log, old: &[Arc<Run>], new: Vec<Arc<Run>>) -> bool {
         let is_replaced = {
             let mut state = self.state.write();
-            let at = state.runs.iter().position(|run| old.first().is_some_and(|old| Arc::ptr_eq(run, old)));
-            let current = at.and_then(|at| state.runs.get(at..at + old.len())).unwrap_or_default();
+            let start =
+                state.runs.iter().position(|run| old.first().is_some_and(|old| Arc::ptr_eq(run, old)));
+            let current =
+                start.and_then(|start| state.runs.get(start..start + old.len())).unwrap_or_default();
             let are_current = !current.is_empty() && current.iter().zip(old).all(|(a, b)| Arc::ptr_eq(a, b));
-            if are_current && let Some(at) = at {
+            if are_current && let Some(start) = start {
                 let mut runs = Vec::clone(&state.runs);
-                runs.splice(at..at + old.len(), new.iter().cloned());
+                runs.splice(start..start + old.len(), new.iter().cloned());
                 state.runs = Arc::new(runs);
             }
             are_current
         };
         // A new file can have taken the name of an old one.
-        let (gone, live) = if is_replaced { (old, &*new) } else { (&*new, old) };
-        let names: Vec<String> = live.iter().map(|run| run.head.name()).collect();
-        let gone: Vec<Arc<Run>> =
-            gone.iter().filter(|run| !names.contains(&run.head.name())).cloned().collect();
-        remove_runs(log, &gone);
+        let (obsolete, live) = if is_replaced { (old, &*new) } else { (&*new, old) };
+        let live_names: Vec<String> = live.iter().map(|run| run.head.name()).collect();
+        let obsolete: Vec<Arc<Run>> =
+            obsolete.iter().filter(|run| !live_names.contains(&run.head.name())).cloned().collect();
+        remove_runs(log, &obsolete);
         self.count();
         is_replaced
     }

@@ -62,14 +62,14 @@ impl IndexMemory {
             }
         }
         while self.is_full() {
-            let oldest = self.logs.lock().pop_front();
-            let Some(oldest) = oldest.and_then(|oldest| oldest.upgrade()) else { break };
-            let Some(keys) = oldest.key_index.loaded.get() else { continue };
+            let oldest_log = self.logs.lock().pop_front();
+            let Some(oldest_log) = oldest_log.and_then(|oldest_log| oldest_log.upgrade()) else { break };
+            let Some(index) = oldest_log.key_index.loaded.get() else { continue };
             // The caller already holds `work` of this index. `release` has to lock it, and skips an index that is busy.
-            if Arc::ptr_eq(&oldest, log) {
-                keys.release_tail(log);
+            if Arc::ptr_eq(&oldest_log, log) {
+                index.release_tail(log);
             } else {
-                keys.release(&oldest);
+                index.release(&oldest_log);
             }
         }
     }

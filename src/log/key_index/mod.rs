@@ -257,24 +257,23 @@ impl LoadedIndex {
     /// In a read-only store, returns true if the writer has written index files for records whose entries are in memory
     /// here. It lists the directory only if half a run is in memory, and at most once for each half run.
     fn has_newer_files(&self, log: &Log) -> Result<bool> {
-        // `covered` is the offset up to which files cover the index, `to` the end of the index, and `entries` the
-        // number of entries in memory. A run that uses no memory is in a file.
-        let (covered, to, entries) = {
-            let state = self.state.read();
-            let (files, others): (Vec<_>, Vec<_>) =
-                state.runs.iter().partition(|run| run.memory_bytes() == 0);
-            let entries = others.iter().map(|run| run.head.count as usize).sum::<usize>();
-            let covered = files.last().map_or(0, |run| run.head.to);
-            (covered, state.tail.recent.to(), entries + state.tail.recent.len())
-        };
-        let step = self.memory.run_entries / 2;
-        if entries < step || to < self.listed_to.load(Ordering::Relaxed) {
+        let state = self.state.read();
+        // A run that uses no memory is in a file.
+        let (file_runs, memory_runs): (Vec<_>, Vec<_>) =
+            state.runs.iter().partition(|run| run.memory_bytes() == 0);
+        let entries_in_memory =
+            memory_runs.iter().map(|run| run.head.count as usize).sum::<usize>() + state.tail.recent.len();
+        let files_end = file_runs.last().map_or(0, |run| run.head.to);
+        let indexed_to = state.tail.recent.to();
+        drop(state);
+        let half_run = self.memory.run_entries / 2;
+        if entries_in_memory < half_run || indexed_to < self.listed_to.load(Ordering::Relaxed) {
             return Ok(false);
         }
-        self.listed_to.store(to + step as Offset, Ordering::Relaxed);
+        self.listed_to.store(indexed_to + half_run as Offset, Ordering::Relaxed);
         let files = retried(log, || log.env.storage.list(&log.dir))?;
-        let ends = files.iter().filter_map(|file| range_of(&file.name)).map(|range| range.end);
-        Ok(ends.filter(|end| *end <= to).max().is_some_and(|end| end > covered))
+        let listed_ends = files.iter().filter_map(|file| range_of(&file.name)).map(|range| range.end);
+        Ok(listed_ends.filter(|end| *end <= indexed_to).max().is_some_and(|end| end > files_end))
     }
 
     /// Returns the end of what is indexed, or `None` if the index must be loaded, or has a gap.
@@ -302,35 +301,22 @@ impl LoadedIndex {
             self.is_erasing.store(!is_removed, Ordering::Relaxed);
         }
         let mut files: Vec<_> =
-            entries.into_iter().filter_map(|e| Some((range_of(&e.name)?, e.name))).collect();
+            entries.into_iter().filter_map(|entry| Some((range_of(&entry.name)?, entry.name))).collect();
         // If a merge was interrupted, its result begins where its first part does, and is longer.
         sort_by_key(&mut files, |(range, _)| (range.start, std::cmp::Reverse(range.end)));
-        // Choose the runs in the order of their offsets. Each must come after the previous one, have the current
-        // settings and the same hash secret, and match the log. `take_over` also loads its ranges of unreadable
-        // records.
+        // Choose the runs in the order of their offsets. Each must come after the previous one.
         let mut runs: Vec<Arc<Run>> = Vec::new();
         let unread = UnreadRanges::default();
         for (range, name) in files {
-            let covered = runs.last().map_or(log_start, |run| run.head.to);
-            let follows = range.end > covered && (runs.is_empty() || range.start >= covered);
-            let secret = runs.first().map(|run| run.head.secret);
-            let open = || -> Result<Option<Run>> {
-                let Some(run) = unless_lost(Run::open(storage, &log.dir, &name))?.flatten() else {
-                    return Ok(None);
-                };
-                let is_usable = run.head.settings == checksum
-                    && secret.is_none_or(|secret| secret == run.head.secret)
-                    && matches_log(log, &run)?
-                    && unread.take_over(log, &run);
-                Ok(is_usable.then_some(run))
-            };
-            let opened = if follows { open() } else { Ok(None) };
-            // The range is indexed again after any error, but the file is kept, because the error may be transient.
-            let Ok(run) = opened else { continue };
-            match run {
-                Some(run) => runs.push(Arc::new(run)),
-                None if may_write_index(log) => drop(storage.remove_file(&log.dir.join(name))),
-                None => {}
+            let covered_to = runs.last().map_or(log_start, |run| run.head.to);
+            let follows = range.end > covered_to && (runs.is_empty() || range.start >= covered_to);
+            let opened =
+                if follows { open_usable_run(log, &name, checksum, runs.first(), &unread) } else { Ok(None) };
+            match opened {
+                Ok(Some(run)) => runs.push(Arc::new(run)),
+                Ok(None) if may_write_index(log) => drop(storage.remove_file(&log.dir.join(name))),
+                // The range is indexed again after any error, but the file is kept, because the error may be transient.
+                Ok(None) | Err(_) => {}
             }
         }
         let hasher = runs.first().map_or_else(Hasher::random, |run| Hasher::new(run.head.secret));
@@ -418,32 +404,33 @@ impl LoadedIndex {
     /// Bulk indexing: if many records are outstanding, builds runs for the first of them on several threads. Returns
     /// `false` if there are few.
     fn catch_up(&self, log: &Arc<Log>, spec: &IndexSpec, end: Offset) -> Result<bool> {
-        // `run` is the size of a run, and `backlog` the number of offsets that are not indexed.
-        let run = self.memory.backlog_entries as Offset;
+        let run_len = self.memory.backlog_entries as Offset;
         let from = self.state.read().tail.recent.to().max(log.log_start());
+        // The number of offsets that are not indexed.
         let backlog = end.saturating_sub(from);
         // A compacted log can have far more offsets than records. If it is too small for that many records, the backlog
         // is unknown.
-        if backlog < (run / 2).max(1) || log.size_bytes() / RECORD_BYTES_MIN < backlog as u64 {
+        if backlog < (run_len / 2).max(1) || log.size_bytes() / RECORD_BYTES_MIN < backlog as u64 {
             return Ok(false);
         }
         self.write_tail(log, spec)?;
-        // Split the beginning of the backlog into at most one part for each thread, each of at most `run` offsets. The
-        // divisions round up.
+        // Split the beginning of the backlog into at most one part for each thread, each of at most `run_len` offsets.
+        // The divisions round up.
         let threads = log.env.pool.threads_max().clamp(1, BUILDERS);
-        let parts = ((backlog - 1) / run + 1).min(threads as Offset);
-        let step = ((backlog - 1) / parts + 1).min(run);
-        let parts = (0..parts).map(|part| from + part * step..(from + (part + 1) * step).min(end));
-        let new = Mutex::new(Vec::new());
+        let part_count = ((backlog - 1) / run_len + 1).min(threads as Offset);
+        let part_len = ((backlog - 1) / part_count + 1).min(run_len);
+        let parts =
+            (0..part_count).map(|part| from + part * part_len..(from + (part + 1) * part_len).min(end));
+        let new_runs = Mutex::new(Vec::new());
         in_parallel(threads, &parts.collect::<Vec<_>>(), |offsets| {
             let mut runs = self.build(log, spec, offsets.clone())?;
-            new.lock().append(&mut runs);
+            new_runs.lock().append(&mut runs);
             Ok(())
         })?;
-        let new = std::mem::take(&mut *new.lock());
+        let new_runs = std::mem::take(&mut *new_runs.lock());
         {
             let mut state = self.state.write();
-            state.add_runs(new);
+            state.add_runs(new_runs);
             let to = state.runs.last().map_or(from, |run| run.head.to);
             state.tail.restart_at(to);
         }
@@ -455,7 +442,7 @@ impl LoadedIndex {
     /// has locked `work`.
     fn write_tail(&self, log: &Log, spec: &IndexSpec) -> Result<()> {
         // Copy the header and the entries, so that the file is written without the lock.
-        let new = {
+        let (head, entries) = {
             let state = self.state.read();
             if state.tail.is_empty() {
                 return Ok(());
@@ -463,20 +450,21 @@ impl LoadedIndex {
             let head = state.tail.head(spec);
             (head, MappedVec::of(state.tail.recent.entries()))
         };
-        let run = Arc::new(write_entries(log, new.0, new.1.iter().copied())?);
+        let run = Arc::new(write_entries(log, head, entries.iter().copied())?);
         let last = self.state.read().runs.last().cloned();
-        let small = last.filter(|last| {
+        let joinable_last = last.filter(|last| {
             // A full run is not joined, because maintenance may be merging it.
             (last.head.count as usize) < self.memory.run_entries
                 && last.head.to == run.head.from
                 && last.head.count as usize + run.head.count as usize <= self.memory.run_entries
         });
-        let joined = small.and_then(|last| {
-            let joined = merge_runs(log, &[Arc::clone(&last), Arc::clone(&run)], false)?;
+        let joined = joinable_last.and_then(|last| {
+            let sync = false;
+            let joined = merge_runs(log, &[Arc::clone(&last), Arc::clone(&run)], sync)?;
             Some((last, joined))
         });
-        // Publish the new run. `old` collects the runs whose files are not needed any more.
-        let mut old = Vec::new();
+        // Publish the new run.
+        let mut obsolete_runs = Vec::new();
         {
             let mut state = self.state.write();
             let mut runs = Vec::clone(&state.runs);
@@ -484,36 +472,36 @@ impl LoadedIndex {
                 Some((last, joined)) if runs.last().is_some_and(|run| Arc::ptr_eq(run, &last)) => {
                     runs.pop();
                     runs.push(joined);
-                    old.extend([last, run]);
+                    obsolete_runs.extend([last, run]);
                 }
                 // Retention has removed the last run in the meantime.
                 Some((_, joined)) => {
                     runs.push(run);
-                    old.push(joined);
+                    obsolete_runs.push(joined);
                 }
                 None => runs.push(run),
             }
             state.runs = Arc::new(runs);
             state.tail.restart();
         }
-        remove_runs(log, &old);
+        remove_runs(log, &obsolete_runs);
         Ok(())
     }
 
     /// Removes a damaged run. The next search indexes its range again.
     fn drop_run(&self, log: &Log, run: &Arc<Run>) {
         let _work = self.work.lock();
-        let is_used = {
+        let was_in_index = {
             let mut state = self.state.write();
             let mut runs = Vec::clone(&state.runs);
-            let before = runs.len();
+            let old_len = runs.len();
             runs.retain(|other| !Arc::ptr_eq(other, run));
-            let is_used = runs.len() < before;
-            state.is_whole &= !is_used;
+            let was_in_index = runs.len() < old_len;
+            state.is_whole &= !was_in_index;
             state.runs = Arc::new(runs);
-            is_used
+            was_in_index
         };
-        if is_used {
+        if was_in_index {
             remove_runs(log, &[Arc::clone(run)]);
         }
     }
@@ -548,6 +536,25 @@ impl LoadedIndex {
     }
 }
 
+/// Opens the run in the file `name`, if it was made with the settings that have this checksum, uses the hash secret of
+/// `first_run`, and still matches the log. Its ranges of unreadable records are added to `unread`.
+fn open_usable_run(
+    log: &Log,
+    name: &str,
+    settings_checksum: u32,
+    first_run: Option<&Arc<Run>>,
+    unread: &UnreadRanges,
+) -> Result<Option<Run>> {
+    let Some(run) = unless_lost(Run::open(log.env.storage.as_ref(), &log.dir, name))?.flatten() else {
+        return Ok(None);
+    };
+    let is_usable = run.head.settings == settings_checksum
+        && first_run.is_none_or(|first_run| first_run.head.secret == run.head.secret)
+        && matches_log(log, &run)?
+        && unread.take_over(log, &run);
+    Ok(is_usable.then_some(run))
+}
+
 /// The index of a log. The first search creates it.
 #[derive(Debug)]
 pub(super) struct LazyKeyIndex {
@@ -564,33 +571,33 @@ impl LazyKeyIndex {
 
     /// Returns the size of the index, without waiting for a thread that works on it.
     pub(super) fn stats(&self) -> KeyIndexStats {
-        let Some(keys) = self.loaded.get() else { return KeyIndexStats::default() };
+        let Some(index) = self.loaded.get() else { return KeyIndexStats::default() };
         KeyIndexStats {
-            entries: keys.entries.load(Ordering::Relaxed),
-            bytes: keys.file_bytes.load(Ordering::Relaxed),
-            memory_bytes: keys.counted.load(Ordering::Relaxed) as u64,
+            entries: index.entries.load(Ordering::Relaxed),
+            bytes: index.file_bytes.load(Ordering::Relaxed),
+            memory_bytes: index.counted.load(Ordering::Relaxed) as u64,
         }
     }
 
     /// Waits for a thread that works on the index. If the log is closed, no other one writes files.
     pub(super) fn wait(&self) {
-        if let Some(keys) = self.loaded.get() {
-            drop(keys.merging.lock());
-            drop(keys.work.lock());
+        if let Some(index) = self.loaded.get() {
+            drop(index.merging.lock());
+            drop(index.work.lock());
         }
     }
 
     /// Records that the segments with these offsets were swapped, so that some of their entries have no record.
     pub(super) fn note_exchange(&self, offsets: Range<Offset>) {
-        if let Some(keys) = self.loaded.get() {
-            keys.note_exchange(offsets);
+        if let Some(index) = self.loaded.get() {
+            index.note_exchange(offsets);
         }
     }
 
     /// Marks the index as stale because the log was truncated, so that its entries can point to other records.
     pub(super) fn distrust(&self) {
-        if let Some(keys) = self.loaded.get() {
-            keys.stale.store(true, Ordering::Release);
+        if let Some(index) = self.loaded.get() {
+            index.stale.store(true, Ordering::Release);
         }
     }
 }
@@ -605,7 +612,7 @@ impl<'l> KeyIndex<'l> {
         KeyIndex { log }
     }
 
-    fn keys(&self) -> &'l LoadedIndex {
+    fn index(&self) -> &'l LoadedIndex {
         self.log.key_index.loaded.get_or_init(|| Box::new(LoadedIndex::new(&self.log.env.index_memory)))
     }
 
@@ -619,15 +626,15 @@ impl<'l> KeyIndex<'l> {
         if !by.is_on() || !self.log.is_in_use() {
             return 0;
         }
-        let keys = self.keys();
+        let index = self.index();
         let start = self.log.log_start();
         let end = self.log.log_end();
-        let sampled = start.saturating_add(SAMPLE).min(self.log.high_watermark());
-        if keys.indexed_to(by).is_none_or(|to| to < sampled) {
+        let sample_end = start.saturating_add(SAMPLE).min(self.log.high_watermark());
+        if index.indexed_to(by).is_none_or(|to| to < sample_end) {
             // Errors are ignored: without a sample, each record is assumed to have each indexed field once.
-            let _ = keys.update(self.log, by, sampled);
+            let _ = index.update(self.log, by, sample_end);
         }
-        let state = keys.state.read();
+        let state = index.state.read();
         let recent = &state.tail.recent;
         let parts = state.runs.iter().map(|run| (run.head.from..run.head.to, u64::from(run.head.count)));
         // Count the entries from the log start on, assuming that they are spread evenly within each run. The records
@@ -646,11 +653,11 @@ impl<'l> KeyIndex<'l> {
 
     /// Brings the index up to date, and returns its state.
     fn up_to_date(&self) -> Result<impl Deref<Target = IndexState> + use<'l>> {
-        let keys = self.keys();
+        let index = self.index();
         let config = self.log.config();
         loop {
-            keys.update(self.log, &config.index, self.log.high_watermark())?;
-            let state = keys.state.read();
+            index.update(self.log, &config.index, self.log.high_watermark())?;
+            let state = index.state.read();
             // Another thread may have dropped a damaged run since the update.
             // The 0 asks only for an index without gaps, however far it reaches.
             if state.is_ready(&config.index, 0) {
@@ -666,18 +673,18 @@ impl<'l> KeyIndex<'l> {
         if !may_write_index(self.log) || !config.index.is_on() {
             return;
         }
-        let Some(keys) = self.log.key_index.loaded.get() else { return };
-        let saved_to = keys.state.read().runs.last().map(|last| last.head.to);
+        let Some(index) = self.log.key_index.loaded.get() else { return };
+        let saved_to = index.state.read().runs.last().map(|last| last.head.to);
         if saved_to.is_some_and(|to| super::bytes_from(self.log, to) <= UNSAVED_BYTES_MAX) {
             return;
         }
         // Only committed records are indexed. If this fails, closing the log returns the error.
-        let backlog = self.log.log_end() - keys.state.read().tail.recent.to();
+        let backlog = self.log.log_end() - index.state.read().tail.recent.to();
         if backlog <= BEHIND_MAX && self.log.sync_all().is_ok() {
-            let _ = keys.update(self.log, &config.index, self.log.high_watermark());
+            let _ = index.update(self.log, &config.index, self.log.high_watermark());
         }
         let _frozen = self.log.env.freeze_clock();
-        let _work = keys.work.lock();
-        keys.release_tail(self.log);
+        let _work = index.work.lock();
+        index.release_tail(self.log);
     }
 }

@@ -24,7 +24,7 @@ pub(super) struct RecentMatches {
     /// The offsets between `front` and `back`.
     unlisted: Range<Offset>,
     back: VecDeque<RecordLocation>,
-    part: usize,
+    part_len: usize,
 }
 
 impl RecentMatches {
@@ -32,7 +32,7 @@ impl RecentMatches {
         let front = VecDeque::new();
         let back = VecDeque::new();
         let unlisted = offsets.start.max(recent.from())..offsets.end;
-        let mut matches = RecentMatches { front, unlisted, back, part: FIRST_PART };
+        let mut matches = RecentMatches { front, unlisted, back, part_len: FIRST_PART };
         if !matches.unlisted.is_empty() {
             matches.list_back(recent, hash);
         }
@@ -58,7 +58,7 @@ impl RecentMatches {
         if self.unlisted.start < recent.from() || recent.linked_to() < self.unlisted.end {
             return false;
         }
-        self.part = (self.part * 2).min(PART_MAX);
+        self.part_len = (self.part_len * 2).min(PART_MAX);
         if from_back {
             self.list_back(recent, hash);
         } else {
@@ -69,7 +69,7 @@ impl RecentMatches {
 
     fn list_back(&mut self, recent: &Recent, hash: u64) {
         let mut entries = recent.back_within(hash, self.unlisted.clone());
-        for entry in entries.by_ref().take(self.part) {
+        for entry in entries.by_ref().take(self.part_len) {
             self.back.push_front((entry.offset, entry.position));
             self.unlisted.end = entry.offset;
         }
@@ -82,7 +82,7 @@ impl RecentMatches {
     /// offsets here, and not a number of entries.
     fn list_front(&mut self, recent: &Recent, hash: u64) {
         let first = recent.first_offset(hash, self.unlisted.start).unwrap_or(self.unlisted.end);
-        let end = first.saturating_add(self.part as Offset).min(self.unlisted.end);
+        let end = first.saturating_add(self.part_len as Offset).min(self.unlisted.end);
         for entry in recent.back_within(hash, first..end) {
             self.front.push_front((entry.offset, entry.position));
         }

@@ -41,8 +41,9 @@ impl UnreadRanges {
     /// Loads the unread ranges that a run has recorded. Returns `false` if the run must be rebuilt: it is damaged, or
     /// the records have become readable again.
     pub(super) fn take_over(&self, log: &Log, run: &Run) -> bool {
-        let found = run.find(Hasher::new(run.head.secret).unread(), &(0..Offset::MAX));
-        let entries = found.and_then(|found| found.map(|index| run.entry(index)).collect::<Result<Vec<_>>>());
+        let positions = run.find(Hasher::new(run.head.secret).unread(), &(0..Offset::MAX));
+        let entries = positions
+            .and_then(|positions| positions.map(|index| run.entry(index)).collect::<Result<Vec<_>>>());
         let Ok(entries) = entries else { return false };
         if entries.iter().any(|entry| log.read(entry.offset, ReadOptions::max_bytes(1)).is_ok()) {
             return false;
@@ -93,20 +94,24 @@ pub(super) fn search_unread(
     if matches!(wanted, SearchTerm::Key(_)) {
         options = options.without_values();
     }
-    let mut found = VecDeque::new();
-    let mut at = offsets.start.max(log.log_start());
-    while at < offsets.end {
-        match log.read(at, options) {
+    let mut results = VecDeque::new();
+    let mut next_offset = offsets.start.max(log.log_start());
+    while next_offset < offsets.end {
+        match log.read(next_offset, options) {
             Ok(records) => {
-                let matches = records.iter().filter(|r| r.offset() < offsets.end && wanted.is_in(r));
-                found.extend(matches.filter_map(|r| log.get(r.offset(), isolation_level).transpose()));
-                at = records.next_offset().unwrap_or(offsets.end);
+                let matches =
+                    records.iter().filter(|record| record.offset() < offsets.end && wanted.is_in(record));
+                // Each match is read again on its own, because this read may have left out the values.
+                results.extend(
+                    matches.filter_map(|record| log.get(record.offset(), isolation_level).transpose()),
+                );
+                next_offset = records.next_offset().unwrap_or(offsets.end);
             }
             Err(error) => {
-                at = resume_offset(&error, at).unwrap_or(offsets.end);
-                found.push_back(Err(error));
+                next_offset = resume_offset(&error, next_offset).unwrap_or(offsets.end);
+                results.push_back(Err(error));
             }
         }
     }
-    found
+    results
 }

@@ -56,13 +56,13 @@ impl TxnEnds {
         if let Some(doubt) = doubts.find(|doubt| doubt.offsets.contains(&batch.start)) {
             return Err(in_doubt_error(doubt, batch));
         }
-        // Find the producer's last aborted transaction that begins at or before the batch. `last` is the offset of its
-        // marker.
-        let after =
-            self.aborted.partition_point(|(id, first, _)| (*id, *first) <= (producer_id, batch.start));
-        Ok(self.aborted[..after]
+        // Find the producer's last aborted transaction that begins at or before the batch.
+        let earlier_count = self
+            .aborted
+            .partition_point(|(id, first_offset, _)| (*id, *first_offset) <= (producer_id, batch.start));
+        Ok(self.aborted[..earlier_count]
             .last()
-            .is_some_and(|(id, _, last)| *id == producer_id && batch.start < *last))
+            .is_some_and(|(id, _, marker_offset)| *id == producer_id && batch.start < *marker_offset))
     }
 }
 
@@ -108,35 +108,39 @@ impl SegmentTransactions {
         header: &BatchHeader,
         marker: &EndMarker,
     ) -> Result<()> {
-        let id = header.producer_id;
-        let offset = header.base_offset;
-        // `true` publishes the outcome at once. `found` is the index entry, if the marker aborts an open transaction.
-        let mut found = state.apply(header, Some(marker), true);
-        if !marker.is_abort && is_for_transactions(id) {
+        let producer_id = header.producer_id;
+        let marker_offset = header.base_offset;
+        let is_published = true;
+        // The index entry, if the marker aborts an open transaction.
+        let mut index_entry = state.apply(header, Some(marker), is_published);
+        if !marker.is_abort && is_for_transactions(producer_id) {
             // This crate continues with a higher epoch after an abort. So a commit with the same epoch proves that the
             // damaged part had no abort, and resolves the doubt.
-            self.doubts.retain(|doubt| (doubt.producer_id, doubt.epoch) != (id, header.producer_epoch));
+            self.doubts
+                .retain(|doubt| (doubt.producer_id, doubt.epoch) != (producer_id, header.producer_epoch));
         }
         if !segment.is_contiguous() {
-            // The transaction cannot begin before `floor`: the offset after the producer's previous marker, or the
-            // base.
-            let floor = self.markers.insert(id, offset).map_or(segment.base(), |before| before + 1);
+            // The transaction cannot begin before the producer's previous marker, or before the segment.
+            let previous_marker = self.markers.insert(producer_id, marker_offset);
+            let earliest_start = previous_marker.map_or(segment.base(), |previous| previous + 1);
             if marker.is_abort {
-                // The segment is compacted. Its index entry can be older than a compaction that removed the
+                // The segment is compacted. Its stored index entry can be older than a compaction that removed the
                 // transaction's first records, and so begin earlier. It is kept if it hides the same records.
-                let stable = state.open_transactions(0).next().map_or(offset + 1, |(first, _)| first);
-                let first = found.map_or(offset, |found| found.first_offset);
+                let last_stable_offset =
+                    state.open_transactions(0).next().map_or(marker_offset + 1, |(first, _)| first);
+                let first_remaining = index_entry.map_or(marker_offset, |entry| entry.first_offset);
                 let listed = self.listed(segment)?;
-                let entry = listed.get(listed.partition_point(|entry| entry.last_offset < offset));
-                let fits = |entry: &&AbortedTxn| {
-                    (entry.producer_id, entry.last_offset) == (id, offset)
-                        && (floor.min(first)..=first).contains(&entry.first_offset)
-                        && entry.last_stable_offset <= stable
-                };
-                found = entry.filter(fits).copied().or(found);
+                if let Some(stored) =
+                    listed.get(listed.partition_point(|entry| entry.last_offset < marker_offset))
+                    && (stored.producer_id, stored.last_offset) == (producer_id, marker_offset)
+                    && (earliest_start.min(first_remaining)..=first_remaining).contains(&stored.first_offset)
+                    && stored.last_stable_offset <= last_stable_offset
+                {
+                    index_entry = Some(*stored);
+                }
             }
         }
-        self.aborted.extend(found);
+        self.aborted.extend(index_entry);
         Ok(())
     }
 
@@ -177,14 +181,16 @@ impl Producers {
     /// Returns the aborted transactions that overlap these offsets, in the order of their first offsets. Returns an
     /// error if one is in doubt.
     pub(crate) fn aborted_in(&self, offsets: Range<Offset>) -> Result<Vec<AbortedTxn>> {
-        let (mut aborted, doubts) = self.collect_ends(offsets, true)?;
+        let is_read_once = true;
+        let (mut aborted, doubts) = self.collect_ends(offsets, is_read_once)?;
         aborted.sort_unstable_by_key(|txn| txn.first_offset);
         doubts.first().map_or(Ok(aborted), |doubt| Err(in_doubt_error(doubt, doubt.offsets.clone())))
     }
 
     /// Returns how the transactions that overlap these offsets have ended.
     pub(in crate::log) fn ends_in(&self, offsets: Range<Offset>) -> Result<TxnEnds> {
-        self.collect_ends(offsets, false).map(|(aborted, doubts)| TxnEnds::new(&aborted, doubts))
+        let is_read_once = false;
+        self.collect_ends(offsets, is_read_once).map(|(aborted, doubts)| TxnEnds::new(&aborted, doubts))
     }
 
     /// Returns the transactions that overlap these offsets and are aborted, and those that are in doubt. Verifies the
@@ -198,28 +204,28 @@ impl Producers {
         self.prepare()?;
         let overlaps = |range: Range<Offset>| range.start < offsets.end && range.end > offsets.start;
         // A segment can be skipped if it is known to have neither aborted nor in-doubt transactions.
-        let matters =
+        let must_be_visited =
             |segment: &Segment| segment.may_have_aborted() || !segment.has_no_findings_from(offsets.start);
         let mut aborted = Vec::new();
         let mut in_doubt = Vec::new();
         // The marker of a transaction may be in a later segment than its records.
-        for chosen in &self.segments.overlapping(offsets.start..Offset::MAX, matters) {
-            let segment = &chosen.segment;
+        for located in &self.segments.overlapping_where(offsets.start..Offset::MAX, must_be_visited) {
+            let segment = &located.segment;
             let mut collect = || segment.collect_aborted(offsets.start, offsets.end, &mut aborted);
             // `None` means that the index has to be verified first. `Some(true)` means that later segments can add
             // nothing.
             let mut is_complete = if segment.is_compared_from(offsets.start) { collect()? } else { None };
             if is_complete.is_none() {
-                self.verify_index(chosen, is_read_once)?;
+                self.verify_index(located, is_read_once)?;
                 is_complete = collect()?;
             }
             let findings = segment.findings();
             let doubts = findings.iter().flat_map(|findings| &findings.doubts);
             in_doubt.extend(doubts.filter(|doubt| overlaps(doubt.offsets.clone())).cloned());
             let open = findings.as_ref().and_then(|findings| findings.open.as_ref());
-            let are_ended = open.is_some_and(|open| open.iter().all(|(first, ..)| *first >= offsets.end));
+            let are_all_ended = open.is_some_and(|open| open.iter().all(|(first, ..)| *first >= offsets.end));
             // Stop when all transactions that overlap the offsets have ended.
-            if is_complete == Some(true) || are_ended && chosen.next_base >= offsets.end {
+            if is_complete == Some(true) || are_all_ended && located.next_base >= offsets.end {
                 break;
             }
         }
@@ -232,24 +238,24 @@ impl Producers {
 
     /// Scans a segment's batches, and replaces its aborted transactions by those found, in memory and in the file.
     #[cold]
-    fn verify_index(&self, chosen: &LocatedSegment, is_read_once: bool) -> Result<()> {
-        let segment = &chosen.segment;
+    fn verify_index(&self, located: &LocatedSegment, is_read_once: bool) -> Result<()> {
+        let segment = &located.segment;
         let mut transactions = SegmentTransactions { is_read_once, ..SegmentTransactions::default() };
         let mut state = self.open_at(segment.base())?;
-        let is_closed = chosen.next_base != Offset::MAX;
-        self.walk_batches(chosen, &mut state, Offset::MAX, &mut transactions)?;
+        let is_closed = located.next_base != Offset::MAX;
+        self.walk_batches(located, &mut state, Offset::MAX, &mut transactions)?;
         // Appends add entries under this lock. The scan above ran without it, so only the batches that were appended
         // meanwhile are read with it held.
-        let appends = if is_closed { None } else { Some(self.known.lock()) };
-        if appends.is_some() && state.end() < self.ends.log_end() {
+        let append_lock = if is_closed { None } else { Some(self.cache.lock()) };
+        if append_lock.is_some() && state.end() < self.ends.log_end() {
             transactions.is_read_once = false;
-            self.walk_batches(chosen, &mut state, Offset::MAX, &mut transactions)?;
+            self.walk_batches(located, &mut state, Offset::MAX, &mut transactions)?;
         }
         segment.set_aborted(&transactions.aborted)?;
         let open = if is_closed { Some(open_in(&state)) } else { None };
         segment.set_compared(segment.base(), Some(Findings { open, doubts: transactions.doubts }));
-        drop(appends);
-        self.store_aborted(chosen);
+        drop(append_lock);
+        self.store_aborted(located);
         Ok(())
     }
 
@@ -257,39 +263,40 @@ impl Producers {
     fn open_at(&self, base: Offset) -> Result<ProducerState> {
         // Prefer what the scan of the previous segment has left open: without snapshots, `state_at` replays all earlier
         // batches.
-        let before = self.segments.of(base - 1).filter(|before| before.next_base == base);
-        let findings =
-            before.and_then(|before| before.segment.findings()).filter(|found| found.doubts.is_empty());
+        let previous = self.segments.of(base - 1).filter(|previous| previous.next_base == base);
+        let findings = previous
+            .and_then(|previous| previous.segment.findings())
+            .filter(|findings| findings.doubts.is_empty());
         let Some(open) = findings.as_ref().and_then(|findings| findings.open.as_ref()) else {
             return self.state_at(base);
         };
-        let entry =
+        let producer_entry =
             |&(first, id, epoch)| (id, ProducerEntry { txn_first: Some(first), ..ProducerEntry::new(epoch) });
-        Ok(ProducerState::new(base, open.iter().map(entry)))
+        Ok(ProducerState::new(base, open.iter().map(producer_entry)))
     }
 
     /// Adds the batches of a segment up to `end` to the state, and the transactions aborted in them to the segment.
     pub(super) fn replay_segment(
         &self,
-        chosen: &LocatedSegment,
+        located: &LocatedSegment,
         state: &mut ProducerState,
         end: Offset,
     ) -> Result<()> {
-        let segment = &chosen.segment;
+        let segment = &located.segment;
         let from = state.end();
-        // `continues`: the replay begins inside the segment, so what is known about its earlier part is kept.
-        let continues = from > segment.base();
+        // If the replay begins inside the segment, what is known about its earlier part is kept.
+        let begins_inside = from > segment.base();
         let mut transactions = SegmentTransactions::default();
-        if continues && let Some(findings) = segment.findings() {
+        if begins_inside && let Some(findings) = segment.findings() {
             transactions.doubts = findings.doubts.clone();
         }
-        self.walk_batches(chosen, state, end, &mut transactions)?;
-        if !continues || !transactions.aborted.is_empty() {
-            let mut aborted = if continues { segment.aborted()? } else { Vec::new() };
+        self.walk_batches(located, state, end, &mut transactions)?;
+        if !begins_inside || !transactions.aborted.is_empty() {
+            let mut aborted = if begins_inside { segment.aborted()? } else { Vec::new() };
             aborted.retain(|txn| txn.last_offset < from);
             aborted.extend(transactions.aborted);
             segment.set_aborted(&aborted)?;
-            self.store_aborted(chosen);
+            self.store_aborted(located);
         }
         let findings = if transactions.doubts.is_empty() {
             None
@@ -307,7 +314,8 @@ impl Producers {
             && segment.is_sealed()
             && self.segments.contains_run(std::slice::from_ref(segment))
         {
-            let _ = segment.flush_aborted(true);
+            let sync = true;
+            let _ = segment.flush_aborted(sync);
         }
     }
 
@@ -323,52 +331,35 @@ impl Producers {
         let from = state.end().max(segment.base());
         let bytes = segment.written();
         let end = end.min(*next_base);
-        // Find where to begin: the byte position, the offset of the batch there, and whether that offset follows from
-        // the previous batch. If the search meets damage, begin with the first batch of the segment.
-        let first = (0, segment.base(), true);
-        let (position, next_offset, follows) = if from <= segment.base() {
-            first
-        } else {
-            match segment.find(from) {
-                Ok(Some(FoundBatch { position, expected_base: Some(expected), .. })) => {
-                    (position, expected, true)
-                }
-                Ok(Some(FoundBatch { position, header, .. })) => (position, header.base_offset, false),
-                // Batches that are not committed yet cannot be found.
-                Ok(None) => (segment.visible().min(bytes), from, false),
-                Err(Fault::Bytes { .. }) => first,
-                Err(Fault::Disk(error)) => return Err(error),
-            }
-        };
+        let ScanStart { position, next_offset, follows_previous } = ScanStart::find(segment, from, bytes)?;
         let file = match segment.file(Open::Read) {
             // If there is no file, nothing was ever written.
             Err(error) if error.is_not_found() && bytes == 0 => return Ok(()),
             file => file?,
         };
-        let mut pass = if transactions.is_read_once {
+        let mut read_once = if transactions.is_read_once {
             Some(ReadOnce::begin(file.as_ref(), position..bytes))
         } else {
             None
         };
-        let mut batches = segment.batches(file.as_ref(), position..bytes, next_offset, follows)?;
-        // The offset after the last batch, and the position of damage that follows it.
-        let mut next = from;
-        let mut damage = None;
+        let mut batches = segment.batches(file.as_ref(), position..bytes, next_offset, follows_previous)?;
+        let mut end_of_last_batch = from;
+        let mut damage_position = None;
         loop {
-            if let Some(pass) = &mut pass {
-                pass.reach(batches.position());
+            if let Some(read_once) = &mut read_once {
+                read_once.reach(batches.position());
             }
             match batches.next()? {
                 // The state has this batch already, so damage before it does not matter.
-                BatchOrDamage::Batch { header, .. } if header.base_offset < from => damage = None,
+                BatchOrDamage::Batch { header, .. } if header.base_offset < from => damage_position = None,
                 BatchOrDamage::Batch { position, header } => {
                     // The first valid batch after damage says which offsets are lost.
-                    if let Some(position) = damage.take() {
+                    if let Some(position) = damage_position.take() {
                         transactions.skip_lost(
                             segment,
                             state,
                             position,
-                            next..header.base_offset.min(end),
+                            end_of_last_batch..header.base_offset.min(end),
                         )?;
                     }
                     if header.base_offset >= end {
@@ -381,24 +372,65 @@ impl Producers {
                     };
                     match marker {
                         Some(marker) => transactions.apply_marker(segment, state, &header, &marker)?,
-                        None => drop(state.apply(&header, None, true)),
+                        None => {
+                            let is_published = true;
+                            state.apply(&header, None, is_published);
+                        }
                     }
-                    next = header.next_offset();
+                    end_of_last_batch = header.next_offset();
                     self.bound(state);
                 }
-                BatchOrDamage::Damage { position, .. } => damage = damage.or(Some(position)),
+                BatchOrDamage::Damage { position, .. } => {
+                    damage_position = damage_position.or(Some(position))
+                }
                 BatchOrDamage::End => {
                     // A closed segment that ends early has lost records, as if they were damaged.
-                    let is_short = *next_base != Offset::MAX && segment.lacks_end(next, *next_base);
+                    let is_short =
+                        *next_base != Offset::MAX && segment.lacks_end(end_of_last_batch, *next_base);
                     if is_short {
-                        damage = damage.or(Some(bytes));
+                        damage_position = damage_position.or(Some(bytes));
                     }
-                    if let Some(position) = damage {
-                        transactions.skip_lost(segment, state, position, next..end)?;
+                    if let Some(position) = damage_position {
+                        transactions.skip_lost(segment, state, position, end_of_last_batch..end)?;
                     }
                     return Ok(());
                 }
             }
+        }
+    }
+}
+
+/// Where a scan of a segment begins.
+struct ScanStart {
+    position: u64,
+    /// The offset of the batch at `position`.
+    next_offset: Offset,
+    /// Whether that offset follows from the previous batch.
+    follows_previous: bool,
+}
+
+impl ScanStart {
+    /// Finds the batch with the offset `from` in a segment of `written_bytes`. If the search meets damage, the scan
+    /// begins with the first batch of the segment.
+    fn find(segment: &Segment, from: Offset, written_bytes: u64) -> Result<ScanStart> {
+        let first_batch = ScanStart { position: 0, next_offset: segment.base(), follows_previous: true };
+        if from <= segment.base() {
+            return Ok(first_batch);
+        }
+        match segment.find(from) {
+            Ok(Some(FoundBatch { position, expected_base: Some(expected), .. })) => {
+                Ok(ScanStart { position, next_offset: expected, follows_previous: true })
+            }
+            Ok(Some(FoundBatch { position, header, .. })) => {
+                Ok(ScanStart { position, next_offset: header.base_offset, follows_previous: false })
+            }
+            // Batches that are not committed yet cannot be found.
+            Ok(None) => {
+                let position = segment.visible().min(written_bytes);
+                Ok(ScanStart { position, next_offset: from, follows_previous: false })
+            }
+            Err(Fault::Bytes { .. }) => Ok(first_batch),
+            Err(Fault::Disk(error)) => Err(error),
         }
     }
 }

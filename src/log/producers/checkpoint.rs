@@ -26,8 +26,8 @@ impl Producers {
         for (i, segment) in segments.iter().enumerate().skip(first) {
             if state.end() < end {
                 let next_base = segments.get(i + 1).map_or(Offset::MAX, |next| next.base());
-                let chosen = LocatedSegment { segment: Arc::clone(segment), next_base };
-                self.walk_batches(&chosen, &mut state, end, &mut SegmentTransactions::default())?;
+                let located = LocatedSegment { segment: Arc::clone(segment), next_base };
+                self.walk_batches(&located, &mut state, end, &mut SegmentTransactions::default())?;
             }
         }
         state.set_end(end);

@@ -49,7 +49,7 @@ pub(crate) struct Producers {
     is_created_here: bool,
     segments: Arc<Segments>,
     ends: Arc<Ends>,
-    known: Mutex<ProducerCache>,
+    cache: Mutex<ProducerCache>,
     /// The aborted transactions without markers: see [`Producers::presume_aborted`].
     presumed: Mutex<Vec<AbortedTxn>>,
     /// Whether the state was loaded. Never set in a read-only store, where the state is updated whenever it
@@ -110,7 +110,7 @@ impl Producers {
         is_created_here: bool,
         segments: &Arc<Segments>,
         ends: &Arc<Ends>,
-        known: ProducerCache,
+        cache: ProducerCache,
     ) -> Self {
         Producers {
             env: Arc::clone(env),
@@ -118,7 +118,7 @@ impl Producers {
             is_created_here,
             segments: Arc::clone(segments),
             ends: Arc::clone(ends),
-            known: Mutex::ranked(Rank::LogProducers, known),
+            cache: Mutex::ranked(Rank::LogProducers, cache),
             presumed: Mutex::default(),
             ready: AtomicBool::new(false),
             has_restart_point: AtomicBool::new(false),
@@ -127,8 +127,8 @@ impl Producers {
     }
 
     /// Replaces the state, in a read-only store whose files were opened again.
-    pub(super) fn replace(&self, known: ProducerCache) {
-        *self.known.lock() = known;
+    pub(super) fn replace(&self, cache: ProducerCache) {
+        *self.cache.lock() = cache;
     }
 
     /// Loads the state, if necessary. Must be called before the tail is locked.
@@ -140,7 +140,7 @@ impl Producers {
     /// too full for that during recovery.
     pub(super) fn prepare_to_write(&self) -> Result<()> {
         if self.lacks_aborted.load(Ordering::Acquire) {
-            let _one_thread = self.known.lock();
+            let _one_thread = self.cache.lock();
             if self.lacks_aborted.load(Ordering::Acquire) {
                 if let Some(active) = self.segments.last() {
                     active.rewrite_aborted()?;
@@ -155,7 +155,7 @@ impl Producers {
     /// recovered end is checkpointed, because the next recovery trusts the indexes below that end.
     pub(super) fn recover_aborted(&self) -> Result<()> {
         self.prepare()?;
-        let unproven = self.known.lock().unproven;
+        let unproven = self.cache.lock().unproven;
         for segment in self.segments.all().iter().filter(|segment| segment.base() >= unproven) {
             if segment.written() == 0 {
                 // The index is synced before the segment, so it may list markers that were lost.
@@ -175,64 +175,64 @@ impl Producers {
     /// Calls `ask` with the locked state, which is loaded or brought up to date first.
     fn with<T>(&self, ask: impl FnOnce(&mut ProducerState) -> T) -> Result<T> {
         let _frozen = self.env.freeze_clock();
-        let mut known = self.known.lock();
-        Ok(ask(self.up_to_date(&mut known)?))
+        let mut cache = self.cache.lock();
+        Ok(ask(self.up_to_date(&mut cache)?))
     }
 
     /// Returns the state at the end of the log. Loads it on first use.
-    fn up_to_date<'k>(&self, known: &'k mut ProducerCache) -> Result<&'k mut ProducerState> {
+    fn up_to_date<'k>(&self, cache: &'k mut ProducerCache) -> Result<&'k mut ProducerState> {
         // In a read-only store, the state catches up with the writer on demand. If the writer has truncated its log,
         // the state is loaded again.
         let end = if self.env.is_read_only() {
             self.ends.high_watermark()
         } else {
-            known.state.as_ref().map_or_else(|| self.ends.log_end(), ProducerState::end)
+            cache.state.as_ref().map_or_else(|| self.ends.log_end(), ProducerState::end)
         };
-        match &mut known.state {
+        match &mut cache.state {
             Some(state) if state.end() == end => {}
             Some(state) if state.end() < end => {
                 let replayed = self.replay(state, end);
                 if replayed.is_err() {
                     // The replay has stopped halfway, and its aborted transactions are not in the segments yet. Drop
                     // the state, so that it is loaded again.
-                    known.state = None;
+                    cache.state = None;
                 }
                 replayed?;
             }
             _ => {
                 // There is no state yet, or it is ahead of a log that was truncated.
-                let state = self.read(known, end)?;
+                let state = self.read(cache, end)?;
                 if !self.env.is_read_only()
                     && let Some(active) = self.segments.last()
                 {
                     // Load the active segment's transaction index, because appends add to it.
                     active.load_aborted(end)?;
                 }
-                known.state = Some(state);
+                cache.state = Some(state);
                 self.ready.store(!self.env.is_read_only(), Ordering::Release);
             }
         }
-        Ok(known.state.get_or_insert_default())
+        Ok(cache.state.get_or_insert_default())
     }
 
     /// Loads the state at `end`: from the restart point, or else from the newest valid snapshot that is not beyond
     /// `unproven`, and replays the batches after it.
-    fn read(&self, known: &mut ProducerCache, end: Offset) -> Result<ProducerState> {
-        let from = end.min(known.unproven);
-        if let Some(mut state) = self.resume(known, from, end)? {
+    fn read(&self, cache: &mut ProducerCache, end: Offset) -> Result<ProducerState> {
+        let newest_trusted = end.min(cache.unproven);
+        if let Some(mut state) = self.resume(cache, newest_trusted, end)? {
             return self.replay(&mut state, end).map(|()| state);
         }
-        let candidates = known.snapshots.range(..=from).rev().copied().collect();
-        let (snapshot, bad) = self.newest_snapshot(candidates)?;
-        known.snapshots.retain(|at| !bad.contains(at));
-        let first = self.segments.first_base().unwrap_or(0);
+        let candidates = cache.snapshots.range(..=newest_trusted).rev().copied().collect();
+        let (snapshot, invalid_offsets) = self.newest_snapshot(candidates)?;
+        cache.snapshots.retain(|offset| !invalid_offsets.contains(offset));
+        let first_base = self.segments.first_base().unwrap_or(0);
         // A clean close leaves no transaction open, and does not always sync the snapshot. So if there is none, earlier
         // segments matter only to named producers, and the replay can be skipped if the last segment has no producers.
-        let may_skip = known.clean && self.is_created_here && self.env.producers.names.is_empty();
-        if snapshot.is_none() && may_skip && !self.last_has_producers()? {
+        let may_skip_replay = cache.clean && self.is_created_here && self.env.producers.names.is_empty();
+        if snapshot.is_none() && may_skip_replay && !self.last_has_producers()? {
             return Ok(ProducerState::new(end, []));
         }
-        let mut state = snapshot.unwrap_or_else(|| ProducerState::new(first, []));
+        let mut state = snapshot.unwrap_or_else(|| ProducerState::new(first_base, []));
         self.replay(&mut state, end)?;
         if !self.is_created_here {
             // In a broker's log, compaction depends on which producers are known. They are expired after the replay,
@@ -247,23 +247,23 @@ impl Producers {
     /// Returns the state in the first of these snapshots that is valid, and the invalid ones before it, whose
     /// files are removed. The caller must remove those from its list, so that new ones can be written.
     fn newest_snapshot(&self, candidates: Vec<Offset>) -> Result<(Option<ProducerState>, Vec<Offset>)> {
-        let mut bad = Vec::new();
-        for at in candidates {
-            let path = self.dir.join(name::snapshot(at));
+        let mut invalid_offsets = Vec::new();
+        for offset in candidates {
+            let path = self.dir.join(name::snapshot(offset));
             let bytes = match read_small(self.env.storage.as_ref(), &path) {
                 Err(error) if error.is_corrupt() || error.is_unreadable() => None,
                 bytes => bytes?,
             };
-            if let Some(Ok(state)) = bytes.map(|bytes| snapshot::decode(&bytes, at)) {
-                return Ok((Some(state), bad));
+            if let Some(Ok(state)) = bytes.map(|bytes| snapshot::decode(&bytes, offset)) {
+                return Ok((Some(state), invalid_offsets));
             }
-            bad.push(at);
+            invalid_offsets.push(offset);
             if !self.env.is_read_only() {
                 // If this fails, the file is only read once more.
                 let _ = self.env.storage.remove_file(&path);
             }
         }
-        Ok((None, bad))
+        Ok((None, invalid_offsets))
     }
 
     /// Returns true if the last segment with records has a batch with a producer id.
@@ -272,16 +272,16 @@ impl Producers {
         let Some(last) = segments.iter().rev().find(|segment| segment.written() > 0) else {
             return Ok(false);
         };
-        let mut found = ProducerState::new(last.base(), []);
+        let mut last_state = ProducerState::new(last.base(), []);
         let last = LocatedSegment { segment: Arc::clone(last), next_base: Offset::MAX };
-        self.walk_batches(&last, &mut found, Offset::MAX, &mut SegmentTransactions::default())?;
-        Ok(found.entries().len() > 0)
+        self.walk_batches(&last, &mut last_state, Offset::MAX, &mut SegmentTransactions::default())?;
+        Ok(last_state.entries().len() > 0)
     }
 
     /// Adds the batches up to `end` to the state, and the transactions aborted in them to the segments.
     fn replay(&self, state: &mut ProducerState, end: Offset) -> Result<()> {
-        for chosen in &self.segments.overlapping(state.end()..end, |_| true) {
-            self.replay_segment(chosen, state, end)?;
+        for located in &self.segments.overlapping(state.end()..end) {
+            self.replay_segment(located, state, end)?;
         }
         state.set_end(end);
         Ok(())
@@ -290,15 +290,15 @@ impl Producers {
     /// Returns the state at an earlier end, from the files alone.
     pub(super) fn state_at(&self, end: Offset) -> Result<ProducerState> {
         // Reads the files without the lock, because appends wait for it.
-        let candidates = self.known.lock().snapshots.range(..=end).rev().copied().collect();
-        let (known, bad) = self.newest_snapshot(candidates)?;
-        if !bad.is_empty() {
-            self.known.lock().snapshots.retain(|at| !bad.contains(at));
+        let candidates = self.cache.lock().snapshots.range(..=end).rev().copied().collect();
+        let (snapshot, invalid_offsets) = self.newest_snapshot(candidates)?;
+        if !invalid_offsets.is_empty() {
+            self.cache.lock().snapshots.retain(|offset| !invalid_offsets.contains(offset));
         }
         let start = self.segments.first_base().unwrap_or(0);
-        let mut state = known.unwrap_or_else(|| ProducerState::new(start, []));
-        for chosen in &self.segments.overlapping(state.end()..end, |_| true) {
-            self.walk_batches(chosen, &mut state, end, &mut SegmentTransactions::default())?;
+        let mut state = snapshot.unwrap_or_else(|| ProducerState::new(start, []));
+        for located in &self.segments.overlapping(state.end()..end) {
+            self.walk_batches(located, &mut state, end, &mut SegmentTransactions::default())?;
         }
         state.set_end(end);
         Ok(state)
@@ -308,7 +308,7 @@ impl Producers {
 
     /// Locks the state for one append. Must be called with the tail locked.
     pub(super) fn begin_append(&self) -> Appending<'_> {
-        Appending { producers: self, known: self.known.lock() }
+        Appending { producers: self, cache: self.cache.lock() }
     }
 
     /// Evicts closed producers if the state has too many entries.
@@ -354,16 +354,18 @@ impl Producers {
         is_aborted: impl Fn(i64, i16, Offset) -> bool,
     ) -> Result<()> {
         let aborted: Vec<AbortedTxn> = self.with(|state| {
-            let open = state.open_transactions(0).filter(|(first, id)| {
+            // No transaction is left out for being below the log start.
+            let log_start = 0;
+            let open = state.open_transactions(log_start).filter(|(first, id)| {
                 *first < end && state.get(*id).is_some_and(|entry| is_aborted(*id, entry.epoch, *first))
             });
-            let aborted = |(first_offset, producer_id)| AbortedTxn {
+            let aborted_at_end = |(first_offset, producer_id)| AbortedTxn {
                 producer_id,
                 first_offset,
                 last_offset: end,
                 last_stable_offset: end,
             };
-            open.map(aborted).collect()
+            open.map(aborted_at_end).collect()
         })?;
         let mut presumed = self.presumed.lock();
         for txn in aborted {
@@ -381,8 +383,8 @@ impl Producers {
     /// locked, or was not loaded yet.
     pub(crate) fn first_unstable_now(&self) -> Option<Offset> {
         let log_start = self.ends.log_start();
-        let known = self.known.try_lock()?;
-        let first = known.state.as_ref()?.first_unstable(log_start, |_, _, _| false)?;
+        let cache = self.cache.try_lock()?;
+        let first = cache.state.as_ref()?.first_unstable(log_start, |_, _, _| false)?;
         Some(first.max(log_start))
     }
 
@@ -395,13 +397,13 @@ impl Producers {
     /// Returns true if a transaction is open, without loading the state. For a log that is being closed: if its state
     /// is not loaded, it was closed cleanly before, and has none.
     pub(super) fn has_open_transactions(&self) -> bool {
-        self.known.lock().state.as_ref().is_some_and(|state| state.open_transactions(0).next().is_some())
+        self.cache.lock().state.as_ref().is_some_and(|state| state.open_transactions(0).next().is_some())
     }
 
     /// Publishes the outcomes of the transactions that the markers at these offsets have ended.
     pub(super) fn publish_outcomes(&self, markers: &[Offset]) {
         // The append of the markers has loaded the state.
-        if let Some(state) = &mut self.known.lock().state {
+        if let Some(state) = &mut self.cache.lock().state {
             state.publish_outcomes(markers);
         }
     }
@@ -417,15 +419,15 @@ impl Producers {
     /// before `end`, even if it has written later ones.
     pub(crate) fn last_of_each(&self, end: Offset) -> Result<HashMap<i64, LastOfProducer>> {
         let names = &self.env.producers.names;
-        let mut kept = self.with(|state| state.last_of_producers())?;
+        let mut last_batches = self.with(|state| state.last_of_producers())?;
         let named_wrote_later =
-            kept.iter().any(|(id, last)| last.last_data_offset >= Some(end) && names.is_named(*id));
+            last_batches.iter().any(|(id, last)| last.last_data_offset >= Some(end) && names.is_named(*id));
         if named_wrote_later {
             let durable = self.state_at(end)?.last_of_producers();
             // For named producers, the state at `end` overwrites the current one.
-            kept.extend(durable.into_iter().filter(|(id, _)| names.is_named(*id)));
+            last_batches.extend(durable.into_iter().filter(|(id, _)| names.is_named(*id)));
         }
-        Ok(kept)
+        Ok(last_batches)
     }
 
     /// Returns all producers in the order of their ids.
@@ -439,8 +441,8 @@ impl Producers {
     /// Returns the last offset of the first of these producers that is known.
     pub(crate) fn last_offset_of(&self, producer_ids: &[i64]) -> Result<Option<Offset>> {
         self.with(|state| {
-            let known = |id: &i64| state.get(*id)?.last().map(|last| last.last_offset);
-            producer_ids.iter().find_map(known)
+            let last_offset = |id: &i64| state.get(*id)?.last().map(|last| last.last_offset);
+            producer_ids.iter().find_map(last_offset)
         })
     }
 
@@ -449,17 +451,19 @@ impl Producers {
     pub(crate) fn expire(&self) {
         // This is the user's clock, so it is called with no lock held.
         let now = self.env.clock.steady();
-        let long_ago = now.checked_sub(Duration::from_millis(self.env.producers.expiration_ms));
-        let mut known = self.known.lock();
-        let ProducerCache { state: Some(state), ends, .. } = &mut *known else { return };
-        if ends.back().is_none_or(|(_, end)| *end < state.end()) {
-            ends.push_back((now, state.end()));
+        let expired_until = now.checked_sub(Duration::from_millis(self.env.producers.expiration_ms));
+        let mut cache = self.cache.lock();
+        let ProducerCache { state: Some(state), ends: end_samples, .. } = &mut *cache else { return };
+        if end_samples.back().is_none_or(|(_, end)| *end < state.end()) {
+            end_samples.push_back((now, state.end()));
         }
         // Keep the newest sample that is old enough. Producers that have not written since its offset have expired.
-        let old = ends.partition_point(|(at, _)| Some(*at) <= long_ago);
-        // `old` is the number of samples that are old enough.
-        ends.drain(..old.saturating_sub(1));
-        if let (Some((_, end)), true) = (ends.front(), old > 0) {
+        let old_sample_count =
+            end_samples.partition_point(|(sampled_at, _)| Some(*sampled_at) <= expired_until);
+        end_samples.drain(..old_sample_count.saturating_sub(1));
+        if old_sample_count > 0
+            && let Some((_, end)) = end_samples.front()
+        {
             state.expire_below(*end, |id| self.env.producers.names.is_in_use(id));
         }
         state.forget_closed(|id| self.env.producers.names.may_write(id));
@@ -470,9 +474,9 @@ impl Producers {
     /// Writes a snapshot of the state at the end of the log, which must not grow meanwhile. If there is one
     /// already, this does nothing.
     pub(super) fn take_snapshot(&self, sync: bool) -> Result<()> {
-        let (at, bytes) = {
-            let mut known = self.known.lock();
-            let ProducerCache { state: Some(state), snapshots, .. } = &mut *known else { return Ok(()) };
+        let (offset, bytes) = {
+            let mut cache = self.cache.lock();
+            let ProducerCache { state: Some(state), snapshots, .. } = &mut *cache else { return Ok(()) };
             let newest = snapshots.last().copied().unwrap_or(0).max(self.ends.log_start());
             if state.end() <= newest {
                 return Ok(());
@@ -480,16 +484,16 @@ impl Producers {
             state.forget_closed(|id| self.env.producers.names.may_write(id));
             (state.end(), snapshot::encode(state))
         };
-        self.write_snapshot(at, &bytes, sync)
+        self.write_snapshot(offset, &bytes, sync)
     }
 
-    /// Writes the snapshot file for the offset `at`, durably if `sync` is set. A partial file is removed.
-    fn write_snapshot(&self, at: Offset, bytes: &[u8], sync: bool) -> Result<()> {
+    /// Writes the snapshot file for `offset`, durably if `sync` is set. A partial file is removed.
+    fn write_snapshot(&self, offset: Offset, bytes: &[u8], sync: bool) -> Result<()> {
         let storage = &self.env.storage;
-        let path = self.dir.join(name::snapshot(at));
+        let path = self.dir.join(name::snapshot(offset));
         // Replace an existing snapshot atomically: the segments before it may already count as deleted, so a failure
         // must not destroy it.
-        if sync && self.known.lock().snapshots.contains(&at) {
+        if sync && self.cache.lock().snapshots.contains(&offset) {
             return replace(storage.as_ref(), &path, bytes);
         }
         let file = storage.open(&path, Open::Truncate)?;
@@ -503,8 +507,12 @@ impl Producers {
         if written.is_err() {
             let _ = storage.remove_file(&path);
         }
-        let mut known = self.known.lock();
-        let _ = if written.is_ok() { known.snapshots.insert(at) } else { known.snapshots.remove(&at) };
+        let mut cache = self.cache.lock();
+        if written.is_ok() {
+            cache.snapshots.insert(offset);
+        } else {
+            cache.snapshots.remove(&offset);
+        }
         written
     }
 
@@ -529,16 +537,16 @@ impl Producers {
     /// Returns true if the state must survive a restart: it has a named producer, an open transaction, or a producer of
     /// a broker's log. Only then is a durable snapshot needed.
     fn needs_durable_snapshot(&self) -> bool {
-        let known = self.known.lock();
+        let cache = self.cache.lock();
         let must_survive = |(id, entry): (i64, &ProducerEntry)| {
             entry.txn_first.is_some() || !self.is_created_here || self.env.producers.names.is_named(id)
         };
-        known.state.as_ref().is_some_and(|state| state.entries().any(must_survive))
+        cache.state.as_ref().is_some_and(|state| state.entries().any(must_survive))
     }
 
     /// Writes the snapshot of a log that is being closed, and removes that of the last close.
     pub(super) fn take_last_snapshot(&self) -> Result<()> {
-        let clean = self.known.lock().clean;
+        let clean = self.cache.lock().clean;
         // A log whose state was not needed since a clean stop has not changed.
         if !clean {
             self.prepare()?;
@@ -546,55 +554,55 @@ impl Producers {
         self.take_snapshot(self.needs_durable_snapshot())?;
         // The snapshot of the last close is obsolete now, and `to_remove` finds it.
         let bases = self.segments.all().iter().map(|segment| segment.base()).collect();
-        let old = snapshot::to_remove(
-            &self.known.lock().snapshots,
+        let obsolete = snapshot::to_remove(
+            &self.cache.lock().snapshots,
             &bases,
             self.ends.log_start(),
             self.ends.log_end(),
         );
         // The removals are not synced: a snapshot that a crash brings back is still valid.
-        for at in old {
-            self.forget_snapshot(at);
-            remove_if_exists(self.env.storage.as_ref(), &self.dir.join(name::snapshot(at)))?;
+        for offset in obsolete {
+            self.forget_snapshot(offset);
+            remove_if_exists(self.env.storage.as_ref(), &self.dir.join(name::snapshot(offset)))?;
         }
         Ok(())
     }
 
     /// Returns the encoded state at an earlier end, or `None` if the state was not needed since a clean stop.
     pub(super) fn snapshot_at(&self, end: Offset) -> Result<Option<Vec<u8>>> {
-        let mut known = self.known.lock();
-        if known.state.is_none() && known.clean {
+        let mut cache = self.cache.lock();
+        if cache.state.is_none() && cache.clean {
             return Ok(None);
         }
-        let state = self.up_to_date(&mut known)?;
+        let state = self.up_to_date(&mut cache)?;
         if state.end() == end {
             return Ok(Some(snapshot::encode(state)));
         }
-        drop(known);
+        drop(cache);
         self.state_at(end).map(|state| Some(snapshot::encode(&state)))
     }
 
     /// Returns true if the log has no snapshot although it may have producers, which an open after a clean shutdown
     /// would then not find.
     pub(crate) fn lacks_snapshot(&self) -> bool {
-        let known = self.known.lock();
-        let missed = match &known.state {
+        let cache = self.cache.lock();
+        let may_have_producers = match &cache.state {
             Some(state) => !self.is_created_here || state.entries().len() > 0,
-            None => !known.clean,
+            None => !cache.clean,
         };
-        missed && known.snapshots.is_empty() && self.ends.log_end() > self.ends.log_start()
+        may_have_producers && cache.snapshots.is_empty() && self.ends.log_end() > self.ends.log_start()
     }
 
     /// Forgets the snapshot of a segment that was deleted or merged into another one.
     pub(super) fn forget_snapshot(&self, base: Offset) {
-        self.known.lock().snapshots.remove(&base);
+        self.cache.lock().snapshots.remove(&base);
     }
 }
 
 /// The producers of a partition while a thread appends to it.
 pub(super) struct Appending<'p> {
     producers: &'p Producers,
-    known: MutexGuard<'p, ProducerCache>,
+    cache: MutexGuard<'p, ProducerCache>,
 }
 
 impl Appending<'_> {
@@ -604,7 +612,7 @@ impl Appending<'_> {
         if header.producer_id < 0 {
             return Ok(FirstBatch::Append);
         }
-        let Some(state) = &self.known.state else { return Ok(FirstBatch::Append) };
+        let Some(state) = &self.cache.state else { return Ok(FirstBatch::Append) };
         let marker = if header.is_control() { EndMarker::of(header, batch.bytes()) } else { None };
         Ok(match state.check(header, marker.as_ref())? {
             SequenceCheck::Append => FirstBatch::Append,
@@ -616,18 +624,19 @@ impl Appending<'_> {
 
     /// Adds batches that were written to the active segment and are not published yet.
     pub(super) fn apply(&mut self, active: &Segment, batches: &[Sealed]) {
-        let Some(state) = &mut self.known.state else { return };
+        let Some(state) = &mut self.cache.state else { return };
         for batch in batches {
             let header = batch.header();
             let marker = if header.is_control() { EndMarker::of(header, batch.bytes()) } else { None };
-            // `false`: readers see the outcome of a marker only when it is published.
-            if let Some(aborted) = state.apply(header, marker.as_ref(), false) {
+            // Readers see the outcome of a marker only when it is published.
+            let is_published = false;
+            if let Some(aborted) = state.apply(header, marker.as_ref(), is_published) {
                 active.add_aborted(&aborted);
             }
         }
         self.producers.bound(state);
         let bytes: u64 = batches.iter().map(|batch| batch.bytes().len() as u64).sum();
-        self.producers.note_restart_point(&mut self.known, active, active.written() + bytes);
+        self.producers.note_restart_point(&mut self.cache, active, active.written() + bytes);
     }
 }
 

@@ -52,7 +52,7 @@ pub(crate) struct Identity {
     pub(crate) id: i64,
     pub(crate) epoch: i16,
     /// The earlier ids of its name, newest first.
-    before: Vec<i64>,
+    earlier_ids: Vec<i64>,
     /// Only for a producer without a name: it may write as long as a clone of this exists.
     open: Option<Arc<OpenId>>,
 }
@@ -67,12 +67,12 @@ impl Identity {
             .map_err(|error| Error::io(Path::new("getrandom"), "read", &error.into()))?;
         // Keep 62 random bits, and set the bit above them.
         let id = i64::from_ne_bytes(bytes) & (i64::MAX >> 1) | FIRST_ID;
-        Ok(Identity { id, epoch: 0, before: Vec::new(), open: None })
+        Ok(Identity { id, epoch: 0, earlier_ids: Vec::new(), open: None })
     }
 
     /// Returns all ids with which it has written, newest first.
     pub(crate) fn ids(&self) -> Vec<i64> {
-        [&[self.id], self.before.as_slice()].concat()
+        [&[self.id], self.earlier_ids.as_slice()].concat()
     }
 
     /// Returns true if `other` was assigned to the same name later.
@@ -84,7 +84,7 @@ impl Identity {
     fn next(&self) -> Result<Self> {
         match self.epoch.checked_add(1) {
             Some(epoch) => Ok(Identity { epoch, ..self.clone() }),
-            None => Ok(Identity { before: self.ids(), ..Identity::random()? }),
+            None => Ok(Identity { earlier_ids: self.ids(), ..Identity::random()? }),
         }
     }
 }
@@ -126,14 +126,14 @@ impl Drop for OpenId {
 pub(crate) struct ProducerNames {
     /// Locked by code that changes the files.
     files: Mutex<Files>,
-    known: Mutex<NameTable>,
+    table: Mutex<NameTable>,
     open: OpenIds,
 }
 
 impl Default for ProducerNames {
     fn default() -> Self {
         let files = Mutex::ranked(Rank::ProducerNames, Files::default());
-        ProducerNames { files, known: Mutex::default(), open: OpenIds::default() }
+        ProducerNames { files, table: Mutex::default(), open: OpenIds::default() }
     }
 }
 
@@ -171,30 +171,30 @@ impl ProducerNames {
     /// that exists, and returns an error.
     pub(crate) fn read(&self, storage: &dyn Storage, root: &Path) -> Result<()> {
         let mut files = self.files.lock();
-        // `lost` is the error of a damaged file, and `None` for a missing one.
-        let lost = match read(&mut files.main, storage, root, FILE_NAME) {
-            Ok(Some(known)) => {
-                *self.known.lock() = known;
+        // There is no error to keep if the file is missing.
+        let damage_error = match read(&mut files.main, storage, root, FILE_NAME) {
+            Ok(Some(table)) => {
+                *self.table.lock() = table;
                 return Ok(());
             }
             Ok(None) => None,
             Err(error) if error.is_corrupt() => Some(error),
             Err(error) => return Err(error),
         };
-        let mut known = match read(&mut files.spare, storage, root, SPARE_NAME) {
+        let mut table = match read(&mut files.spare, storage, root, SPARE_NAME) {
             Err(error) if !error.is_corrupt() => return Err(error),
             spare => spare.ok().flatten().unwrap_or_default(),
         };
         // The last assigned epoch is not known. Setting the largest one makes each name continue with a new id.
-        for identity in known.by_name.values_mut() {
+        for identity in table.by_name.values_mut() {
             identity.epoch = i16::MAX;
         }
-        let is_missed = !known.by_name.is_empty();
-        *self.known.lock() = known;
+        let had_names = !table.by_name.is_empty();
+        *self.table.lock() = table;
         let why = "it is missing, although there were producers with names".to_owned();
-        match lost {
+        match damage_error {
             Some(error) => Err(error),
-            None if is_missed => Err(ErrorKind::BadFile { file: root.join(FILE_NAME), why }.into()),
+            None if had_names => Err(ErrorKind::BadFile { file: root.join(FILE_NAME), why }.into()),
             None => Ok(()),
         }
     }
@@ -203,12 +203,12 @@ impl ProducerNames {
     pub(crate) fn claim(&self, storage: &dyn Storage, root: &Path, name: &str) -> Result<Identity> {
         let mut files = self.files.lock();
         let (next, has_new_id) = {
-            let mut known = self.known.lock();
-            let before = known.by_name.get(name);
-            let next = before.map_or_else(Identity::random, Identity::next)?;
-            let has_new_id = before.is_none_or(|before| before.id != next.id);
+            let mut table = self.table.lock();
+            let previous = table.by_name.get(name);
+            let next = previous.map_or_else(Identity::random, Identity::next)?;
+            let has_new_id = previous.is_none_or(|previous| previous.id != next.id);
             // A failed write may still have changed the file, so the epoch is not assigned again.
-            known.insert(name, next.clone());
+            table.insert(name, next.clone());
             (next, has_new_id)
         };
         self.write(&mut files.main, storage, &root.join(FILE_NAME), line(name, Some(&next)))?;
@@ -224,22 +224,22 @@ impl ProducerNames {
         if file.add(storage, path, line)? {
             return Ok(());
         }
-        let text = text(&self.known.lock());
+        let text = text(&self.table.lock());
         file.replace(storage, path, text)
     }
 
     /// Returns the last identity that was assigned to a name.
     pub(crate) fn newest(&self, name: &str) -> Option<Identity> {
-        self.known.lock().by_name.get(name).cloned()
+        self.table.lock().by_name.get(name).cloned()
     }
 
     /// Removes a name. Returns false if it does not exist.
     pub(crate) fn forget(&self, storage: &dyn Storage, root: &Path, name: &str) -> Result<bool> {
         let mut files = self.files.lock();
-        let Some(identity) = self.known.lock().remove(name) else { return Ok(false) };
+        let Some(identity) = self.table.lock().remove(name) else { return Ok(false) };
         // If the file cannot be written, the name is put back.
         self.write(&mut files.main, storage, &root.join(FILE_NAME), line(name, None))
-            .inspect_err(|_| self.known.lock().insert(name, identity))?;
+            .inspect_err(|_| self.table.lock().insert(name, identity))?;
         // If this fails, the next open updates the spare file.
         let _ = self.write(&mut files.spare, storage, &root.join(SPARE_NAME), line(name, None));
         Ok(true)
@@ -248,7 +248,7 @@ impl ProducerNames {
     /// Writes these names to both files in `root`, unless they already have them. `root` is that of this store or of a
     /// copy.
     pub(crate) fn copy(&self, storage: &dyn Storage, root: &Path) -> Result<()> {
-        let known = self.known.lock().clone();
+        let table = self.table.lock().clone();
         for name in [FILE_NAME, SPARE_NAME] {
             let mut file = Ledger::default();
             let stored = match read(&mut file, storage, root, name) {
@@ -256,9 +256,9 @@ impl ProducerNames {
                 stored => stored.ok().flatten().unwrap_or_default(),
             };
             // The spare file is updated only when ids change, so its epochs are not compared.
-            let is_same = if name == FILE_NAME { known == stored } else { known.by_id == stored.by_id };
+            let is_same = if name == FILE_NAME { table == stored } else { table.by_id == stored.by_id };
             if !is_same {
-                file.replace(storage, &root.join(name), text(&known))?;
+                file.replace(storage, &root.join(name), text(&table))?;
             }
         }
         Ok(())
@@ -266,8 +266,8 @@ impl ProducerNames {
 
     /// Returns the content of the file without its checksum, or `None` if there are no names.
     pub(crate) fn text(&self) -> Option<String> {
-        let known = self.known.lock();
-        if known.by_name.is_empty() { None } else { Some(text(&known)) }
+        let table = self.table.lock();
+        if table.by_name.is_empty() { None } else { Some(text(&table)) }
     }
 
     /// Rewrites the files that have appended lines, which older versions cannot read.
@@ -275,7 +275,7 @@ impl ProducerNames {
         let Files { main, spare } = &mut *self.files.lock();
         for (file, name) in [(main, FILE_NAME), (spare, SPARE_NAME)] {
             if file.has_changes() {
-                let text = text(&self.known.lock());
+                let text = text(&self.table.lock());
                 file.replace(storage, &root.join(name), text)?;
             }
         }
@@ -283,16 +283,16 @@ impl ProducerNames {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.known.lock().by_name.is_empty()
+        self.table.lock().by_name.is_empty()
     }
 
     /// Returns true if a name has or had this id.
     pub(crate) fn is_named(&self, id: i64) -> bool {
-        self.known.lock().by_id.contains_key(&id)
+        self.table.lock().by_id.contains_key(&id)
     }
 
     pub(crate) fn name_of(&self, id: i64) -> Option<String> {
-        self.known.lock().by_id.get(&id).cloned()
+        self.table.lock().by_id.get(&id).cloned()
     }
 
     pub(crate) fn unnamed(&self) -> Result<Identity> {
@@ -302,9 +302,9 @@ impl ProducerNames {
     /// Returns the next identity of a transactional id. `last` is the id and the epoch with which it was last used.
     pub(crate) fn for_transactions(&self, last: Option<(i64, i16)>) -> Result<Identity> {
         // The largest epoch is kept free for the marker that aborts a transaction of the epoch before it.
-        let next = last.filter(|(_, epoch)| (0..i16::MAX - 1).contains(epoch));
-        let identity = match next {
-            Some((id, epoch)) => Identity { id, epoch: epoch + 1, before: Vec::new(), open: None },
+        let reusable = last.filter(|(_, epoch)| (0..i16::MAX - 1).contains(epoch));
+        let identity = match reusable {
+            Some((id, epoch)) => Identity { id, epoch: epoch + 1, earlier_ids: Vec::new(), open: None },
             None => {
                 let new = Identity::random()?;
                 Identity { id: new.id | FOR_TRANSACTIONS, ..new }
@@ -339,8 +339,8 @@ fn read(file: &mut Ledger, storage: &dyn Storage, root: &Path, name: &str) -> Re
     parse(&text).map(Some).map_err(|why| ErrorKind::BadFile { file: path, why }.into())
 }
 
-fn text(known: &NameTable) -> String {
-    let lines = known.by_name.iter().map(|(name, identity)| line(name, Some(identity)));
+fn text(table: &NameTable) -> String {
+    let lines = table.by_name.iter().map(|(name, identity)| line(name, Some(identity)));
     FILE.with_version(&lines.collect::<String>())
 }
 
@@ -350,7 +350,7 @@ fn line(name: &str, identity: Option<&Identity>) -> String {
         Some(identity) => format!("{name} {} {}", identity.id, identity.epoch),
         None => format!("{name} {GONE}"),
     };
-    for id in identity.into_iter().flat_map(|identity| &identity.before) {
+    for id in identity.into_iter().flat_map(|identity| &identity.earlier_ids) {
         let _ = write!(line, " {id}");
     }
     line.push('\n');
@@ -358,18 +358,18 @@ fn line(name: &str, identity: Option<&Identity>) -> String {
 }
 
 fn parse(text: &str) -> Result<NameTable, String> {
-    let mut known = NameTable::default();
+    let mut table = NameTable::default();
     for line in FILE.after_version(text)? {
         match line.split_once(' ') {
-            Some((name, GONE)) => drop(known.remove(name)),
+            Some((name, GONE)) => drop(table.remove(name)),
             _ => {
                 let (name, identity) = parse_line(line)
                     .ok_or_else(|| format!("the line {line:?} does not describe a producer"))?;
-                known.insert(&name, identity);
+                table.insert(&name, identity);
             }
         }
     }
-    Ok(known)
+    Ok(table)
 }
 
 fn parse_line(line: &str) -> Option<(String, Identity)> {
@@ -377,8 +377,8 @@ fn parse_line(line: &str) -> Option<(String, Identity)> {
     let name = words.next().filter(|name| is_name(name))?.to_owned();
     let id = words.next()?.parse().ok().filter(|id| *id >= 0)?;
     let epoch = words.next()?.parse().ok().filter(|epoch| *epoch >= 0)?;
-    let before = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
-    Some((name, Identity { id, epoch, before, open: None }))
+    let earlier_ids = words.map(|word| word.parse().ok()).collect::<Option<_>>()?;
+    Some((name, Identity { id, epoch, earlier_ids, open: None }))
 }
 
 /// Returns true if a producer may have this name.
@@ -488,7 +488,7 @@ mod tests {
             disk.create_dir(root).unwrap();
             let names = ProducerNames::default();
             for i in 0..count {
-                names.known.lock().insert(&format!("name-{i}"), Identity::random().unwrap());
+                names.table.lock().insert(&format!("name-{i}"), Identity::random().unwrap());
             }
             names.claim(&disk, root, "first").unwrap();
             let before = disk.counts().bytes_written;
@@ -507,8 +507,8 @@ mod tests {
                 let again = ProducerNames::default();
                 again.read(&disk, root).unwrap();
                 assert_eq!((again.newest("name-7"), again.newest("name-8")), (None, Some(newest.clone())));
-                let known = names.known.lock().clone();
-                assert_eq!(*again.known.lock(), known);
+                let known = names.table.lock().clone();
+                assert_eq!(*again.table.lock(), known);
             }
         }
     }

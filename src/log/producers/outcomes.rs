@@ -152,12 +152,12 @@ impl DecisionWindow {
         epoch: i16,
         first: Option<Offset>,
     ) -> Outcome {
-        let is_here = |decision: &&Decision| decision.epoch == epoch && decision.includes(log);
+        let is_about_this_log = |decision: &&Decision| decision.epoch == epoch && decision.includes(log);
         // Without a writer, and with no change of the decisions during the read, none can come any more.
         let is_final = self.before.is_final && Arc::ptr_eq(&self.before, &self.after);
         // The decision must be about this transaction, and not an earlier one of the producer: it names the same first
         // offset, or it is still the producer's last one after the read.
-        match self.before.commits.get(&producer_id).filter(is_here) {
+        match self.before.commits.get(&producer_id).filter(is_about_this_log) {
             Some(decision) if first.is_some() && decision.first_in(log) == first => Outcome::Committed,
             Some(decision) if self.after.commits.get(&producer_id) == Some(decision) => Outcome::Committed,
             None if is_final && is_for_transactions(producer_id) => Outcome::Aborted,

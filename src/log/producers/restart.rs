@@ -45,8 +45,8 @@ impl Producers {
     /// Queues a copy of the state as a restart point at `position`, the end of an append, if that is at least one
     /// interval after the last point.
     #[inline]
-    pub(super) fn note_restart_point(&self, known: &mut ProducerCache, active: &Segment, position: u64) {
-        let RestartPoints { last_base, last_position, waiting } = &mut known.restart;
+    pub(super) fn note_restart_point(&self, cache: &mut ProducerCache, active: &Segment, position: u64) {
+        let RestartPoints { last_base, last_position, waiting } = &mut cache.restart;
         let is_same_segment = *last_base == active.base();
         let previous = if is_same_segment { *last_position } else { 0 };
         let is_due = position >= previous + self.interval_bytes();
@@ -55,7 +55,7 @@ impl Producers {
             *last_position = position;
             // Keep only the first waiting point, and none of an earlier segment. The new one becomes the last.
             waiting.truncate(usize::from(is_same_segment));
-            waiting.extend(known.state.clone());
+            waiting.extend(cache.state.clone());
             self.has_restart_point.store(true, Ordering::Release);
         }
     }
@@ -65,11 +65,11 @@ impl Producers {
         if !self.has_restart_point() {
             return;
         }
-        let synced = self.ends.recovery_point().min(self.ends.high_watermark());
+        let synced_end = self.ends.recovery_point().min(self.ends.high_watermark());
         let state = {
-            let waiting = &mut self.known.lock().restart.waiting;
-            let reached = waiting.partition_point(|state| state.end() <= synced);
-            let state = waiting.drain(..reached).next_back();
+            let waiting = &mut self.cache.lock().restart.waiting;
+            let synced_count = waiting.partition_point(|state| state.end() <= synced_end);
+            let state = waiting.drain(..synced_count).next_back();
             self.has_restart_point.store(!waiting.is_empty(), Ordering::Release);
             state
         };
@@ -90,7 +90,7 @@ impl Producers {
         if !self.is_created_here || active.written() < self.interval_bytes() {
             return Ok(());
         }
-        let Some(state) = self.known.lock().state.clone() else { return Ok(()) };
+        let Some(state) = self.cache.lock().state.clone() else { return Ok(()) };
         self.store_point(active, &state)
     }
 
@@ -117,12 +117,12 @@ impl Producers {
     /// and still matches the segment. Also restores the segment's aborted transactions.
     pub(super) fn resume(
         &self,
-        known: &mut ProducerCache,
+        cache: &mut ProducerCache,
         from: Offset,
         end: Offset,
     ) -> Result<Option<ProducerState>> {
-        let Some(chosen) = self.segments.of(from) else { return Ok(None) };
-        let segment = chosen.segment;
+        let Some(located) = self.segments.of(from) else { return Ok(None) };
+        let segment = located.segment;
         if !segment.is_contiguous() || segment.written() < self.interval_bytes() {
             return Ok(None);
         }
@@ -130,17 +130,20 @@ impl Producers {
             Err(error) if error.is_corrupt() || error.is_unreadable() => None,
             bytes => bytes?,
         };
-        let point = bytes.as_deref().and_then(decode).filter(|(state, ..)| state.end() <= end);
-        let Some((state, compared_from, sum)) = point else { return Ok(None) };
-        let Some(fingerprint) =
-            fingerprint(&segment, state.end())?.filter(|fingerprint| fingerprint.sum == sum)
-        else {
+        let Some((state, compared_from, stored_sum)) = bytes.as_deref().and_then(decode) else {
             return Ok(None);
         };
+        if state.end() > end {
+            return Ok(None);
+        }
+        let Some(fingerprint) = fingerprint(&segment, state.end())? else { return Ok(None) };
+        if fingerprint.sum != stored_sum {
+            return Ok(None);
+        }
         segment.set_aborted(&fingerprint.aborted)?;
         segment.set_compared(compared_from, None);
-        known.restart.last_base = segment.base();
-        known.restart.last_position = fingerprint.position;
+        cache.restart.last_base = segment.base();
+        cache.restart.last_position = fingerprint.position;
         Ok(Some(state))
     }
 }

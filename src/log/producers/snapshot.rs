@@ -56,9 +56,10 @@ pub(crate) fn decode(bytes: &[u8], offset: Offset) -> Result<ProducerState, &'st
     while let Some(id) = fields.number::<i64>() {
         let entry = entry(&mut fields).ok_or("it ends too early")?;
         // All offsets that the entry names must lie between 0 and the offset of the snapshot.
-        let first = entry.last().map_or(0, BatchMeta::first_offset).min(entry.txn_first.unwrap_or(0));
-        let last = entry.last().map_or(0, |last| last.last_offset).max(entry.txn_first.unwrap_or(0));
-        if id < 0 || first < 0 || last >= offset.max(1) {
+        let lowest_offset = entry.last().map_or(0, BatchMeta::first_offset).min(entry.txn_first.unwrap_or(0));
+        let highest_offset =
+            entry.last().map_or(0, |last| last.last_offset).max(entry.txn_first.unwrap_or(0));
+        if id < 0 || lowest_offset < 0 || highest_offset >= offset.max(1) {
             return Err("it contains a producer with an offset that is too large");
         }
         entries.push((id, entry));
@@ -98,13 +99,16 @@ pub(crate) fn to_remove(
     let last_base = bases.last().copied().unwrap_or(NO_OFFSET);
     let is_within_log = |offset: &&Offset| **offset <= end;
     // The snapshot of a clean shutdown is the only one that need not be at the base of a segment.
-    let at_close = snapshots.iter().filter(is_within_log).rfind(|offset| !bases.contains(offset));
-    let at_close = at_close.filter(|offset| **offset > last_base);
-    let of_log =
-        |offset: &&Offset| is_within_log(offset) && (bases.contains(offset) || at_close == Some(offset));
-    let at_start = snapshots.iter().filter(|offset| **offset <= first_base).rfind(of_log);
-    let kept = |offset: &&Offset| of_log(offset) && (**offset > first_base || at_start == Some(offset));
-    snapshots.iter().filter(|offset| !kept(offset)).copied().collect()
+    let snapshot_of_close = snapshots.iter().filter(is_within_log).rfind(|offset| !bases.contains(offset));
+    let snapshot_of_close = snapshot_of_close.filter(|offset| **offset > last_base);
+    let belongs_to_log = |offset: &&Offset| {
+        is_within_log(offset) && (bases.contains(offset) || snapshot_of_close == Some(offset))
+    };
+    let snapshot_of_start = snapshots.iter().filter(|offset| **offset <= first_base).rfind(belongs_to_log);
+    let is_needed = |offset: &&Offset| {
+        belongs_to_log(offset) && (**offset > first_base || snapshot_of_start == Some(offset))
+    };
+    snapshots.iter().filter(|offset| !is_needed(offset)).copied().collect()
 }
 
 #[cfg(test)]

@@ -22,28 +22,30 @@ use crate::types::Offset;
 /// Returns the last stable offsets of these logs, atomically: a transaction that is visible in one of them is visible
 /// in all. An entry is `None` if the offset is not known; a read of that log returns the reason.
 pub(crate) fn stable_ends(env: &LogEnv, logs: &[Option<Arc<Log>>]) -> Vec<Option<Offset>> {
-    let known = || logs.iter().flatten();
+    let open_logs = || logs.iter().flatten();
     let end_of = |log: &Log, window: Option<&DecisionWindow>| retried(log, || log.stable_end_after(window));
-    let ends = |window: Option<&DecisionWindow>| {
+    let ends_after = |window: Option<&DecisionWindow>| {
         logs.iter().map(|log| end_of(log.as_ref()?, window).ok()).collect::<Vec<_>>()
     };
     if !env.is_read_only() {
         // Load the producer states before taking the lock, because that can take long, and commits would wait for it.
-        for log in known() {
+        for log in open_logs() {
             let _ = log.producers.prepare();
         }
         let _frozen = env.freeze_clock();
-        return env.producers.outcomes.at_one_moment(|| ends(None));
+        return env.producers.outcomes.at_one_moment(|| ends_after(None));
     }
-    let window = env.decisions_around(|| each(known().map(|log| log.refresh())));
+    let window = env.decisions_around(|| each(open_logs().map(|log| log.refresh())));
     let Ok(Some(window)) = window else { return vec![None; logs.len()] };
-    let mut ends = ends(Some(&window));
+    let mut ends = ends_after(Some(&window));
     // A transaction that was decided during the refresh may have its markers in only some partitions. Stop before it in
     // all.
-    let later = env.hooks().and_then(|store| store.decided_after(&window.before).ok()).unwrap_or_default();
+    let later_decisions =
+        env.hooks().and_then(|store| store.decided_after(&window.before).ok()).unwrap_or_default();
     for (log, end) in logs.iter().zip(&mut ends) {
         if let (Some(log), Some(end)) = (log, end) {
-            *end = later.iter().filter_map(|decision| decision.first_in(log)).fold(*end, Offset::min);
+            *end =
+                later_decisions.iter().filter_map(|decision| decision.first_in(log)).fold(*end, Offset::min);
         }
     }
     ends

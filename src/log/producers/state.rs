@@ -219,29 +219,31 @@ impl ProducerState {
         if producer_id < 0 {
             return Ok(SequenceCheck::Append);
         }
-        let Some(known) = self.get(producer_id) else { return Ok(SequenceCheck::Append) };
+        let Some(producer) = self.get(producer_id) else { return Ok(SequenceCheck::Append) };
         if !header.is_control()
-            && let Some(original) = known.duplicate(header)
+            && let Some(original) = producer.duplicate(header)
         {
             return Ok(SequenceCheck::Duplicate(*original));
         }
-        if epoch < known.epoch {
-            return Err(Refused::Fenced { producer_id, epoch, current: known.epoch });
+        if epoch < producer.epoch {
+            return Err(Refused::Fenced { producer_id, epoch, current: producer.epoch });
         }
         if header.is_control() {
             return match marker.map(|marker| marker.coordinator_epoch) {
-                Some(epoch) if epoch < known.coordinator_epoch => {
-                    Err(Refused::CoordinatorFenced { producer_id, epoch, current: known.coordinator_epoch })
-                }
+                Some(epoch) if epoch < producer.coordinator_epoch => Err(Refused::CoordinatorFenced {
+                    producer_id,
+                    epoch,
+                    current: producer.coordinator_epoch,
+                }),
                 _ => Ok(SequenceCheck::Append),
             };
         }
-        let expected = known.expected_sequence(epoch);
+        let expected = producer.expected_sequence(epoch);
         let actual = header.base_sequence;
-        if known.epoch != NO_EPOCH && actual != expected {
+        if producer.epoch != NO_EPOCH && actual != expected {
             return Err(Refused::OutOfOrder { producer_id, expected, actual });
         }
-        if known.txn_first.is_some() && !header.is_transactional() {
+        if producer.txn_first.is_some() && !header.is_transactional() {
             return Err(Refused::PlainInTransaction { producer_id });
         }
         Ok(SequenceCheck::Append)

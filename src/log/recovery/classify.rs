@@ -235,9 +235,9 @@ fn lacks_page(file: &dyn File, bad: Range<u64>, expected: Offset) -> Result<bool
     let mut prefix = [0; PREFIX_BYTES];
     file.read_at(&mut prefix, bad.start)?;
     // Find where the batch ends. Its length field is trusted only if the base offset before it is right.
-    let [.., a, b, c, d] = prefix;
-    let length =
-        if prefix.starts_with(&expected.to_be_bytes()) { u32::from_be_bytes([a, b, c, d]) } else { 0 };
+    let [.., length_0, length_1, length_2, length_3] = prefix;
+    let length_field = u32::from_be_bytes([length_0, length_1, length_2, length_3]);
+    let length = if prefix.starts_with(&expected.to_be_bytes()) { length_field } else { 0 };
     let claimed_end = bad.start + PREFIX_BYTES as u64 + u64::from(length);
     // The length field may be the damaged part, so the batch ends at the next valid one at the latest.
     let next_batch = Scan::new(file, bad.start, bad.end).resync()?;
@@ -247,17 +247,17 @@ fn lacks_page(file: &dyn File, bad: Range<u64>, expected: Offset) -> Result<bool
     }
     // Look for a page whose bytes are all zero, from the start of the batch on.
     let mut page = [0; PAGE_BYTES as usize];
-    let mut at = bad.start;
-    while at < batch_end.min(bad.end) {
-        let next = (at + 1).next_multiple_of(PAGE_BYTES).min(bad.end);
-        let (part, _) = page.split_at_mut((next - at) as usize);
-        file.read_at(part, at)?;
+    let mut position = bad.start;
+    while position < batch_end.min(bad.end) {
+        let page_end = (position + 1).next_multiple_of(PAGE_BYTES).min(bad.end);
+        let (part, _) = page.split_at_mut((page_end - position) as usize);
+        file.read_at(part, position)?;
         // The high bytes of the base offset are legitimately zero.
-        let is_start_of_offset = at == bad.start && expected.to_be_bytes().starts_with(part);
+        let is_start_of_offset = position == bad.start && expected.to_be_bytes().starts_with(part);
         if !is_start_of_offset && part.iter().all(|byte| *byte == 0) {
             return Ok(true);
         }
-        at = next;
+        position = page_end;
     }
     Ok(false)
 }
@@ -280,20 +280,19 @@ pub(in crate::log) fn distance_to_last_valid(
     later: &[(Offset, u64)],
     last_valid_in: impl Fn(Offset, u64) -> Result<Option<ValidBatches>>,
 ) -> Result<Option<u64>> {
-    // Both count bytes from the start of `bad`: `reach` up to the last valid batch so far, `passed` up to the end of
-    // the data of the segments so far.
-    let mut reach = here.map(|last| last.end.saturating_sub(bad.start));
-    let mut passed = reach.unwrap_or(bad.end - bad.start);
+    // Both count bytes from the start of `bad`, in the segments that were examined so far.
+    let mut to_last_valid = here.map(|last| last.end.saturating_sub(bad.start));
+    let mut to_end_of_data = to_last_valid.unwrap_or(bad.end - bad.start);
     for &(base, len) in later.iter().filter(|(_, len)| *len > 0) {
         match last_valid_in(base, len)? {
             Some(last) => {
-                passed += last.end;
-                reach = Some(passed);
+                to_end_of_data += last.end;
+                to_last_valid = Some(to_end_of_data);
             }
-            None => passed += len,
+            None => to_end_of_data += len,
         }
     }
-    Ok(reach)
+    Ok(to_last_valid)
 }
 
 /// Finds the last valid batch with offsets from `expected` on in `bad`, which begins with an invalid byte.
@@ -313,16 +312,18 @@ pub(in crate::log) fn last_valid(
     base: Offset,
     expected: Offset,
 ) -> Result<Option<ValidBatches>> {
-    let mut whole = None;
+    let mut last_valid_batch = None;
+    let verify_crc = true;
     loop {
-        match scan.next(true)? {
+        match scan.next(verify_crc)? {
             ScanStep::Batch { header, .. } if can_belong_to(base, &header, expected) => {
-                whole = Some(ValidBatches { end: scan.position(), next_offset: header.next_offset() });
+                last_valid_batch =
+                    Some(ValidBatches { end: scan.position(), next_offset: header.next_offset() });
             }
             ScanStep::Batch { .. } => {}
-            ScanStep::End => return Ok(whole),
+            ScanStep::End => return Ok(last_valid_batch),
             // `resync` moves the scan to the next valid batch, and returns `None` if there is none.
-            ScanStep::Bad { .. } if scan.resync()?.is_none() => return Ok(whole),
+            ScanStep::Bad { .. } if scan.resync()?.is_none() => return Ok(last_valid_batch),
             ScanStep::Bad { .. } => {}
         }
     }
@@ -349,22 +350,23 @@ pub(in crate::log) fn set_aside(
     len: u64,
 ) -> Result<PathBuf> {
     const CHUNK_BYTES: u64 = 1 << 20;
-    let to = dir.join(name::quarantine(segment.base(), position));
-    let copy = storage.open(&to, Open::Truncate)?;
+    let quarantine_path = dir.join(name::quarantine(segment.base(), position));
+    let copy = storage.open(&quarantine_path, Open::Truncate)?;
     let mut chunk = vec![0; usize::try_from(CHUNK_BYTES.min(len - position)).unwrap_or(0)];
-    let mut at = position;
-    while at < len {
-        let read = segment.file(Open::Write)?.read_at(&mut chunk, at)?;
-        let bytes = chunk.get(..read.min(usize::try_from(len - at).unwrap_or(read))).unwrap_or_default();
+    let mut read_position = position;
+    while read_position < len {
+        let read = segment.file(Open::Write)?.read_at(&mut chunk, read_position)?;
+        let bytes =
+            chunk.get(..read.min(usize::try_from(len - read_position).unwrap_or(read))).unwrap_or_default();
         if bytes.is_empty() {
             break;
         }
-        copy.write_at(bytes, at - position)?;
-        at += bytes.len() as u64;
+        copy.write_at(bytes, read_position - position)?;
+        read_position += bytes.len() as u64;
     }
     copy.sync_data()?;
     storage.sync_dir(dir)?;
-    Ok(to)
+    Ok(quarantine_path)
 }
 
 #[cfg(test)]

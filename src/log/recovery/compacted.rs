@@ -28,33 +28,35 @@ impl Opening<'_> {
         let lost = self.marks.lost_logs();
         let Marks { entries, logs, cleaned, .. } = &mut self.marks;
         let names: SortedSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
-        let mut found = CompactedPart::default();
+        let mut part = CompactedPart::default();
         if sparse_below > 0 && origin::is_of_ours(storage, &self.env.root)? {
-            found.missing.extend(&lost);
+            part.missing.extend(&lost);
             // The compacted part always ends at the base of a segment, so that segment must exist.
-            found.missing.extend(Some(sparse_below).filter(|base| bases.binary_search(base).is_err()));
+            if bases.binary_search(&sparse_below).is_err() {
+                part.missing.insert(sparse_below);
+            }
             let swap = cleaned.swap;
             let is_exchanged = |base| swap.is_some_and(|swap| (swap.base..swap.end).contains(&base));
-            // Compare each segment that has a digest with it. The second value is the base of the next segment, which
-            // the last one lacks.
+            // Compare each segment that has a digest with it.
             for (i, &(base, len)) in logs.iter().enumerate() {
                 if is_exchanged(base) || !names.contains(name::digest(base).as_str()) {
                     continue;
                 }
-                match (Digested::read(storage, &self.dir, base, len)?, bases.get(i + 1)) {
+                let next_base = bases.get(i + 1);
+                match (Digested::read(storage, &self.dir, base, len)?, next_base) {
                     (None, _) => {}
-                    (Some(Digested::WithoutGaps), _) => drop(found.without_gaps.insert(base)),
-                    (Some(Digested::Compacted(compacted_len)), Some(next)) => {
+                    (Some(Digested::WithoutGaps), _) => drop(part.without_gaps.insert(base)),
+                    (Some(Digested::Compacted(compacted_len)), Some(next_base)) => {
                         if compacted_len != len {
-                            found.changed.insert(base, compacted_len);
+                            part.changed.insert(base, compacted_len);
                         }
                         if base >= sparse_below {
                             // The manifest is older than this compacted segment, so extend the compacted part over it.
-                            cleaned.sparse_below = *next;
+                            cleaned.sparse_below = *next_base;
                         }
                     }
                     (Some(Digested::Compacted(compacted_len)), None) if compacted_len == len => {
-                        found.has_last = true
+                        part.has_last = true
                     }
                     (Some(Digested::Compacted(_)), None) if self.env.is_read_only() => {}
                     // The last segment is going to be appended to, so its digest would never match.
@@ -65,14 +67,12 @@ impl Opening<'_> {
             }
         } else {
             // Without a compacted part that can be trusted, a lost segment counts only if its time index exists.
-            found
-                .missing
-                .extend(lost.iter().filter(|base| names.contains(name::time_index(**base).as_str())));
+            part.missing.extend(lost.iter().filter(|base| names.contains(name::time_index(**base).as_str())));
         }
         // A length may differ just because the writer has swapped segments meanwhile. `in_flux` makes the reader try
         // again.
         if self.env.is_read_only()
-            && !found.changed.is_empty()
+            && !part.changed.is_empty()
             && compact::readable(storage, &self.dir)?.exchanges != self.marks.cleaned.exchanges
         {
             self.in_flux = Some(compact::FILE_NAME.to_owned());
@@ -81,7 +81,7 @@ impl Opening<'_> {
             let file = self.dir.join(name::log(*base));
             self.events.push(RecoveryEvent::Rot { file, position: 0, why: WITHOUT_LOG.to_owned() });
         }
-        self.compacted = found;
+        self.compacted = part;
         Ok(lost)
     }
 

@@ -250,24 +250,24 @@ impl Marks {
     /// ones and miss earlier ones. So there are two: the second one has every segment up to the newest of the first
     /// one, and the final lengths of the closed ones.
     fn list_beside_writer(&mut self, storage: &dyn Storage) -> Result<()> {
-        let mut first = storage.list(&self.dir)?;
+        let mut first_listing = storage.list(&self.dir)?;
         self.entries = storage.list(&self.dir)?;
         // Retention may have deleted all segments of the first listing. Then list again.
-        while let Some(newest) = first.iter().filter_map(base_of).max()
+        while let Some(newest) = first_listing.iter().filter_map(base_of).max()
             && self.entries.iter().all(|entry| base_of(entry) != Some(newest))
         {
-            first = std::mem::replace(&mut self.entries, storage.list(&self.dir)?);
+            first_listing = std::mem::replace(&mut self.entries, storage.list(&self.dir)?);
         }
         // Files that are renamed during a listing may appear twice or not at all.
         let names = |entries: &[Entry]| -> SortedSet<_> {
             entries.iter().map(|entry| (entry.name.clone(), entry.file)).collect()
         };
-        self.is_moving = self.cleaned.swap.is_some() && names(&first) != names(&self.entries);
+        self.is_moving = self.cleaned.swap.is_some() && names(&first_listing) != names(&self.entries);
         if self.error_of(compact::FILE_NAME).is_none_or(Error::is_corrupt) {
             self.is_moving |= compact::readable(storage, &self.dir)? != self.cleaned;
         }
         // Leave out the segments that were created after the first listing. Other files have no base, and stay.
-        let newest = first.iter().filter_map(base_of).max();
+        let newest = first_listing.iter().filter_map(base_of).max();
         self.entries.retain(|entry| base_of(entry) <= newest);
         Ok(())
     }
@@ -345,8 +345,9 @@ impl Marks {
         if base != end.segment_base || len < position {
             return Ok(false);
         }
-        let rest = storage.open(&self.dir.join(name::log(base)), Open::Read);
-        let step = rest.and_then(|file| Scan::new(file.as_ref(), position, len).next(false));
+        let file = storage.open(&self.dir.join(name::log(base)), Open::Read);
+        let verify_crc = false;
+        let step = file.and_then(|file| Scan::new(file.as_ref(), position, len).next(verify_crc));
         Ok(matches!(unless_lost(step)?, Some(ScanStep::End)))
     }
 
@@ -378,9 +379,11 @@ pub(crate) fn without_log(
     start: Option<Offset>,
     sparse_below: Offset,
 ) -> SortedSet<Offset> {
-    let is_inside =
-        |base| bases.first().zip(bases.last()).is_some_and(|(first, last)| (*first..*last).contains(&base));
-    let existed = entries.iter().filter_map(|entry| match SegmentFile::parse(&entry.name)? {
+    let is_inside = |base| match (bases.first(), bases.last()) {
+        (Some(first), Some(last)) => (*first..*last).contains(&base),
+        _ => false,
+    };
+    let bases_with_traces = entries.iter().filter_map(|entry| match SegmentFile::parse(&entry.name)? {
         SegmentFile::Digest(base) => Some(base),
         // A segment that could not be created leaves empty indexes.
         SegmentFile::TimeIndex(base) if entry.len > 0 && base <= sparse_below && is_inside(base) => {
@@ -388,7 +391,7 @@ pub(crate) fn without_log(
         }
         _ => None,
     });
-    existed
+    bases_with_traces
         .filter(|base| start.is_some_and(|start| *base >= start) && bases.binary_search(base).is_err())
         .collect()
 }

@@ -29,7 +29,7 @@ use crate::metrics::Pins;
 use crate::record::Invalid;
 use crate::segment::{BatchOrDamage, Segment, SegmentConfig, name};
 use crate::sorted::{SortedMap, SortedSet};
-use crate::storage::{Open, detach};
+use crate::storage::{File, Open, detach};
 use crate::sync::{Arc, in_parallel};
 use crate::types::{Offset, ReadVisibility, TopicName};
 
@@ -50,9 +50,9 @@ struct ScannedSegment {
     end: u64,
     next_offset: Offset,
     /// Whether committed bytes are damaged.
-    rotten: bool,
+    has_rot: bool,
     /// Whether the log ends in this segment, so that later segments are dropped.
-    cut: bool,
+    ends_log: bool,
     /// The damaged bytes after the last whole batch. Empty if there are none.
     bad_end: Range<u64>,
 }
@@ -159,13 +159,12 @@ impl<'c> Opening<'c> {
         pins: &Arc<Pins>,
     ) -> Result<Self> {
         let dir: Arc<Path> = env.root.join(format!("{topic}-{partition}")).into();
-        // `was_stale`: `logstead-committed` may lack the last commits, for example because its writer has crashed. This
-        // is checked before the marks are read: a recovery that ends in between would make an outdated end look
-        // current.
-        let was_stale =
+        // `logstead-committed` may lack the last commits, for example because its writer has crashed. That is checked
+        // before the marks are read: a recovery that ends in between would make an outdated end look current.
+        let may_lack_commits =
             env.has_visibility(ReadVisibility::Committed) && may_be_stale(env.storage.as_ref(), &dir)?;
         let mut events = Vec::new();
-        let marks = read_marks(env, &dir, &hints, &mut events).map_err(|unsettled| match unsettled {
+        let marks = read_marks(env, &dir, &hints, &mut events).map_err(|failure| match failure {
             SwapRecoveryError::Disk(error) => error,
             SwapRecoveryError::Neither(why) => {
                 ErrorKind::Damaged { topic: topic.to_string(), partition, why }.into()
@@ -181,7 +180,7 @@ impl<'c> Opening<'c> {
         // Only a read-only store of committed records stops at the end in `logstead-committed`, and only if that file
         // is current. If it may be stale, `limit` stays `None`, and the log ends where a recovery would end it.
         let has_committed_end = marks.committed.is_some() && env.has_visibility(ReadVisibility::Committed);
-        let may_be_stale = has_committed_end && was_stale;
+        let may_be_stale = has_committed_end && may_lack_commits;
         let mut limit = None;
         if has_committed_end && !may_be_stale {
             // `needed_to` is the end of the records that replace those which a compaction has removed. The limit must
@@ -224,26 +223,25 @@ impl<'c> Opening<'c> {
 
     /// Returns all segments, of which the last one is active, and the next offset.
     pub(in crate::log) fn segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
-        // `found` has the segments and the next offset.
-        let found = self.find_segments()?;
-        self.record_losses(&found.0)?;
+        let (segments, next_offset) = self.find_segments()?;
+        self.record_losses(&segments)?;
         if self.may_be_stale {
-            sync_unproven(self.env.storage.as_ref(), &self.dir, (&found.0, found.1), self.proven)?;
+            sync_unproven(self.env.storage.as_ref(), &self.dir, (&segments, next_offset), self.proven)?;
         }
         if self.may_be_stale && !may_be_stale(self.env.storage.as_ref(), &self.dir)? {
             // Another process has opened the store for writing meanwhile, and may have appended records.
             self.in_flux = Some(committed_file::FILE_NAME.to_owned());
         }
-        Ok(found)
+        Ok((segments, next_offset))
     }
 
     /// Builds the list of segments and returns it with the next offset. Proven segments are taken as they are. The
     /// others are scanned in order, up to the first one in which the log ends; later ones are quarantined.
     fn find_segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
         self.survey()?;
-        let found = self.without_deleted()?;
-        // `found` has the base and the length of each `.log`, and `last` is the index of the last one.
-        let Some(last) = found.len().checked_sub(1) else {
+        let log_files = self.without_deleted()?;
+        // Each element is the base and the length of a `.log` file.
+        let Some(last_index) = log_files.len().checked_sub(1) else {
             // The whole directory is empty, although the log has had records. A new segment would hide the loss, as if
             // retention had deleted them.
             let has_no_files =
@@ -255,63 +253,41 @@ impl<'c> Opening<'c> {
             }
             return self.finish(Vec::new(), self.hints.log_start.unwrap_or(0));
         };
-        let first_unproven = if self.hints.clean {
-            last
-        } else {
-            // Compacted segments were synced, whatever the offset file says.
-            let compacted = found.partition_point(|(base, _)| self.may_have_gaps(*base)).min(last);
-            // A segment that ends exactly at `proven` is scanned too: it may still have preallocated zeros after its
-            // data (`segment::preallocation`).
-            found.partition_point(|(base, _)| *base < self.proven).saturating_sub(1).max(compacted)
-        };
-        let mut segments: Vec<Arc<Segment>> = Vec::with_capacity(found.len());
+        let first_unproven = self.first_unproven_index(&log_files, last_index);
+        let mut segments: Vec<Arc<Segment>> = Vec::with_capacity(log_files.len());
         // Scanned and sealed segments whose indexes are still in memory. They are written in groups.
-        let mut closed = Vec::new();
+        let mut with_unwritten_indexes = Vec::new();
         let mut next_offset = 0;
-        self.sync_logs(found.get(first_unproven..).unwrap_or_default())?;
-        for (i, &(base, len)) in found.iter().enumerate() {
+        self.sync_logs(log_files.get(first_unproven..).unwrap_or_default())?;
+        for (index, &(base, len)) in log_files.iter().enumerate() {
             let segment = self.segment(base);
             segments.push(Arc::clone(&segment));
-            // A proven segment is taken as it is, without a scan.
-            if i < first_unproven {
-                let next_base = found.get(i + 1).map(|next| next.0);
-                segment.set_end(len);
-                if let Some(next) = next_base {
-                    segment.set_next_offset(next);
-                }
-                segment.seal();
-                if self.may_lack_index(base, next_base) {
-                    // The last proven segment may have had its index syncs deferred (`flush::late_index`), so its
-                    // indexes are rebuilt. Errors are ignored: they recur when the indexes are needed, and are reported
-                    // then.
-                    let is_late = i + 1 == first_unproven
-                        && len <= LATE_BYTES_MAX
-                        && next_base > self.hints.recovery_point;
-                    let _ = if is_late { segment.renew_index() } else { segment.repair_index() };
-                }
+            let later = log_files.get(index + 1..).unwrap_or_default();
+            let next_base = later.first().map(|(next_base, _)| *next_base);
+            if index < first_unproven {
+                let is_last_proven = index + 1 == first_unproven;
+                self.adopt_proven(&segment, len, next_base, is_last_proven);
                 continue;
             }
-            // Scan an unproven segment. `scanned.cut` says that the log ends in it, and `scanned.rotten` that committed
-            // bytes are damaged.
-            let later = found.get(i + 1..).unwrap_or_default();
-            let next_base = later.first().map(|next| next.0);
             let mut scanned = self.scan_segment(&segment, len, later)?;
             next_offset = scanned.next_offset;
             segment.set_end(scanned.end);
             segment.set_next_offset(next_offset);
-            if !scanned.cut && next_base.is_some_and(|next| segment.is_contiguous() && next != next_offset) {
-                scanned.cut = self.ends_before_gap(&segment, &scanned, later)?;
+            if !scanned.ends_log
+                && next_base.is_some_and(|next| segment.is_contiguous() && next != next_offset)
+            {
+                scanned.ends_log = self.ends_before_gap(&segment, &scanned, later)?;
             }
             if next_base == Some(next_offset) && scanned.end < len && !self.env.is_read_only() {
                 // A crash came before the preallocated zeros of this closed segment were durably truncated.
                 segment.cut_keeping_time(|file| file.set_len(scanned.end))?;
                 segment.file(Open::Write)?.sync_data()?;
             }
-            let is_last = i == last || scanned.cut;
-            if scanned.cut {
+            let is_last = index == last_index || scanned.ends_log;
+            if scanned.ends_log {
                 self.set_aside_all(later)?;
             }
-            if is_last && !scanned.rotten {
+            if is_last && !scanned.has_rot {
                 if next_base.is_some() && !self.env.is_read_only() {
                     // The segment was scanned as a closed one, whose index files are written later, but it becomes the
                     // active one.
@@ -321,18 +297,49 @@ impl<'c> Opening<'c> {
             }
             // The segment is not the last one, or it is damaged, and then appends go to a new one.
             segment.seal();
-            closed.push(segment);
-            let bytes: u64 = closed.iter().map(|segment| segment.written()).sum();
-            if closed.len() >= CLOSED_MAX || bytes >= CLOSED_BYTES_MAX {
-                self.close_indexes(&mut closed)?;
+            with_unwritten_indexes.push(segment);
+            let bytes: u64 = with_unwritten_indexes.iter().map(|segment| segment.written()).sum();
+            if with_unwritten_indexes.len() >= CLOSED_MAX || bytes >= CLOSED_BYTES_MAX {
+                self.close_indexes(&mut with_unwritten_indexes)?;
             }
             if is_last {
-                self.close_indexes(&mut closed)?;
+                self.close_indexes(&mut with_unwritten_indexes)?;
                 return self.skip_damage(segments, next_offset);
             }
         }
-        self.close_indexes(&mut closed)?;
+        self.close_indexes(&mut with_unwritten_indexes)?;
         self.finish(segments, next_offset)
+    }
+
+    /// Returns the index of the first of `log_files` (bases and lengths) that has to be scanned. The last one always
+    /// is.
+    fn first_unproven_index(&self, log_files: &[(Offset, u64)], last_index: usize) -> usize {
+        if self.hints.clean {
+            return last_index;
+        }
+        // Compacted segments were synced, whatever the offset file says.
+        let compacted_count =
+            log_files.partition_point(|(base, _)| self.may_have_gaps(*base)).min(last_index);
+        // A segment that ends exactly at `proven` is scanned too: it may still have preallocated zeros after its data
+        // (`segment::preallocation`).
+        log_files.partition_point(|(base, _)| *base < self.proven).saturating_sub(1).max(compacted_count)
+    }
+
+    /// Seals a closed segment of `len` bytes that is known to be synced, without a scan. Repairs its indexes if a crash
+    /// may have come before they were durable.
+    fn adopt_proven(&self, segment: &Segment, len: u64, next_base: Option<Offset>, is_last_proven: bool) {
+        segment.set_end(len);
+        if let Some(next_base) = next_base {
+            segment.set_next_offset(next_base);
+        }
+        segment.seal();
+        if self.may_lack_index(segment.base(), next_base) {
+            // The last proven segment may have had its index syncs deferred (`flush::late_index`), so its indexes are
+            // rebuilt. Errors are ignored: they recur when the indexes are needed, and are reported then.
+            let may_be_deferred =
+                is_last_proven && len <= LATE_BYTES_MAX && next_base > self.hints.recovery_point;
+            let _ = if may_be_deferred { segment.renew_index() } else { segment.repair_index() };
+        }
     }
 
     /// Syncs the segments that recovery will read, several at once, because there may be thousands of small
@@ -392,10 +399,11 @@ impl<'c> Opening<'c> {
             self.hints.log_start = None;
         }
         // A `proven` of `Offset::MAX` stands for a clean stop whose end is unknown.
-        let missing = self.hints.is_created_here && next_offset < self.proven && self.proven != Offset::MAX;
-        if missing {
+        let lacks_committed_records =
+            self.hints.is_created_here && next_offset < self.proven && self.proven != Offset::MAX;
+        if lacks_committed_records {
             let (file, position) =
-                segments.last().map_or((self.dir.to_path_buf(), 0), |s| (s.path(), s.written()));
+                segments.last().map_or((self.dir.to_path_buf(), 0), |last| (last.path(), last.written()));
             let why = format!("the committed offsets {next_offset}..{} are missing", self.proven);
             self.events.push(RecoveryEvent::Rot { file, position, why });
             if let Some(last) = segments.last() {
@@ -404,7 +412,8 @@ impl<'c> Opening<'c> {
             return self.skip_damage(segments, next_offset);
         }
         // In a writable store, report a last segment that has changed since the last clean close.
-        if let (Some(stop), Some(last), false) = (self.marks.stop, segments.last(), self.env.is_read_only())
+        if !self.env.is_read_only()
+            && let (Some(stop), Some(last)) = (self.marks.stop, segments.last())
             && let Some((position, why)) =
                 stop.compare(last.base(), last.written(), last.file(Open::Read)?.as_ref())?
         {
@@ -486,30 +495,9 @@ impl<'c> Opening<'c> {
         len: u64,
         later: &[(Offset, u64)],
     ) -> Result<ScannedSegment> {
-        let how = if self.env.is_read_only() { Open::Read } else { Open::Write };
-        let is_recovering = !self.env.is_read_only() && !self.hints.clean;
-        // `shared` has the segments that are hard-linked with a checkpoint or its source.
-        if how == Open::Write
-            && (self.shared.remove(&segment.base()) || is_recovering && self.is_mapped(segment)?)
-        {
-            // Replace the file by a private copy. It may be truncated here or grow, which must not affect its hard
-            // links or the maps of readers. Mapped pages also stay in the page cache, whether the device has them or
-            // not; the copy is synced.
-            detach(self.env.storage.as_ref(), &segment.path(), len)?;
-        }
-        let file = segment.file(how)?;
-        // `slot` is the committed end, if it lies in this segment.
-        let slot = self.marks.committed.filter(|slot| slot.segment_base == segment.base());
-        let proven_bytes = slot.map_or(0, |slot| u64::from(slot.position));
-        if is_recovering || self.may_be_stale && len > proven_bytes {
-            // Evict the unproven part from the page cache: after a failed sync, the cache has bytes that the device
-            // lacks and that no later sync writes.
-            match proven_bytes.min(len) / CACHE_UNIT_BYTES * CACHE_UNIT_BYTES {
-                0 => file.drop_cache()?,
-                from => file.release(from..len + CACHE_UNIT_BYTES),
-            }
-        }
-        let next_base = later.first().map(|next| next.0);
+        let file = self.open_for_scan(segment, len)?;
+        let is_recovering = self.is_recovering();
+        let next_base = later.first().map(|(next_base, _)| *next_base);
         if let Some(end) = next_base.or_else(|| self.known_end(segment, len)) {
             segment.set_next_offset(end);
         }
@@ -523,9 +511,11 @@ impl<'c> Opening<'c> {
             } else {
                 segment.resume_index(self.proven, len, self.hints.clean, self.env.is_read_only())?
             };
-        let batches = segment.batches(file.as_ref(), position..len, expected, true)?.below(next_base);
+        let is_next_offset_exact = true;
+        let batches =
+            segment.batches(file.as_ref(), position..len, expected, is_next_offset_exact)?.below(next_base);
         let mut batches = if is_recovering { batches.reading_ahead() } else { batches };
-        let mut rotten = false;
+        let mut has_rot = false;
         // The last whole batch after the first damage.
         let mut last_valid = None;
         let mut bad_end = 0..0;
@@ -535,8 +525,8 @@ impl<'c> Opening<'c> {
                 return Ok(ScannedSegment {
                     end: batches.position(),
                     next_offset: expected,
-                    rotten,
-                    cut: true,
+                    has_rot,
+                    ends_log: true,
                     bad_end: 0..0,
                 });
             }
@@ -552,37 +542,73 @@ impl<'c> Opening<'c> {
                     if last_valid.is_none_or(|last: ValidBatches| last.end <= position) {
                         last_valid = last_valid_after(segment, position..len, expected)?;
                     }
-                    // The result is true if the bytes were left by a crash and are cut off.
-                    if self.cut_or_report(segment, expected, position..len, last_valid, later, why)? {
+                    let was_cut_off =
+                        self.cut_or_report(segment, expected, position..len, last_valid, later, why)?;
+                    if was_cut_off {
                         return Ok(ScannedSegment {
                             end: position,
                             next_offset: expected,
-                            rotten,
-                            cut: true,
+                            has_rot,
+                            ends_log: true,
                             bad_end: 0..0,
                         });
                     }
-                    rotten = true;
+                    has_rot = true;
                     bad_end = position..len;
                 }
                 BatchOrDamage::End => {
                     // A valid batch after the damage may really have the offsets that it claims, even if that cannot be
                     // confirmed. So they are not reused.
-                    let claimed = match last_valid {
+                    let claimed_end = match last_valid {
                         Some(last) if !bad_end.is_empty() => last.next_offset,
                         _ => 0,
                     };
-                    let next_offset = expected.max(claimed);
+                    let next_offset = expected.max(claimed_end);
                     return Ok(ScannedSegment {
                         end: batches.position(),
                         next_offset,
-                        rotten,
-                        cut: false,
+                        has_rot,
+                        ends_log: false,
                         bad_end,
                     });
                 }
             }
         }
+    }
+
+    /// Returns true if this is a writable store that was not shut down cleanly.
+    fn is_recovering(&self) -> bool {
+        !self.env.is_read_only() && !self.hints.clean
+    }
+
+    /// Opens the `.log` of a segment of `len` bytes, so that a scan reads its unproven part from the device, and a
+    /// truncation affects no other user of the file.
+    fn open_for_scan<'s>(&mut self, segment: &'s Segment, len: u64) -> Result<&'s Arc<dyn File>> {
+        let how = if self.env.is_read_only() { Open::Read } else { Open::Write };
+        let is_recovering = self.is_recovering();
+        // `shared` has the segments that are hard-linked with a checkpoint or its source.
+        if how == Open::Write
+            && (self.shared.remove(&segment.base()) || is_recovering && self.is_mapped(segment)?)
+        {
+            // Replace the file by a private copy. It may be truncated here or grow, which must not affect its hard
+            // links or the maps of readers. Mapped pages also stay in the page cache, whether the device has them or
+            // not; the copy is synced.
+            detach(self.env.storage.as_ref(), &segment.path(), len)?;
+        }
+        let file = segment.file(how)?;
+        let proven_bytes = match self.marks.committed {
+            Some(committed) if committed.segment_base == segment.base() => u64::from(committed.position),
+            _ => 0,
+        };
+        if is_recovering || self.may_be_stale && len > proven_bytes {
+            // Evict the unproven part from the page cache: after a failed sync, the cache has bytes that the device
+            // lacks and that no later sync writes.
+            match proven_bytes.min(len) / CACHE_UNIT_BYTES * CACHE_UNIT_BYTES {
+                0 => file.drop_cache()?,
+                from => file.release(from..len + CACHE_UNIT_BYTES),
+            }
+        }
+        Ok(file)
     }
 
     /// Returns whether records that were read before this recovery are still in a map of the segment's file.
@@ -592,12 +618,11 @@ impl<'c> Opening<'c> {
 
     /// Returns the offset after the last batch of the last segment, if it is known.
     fn known_end(&self, segment: &Segment, len: u64) -> Option<Offset> {
-        let from_committed = self
-            .marks
-            .committed
-            .filter(|slot| slot.segment_base == segment.base() && u64::from(slot.position) <= len);
+        let from_committed = self.marks.committed.filter(|committed| {
+            committed.segment_base == segment.base() && u64::from(committed.position) <= len
+        });
         let at_stop = Some(self.proven).filter(|end| self.hints.clean && *end != Offset::MAX);
-        from_committed.map(|slot| slot.end_offset).or(at_stop)
+        from_committed.map(|committed| committed.end_offset).or(at_stop)
     }
 
     /// Classifies the bytes in `bad`, which begin with an invalid one and reach to the segment's end. If a crash has
@@ -612,18 +637,18 @@ impl<'c> Opening<'c> {
         later: &[(Offset, u64)],
         why: Invalid,
     ) -> Result<bool> {
-        // `behind` is the distance in bytes from the damage to the end of the last valid batch, if one follows.
-        let behind =
+        // The distance in bytes from the damage to the end of the last valid batch, if one follows.
+        let distance_to_valid =
             distance_to_last_valid(bad.clone(), whole, later, |base, len| self.last_valid_in(base, len))?;
         let mut verdict =
-            classify(expected, self.proven, behind, self.window(segment, bad.clone(), expected)?);
+            classify(expected, self.proven, distance_to_valid, self.window(segment, bad.clone(), expected)?);
         if self.env.is_read_only() && is_whole(segment, bad.clone(), expected)? {
             // The writer was still writing this batch when it was read before.
             verdict = Verdict::Residue;
         }
         match verdict {
             Verdict::Residue => {
-                self.cut_tail(segment, bad.start, bad.end, why, behind.is_some())?;
+                self.cut_tail(segment, bad.start, bad.end, why, distance_to_valid.is_some())?;
                 Ok(true)
             }
             Verdict::Rot => {
@@ -651,9 +676,10 @@ impl<'c> Opening<'c> {
     ) -> Result<bool> {
         let next_offset = scanned.next_offset;
         // The range is empty, because the distance is measured from the start of the next segment.
-        let behind = distance_to_last_valid(0..0, None, later, |base, len| self.last_valid_in(base, len))?;
+        let distance_to_valid =
+            distance_to_last_valid(0..0, None, later, |base, len| self.last_valid_in(base, len))?;
         let window = self.window(segment, scanned.bad_end.clone(), next_offset)?;
-        match classify(next_offset, self.proven, behind, window) {
+        match classify(next_offset, self.proven, distance_to_valid, window) {
             Verdict::Residue => Ok(true),
             Verdict::Rot => {
                 let why = format!("the records from offset {next_offset} up to the next segment are missing");
@@ -669,7 +695,7 @@ impl<'c> Opening<'c> {
 
     pub(in crate::log) fn leader_epoch(&self) -> i32 {
         match self.marks.epochs.as_ref().and_then(|epochs| epochs.last()) {
-            Some(last) => last.0,
+            Some(&(epoch, _)) => epoch,
             // The batch checksum does not cover the leader epoch, so that of the batches is only a fallback.
             None => self.seen_epoch,
         }

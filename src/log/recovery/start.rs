@@ -146,14 +146,13 @@ impl Opening<'_> {
                 why: wrong.why.clone(),
             });
         }
-        // After the split, `found` has the segments below the start, and `left` those that remain.
-        let mut found = self.marks.logs.clone();
-        let left = found.split_off(self.marks.deleted_logs());
-        if !self.env.is_read_only() && !found.is_empty() {
-            self.snapshots.retain(|offset| found.iter().all(|(base, _)| base != offset));
+        let mut deleted = self.marks.logs.clone();
+        let remaining = deleted.split_off(self.marks.deleted_logs());
+        if !self.env.is_read_only() && !deleted.is_empty() {
+            self.snapshots.retain(|offset| deleted.iter().all(|(base, _)| base != offset));
             let storage = &self.env.storage;
             for file in
-                found.iter().flat_map(|(base, _)| name::files_of(*base)).map(|name| self.dir.join(name))
+                deleted.iter().flat_map(|(base, _)| name::files_of(*base)).map(|name| self.dir.join(name))
             {
                 if remove_if_exists(storage.as_ref(), &file)? {
                     self.events.push(RecoveryEvent::LeftoverRemoved { file });
@@ -161,7 +160,7 @@ impl Opening<'_> {
             }
             storage.sync_dir(&self.dir)?;
         }
-        Ok(left)
+        Ok(remaining)
     }
 
     /// Returns the first offset: that of the first segment, unless the log is known to start elsewhere.
@@ -176,12 +175,12 @@ impl Opening<'_> {
             });
             return lost.start;
         }
-        let own = self.marks.own_start;
+        let stored_start = self.marks.own_start;
         // Recovery ignores a start after the log's end, because Kafka's files may be wrong. But `logstead-start` is
         // trusted even then: all remaining records were deleted.
-        let start = self.hints.log_start.max(own).unwrap_or(0).max(first);
+        let start = self.hints.log_start.max(stored_start).unwrap_or(0).max(first);
         if !self.env.is_read_only() {
-            self.repair_starts(segments, own, start);
+            self.repair_starts(segments, stored_start, start);
         }
         start
     }
@@ -194,11 +193,11 @@ impl Opening<'_> {
 
     /// Rewrites `logstead-start` and the leader epochs if they do not name `start`, so that the loss of one file does
     /// no harm. Errors are ignored: nothing depends on the repair yet, and the next open tries again.
-    fn repair_starts(&mut self, segments: &[Arc<Segment>], own: Option<Offset>, start: Offset) {
-        let begins_at = |offset| segments.iter().any(|segment| segment.base() == offset);
+    fn repair_starts(&mut self, segments: &[Arc<Segment>], stored_start: Option<Offset>, start: Offset) {
+        let is_segment_base = |offset| segments.iter().any(|segment| segment.base() == offset);
         let storage = self.env.storage.as_ref();
-        // `own` is the start in `logstead-start`. The empty range records no offsets as being without records.
-        if !begins_at(start) && own != Some(start) {
+        // `stored_start` is the start in `logstead-start`. The empty range records no offsets as being without records.
+        if !is_segment_base(start) && stored_start != Some(start) {
             let _ = write_start(storage, &self.dir, start..start);
         }
         if !self.hints.is_created_here {
@@ -207,8 +206,9 @@ impl Opening<'_> {
         let epochs = match &self.marks.epochs {
             // This file may be right, so it is kept until the user decides.
             Some(epochs)
-                if own.is_none()
-                    && first_of(Some(epochs)).is_some_and(|first| first > start && !begins_at(first)) =>
+                if stored_start.is_none()
+                    && first_of(Some(epochs))
+                        .is_some_and(|first| first > start && !is_segment_base(first)) =>
             {
                 return;
             }
@@ -216,7 +216,8 @@ impl Opening<'_> {
             Some(epochs)
                 if epochs.len() == 1 && epochs.iter().all(|(epoch, _)| *epoch != self.seen_epoch) =>
             {
-                let epoch = self.only_epoch(segments, start).or_else(|| epochs.first().map(|first| first.0));
+                let epoch =
+                    self.only_epoch(segments, start).or_else(|| epochs.first().map(|(epoch, _)| *epoch));
                 epoch.map(|epoch| (epoch, start)).into_iter().collect()
             }
             Some(epochs) => epochs_from(epochs, start),
@@ -265,14 +266,14 @@ fn confirmed(
     epochs: Option<&[(i32, Offset)]>,
     mut bases: impl Iterator<Item = Offset>,
 ) -> Option<Offset> {
-    let first = bases.next();
-    let epochs = first_of(epochs);
-    if first.is_some() && (checkpointed == first || epochs == first) {
+    let first_base = bases.next();
+    let epoch_start = first_of(epochs);
+    if first_base.is_some() && (checkpointed == first_base || epoch_start == first_base) {
         // Everything before the first segment is already gone.
-        return first;
+        return first_base;
     }
-    match (checkpointed, epochs) {
-        (Some(checkpointed), Some(epochs)) => Some(checkpointed.min(epochs)),
+    match (checkpointed, epoch_start) {
+        (Some(checkpointed), Some(epoch_start)) => Some(checkpointed.min(epoch_start)),
         // Without the epochs to confirm it, the offset file counts only if it names the base of a segment.
         (Some(checkpointed), None) => bases.find(|base| *base == checkpointed),
         (None, _) => None,

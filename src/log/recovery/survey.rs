@@ -26,7 +26,7 @@ impl Opening<'_> {
         if self.marks.is_moving {
             self.in_flux = Some(compact::FILE_NAME.to_owned());
         }
-        let mut indexes = Vec::new();
+        let mut companion_files = Vec::new();
         let mut leftovers = Vec::new();
         for entry in &self.marks.entries {
             match SegmentFile::parse(&entry.name) {
@@ -56,9 +56,10 @@ impl Opening<'_> {
                     | SegmentFile::TransactionIndex(base)
                     | SegmentFile::Digest(base),
                 ) => {
-                    indexes.push((base, entry.name.clone()));
-                    let index = [".index", ".timeindex"].iter().any(|suffix| entry.name.ends_with(suffix));
-                    *self.indexes.entry(base).or_default() += u8::from(index);
+                    companion_files.push((base, entry.name.clone()));
+                    let is_offset_or_time_index =
+                        [".index", ".timeindex"].iter().any(|suffix| entry.name.ends_with(suffix));
+                    *self.indexes.entry(base).or_default() += u8::from(is_offset_or_time_index);
                     self.has_markers |= entry.name.ends_with(".txnindex");
                 }
                 Some(SegmentFile::Snapshot(offset)) => drop(self.snapshots.insert(offset)),
@@ -81,7 +82,7 @@ impl Opening<'_> {
         }
         if self.marks.cleaned.sparse_below == Offset::MAX {
             // The manifest is damaged, so it is not known which segments were compacted. Assume all but the active one.
-            self.marks.cleaned.sparse_below = self.marks.logs.last().map_or(0, |last| last.0);
+            self.marks.cleaned.sparse_below = self.marks.logs.last().map_or(0, |(base, _)| *base);
             if !self.env.is_read_only() {
                 self.marks.cleaned.write(storage.as_ref(), &self.dir)?;
             }
@@ -90,16 +91,22 @@ impl Opening<'_> {
         let bases = self.marks.bases();
         let lost = self.survey_compacted()?;
         let is_leftover = |base: &Offset| bases.binary_search(base).is_err() && !lost.contains(base);
-        leftovers.extend(indexes.into_iter().filter(|(base, _)| is_leftover(base)).map(|(_, name)| name));
-        if !self.env.is_read_only() && !leftovers.is_empty() {
-            for name in leftovers {
-                let file = self.dir.join(name);
-                self.env.storage.remove_file(&file)?;
-                self.events.push(RecoveryEvent::LeftoverRemoved { file });
-            }
-            self.env.storage.sync_dir(&self.dir)?;
+        leftovers
+            .extend(companion_files.into_iter().filter(|(base, _)| is_leftover(base)).map(|(_, name)| name));
+        self.remove_leftovers(leftovers)
+    }
+
+    /// Removes these files of the directory durably, and reports each. Does nothing in a read-only store.
+    fn remove_leftovers(&mut self, names: Vec<String>) -> Result<()> {
+        if self.env.is_read_only() || names.is_empty() {
+            return Ok(());
         }
-        Ok(())
+        for name in names {
+            let file = self.dir.join(name);
+            self.env.storage.remove_file(&file)?;
+            self.events.push(RecoveryEvent::LeftoverRemoved { file });
+        }
+        self.env.storage.sync_dir(&self.dir)
     }
 
     /// Returns the unloaded producer state with the list of valid snapshots. Removes stray and torn snapshots.
@@ -111,14 +118,14 @@ impl Opening<'_> {
     ) -> Result<ProducerCache> {
         let bases: SortedSet<Offset> = segments.iter().map(|segment| segment.base()).collect();
         let mut snapshots = std::mem::take(&mut self.snapshots);
-        let gone = snapshot::to_remove(&snapshots, &bases, log_start, end);
-        snapshots.retain(|offset| !gone.contains(offset));
-        if !self.env.is_read_only() && !gone.is_empty() {
-            let is_beyond = gone.iter().any(|offset| *offset > end);
-            for offset in gone {
+        let stray = snapshot::to_remove(&snapshots, &bases, log_start, end);
+        snapshots.retain(|offset| !stray.contains(offset));
+        if !self.env.is_read_only() && !stray.is_empty() {
+            let has_one_beyond_end = stray.iter().any(|offset| *offset > end);
+            for offset in stray {
                 self.env.storage.remove_file(&self.dir.join(name::snapshot(offset)))?;
             }
-            if is_beyond {
+            if has_one_beyond_end {
                 // If a snapshot beyond the end came back after a crash, it would be applied to other records.
                 self.env.storage.sync_dir(&self.dir)?;
             }

@@ -31,9 +31,8 @@ fn listing_sum(mut files: Vec<Entry>, offsets: [Option<Offset>; 2]) -> [u8; 4] {
     sum.update(offsets.map(|offset| offset.unwrap_or(-1).to_be_bytes()).as_flattened());
     for file in files.iter().filter(|file| file.name != FILE_NAME) {
         sum.update(file.name.as_bytes());
-        sum.update(
-            [file.len, file.file.1, file.modified_ms.cast_unsigned()].map(u64::to_be_bytes).as_flattened(),
-        );
+        let (_device, inode) = file.file;
+        sum.update([file.len, inode, file.modified_ms.cast_unsigned()].map(u64::to_be_bytes).as_flattened());
     }
     sum.finalize().to_be_bytes()
 }

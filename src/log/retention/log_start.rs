@@ -21,6 +21,7 @@ use crate::error::{Error, ErrorKind, Result, each};
 use crate::log::Log;
 use crate::log::age::{Ages, Stamp};
 use crate::log::env::cleaner::PendingDelete;
+use crate::log::flush::group_commit::SyncScope;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text, read_epochs};
 use crate::log::position::{read_up_to, records_end};
 use crate::log::purpose::Purpose;
@@ -111,13 +112,14 @@ impl<'l> Retention<'l> {
     pub(crate) fn input(&self, now: CheckedTime, held: Option<Held>) -> RetentionInput {
         // The group's position is advanced over markers and aborted records. These must not fill a queue whose group
         // has had no reason to commit.
-        let lowest = self.log.queue_bytes().map_or(Offset::MIN, |_| self.log.log_start());
+        let lowest_position =
+            if self.log.queue_bytes().is_some() { self.log.log_start() } else { Offset::MIN };
         let held = held.map(|held| Held {
-            position: read_up_to(self.log, held.position.max(lowest), IsolationLevel::ReadCommitted),
+            position: read_up_to(self.log, held.position.max(lowest_position), IsolationLevel::ReadCommitted),
             ..held
         });
         // Read in this order, so that the committed end is not beyond the log's end.
-        let committed = (self.log.log_start(), self.log.high_watermark());
+        let start_and_high_watermark = (self.log.log_start(), self.log.high_watermark());
         let segments = self.log.segments.all();
         let ends = segments.iter().skip(1).map(|next| next.base()).chain([self.log.log_end()]);
         let view = |(segment, end): (&Arc<Segment>, Offset)| SegmentView {
@@ -126,7 +128,7 @@ impl<'l> Retention<'l> {
             bytes: segment.written(),
         };
         let views = segments.iter().zip(ends).map(view).collect();
-        let rules = RetentionRules::new(&self.log.config(), committed, now.now_ms, held);
+        let rules = RetentionRules::new(&self.log.config(), start_and_high_watermark, now.now_ms, held);
         RetentionInput {
             views,
             segments,
@@ -143,14 +145,30 @@ impl<'l> Retention<'l> {
             let segment = input.segments.get(i).ok_or(ErrorKind::Closed)?;
             let stamp = ages.youngest(segment)?;
             let now_ms = input.now.now_ms;
-            let is_too_old = |ms: &u64| input.keeps_new && stamp.ms.saturating_add_unsigned(*ms) < now_ms;
-            let Some(ms) = input.rules.retention_ms.filter(is_too_old) else { return Ok(stamp) };
-            // The segment has expired. Make it expire `NEW_RECORDS_MS` after its last write instead, unless the file's
-            // time is in the future.
-            let written_ms = Some(segment.modified_ms()?).filter(|ms| *ms <= now_ms.saturating_add(1_000));
-            let kept = written_ms.map(|at| at.saturating_sub_unsigned(ms.saturating_sub(NEW_RECORDS_MS)));
-            Ok(Stamp { ms: kept.map_or(stamp.ms, |kept| kept.max(stamp.ms)), ..stamp })
+            let Some(retention_ms) = input.rules.retention_ms else { return Ok(stamp) };
+            let has_expired = stamp.ms.saturating_add_unsigned(retention_ms) < now_ms;
+            if !input.keeps_new || !has_expired {
+                return Ok(stamp);
+            }
+            // Make the segment expire `NEW_RECORDS_MS` after its last write instead, unless the file's time is in the
+            // future.
+            let written_ms = segment.modified_ms()?;
+            if written_ms > now_ms.saturating_add(1_000) {
+                return Ok(stamp);
+            }
+            let stamp_for_grace_ms =
+                written_ms.saturating_sub_unsigned(retention_ms.saturating_sub(NEW_RECORDS_MS));
+            Ok(Stamp { ms: stamp_for_grace_ms.max(stamp.ms), ..stamp })
         })
+    }
+
+    /// Decides about the oldest segments, up to and including the first one that stays.
+    pub(in crate::log) fn decide_up_to_first_kept(
+        &self,
+        input: &RetentionInput,
+    ) -> Result<Vec<SegmentDecision>> {
+        let all = false;
+        self.decide(input, all)
     }
 
     /// Plans what retention removes now. Returns `None` if there is nothing to remove.
@@ -158,15 +176,16 @@ impl<'l> Retention<'l> {
         self.log.check_writable()?;
         span!("retain", topic = %self.log.topic, partition = self.log.partition);
         let segments_to_remove =
-            self.decide(input, false)?.iter().take_while(|decisions| decisions.fate.goes()).count();
+            self.decide_up_to_first_kept(input)?.iter().take_while(|decision| decision.fate.goes()).count();
         // The new start is the base of the first segment that stays.
         let to = match (input.views.get(segments_to_remove), input.views.last()) {
             _ if segments_to_remove == 0 => return Ok(None),
-            (Some(stays), _) => stays.base,
+            (Some(first_kept), _) => first_kept.base,
             (None, Some(active)) => {
                 // The active segment goes too. It is closed first, unless something was appended meanwhile.
-                let is_all = |end: Offset| end == active.end && self.log.high_watermark() >= end;
-                if self.log.roll_active_if(is_all)? { active.end } else { active.base }
+                let is_unchanged_and_committed =
+                    |end: Offset| end == active.end && self.log.high_watermark() >= end;
+                if self.log.roll_active_if(is_unchanged_and_committed)? { active.end } else { active.base }
             }
             (None, None) => return Ok(None),
         };
@@ -189,7 +208,7 @@ impl<'l> Retention<'l> {
         let is_at_end = to == self.log.log_end();
         let synced_below = self.sync_closed()?;
         // The base of the segment that contains `to`, unless `to` is that base itself.
-        let base = self.log.segments.of(to).map(|chosen| chosen.segment.base()).filter(|base| *base < to);
+        let base = self.log.segments.of(to).map(|located| located.segment.base()).filter(|base| *base < to);
         let is_inside = self.log.is_created_here && base.is_some() && base == self.log.segments.first_base();
         Ok(LogStartMove { to, records_end, synced_below, is_inside, is_at_end, held_at: None })
     }
@@ -282,9 +301,9 @@ impl<'l> Retention<'l> {
         if !self.log.has_automatic_sizes(&self.log.config()) {
             return Ok(());
         }
-        let is_needed = before == self.log.log_end() && self.is_space_needed();
+        let must_free_all = before == self.log.log_end() && self.is_space_needed();
         let roll =
-            || self.log.roll_active_if(|end| is_needed && end == before || self.is_worth_closing(before));
+            || self.log.roll_active_if(|end| must_free_all && end == before || self.is_worth_closing(before));
         match self.log.env.reserve.write(Purpose::Commit, roll) {
             // Deleting must work on a full disk.
             Err(error) if error.is_full() => Ok(()),
@@ -297,7 +316,8 @@ impl<'l> Retention<'l> {
     fn sync_closed(&self) -> Result<Offset> {
         let lead = self.log.lead_until(None).ok_or(ErrorKind::Closed)?;
         // As with every commit, written data is either covered by this sync or still waits for its own.
-        let (active, ..) = self.log.sync(self.log.config().durability == Durability::Disk)?;
+        let is_on_disk = self.log.config().durability == Durability::Disk;
+        let (active, ..) = self.log.sync(if is_on_disk { SyncScope::All } else { SyncScope::Sealed })?;
         drop(lead);
         self.log.close_late_index();
         match active.sync_name() {
@@ -340,8 +360,8 @@ impl<'l> Retention<'l> {
             // The topic has become append-only since the move was planned.
             self.check_deletable()?;
         }
-        let last_going = self.segments_to_remove(plan).last().map(|last| last.base());
-        if let Some(first) = last_going.and_then(|last| self.log.segments.next_base(last)) {
+        let last_removed_base = self.segments_to_remove(plan).last().map(|last| last.base());
+        if let Some(first) = last_removed_base.and_then(|last| self.log.segments.next_base(last)) {
             self.log.producers.keep(first)?;
         }
         if plan.is_inside && plan.is_at_end {
@@ -354,7 +374,7 @@ impl<'l> Retention<'l> {
         }
         self.log.ends.written_start.fetch_max(plan.to, Ordering::AcqRel);
         let begins_segment = !plan.is_inside
-            && self.log.segments.of(plan.to).is_some_and(|chosen| chosen.segment.base() == plan.to);
+            && self.log.segments.of(plan.to).is_some_and(|located| located.segment.base() == plan.to);
         // `logstead-start` is needed for a start inside a segment, and to record that the last deleted offsets had no
         // records.
         if !begins_segment || plan.records_end < plan.to {
@@ -381,7 +401,8 @@ impl<'l> Retention<'l> {
     /// next write of the offset files.
     pub(crate) fn update_epochs(&self) -> Result<()> {
         if self.log.epochs_are_due.load(Ordering::SeqCst) {
-            match self.log.lock_file_names(false) {
+            let waits_for_lock = false;
+            match self.log.lock_file_names(waits_for_lock) {
                 Ok(Some(_names)) => self.write_epochs()?,
                 Ok(None) => self.log.env.ask_for_offset_files(),
                 // The next open of the log writes them.
@@ -416,20 +437,20 @@ impl<'l> Retention<'l> {
         &self,
         LogStartMove { to, records_end, held_at, is_inside, .. }: LogStartMove,
     ) {
-        let before = self.log.ends.log_start.fetch_max(to, Ordering::AcqRel);
+        let old_start = self.log.ends.log_start.fetch_max(to, Ordering::AcqRel);
         let failures = &self.log.env.failures;
         let log = &self.log.core;
         failures.end_damage_before(log.topic(), log.partition, to);
         if let Some(held_at) = held_at
-            && held_at.max(before) < records_end
+            && held_at.max(old_start) < records_end
         {
-            let unread = held_at.max(before)..records_end;
+            let unread = held_at.max(old_start)..records_end;
             failures.warn(format_args!(
                 "{log}: the offsets {unread:?} were deleted unread, at the limit of the hold"
             ));
         }
         // Count the deleted offsets. Their bytes are counted when the segments are removed.
-        self.log.counters.deleted.add(u64::try_from(to - before).unwrap_or(0), 0);
+        self.log.counters.deleted.add(u64::try_from(to - old_start).unwrap_or(0), 0);
         // For a start inside a segment, the leader epochs were not written yet.
         self.log.epochs_are_due.fetch_or(is_inside, Ordering::SeqCst);
         // There is nothing to recover below the start.
@@ -473,9 +494,10 @@ impl<'l> Retention<'l> {
     fn remove_segment(&self, base: Offset, bytes: u64, delay: Duration) -> Result<()> {
         let names = name::files_of(base).to_vec();
         self.log.producers.forget_snapshot(base);
-        let (left, result) = if delay.is_zero() { self.unlink(names) } else { self.mark_deleted(names) };
+        let (files_to_remove_later, result) =
+            if delay.is_zero() { self.unlink(names) } else { self.mark_deleted(names) };
         let pause = if delay.is_zero() { RETRY } else { delay };
-        self.schedule_delete(left, bytes, pause);
+        self.schedule_delete(files_to_remove_later, bytes, pause);
         result
     }
 
@@ -503,17 +525,17 @@ impl<'l> Retention<'l> {
     /// Removes files. Returns those that are left, and the first error.
     fn unlink(&self, names: Vec<String>) -> (Vec<String>, Result<()>) {
         let mut result = Ok(());
-        let mut left = Vec::new();
+        let mut unremoved = Vec::new();
         for name in names {
             match self.log.env.storage.remove_file(&self.log.dir.join(&name)) {
                 Err(error) if !error.is_not_found() => {
                     result = result.and(Err(error));
-                    left.push(name);
+                    unremoved.push(name);
                 }
                 _ => {}
             }
         }
-        (left, result)
+        (unremoved, result)
     }
 
     /// Renames files to mark them as deleted. Returns all that must be removed later, and the first error.

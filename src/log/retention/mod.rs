@@ -197,47 +197,46 @@ pub(crate) fn decide(
     all: bool,
     mut stamp: impl FnMut(usize) -> Result<Stamp>,
 ) -> Result<Vec<SegmentDecision>> {
-    // `total` is the size of the segments that are not deleted so far, and `older` the base of the first that stays.
-    let mut total: u64 = segments.iter().map(|segment| segment.bytes).sum();
+    let mut remaining_bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
     let mut decisions = Vec::new();
-    let mut older: Option<Offset> = None;
+    let mut first_kept_base: Option<Offset> = None;
     // The time by which all earlier segments will be deleted, or `None` if that is not known.
-    let mut free_at = Some(i64::MIN);
-    for (i, segment) in segments.iter().enumerate() {
-        let is_last = i + 1 == segments.len();
-        let mut one = decide_one(rules, segment, is_last, total, || stamp(i))?;
-        match older {
-            Some(base) if one.fate.goes() => one.fate = RetentionDecision::BehindOlder { base },
-            None if one.fate.goes() => total -= segment.bytes,
-            None => older = Some(segment.base),
+    let mut earlier_deleted_at_ms = Some(i64::MIN);
+    for (index, segment) in segments.iter().enumerate() {
+        let is_last = index + 1 == segments.len();
+        let mut decision = decide_one(rules, segment, is_last, remaining_bytes, || stamp(index))?;
+        match first_kept_base {
+            Some(base) if decision.fate.goes() => decision.fate = RetentionDecision::BehindOlder { base },
+            None if decision.fate.goes() => remaining_bytes -= segment.bytes,
+            None => first_kept_base = Some(segment.base),
             Some(_) => {}
         }
-        // A segment cannot go before the older ones, so its time of deletion is the later of its own and theirs. One
-        // that only waits for them has no time of its own.
-        let own_until_ms = if matches!(one.fate, RetentionDecision::BehindOlder { .. }) {
-            Some(i64::MIN)
-        } else {
-            one.until_ms
-        };
-        if older.is_some() {
-            one.until_ms = free_at.zip(own_until_ms).map(|(free, own_until_ms)| free.max(own_until_ms));
-            free_at = one.until_ms;
+        if first_kept_base.is_some() {
+            // A segment cannot go before the older ones, so its time of deletion is the later of its own and theirs.
+            // One that only waits for them has no time of its own.
+            let only_waits = matches!(decision.fate, RetentionDecision::BehindOlder { .. });
+            decision.until_ms = match (earlier_deleted_at_ms, decision.until_ms) {
+                (earlier_ms, _) if only_waits => earlier_ms,
+                (Some(earlier_ms), Some(own_ms)) => Some(earlier_ms.max(own_ms)),
+                _ => None,
+            };
+            earlier_deleted_at_ms = decision.until_ms;
         }
-        decisions.push(one);
-        if older.is_some() && !all {
+        decisions.push(decision);
+        if first_kept_base.is_some() && !all {
             break;
         }
     }
     Ok(decisions)
 }
 
-/// Decides about one segment, regardless of the older ones. `total` is the size of this segment and all later ones.
-/// `stamp` is only called if the age matters.
+/// Decides about one segment, regardless of the older ones. `remaining_bytes` is the size of this segment and all later
+/// ones. `stamp` is only called if the age matters.
 fn decide_one(
     rules: &RetentionRules,
     segment: &SegmentView,
     is_last: bool,
-    total: u64,
+    remaining_bytes: u64,
     stamp: impl FnOnce() -> Result<Stamp>,
 ) -> Result<SegmentDecision> {
     let untimed = |fate| Ok(SegmentDecision { fate, stamp: None, until_ms: None });
@@ -254,26 +253,25 @@ fn decide_one(
         return untimed(RetentionDecision::NotDeleted);
     }
     // Returns true if at least `limit` bytes remain without this segment.
-    let leaves_at_least = |limit: u64| total.checked_sub(limit).is_some_and(|over| over >= segment.bytes);
+    let leaves_at_least =
+        |limit: u64| remaining_bytes.checked_sub(limit).is_some_and(|over| over >= segment.bytes);
     let over_bytes = rules.retention_bytes.is_some_and(leaves_at_least);
     let is_released = segment.end <= rules.released;
     // A hold matters only if its group has not read the segment to its end.
     let held = rules.held.as_ref().filter(|held| held.position < segment.end);
-    let stamp = match rules.retention_ms.or(held.and_then(|held| held.max_ms)) {
-        Some(_) => Some(stamp()?),
-        None => None,
-    };
-    // `ends(ms)` is the time at which the segment becomes `ms` old.
-    let ends = |ms: u64| stamp.map(|stamp| stamp.ms.saturating_add_unsigned(ms));
+    let does_age_matter = rules.retention_ms.is_some() || held.is_some_and(|held| held.max_ms.is_some());
+    let stamp = if does_age_matter { Some(stamp()?) } else { None };
+    let time_at_age = |ms: u64| stamp.map(|stamp| stamp.ms.saturating_add_unsigned(ms));
     let is_past = |end: Option<i64>| end.is_some_and(|end| rules.now_ms > end);
-    let expires_at = rules.retention_ms.and_then(ends);
+    let expires_at = rules.retention_ms.and_then(time_at_age);
     let timed = |fate, until_ms: Option<i64>| {
         // It is deleted after that time, not at that time.
         Ok(SegmentDecision { fate, stamp, until_ms: until_ms.map(|end| end.saturating_add(1)) })
     };
-    // Until when a group holds the segment: `None` if none does, and `Some(None)` if the hold has no time limit.
+    // A hold keeps nothing beyond its size limit.
     let held = held.filter(|held| !held.max_bytes.is_some_and(leaves_at_least));
-    let held_until = held.map(|held| held.max_ms.and_then(ends));
+    // `None` if there is no hold, or it has no time limit.
+    let hold_ends_at = held.and_then(|held| held.max_ms).and_then(time_at_age);
     // Neither its age, nor the size limit, nor a release lets it go yet. It stays until both it and its hold have
     // expired.
     if let Some(expires_at) = expires_at
@@ -281,10 +279,11 @@ fn decide_one(
         && !is_released
         && !is_past(Some(expires_at))
     {
-        return timed(
-            RetentionDecision::Young,
-            held_until.map_or(Some(expires_at), |end| end.map(|end| end.max(expires_at))),
-        );
+        let until_ms = match held {
+            Some(_) => hold_ends_at.map(|hold_ends_at| hold_ends_at.max(expires_at)),
+            None => Some(expires_at),
+        };
+        return timed(RetentionDecision::Young, until_ms);
     }
     // Find the limit that deletes the segment. A hold that has not expired overrides it.
     let why = match rules.retention_bytes {
@@ -295,9 +294,9 @@ fn decide_one(
         None => return untimed(RetentionDecision::Unlimited),
     };
     match held {
-        Some(held) if !is_past(held_until.flatten()) => {
+        Some(held) if !is_past(hold_ends_at) => {
             let fate = RetentionDecision::Held { group: held.group.clone(), position: held.position };
-            timed(fate, held_until.flatten())
+            timed(fate, hold_ends_at)
         }
         _ => timed(why, None),
     }

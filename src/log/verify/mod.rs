@@ -64,7 +64,7 @@ struct Verifying<'v> {
     report: &'v mut VerifyReport,
     marks: Marks,
     /// The committed end, if the scan has to stop there.
-    slot: Option<Committed>,
+    committed_end: Option<Committed>,
     /// What was compacted, and what is being exchanged.
     cleaned: Cleaned,
     /// Everything below this offset is committed.
@@ -153,39 +153,39 @@ fn verify_files(
     report: &mut VerifyReport,
 ) -> Result<()> {
     let logs = marks.live_logs().to_vec();
-    let first = logs.first().map_or(0, |log| log.0);
+    let first_base = logs.first().map_or(0, |(base, _)| *base);
     let cleaned = marks.cleaned;
     let proven = marks.proven_end.unwrap_or(0);
     // A topic that was a `Disk` one before still has the committed end of that time. After a crash it may be
     // older than the checkpoint, which is synced, or than a compaction.
-    let is_current = |slot: &Committed| {
+    let is_current = |committed_end: &Committed| {
         claims.unsynced_window.is_some()
-            && slot.end_offset >= proven.max(cleaned.needed_to)
-            && is_of_these_bytes(*slot, cleaned, &logs)
+            && committed_end.end_offset >= proven.max(cleaned.needed_to)
+            && is_of_these_bytes(*committed_end, cleaned, &logs)
     };
-    let slot = marks.committed.filter(is_current);
+    let committed_end = marks.committed.filter(is_current);
     let mut verifying = Verifying {
         storage,
         dir,
         claims,
         report,
         marks,
-        slot,
+        committed_end,
         cleaned,
         proven,
-        expected: Some(first),
-        floor: first,
+        expected: Some(first_base),
+        floor: first_base,
         transactions: Some(Transactions::default()),
     };
     verifying.report.partitions += 1;
-    verifying.listing()?;
+    verifying.verify_listing()?;
     if let (Some(stop), Some(&(base, len))) = (verifying.marks.stop, logs.last())
         && let Some((position, why)) = stop.compare(base, len, verifying.open(base)?.as_ref())?
     {
         verifying.report.damage(&dir.join(name::log(base)), position, why);
     }
-    verifying.segments(logs)?;
-    verifying.contradictions()
+    verifying.verify_segments(logs)?;
+    verifying.report_contradictions()
 }
 
 /// How often a directory is listed again while a writer exchanges segments in it.
@@ -200,15 +200,16 @@ fn missing_start(dir: &Path, marks: &Marks) -> Option<(PathBuf, String)> {
     Some((dir.join(name::log(lost.end)), format!("offsets {lost:?} before it are missing")))
 }
 
-/// Returns true if the position in `slot` refers to the current files. A compaction may have replaced its
+/// Returns true if the position in `committed_end` refers to the current files. A compaction may have replaced its
 /// segment; then all of the new one is committed. The last segment is never compacted.
-fn is_of_these_bytes(slot: Committed, cleaned: Cleaned, logs: &[(Offset, u64)]) -> bool {
-    slot.segment_base >= cleaned.sparse_below || logs.last().is_some_and(|last| last.0 == slot.segment_base)
+fn is_of_these_bytes(committed_end: Committed, cleaned: Cleaned, logs: &[(Offset, u64)]) -> bool {
+    committed_end.segment_base >= cleaned.sparse_below
+        || logs.last().is_some_and(|last| last.0 == committed_end.segment_base)
 }
 
 impl Verifying<'_> {
     /// Checks that the segments are files, and that the log starts with the first one.
-    fn listing(&mut self) -> Result<()> {
+    fn verify_listing(&mut self) -> Result<()> {
         for entry in self.marks.entries.iter().filter(|entry| entry.kind != EntryKind::File) {
             if let Some(SegmentFile::Log(_)) = SegmentFile::parse(&entry.name) {
                 self.report.damage(&self.dir.join(&entry.name), 0, "it is not a regular file");
@@ -221,9 +222,9 @@ impl Verifying<'_> {
             if missing.is_none() || !is_moving {
                 break;
             }
-            let again = self.read_marks()?;
-            missing = missing_start(self.dir, &again);
-            is_moving = again.is_moving;
+            let new_marks = self.read_marks()?;
+            missing = missing_start(self.dir, &new_marks);
+            is_moving = new_marks.is_moving;
         }
         if let Some((path, why)) = missing {
             self.report.damage(&path, 0, why);
@@ -232,19 +233,19 @@ impl Verifying<'_> {
     }
 
     /// Reports the marks that contradict the others, and the segments that have lost their `.log`.
-    fn contradictions(&mut self) -> Result<()> {
+    fn report_contradictions(&mut self) -> Result<()> {
         let lost = self.marks.lost_logs();
         if lost.is_empty() && self.marks.wrong.is_empty() {
             return Ok(());
         }
         // A writer changes one file after the other, so only a contradiction that stays is damage.
-        let again = self.read_marks()?;
-        if again.cleaned.swap.is_none() {
-            for base in again.lost_logs().iter().filter(|base| lost.contains(*base)) {
+        let new_marks = self.read_marks()?;
+        if new_marks.cleaned.swap.is_none() {
+            for base in new_marks.lost_logs().iter().filter(|base| lost.contains(*base)) {
                 self.report.damage(&self.dir.join(name::log(*base)), 0, WITHOUT_LOG);
             }
         }
-        for wrong in again.wrong.into_iter().filter(|wrong| self.marks.wrong.contains(wrong)) {
+        for wrong in new_marks.wrong.into_iter().filter(|wrong| self.marks.wrong.contains(wrong)) {
             self.report.damage(&wrong.file, 0, wrong.why);
         }
         Ok(())
@@ -256,26 +257,22 @@ impl Verifying<'_> {
 
     /// Verifies the segments in order, up to the end of the committed log. Adapts to segments that a writer deletes or
     /// compacts meanwhile, and withdraws findings that such a change has caused.
-    fn segments(&mut self, mut logs: Vec<(Offset, u64)>) -> Result<()> {
-        // `next` is an index into `logs`. `sparse_before` says that the previous segment may have gaps.
-        let mut next = 0;
-        let mut sparse_before = false;
-        while let Some(&(base, len)) = logs.get(next) {
-            let later = logs.get(next + 1..).unwrap_or_default();
-            let segment = ListedSegment {
-                base,
-                len,
-                next_base: later.first().map(|next| next.0),
-                contiguous: false,
-                later,
-            };
-            next += 1;
-            if let Some(slot) = self.slot.filter(|slot| !self.claims.hints.clean && slot.segment_base < base)
+    fn verify_segments(&mut self, mut logs: Vec<(Offset, u64)>) -> Result<()> {
+        let mut next_index = 0;
+        let mut previous_may_have_gaps = false;
+        while let Some(&(base, len)) = logs.get(next_index) {
+            let later = logs.get(next_index + 1..).unwrap_or_default();
+            let next_base = later.first().map(|(next_base, _)| *next_base);
+            let segment = ListedSegment { base, len, next_base, contiguous: false, later };
+            next_index += 1;
+            if !self.claims.hints.clean
+                && let Some(committed_end) = self.committed_end
+                && committed_end.segment_base < base
             {
                 // This segment is newer than the committed end, so nothing in it is committed.
                 // If the batches have reached the committed end, nothing more is expected. Otherwise the lack is
                 // reported below.
-                self.expected = self.expected.filter(|expected| *expected != slot.end_offset);
+                self.expected = self.expected.filter(|expected| *expected != committed_end.end_offset);
                 self.report.uncommitted_bytes += len;
                 continue;
             }
@@ -283,11 +280,13 @@ impl Verifying<'_> {
             if compact::readable(self.storage, self.dir)? != self.cleaned {
                 // A compaction has replaced these segments, so the current ones are read instead.
                 let marks = self.read_marks()?;
-                self.slot = self.slot.filter(|slot| is_of_these_bytes(*slot, marks.cleaned, &logs));
+                self.committed_end = self
+                    .committed_end
+                    .filter(|committed_end| is_of_these_bytes(*committed_end, marks.cleaned, &logs));
                 self.cleaned = marks.cleaned;
                 logs = marks.logs;
-                next = logs.partition_point(|(other, _)| *other < base.max(self.floor));
-                self.restart_at(logs.get(next).map(|next| next.0));
+                next_index = logs.partition_point(|(listed_base, _)| *listed_base < base.max(self.floor));
+                self.restart_at(logs.get(next_index).map(|(next_base, _)| *next_base));
                 continue;
             }
             let file = match file {
@@ -308,27 +307,27 @@ impl Verifying<'_> {
             let contiguous = self.claims.hints.is_created_here
                 && (base >= self.cleaned.sparse_below || self.was_skipped(base, len)?);
             let segment = ListedSegment { len, contiguous, ..segment };
-            if contiguous && sparse_before {
+            if contiguous && previous_may_have_gaps {
                 self.check_compacted_end(base)?;
                 // Compaction may have removed what was before this segment.
                 self.expected = self.expected.map(|expected| expected.max(base));
             }
-            sparse_before = !contiguous;
+            previous_may_have_gaps = !contiguous;
             if base < self.cleaned.sparse_below {
                 // The first records of a transaction may be gone, and only the index says where it began.
                 self.transactions = None;
             }
             // Verify the segment. Its findings are withdrawn if a writer has deleted or replaced it meanwhile.
-            let findings = self.report.findings();
+            let earlier_findings = self.report.findings();
             let log_continues =
-                self.segment(segment, &file)? && !self.ends_before_gap(segment, file.as_ref())?;
-            if self.report.findings() != findings && self.is_superseded(base, file.as_ref())? {
-                self.report.withdraw_since(findings);
+                self.verify_segment(segment, &file)? && !self.ends_before_gap(segment, file.as_ref())?;
+            if self.report.findings() != earlier_findings && self.is_superseded(base, file.as_ref())? {
+                self.report.withdraw_since(earlier_findings);
                 self.restart_at(segment.next_base);
                 continue;
             }
             if !log_continues {
-                self.report.uncommitted_bytes += later.iter().map(|later| later.1).sum::<u64>();
+                self.report.uncommitted_bytes += later.iter().map(|(_, len)| len).sum::<u64>();
                 return Ok(());
             }
             self.check_next_base(segment);
@@ -339,16 +338,16 @@ impl Verifying<'_> {
 
     /// Opens the `.log` of a segment, which has a temporary name during an exchange.
     fn open(&self, base: Offset) -> Result<Arc<dyn File>> {
-        let own = self.storage.open(&self.dir.join(name::log(base)), Open::Read);
+        let under_regular_name = self.storage.open(&self.dir.join(name::log(base)), Open::Read);
         match self.cleaned.swap {
             Some(swap) if swap.base == base => {
-                let moving = self.dir.join(name::log(base) + compact::SWAP);
-                match self.storage.open(&moving, Open::Read) {
-                    Err(error) if error.is_not_found() => own,
+                let swap_path = self.dir.join(name::log(base) + compact::SWAP);
+                match self.storage.open(&swap_path, Open::Read) {
+                    Err(error) if error.is_not_found() => under_regular_name,
                     file => file,
                 }
             }
-            _ => own,
+            _ => under_regular_name,
         }
     }
 
@@ -408,9 +407,10 @@ impl Verifying<'_> {
     /// Returns true if a recovery ends the log with this segment, because a power cut has taken its last records.
     fn ends_before_gap(&self, segment: ListedSegment<'_>, file: &dyn File) -> Result<bool> {
         // The batches end before the next segment begins, at an offset that is not proven to be synced.
-        let is_unsynced_gap = |(next, expected)| (self.proven..next).contains(&expected);
+        let (Some(next_base), Some(expected)) = (segment.next_base, self.expected) else { return Ok(false) };
+        let has_unsynced_gap = (self.proven..next_base).contains(&expected);
         Ok(segment.contiguous
-            && segment.next_base.zip(self.expected).is_some_and(is_unsynced_gap)
+            && has_unsynced_gap
             && self.may_have_gaps()
             && self.is_residue(segment, file, segment.len..segment.len)?)
     }
@@ -438,11 +438,10 @@ impl Verifying<'_> {
 
     /// Reports committed offsets that are missing at the end of the log.
     fn check_committed_end(&mut self, logs: &[(Offset, u64)]) {
-        let Some(expected) =
-            self.expected.filter(|expected| self.claims.hints.is_created_here && *expected < self.proven)
-        else {
+        let Some(expected) = self.expected else { return };
+        if !self.claims.hints.is_created_here || expected >= self.proven {
             return;
-        };
+        }
         let (file, position) = match logs.last() {
             Some(&(base, len)) => (self.dir.join(name::log(base)), len),
             None => (self.dir.to_owned(), 0),
@@ -461,59 +460,65 @@ impl Verifying<'_> {
     }
 
     /// Verifies a segment. Returns `false` if the committed log ends in it.
-    fn segment(&mut self, segment: ListedSegment<'_>, file: &Arc<dyn File>) -> Result<bool> {
+    fn verify_segment(&mut self, segment: ListedSegment<'_>, file: &Arc<dyn File>) -> Result<bool> {
         let path = self.dir.join(name::log(segment.base));
-        let mut pass = ReadOnce::begin(file.as_ref(), 0..segment.len);
+        let mut read_once = ReadOnce::begin(file.as_ref(), 0..segment.len);
         // This reads the bytes from the device, not from the cache.
         file.drop_cache()?;
         self.report.segments += 1;
-        // After a crash or beside a writer, the segment with the committed end (`slot`) is verified only up to that
-        // end.
-        let slot = self.slot.filter(|slot| !self.claims.hints.clean && slot.segment_base == segment.base);
-        let end = slot.map_or(segment.len, |slot| u64::from(slot.position).min(segment.len));
+        // After a crash or beside a writer, the segment with the committed end is verified only up to that end.
+        let committed_end = match self.committed_end {
+            Some(end) if !self.claims.hints.clean && end.segment_base == segment.base => Some(end),
+            _ => None,
+        };
+        let end = committed_end
+            .map_or(segment.len, |committed_end| u64::from(committed_end.position).min(segment.len));
         self.report.uncommitted_bytes += segment.len - end;
-        let mut indexes = self.indexes(segment)?;
+        let mut indexes = self.open_indexes(segment)?;
         let mut disagreements: Vec<Disagreement> = Vec::new();
         let mut batches = self.batches(segment, file.as_ref(), end)?;
         loop {
-            pass.reach(batches.position());
-            let found = match batches.next() {
+            read_once.reach(batches.position());
+            let scanned = match batches.next() {
                 Err(error) if matches!(error.kind(), ErrorKind::Io { .. }) => {
                     self.report.damage(&path, batches.position(), error.to_string());
                     self.restart_at(segment.next_base);
                     return Ok(true);
                 }
-                found => found?,
+                scanned => scanned?,
             };
-            let (position, why) = match found {
+            let (position, why) = match scanned {
                 BatchOrDamage::End => {
                     // The rest is preallocated zeros.
                     self.report.uncommitted_bytes += end.saturating_sub(batches.position());
                     break;
                 }
                 BatchOrDamage::Batch { position, header } => {
-                    match self.batch(&path, position, &header, &mut batches)? {
+                    match self.verify_batch(&path, position, &header, &mut batches)? {
                         Ok(()) => {
                             if let Some(indexes) = &mut indexes {
                                 indexes.batch(position, &header, &mut disagreements);
                             }
                         }
                         Err(why) => {
-                            (indexes, self.transactions) = (None, None);
+                            indexes = None;
+                            self.transactions = None;
                             self.report.damage(&path, position, why.to_string());
                         }
                     }
-                    (self.floor, self.expected) = (header.next_offset(), Some(header.next_offset()));
+                    self.floor = header.next_offset();
+                    self.expected = Some(header.next_offset());
                     continue;
                 }
                 BatchOrDamage::Damage { position, why } => (position, why),
             };
             // After damage, the rest of the indexes and the transactions cannot be compared.
-            (indexes, self.transactions) = (None, None);
+            indexes = None;
+            self.transactions = None;
             // Invalid bytes are no damage if they were never committed, the log can end here, and a crash can have left
             // them.
             let is_committed = self.claims.hints.clean
-                || slot.is_some()
+                || committed_end.is_some()
                 || self.was_exchanged(segment.base)
                 || self.expected.is_none_or(|next| next < self.proven);
             let can_end_here = !segment.has_later_data() || self.may_have_gaps();
@@ -537,21 +542,21 @@ impl Verifying<'_> {
         for (file, position, why) in disagreements {
             self.report.damage(&file, position, why);
         }
-        if slot.is_some() {
+        if committed_end.is_some() {
             self.check_committed_end(&[(segment.base, end)]);
         }
-        Ok(slot.is_none())
+        Ok(committed_end.is_none())
     }
 
     /// Returns true if a crash or an unfinished write can have left these bytes, which begin with an invalid one.
     fn is_residue(&self, segment: ListedSegment<'_>, file: &dyn File, bad: Range<u64>) -> Result<bool> {
         let expected = self.expected.unwrap_or(self.floor);
         let here = last_valid(self.scan(segment.base, file, bad.clone()), segment.base, expected)?;
-        let behind = distance_to_last_valid(bad.clone(), here, segment.later, |base, len| {
+        let distance_to_valid = distance_to_last_valid(bad.clone(), here, segment.later, |base, len| {
             self.last_valid_in(base, len)
         })?;
         let window = crash_window(self.storage, self.claims.unsynced_window, file, bad, expected)?;
-        Ok(classify(expected, self.proven, behind, window) == Verdict::Residue)
+        Ok(classify(expected, self.proven, distance_to_valid, window) == Verdict::Residue)
     }
 
     fn last_valid_in(&self, base: Offset, len: u64) -> Result<Option<ValidBatches>> {
@@ -577,23 +582,28 @@ impl Verifying<'_> {
     ) -> Result<Batches<'f>> {
         // The offset at which the segment must end is the base of the next one, or else the committed end or that of
         // the clean stop.
-        let slot_end =
-            self.slot.filter(|slot| slot.segment_base == segment.base && u64::from(slot.position) == end);
+        let committed_end_here = self.committed_end.filter(|committed_end| {
+            committed_end.segment_base == segment.base && u64::from(committed_end.position) == end
+        });
         let is_last_at_stop = self.claims.hints.clean && segment.next_base.is_none();
         let at_stop = is_last_at_stop.then_some(self.proven);
         let range = OffsetRange {
             base: segment.base,
             contiguous: segment.contiguous,
             next_base: segment.next_base,
-            end: segment.next_base.or(slot_end.map(|slot| slot.end_offset)).or(at_stop),
+            end: segment
+                .next_base
+                .or(committed_end_here.map(|committed_end| committed_end.end_offset))
+                .or(at_stop),
         };
         let digest_check =
             self.digest(segment)?.map(|digest_check| -> BatchCheck<'f> { Box::new(digest_check) });
         let scan = self.scan(segment.base, file, 0..end).reading_ahead();
         let floor = self.floor.max(segment.base);
         // The offset that the first batch is expected to have. If it is unknown, `floor` is only a lower bound.
-        let first = self.expected.filter(|expected| !segment.contiguous || *expected >= segment.base);
-        Ok(Batches::new(scan, range, digest_check, first.unwrap_or(floor), first.is_some()))
+        let first_expected =
+            self.expected.filter(|expected| !segment.contiguous || *expected >= segment.base);
+        Ok(Batches::new(scan, range, digest_check, first_expected.unwrap_or(floor), first_expected.is_some()))
     }
 
     /// Returns the check for the headers of a segment that was compacted. A damaged digest is reported.
@@ -613,10 +623,10 @@ impl Verifying<'_> {
 
     /// Opens the indexes of a segment for comparison with its batches. Returns `None` if they may still be incomplete,
     /// or the segment is being exchanged.
-    fn indexes(&mut self, segment: ListedSegment<'_>) -> Result<Option<IndexCheck>> {
+    fn open_indexes(&mut self, segment: ListedSegment<'_>) -> Result<Option<IndexCheck>> {
         let end = segment.next_base.unwrap_or(Offset::MAX);
         // Only the segment just before the one with the committed end can have deferred indexes.
-        let is_far_behind = self.slot.is_some_and(|slot| end < slot.segment_base);
+        let is_far_behind = self.committed_end.is_some_and(|committed_end| end < committed_end.segment_base);
         let is_complete = self.claims.hints.has_durable_indexes(end) || is_far_behind;
         if !is_complete || self.is_being_exchanged(segment.base) {
             return Ok(None);
@@ -638,7 +648,7 @@ impl Verifying<'_> {
 
     /// Verifies the records and the remaining header fields of a batch whose checksum and offsets are valid. The inner
     /// error says what is wrong.
-    fn batch(
+    fn verify_batch(
         &mut self,
         path: &Path,
         position: u64,

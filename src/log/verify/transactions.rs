@@ -30,7 +30,7 @@ impl Transactions {
     /// Adds a batch whose bytes are valid.
     pub(in crate::log) fn note(&mut self, header: &BatchHeader, batch: &[u8]) {
         let is_marker = header.is_control() && !header.is_legacy();
-        let marker = is_marker.then(|| EndMarker::of(header, batch)).flatten();
+        let marker = if is_marker { EndMarker::of(header, batch) } else { None };
         if marker.is_some_and(|marker| marker.is_abort) {
             self.ended.markers.push((header.producer_id, header.base_offset));
         }
@@ -61,17 +61,17 @@ impl Ended {
             }
             bytes => bytes?.unwrap_or_default(),
         };
-        let sane = txn_index::sane_prefix(&bytes, base);
-        if sane.len() / txn_index::ENTRY_BYTES != bytes.len() / txn_index::ENTRY_BYTES {
-            report(sane.len(), "its entries are invalid or not in ascending order".to_owned());
+        let valid_prefix = txn_index::sane_prefix(&bytes, base);
+        if valid_prefix.len() / txn_index::ENTRY_BYTES != bytes.len() / txn_index::ENTRY_BYTES {
+            report(valid_prefix.len(), "its entries are invalid or not in ascending order".to_owned());
         }
         // Compare in both directions: each entry needs an abort marker, and each aborted transaction an entry.
         let entries: Vec<(i64, Offset)> =
-            txn_index::entries(sane).map(|entry| (entry.producer_id, entry.last_offset)).collect();
-        for (i, (id, offset)) in entries.iter().enumerate() {
+            txn_index::entries(valid_prefix).map(|entry| (entry.producer_id, entry.last_offset)).collect();
+        for (entry_index, (id, offset)) in entries.iter().enumerate() {
             if !self.markers.contains(&(*id, *offset)) {
                 report(
-                    i * txn_index::ENTRY_BYTES,
+                    entry_index * txn_index::ENTRY_BYTES,
                     format!("no transaction of producer {id} was aborted at offset {offset}"),
                 );
             }
@@ -82,7 +82,7 @@ impl Ended {
             if !entries.contains(&(id, offset)) {
                 let why = "is missing, so its records would count as committed";
                 report(
-                    sane.len(),
+                    valid_prefix.len(),
                     format!("the transaction of producer {id} aborted at offset {offset} {why}"),
                 );
             }

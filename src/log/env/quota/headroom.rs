@@ -87,15 +87,14 @@ impl Headroom {
 
     /// Updates the limit from a new measurement of the free space, and returns it.
     pub(super) fn set_free(&self, free_bytes: u64, record_bytes: u64) -> Limit {
-        // `kept_bytes` is the headroom. `end` is the size that the records can reach before they would take a part of
-        // it.
+        // `end` is the size that the records can reach before they would take a part of the headroom.
         let all_bytes = record_bytes.saturating_add(free_bytes);
-        let kept_bytes = self.chosen_bytes.unwrap_or((all_bytes / PARTS).min(BYTES_MAX));
-        let end = all_bytes.saturating_sub(kept_bytes);
+        let headroom_bytes = self.chosen_bytes.unwrap_or((all_bytes / PARTS).min(BYTES_MAX));
+        let end = all_bytes.saturating_sub(headroom_bytes);
         let scale = end.max(record_bytes).min(SCALE_MAX);
 
         let mut last = self.last.lock();
-        *last = Measurement { free_bytes, kept_bytes };
+        *last = Measurement { free_bytes, kept_bytes: headroom_bytes };
         // Bytes that are written into the margin must not move its start up.
         let earlier_start = if self.is_near() { self.margin_start.load(Ordering::Relaxed) } else { u64::MAX };
         let margin_start = end.max(record_bytes.min(earlier_start));
