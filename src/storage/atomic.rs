@@ -86,21 +86,23 @@ pub(crate) fn remove_if_exists(storage: &dyn Storage, path: &Path) -> Result<boo
 /// Fails if `from` ends too early; `path` names it in that error.
 pub(crate) fn copy_range(from: &dyn File, to: &dyn File, range: Range<u64>, path: &Path) -> Result<()> {
     const CHUNK_BYTES: u64 = 128 << 10;
-    let mut at = range.start;
-    let mut chunk =
-        MappedVec::filled(0, usize::try_from(CHUNK_BYTES.min(range.end.saturating_sub(at))).unwrap_or(0));
-    // `pass` evicts the pages that the copy has brought into the cache, up to the position given to `reach`.
-    let mut pass = super::ReadOnce::begin(from, range.clone());
-    while at < range.end {
-        pass.reach(at);
-        let want = usize::try_from(range.end - at).unwrap_or(usize::MAX).min(chunk.len());
-        let chunk = chunk.get_mut(..want).unwrap_or_default();
-        let read = from.read_at(chunk, at)?;
-        if read < want {
+    let mut position = range.start;
+    let mut chunk = MappedVec::filled(
+        0,
+        usize::try_from(CHUNK_BYTES.min(range.end.saturating_sub(position))).unwrap_or(0),
+    );
+    // `evictor` evicts the pages that the copy has brought into the cache, up to the position given to `reach`.
+    let mut evictor = super::ReadOnce::begin(from, range.clone());
+    while position < range.end {
+        evictor.reach(position);
+        let chunk_len = usize::try_from(range.end - position).unwrap_or(usize::MAX).min(chunk.len());
+        let chunk = chunk.get_mut(..chunk_len).unwrap_or_default();
+        let read = from.read_at(chunk, position)?;
+        if read < chunk_len {
             return Err(Error::io(path, "copy", &std::io::ErrorKind::UnexpectedEof.into()));
         }
-        to.write_at(chunk, at)?;
-        at += read as u64;
+        to.write_at(chunk, position)?;
+        position += read as u64;
     }
     Ok(())
 }

@@ -74,7 +74,7 @@ impl<C: Contents> File for C {
         refuse()
     }
 
-    fn map(&self, _there: u64, _len: u64) -> Result<Option<Arc<Map>>> {
+    fn map(&self, _min_file_len: u64, _len: u64) -> Result<Option<Arc<Map>>> {
         Ok(None)
     }
 

@@ -165,20 +165,21 @@ impl Storage for RawDisk {
         let make = || sys::fs::create_dir(dir);
         // The loop repeats if another process removes the directory between its creation and the check.
         loop {
-            let made = match make() {
+            let created = match make() {
                 Err(error) if error.kind() == io::ErrorKind::NotFound && parent(dir) != dir => {
                     self.create_dir(parent(dir))?;
                     make()
                 }
-                made => made,
+                created => created,
             };
-            let checked = match made {
+            let checked = match created {
                 // A new directory gets the owner and mode of the store. An existing path must be a directory.
                 Ok(()) => self.pool.access.give_dir(&absolute(dir)?),
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => check_dir(dir),
                 Err(error) => return Err(Error::io(dir, "create directory", &error)),
             };
-            if !checked.as_ref().is_err_and(Error::is_not_found) {
+            let was_removed_meanwhile = checked.as_ref().is_err_and(Error::is_not_found);
+            if !was_removed_meanwhile {
                 return checked;
             }
         }
@@ -199,7 +200,7 @@ impl Storage for RawDisk {
         let slot = self.pool.open(path, mode)?;
         let file =
             DiskFile { slot, pool: Arc::clone(&self.pool), map: OnceLock::new(), hint_time: HintTime::new() };
-        // ext4 writes a truncated file to the device when it is closed, even if it was empty.
+        // Skip the truncation of an empty file: ext4 flushes every truncated file to the device when it is closed.
         if how == Open::Truncate && file.len()? > 0 {
             file.set_len(0)?;
         }
@@ -277,7 +278,8 @@ impl Storage for RawDisk {
         let guard = Box::new(Guard { lock: Arc::clone(&lock) });
         // Find the owner and the mode of the directory's files, and give them to the lock file. Then register the lock,
         // so that it is checked before each sync and each change of a name.
-        lock.keep_as(self.pool.with_spare(|| self.pool.access.learn(lock.dir()))?)?;
+        let owner_and_mode = self.pool.with_spare(|| self.pool.access.learn(lock.dir()))?;
+        lock.keep_as(owner_and_mode)?;
         self.pool.writer.keep(&lock);
         Ok(guard)
     }
@@ -445,7 +447,9 @@ impl File for DiskFile {
     }
 
     fn map_hint(&self, len: usize) -> Option<HintMap> {
-        self.len().ok().filter(|found| *found >= len as u64)?;
+        if self.len().ok()? < len as u64 {
+            return None;
+        }
         // Half of the maps are left for segments. A map takes at least a page.
         let permit = MapPermit::take(&self.pool.maps, MAPS_MAX / 2, self.slot.id(), 4_096)?;
         self.with("map", |file| Ok(HintMap::new(file, len, permit))).ok()?
@@ -471,18 +475,21 @@ impl File for DiskFile {
         self.pool.writer.check_locks(|| slot.path())?;
         let link_count = slot.with(&self.pool, |file| {
             // Read before the sync: writes that finish during it may not be covered.
-            let covered = slot.writes();
+            let writes_before_sync = slot.writes();
             // Windows syncs through a second, writable handle. If none can be opened, a writable file can use its own.
-            let sync_handle = || {
+            let open_sync_handle = || {
                 sys::fs::handle_for_sync(file, slot.id())
                     .map_err(|error| Error::io(&slot.path(), "open", &error))
             };
-            let sync_handle =
-                if slot.is_writable() { sync_handle().unwrap_or(None) } else { patiently(sync_handle)? };
+            let sync_handle = if slot.is_writable() {
+                open_sync_handle().unwrap_or(None)
+            } else {
+                patiently(open_sync_handle)?
+            };
             // `false`: data and length are enough, as with `fdatasync`.
             sys::fs::sync_once(sync_handle.as_ref().unwrap_or(file), false)
                 .map_err(|error| sync_error(&slot.path(), "sync", &error))?;
-            slot.record_sync(covered);
+            slot.record_sync(writes_before_sync);
             // If the number of links cannot be read, assume that the file still has its name.
             Ok(sys::fs::size_and_names(file).map_or(1, |(_, link_count)| link_count))
         })?;
@@ -590,21 +597,21 @@ fn write_parts(
         for (slice, part) in iov[1..count].iter_mut().zip(&parts[1..]) {
             *slice = IoSlice::new(part);
         }
-        let mut wrote = match write(&iov[..count], position) {
+        let mut bytes_to_advance = match write(&iov[..count], position) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(n) => n,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
         };
-        position += wrote as u64;
+        position += bytes_to_advance as u64;
         // Advance `parts` and `skip` by the bytes that were written.
         while let Some(part) = parts.first() {
-            let rest = part.len() - skip;
-            if wrote < rest {
-                skip += wrote;
+            let unwritten_in_part = part.len() - skip;
+            if bytes_to_advance < unwritten_in_part {
+                skip += bytes_to_advance;
                 break;
             }
-            wrote -= rest;
+            bytes_to_advance -= unwritten_in_part;
             skip = 0;
             parts = &parts[1..];
         }

@@ -63,9 +63,12 @@ impl Ledger {
         let mut ledger = Ledger::default();
         // The next read reports a damaged file.
         let is_read = unless_lost(ledger.read(storage, path))?.flatten().is_some();
-        // Nothing needs a sync if the file is missing or damaged, or has no bytes after its last replacement. If it was
-        // read but `end` is `None`, it ends in an interrupted change, and is synced.
-        if !is_read || ledger.end.is_some() && !ledger.has_changes() {
+        if !is_read {
+            // The file is missing or damaged.
+            return Ok(());
+        }
+        let ends_in_interrupted_change = ledger.end.is_none();
+        if !ends_in_interrupted_change && !ledger.has_changes() {
             return Ok(());
         }
         let file = storage.open(path, Open::Read)?;
@@ -91,8 +94,9 @@ impl Ledger {
         let len = end.len + line.len() as u64;
         // Small files are always replaced. A large one is replaced when its length has doubled, so that the amortized
         // cost of a change stays constant.
-        if end.replaced_len <= ALWAYS_REPLACED_BYTES || len > (2 * end.replaced_len).min(SMALL_FILE_BYTES_MAX)
-        {
+        let is_small = end.replaced_len <= ALWAYS_REPLACED_BYTES;
+        let max_len = (2 * end.replaced_len).min(SMALL_FILE_BYTES_MAX);
+        if is_small || len > max_len {
             return Ok(false);
         }
         // If the file cannot be opened for writing, it can still be replaced.
@@ -141,24 +145,24 @@ fn parse(bytes: &[u8]) -> Result<(String, Option<FileEnd>), &'static str> {
     let mut text = String::new();
     let mut end = FileEnd { replaced_len: 0, len: 0, sum: 0 };
     let mut block_start = 0;
-    let mut at = 0;
+    let mut line_end = 0;
     for line in bytes.split_inclusive(|byte| *byte == b'\n') {
         // The lines of the current block before this one.
-        let lines = bytes.get(block_start..at).unwrap_or_default();
-        at += line.len();
+        let block = bytes.get(block_start..line_end).unwrap_or_default();
+        line_end += line.len();
         let Some(stored_sum) = sum_in(line) else { continue };
-        let sum = add_to_sum(end.sum, lines);
+        let sum = add_to_sum(end.sum, block);
         if stored_sum != sum {
             // Only the last block can be an interrupted change. A wrong checksum before it is damage.
-            if at < bytes.len() {
+            if line_end < bytes.len() {
                 return Err(WRONG);
             }
             break;
         }
-        text.push_str(std::str::from_utf8(lines).map_err(|_| "it is not UTF-8")?);
-        let replaced_len = if block_start == 0 { at as u64 } else { end.replaced_len };
-        end = FileEnd { replaced_len, len: at as u64, sum: add_to_sum(sum, line) };
-        block_start = at;
+        text.push_str(std::str::from_utf8(block).map_err(|_| "it is not UTF-8")?);
+        let replaced_len = if block_start == 0 { line_end as u64 } else { end.replaced_len };
+        end = FileEnd { replaced_len, len: line_end as u64, sum: add_to_sum(sum, line) };
+        block_start = line_end;
     }
     // Not even the first block is valid.
     if block_start == 0 {

@@ -156,18 +156,7 @@ impl DirLock {
             }
             match open_and_lock(&self.path, &held) {
                 Ok(new) => {
-                    // Give the new file its owner, its mode and the holder's name. The lock works without them, so
-                    // errors are ignored. Then let it take the place of the old file.
-                    let access = self.access.get();
-                    let _ = access.map(|access| access.give(&self.path, &new.file, false));
-                    let note = held.get(&self.root).map_or("", |(_, note)| note);
-                    let _ = sys::fs::write_at(&new.file, holder_line(note).as_bytes(), 0);
-                    held.insert(new.id, (self.process, ""));
-                    self.id.0.store(new.id.0, Ordering::Release);
-                    self.id.1.store(new.id.1, Ordering::Release);
-                    let old = std::mem::replace(&mut *self.file.lock(), new);
-                    old.release();
-                    held.remove(&old.id);
+                    self.switch_to(new, &mut held);
                     return Ok(());
                 }
                 // The holder is either another store, which will soon release the file, or a program that keeps it.
@@ -179,6 +168,24 @@ impl DirLock {
             }
         }
         Err(Lost::Taken)
+    }
+
+    /// Makes the locked file `new` the lock file, in this lock and in the process-wide registry `held`, and releases
+    /// the old one.
+    fn switch_to(&self, new: LockFile, held: &mut Held) {
+        // The lock works without the owner, the mode and the holder's name, so errors in setting them are ignored.
+        if let Some(access) = self.access.get() {
+            let _ = access.give(&self.path, &new.file, false);
+        }
+        let note = held.get(&self.root).map_or("", |(_, note)| note);
+        let _ = sys::fs::write_at(&new.file, holder_line(note).as_bytes(), 0);
+        held.insert(new.id, (self.process, ""));
+        let (device, inode) = new.id;
+        self.id.0.store(device, Ordering::Release);
+        self.id.1.store(inode, Ordering::Release);
+        let old = std::mem::replace(&mut *self.file.lock(), new);
+        old.release();
+        held.remove(&old.id);
     }
 }
 
@@ -223,11 +230,15 @@ pub(super) fn may_be_locked(path: &Path) -> bool {
             sys::fs::open(path, OpenMode::Read).and_then(|file| sys::lock::is_locked(&file))
         }
     };
-    // Three things can show a holder: this process has locked the directory, the lock file is locked, or another store
-    // has locked the directory itself. An error other than "not found" counts as locked.
-    info_of_target(parent(path)).map_or_else(is_inconclusive, |root| is_held(&held, root.id))
-        || info_of_name(path).and_then(is_file_locked).unwrap_or_else(is_inconclusive)
-        || Claim::is_taken_by_store(parent(path))
+    // In each test, an error other than "not found" counts as locked.
+    let is_locked_by_this_process =
+        info_of_target(parent(path)).map_or_else(is_inconclusive, |root| is_held(&held, root.id));
+    if is_locked_by_this_process {
+        return true;
+    }
+    let is_lock_file_locked = info_of_name(path).and_then(is_file_locked).unwrap_or_else(is_inconclusive);
+    // The last test finds a store in another process that has locked the directory itself.
+    is_lock_file_locked || Claim::is_taken_by_store(parent(path))
 }
 
 /// Locks the directory of the lock file `path` itself, and the partitions that symbolic links in it lead to. A copy of
@@ -251,9 +262,9 @@ fn lock_directories(path: &Path) -> Result<Vec<Claim>> {
         // Also lock the directory that contains the target, so that it cannot be the root of another store. If it is
         // this store's root, it is locked already.
         let target_parent = parent(&target);
-        if !info_of_target(target_parent)
-            .is_ok_and(|target_parent| info_of_target(root).is_ok_and(|root| root.id == target_parent.id))
-        {
+        let is_target_in_root = info_of_target(target_parent)
+            .is_ok_and(|target_parent| info_of_target(root).is_ok_and(|root| root.id == target_parent.id));
+        if !is_target_in_root {
             let parent_holder = "the store that contains it (replace the link by a copy of the partition)";
             claims.extend(
                 Claim::take(target_parent, DirUse::HoldsLinked).map_err(in_use(&link, parent_holder))?,
@@ -298,19 +309,24 @@ fn open_and_lock(path: &Path, held: &Held) -> Result<LockFile> {
             Ok(now) if now.id == id => {}
             _ => continue,
         }
-        let mut taken = LockFile { file, id };
+        let mut lock_file = LockFile { file, id };
         // The file is also the lock file of another directory.
         if info.links > 1 {
-            taken = unshare_lock_file(path, &taken)?;
+            lock_file = unshare_lock_file(path, &lock_file)?;
         }
-        // The content only names the holder, so errors are ignored: a store must open on a full disk.
-        // Emptying the file first would make ext4 write it to the device when it is closed.
-        let line = holder_line("");
-        let written = sys::fs::write_at(&taken.file, line.as_bytes(), 0).unwrap_or(0);
-        let _ = taken.file.set_len(written as u64);
-        return Ok(taken);
+        write_holder_name(&lock_file.file);
+        return Ok(lock_file);
     }
     Err(locked(path, "a process that replaces it again and again"))
+}
+
+/// Replaces the content of a lock file by the name of this process. The name is only for error messages, so errors are
+/// ignored: a store must open on a full disk.
+fn write_holder_name(file: &File) {
+    let line = holder_line("");
+    // Overwrite, then truncate. Emptying the file first would make ext4 write it to the device when it is closed.
+    let written = sys::fs::write_at(file, line.as_bytes(), 0).unwrap_or(0);
+    let _ = file.set_len(written as u64);
 }
 
 /// Replaces a lock file that is hard-linked with that of another directory, as in a copy made by `cp -al`, by a new

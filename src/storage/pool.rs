@@ -196,8 +196,10 @@ impl Pool {
                 // Another process replaced or removed the file after it was opened, so the name is looked up
                 // again.
                 Err(_) if sys::fs::info_of(&file).is_ok_and(|info| info.links == 0) => {}
-                // `check_file` returns the id of the file and its number of links. Only the id is needed.
-                checked => break (file, checked?.0),
+                checked => {
+                    let (id, _link_count) = checked?;
+                    break (file, id);
+                }
             }
         };
         if matches!(mode, OpenMode::Create | OpenMode::CreateNew) {
@@ -266,8 +268,8 @@ impl Pool {
         let cap = self.cap();
         if descriptors.open.len() >= cap {
             // Evict several at a time, because finding the least recently used ones is slow.
-            let over = descriptors.open.len() + 1 - cap;
-            descriptors.close(over + cap / 16);
+            let excess = descriptors.open.len() + 1 - cap;
+            descriptors.close(excess + cap / 16);
         }
         match open_raw(path, mode) {
             Err(error) if matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. }) => {
@@ -304,32 +306,16 @@ impl Pool {
         }
         // The slots of the replaced file have no path any more.
         descriptors.by_path.remove(to.as_path());
-        // In the sorted map, the paths below `from` directly follow it.
-        let sorted_from =
-            descriptors.by_path.range::<Path, _>((Bound::Included(from.as_path()), Bound::Unbounded));
-        let below = sorted_from.take_while(|(path, _)| path.starts_with(&from));
-        let moved: Vec<Arc<Path>> = below.map(|(path, _)| Arc::clone(path)).collect();
-        for old in moved {
-            let Some(slots) = descriptors.by_path.remove(&old) else { continue };
-            let new: Arc<Path> = match old.strip_prefix(&from) {
-                // An empty `rest` is `from` itself. Joining it would add a trailing slash.
-                Ok(rest) if !rest.as_os_str().is_empty() => to.join(rest).into(),
-                _ => to.as_path().into(),
-            };
-            for slot in &slots {
-                *slot.path.lock() = Arc::clone(&new);
-            }
-            descriptors.by_path.entry(new).or_default().extend(slots);
-        }
+        descriptors.move_paths(&from, &to);
         Ok(())
     }
 
     /// Removes a file. Its handles stay usable.
     pub(super) fn remove_file(&self, path: &Path) -> Result<()> {
         let mut descriptors = self.descriptors.lock();
-        let removed = self.pin(&mut descriptors, path)?;
+        let pinned_slots = self.pin(&mut descriptors, path)?;
         if let Err(error) = uninterrupted(|| std::fs::remove_file(path)) {
-            unpin(&removed);
+            unpin(&pinned_slots);
             return Err(Error::io(path, "remove", &error));
         }
         descriptors.by_path.remove(path);
@@ -362,7 +348,7 @@ impl Pool {
     pub(super) fn check_name(&self, slot: &Slot) -> Result<()> {
         // Holding this lock excludes renames and removals by this process.
         let _descriptors = self.descriptors.lock();
-        // A pinned file is expected to lose its name.
+        // A slot is pinned when its file is, or may be, unlinked on purpose, so a missing name is no error then.
         if slot.pinned.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -418,6 +404,26 @@ impl Descriptors {
         self.close(self.open.len().div_ceil(2));
     }
 
+    /// Updates the paths of all slots at or below `from`, which has been renamed to `to`.
+    fn move_paths(&mut self, from: &Path, to: &Path) {
+        // In the sorted map, the paths below `from` directly follow it.
+        let sorted_from = self.by_path.range::<Path, _>((Bound::Included(from), Bound::Unbounded));
+        let below = sorted_from.take_while(|(path, _)| path.starts_with(from));
+        let old_paths: Vec<Arc<Path>> = below.map(|(path, _)| Arc::clone(path)).collect();
+        for old in old_paths {
+            let Some(slots) = self.by_path.remove(&old) else { continue };
+            let new: Arc<Path> = match old.strip_prefix(from) {
+                // An empty `suffix` stands for `from` itself. Joining it would add a trailing slash.
+                Ok(suffix) if !suffix.as_os_str().is_empty() => to.join(suffix).into(),
+                _ => to.into(),
+            };
+            for slot in &slots {
+                *slot.path.lock() = Arc::clone(&new);
+            }
+            self.by_path.entry(new).or_default().extend(slots);
+        }
+    }
+
     /// Removes a slot from `by_path`.
     fn remove_path_entry(&mut self, slot: &Arc<Slot>) {
         let path = slot.path.lock();
@@ -449,7 +455,9 @@ fn check_file(path: &Path, file: &File, writable: bool) -> Result<((u64, u64), u
     if !info.is_file {
         return Err(Error::bad_file(path, "it is not a regular file"));
     }
-    if info.links == 0 || writable && info.links > 1 {
+    let is_unlinked = info.links == 0;
+    let would_write_shared_file = writable && info.links > 1;
+    if is_unlinked || would_write_shared_file {
         return Err(Error::bad_file(
             path,
             format!("it has {} hard links, but must have exactly one", info.links),

@@ -86,22 +86,23 @@ impl Storage for SnapshotStorage {
             // This returns the read-only error, because the path is inside the frozen directory.
             self.check_outside(path)?;
         }
-        let found = self.find(path, name)?;
-        let file = match &found.kept {
+        let listed = self.find(path, name)?;
+        let file = match &listed.kept {
             Kept::Bytes(bytes) => {
-                return Ok(Arc::new(PinnedFile::Bytes(Arc::clone(bytes), found.entry.modified_ms)));
+                return Ok(Arc::new(PinnedFile::Bytes(Arc::clone(bytes), listed.entry.modified_ms)));
             }
             Kept::Open(file) => Arc::clone(file),
             // The file was not kept open. Use it only if its name still leads to the same file as in the listing.
-            Kept::Named | Kept::Spare => match self.disk.open(&self.dir.join(&found.name), Open::Read) {
-                Ok(file) if file.id() == found.entry.file => file,
+            Kept::Named | Kept::Spare => match self.disk.open(&self.dir.join(&listed.name), Open::Read) {
+                Ok(file) if file.id() == listed.entry.file => file,
                 Err(error) if !error.is_not_found() => return Err(error),
-                _ if matches!(found.kept, Kept::Spare) => return Err(gone(path)),
+                // The file was replaced or removed. A `Spare` file then counts as missing; for others it is an error.
+                _ if matches!(listed.kept, Kept::Spare) => return Err(gone(path)),
                 _ => return Err(Error::bad_file(path, "another process has replaced it")),
             },
         };
         // Hide the bytes that were appended after the snapshot.
-        Ok(Arc::new(PinnedFile::Prefix(file, found.entry.len)))
+        Ok(Arc::new(PinnedFile::Prefix(file, listed.entry.len)))
     }
 
     /// Links a file of the frozen directory to a path outside of it. If the writer has replaced the file since the
@@ -109,11 +110,11 @@ impl Storage for SnapshotStorage {
     fn hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
         self.check_outside(to)?;
         let Some(name) = self.name(from) else { return self.disk.hard_link(from, to) };
-        let found = self.find(from, name)?;
-        if !self.disk.hard_link(&self.dir.join(&found.name), to)? {
+        let listed = self.find(from, name)?;
+        if !self.disk.hard_link(&self.dir.join(&listed.name), to)? {
             return Ok(false);
         }
-        if self.disk.open(to, Open::Read)?.id() == found.entry.file {
+        if self.disk.open(to, Open::Read)?.id() == listed.entry.file {
             return Ok(true);
         }
         self.disk.remove_file(to)?;
@@ -183,8 +184,8 @@ impl Contents for PinnedFile {
     }
 
     fn read(&self, into: &mut [u8], position: u64) -> Result<usize> {
-        let left = usize::try_from(self.size().saturating_sub(position)).unwrap_or(usize::MAX);
-        let len = left.min(into.len());
+        let bytes_left = usize::try_from(self.size().saturating_sub(position)).unwrap_or(usize::MAX);
+        let len = bytes_left.min(into.len());
         let into = into.get_mut(..len).unwrap_or_default();
         match self {
             PinnedFile::Bytes(bytes, _) => {

@@ -106,21 +106,21 @@ impl<S: RawStorage> Tolerant<S> {
         if !self.raw.has_windows_rules() {
             return self.raw.remove_file(path);
         }
-        let move_to = |dir: &Path| {
-            let to = trash::name_in(dir);
-            self.patiently(|| self.raw.rename(path, &to)).map(|()| to)
+        let move_to_trash_in = |dir: &Path| {
+            let trash_path = trash::name_in(dir);
+            self.patiently(|| self.raw.rename(path, &trash_path)).map(|()| trash_path)
         };
         // Prefer the locked directory for the trash, so that the file does not keep its own directory from being
         // removed.
-        let moved = match move_to(self.locked_dir_of(path).as_deref().unwrap_or(parent(path))) {
+        let moved = match move_to_trash_in(self.locked_dir_of(path).as_deref().unwrap_or(parent(path))) {
             // The file is in a partition on another disk, behind a symbolic link.
-            Err(error) if crosses_devices(&error) => move_to(parent(path)),
+            Err(error) if crosses_devices(&error) => move_to_trash_in(parent(path)),
             moved => moved,
         };
         match moved {
             // The name is free now. If the deletion fails, `delete` queues the file for later, so its result is not
             // needed.
-            Ok(moved) => self.delete(moved),
+            Ok(trash_path) => self.delete(trash_path),
             // On a full disk there may be no space for the new directory entry.
             Err(error) if error.is_full() => return self.patiently(|| self.raw.remove_file(path)),
             Err(error) => return Err(error),
@@ -148,11 +148,11 @@ impl<S: RawStorage> Tolerant<S> {
     #[cold]
     fn replace_in_two_steps(&self, from: &Path, to: &Path) -> Result<()> {
         let _replacing = self.replacing.lock();
-        let old = trash::replaced(to);
-        self.patiently(|| self.raw.rename(to, &old))?;
+        let backup = trash::replaced(to);
+        self.patiently(|| self.raw.rename(to, &backup))?;
         if let Err(error) = self.patiently(|| self.raw.rename(from, to)) {
             // Roll back. If that fails too, the backup stands in for the file.
-            let _ = self.raw.rename(&old, to);
+            let _ = self.raw.rename(&backup, to);
             return Err(error);
         }
         // The file is replaced, so only a failed sync is the caller's concern. After any other error, the next change
@@ -166,14 +166,14 @@ impl<S: RawStorage> Tolerant<S> {
     /// Ends a two-step replacement of `path`, if its backup exists: removes the backup if the new file has the name,
     /// and otherwise renames it back.
     fn end_replacement(&self, path: &Path) -> Result<()> {
-        let old = trash::replaced(path);
-        match (self.kind(&old)?, self.kind(path)?) {
+        let backup = trash::replaced(path);
+        match (self.kind(&backup)?, self.kind(path)?) {
             (None, _) => return Ok(()),
-            (Some(_), None) => self.patiently(|| self.raw.rename(&old, path))?,
+            (Some(_), None) => self.patiently(|| self.raw.rename(&backup, path))?,
             (Some(_), Some(_)) => {
                 // The new name must be durable before the backup is removed.
                 self.raw.sync_dir(parent(path))?;
-                self.discard(&old)?;
+                self.discard(&backup)?;
             }
         }
         // If the backup came back after a crash, it would stand in for the file once that is removed.
@@ -214,22 +214,23 @@ impl<S: RawStorage> Tolerant<S> {
     fn without_leftovers(&self, dir: &Path, mut entries: Vec<Entry>) -> Result<Vec<Entry>> {
         let holds_lock = self.locked_dir_of(dir).is_some();
         // Take the backups and the trash out of `entries`.
-        let replaced: Vec<Entry> =
+        let backups: Vec<Entry> =
             entries.extract_if(.., |entry| trash::name_before(&entry.name).is_some()).collect();
         for entry in entries.extract_if(.., |entry| trash::is_trash(&entry.name)) {
             if holds_lock {
                 self.delete(dir.join(entry.name));
             }
         }
-        for old in replaced {
+        for backup in backups {
             // From now on, opens and changes also look for backups, even without the rules of Windows.
             self.may_be_replacing.store(true, Ordering::Release);
-            let name = trash::name_before(&old.name).unwrap_or_default().to_owned();
+            let name = trash::name_before(&backup.name).unwrap_or_default().to_owned();
             if holds_lock {
                 self.finish_interrupted_replacement(&dir.join(&name))?;
             }
-            if entries.iter().all(|entry| entry.name != name) {
-                entries.push(Entry { name, ..old });
+            let is_original_missing = entries.iter().all(|entry| entry.name != name);
+            if is_original_missing {
+                entries.push(Entry { name, ..backup });
             }
         }
         Ok(entries)
@@ -249,6 +250,8 @@ impl<S: RawStorage> Storage for Tolerant<S> {
         if has_leftovers { self.without_leftovers(dir, entries) } else { Ok(entries) }
     }
 
+    /// Opens a file, with retries while it is in use. Falls back to the backup of a file that is being replaced, and to
+    /// a new file or a copy if the file is mapped or hard-linked.
     fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
         if how != Open::Read {
             self.finish_interrupted_replacement(path)?;
@@ -277,6 +280,8 @@ impl<S: RawStorage> Storage for Tolerant<S> {
         }
     }
 
+    /// Renames with retries. If Windows keeps refusing, or if the rename would cross devices, a directory is moved file
+    /// by file, and a file in use is replaced in two steps.
     fn rename(&self, from: &Path, to: &Path) -> Result<()> {
         self.finish_interrupted_replacement(from)?;
         self.finish_interrupted_replacement(to)?;

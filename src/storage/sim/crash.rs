@@ -51,9 +51,9 @@ enum CrashPlan {
     Prefix(usize),
     /// Only this operation is lost.
     AllBut(usize),
-    /// Earlier operations are kept, the one with the number `unit` has the given effect, and later ones are all kept or
-    /// all lost.
-    One { unit: usize, effect: CrashEffect, keeps_later: bool },
+    /// Earlier operations are kept, the one with the number `op_index` has the given effect, and later ones are all
+    /// kept or all lost.
+    One { op_index: usize, effect: CrashEffect, keeps_later: bool },
     /// Each effect is chosen at random, with this seed.
     Random(u64),
 }
@@ -145,14 +145,14 @@ impl CrashPoint {
                 }));
             }
         }
-        sort_by_key(&mut unsynced_ops, |unit| (unit.seq, unit.index));
+        sort_by_key(&mut unsynced_ops, |op| (op.seq, op.index));
         unsynced_ops
     }
 
     /// Returns the position and the length if the operation is a write of at least one byte.
-    fn write_range(&self, unit: &UnsyncedOp) -> Option<(u64, usize)> {
-        let Child::File(id) = unit.node else { return None };
-        match &self.state.files.get(&id)?.pending.get(unit.index)?.1 {
+    fn write_range(&self, op: &UnsyncedOp) -> Option<(u64, usize)> {
+        let Child::File(id) = op.node else { return None };
+        match &self.state.files.get(&id)?.pending.get(op.index)?.1 {
             FileOp::Write { position, bytes } if !bytes.is_empty() => Some((*position, bytes.len())),
             _ => None,
         }
@@ -161,18 +161,17 @@ impl CrashPoint {
     /// Returns the plans to try: first "lose all" and "keep all", then in random order subsets of the operations, each
     /// way to tear or corrupt each write, and random plans.
     fn plans(&self, unsynced_ops: &[UnsyncedOp], seed: u64) -> Vec<CrashPlan> {
-        let n = unsynced_ops.len();
-        let mut plans = vec![CrashPlan::Prefix(0), CrashPlan::Prefix(n)];
-        if n <= EXHAUSTIVE_MAX {
-            plans.extend((0..1u64 << n).map(CrashPlan::Mask));
+        let op_count = unsynced_ops.len();
+        let mut plans = vec![CrashPlan::Prefix(0), CrashPlan::Prefix(op_count)];
+        if op_count <= EXHAUSTIVE_MAX {
+            plans.extend((0..1u64 << op_count).map(CrashPlan::Mask));
         } else {
-            plans.extend((1..n).map(CrashPlan::Prefix));
-            plans.extend((0..n).map(CrashPlan::AllBut));
+            plans.extend((1..op_count).map(CrashPlan::Prefix));
+            plans.extend((0..op_count).map(CrashPlan::AllBut));
         }
-        // `unit` is the number of a write among the unsynced operations.
-        for (unit, op) in unsynced_ops.iter().enumerate() {
+        for (op_index, op) in unsynced_ops.iter().enumerate() {
             let Some((position, len)) = self.write_range(op) else { continue };
-            let salt = mix(seed, unit as u64);
+            let salt = mix(seed, op_index as u64);
             // The lowest bit of its seed selects the kind of garbage, so both kinds are tried.
             let mut effects = vec![
                 CrashEffect::Zeros,
@@ -184,13 +183,13 @@ impl CrashPoint {
                 effects.extend([CrashEffect::Head(cut), CrashEffect::Tail(cut)]);
             }
             for effect in effects {
-                plans.push(CrashPlan::One { unit, effect, keeps_later: false });
-                if unit + 1 < n {
-                    plans.push(CrashPlan::One { unit, effect, keeps_later: true });
+                plans.push(CrashPlan::One { op_index, effect, keeps_later: false });
+                if op_index + 1 < op_count {
+                    plans.push(CrashPlan::One { op_index, effect, keeps_later: true });
                 }
             }
         }
-        if n > 1 {
+        if op_count > 1 {
             plans.extend((0..RANDOM_PLANS).map(|i| CrashPlan::Random(mix(seed, i))));
         }
         // The plans are shuffled, so that a limited number of them includes all kinds. The first two keep their places.
@@ -207,44 +206,38 @@ impl CrashPoint {
         match plan {
             CrashPlan::Mask(mask) => keep(mask >> i & 1 == 1),
             CrashPlan::Prefix(n) => keep(i < n),
-            CrashPlan::AllBut(out) => keep(i != out),
-            CrashPlan::One { unit, effect, .. } if i == unit => effect,
-            CrashPlan::One { unit, keeps_later, .. } => keep(keeps_later || i < unit),
-            CrashPlan::Random(seed) => {
-                let random = mix(seed, i as u64);
-                // Of 16 cases, 7 keep the operation. For a write, 3 corrupt it and 3 tear it. All others lose it.
-                match (random % 16, self.write_range(&unsynced_ops[i])) {
-                    (0..7, _) => CrashEffect::Keep,
-                    (10, Some(_)) => CrashEffect::Zeros,
-                    (11, Some(_)) => CrashEffect::Garbage(random),
-                    (12, Some(_)) => CrashEffect::Sectors(random),
-                    (random, Some((position, len))) if random > 12 => {
-                        let mut tear_positions = tear_positions(position, len);
-                        match tear_positions.len() {
-                            0 => CrashEffect::Lose,
-                            n if random % 2 == 0 => {
-                                CrashEffect::Head(tear_positions.swap_remove(mix(seed, !0) as usize % n))
-                            }
-                            n => CrashEffect::Tail(tear_positions.swap_remove(mix(seed, !0) as usize % n)),
-                        }
-                    }
-                    _ => CrashEffect::Lose,
+            CrashPlan::AllBut(lost_index) => keep(i != lost_index),
+            CrashPlan::One { op_index, effect, .. } if i == op_index => effect,
+            CrashPlan::One { op_index, keeps_later, .. } => keep(keeps_later || i < op_index),
+            CrashPlan::Random(seed) => self.random_effect(&unsynced_ops[i], i, seed),
+        }
+    }
+
+    /// Chooses the effect on `op`, the unsynced operation number `i`, pseudo-randomly from `seed`.
+    fn random_effect(&self, op: &UnsyncedOp, i: usize, seed: u64) -> CrashEffect {
+        let random = mix(seed, i as u64);
+        let case = random % 16;
+        // Of 16 cases, 7 keep the operation. For a write, 3 corrupt it and 3 tear it. All others lose it.
+        match (case, self.write_range(op)) {
+            (0..7, _) => CrashEffect::Keep,
+            (10, Some(_)) => CrashEffect::Zeros,
+            (11, Some(_)) => CrashEffect::Garbage(random),
+            (12, Some(_)) => CrashEffect::Sectors(random),
+            (13.., Some((position, len))) => {
+                let tears = tear_positions(position, len);
+                if tears.is_empty() {
+                    return CrashEffect::Lose;
                 }
+                let tear = tears[mix(seed, u64::MAX) as usize % tears.len()];
+                if case.is_multiple_of(2) { CrashEffect::Head(tear) } else { CrashEffect::Tail(tear) }
             }
+            _ => CrashEffect::Lose,
         }
     }
 
     /// Returns the disk that is left if every operation has the effect that the plan assigns to it.
     fn apply_plan(&self, unsynced_ops: &[UnsyncedOp], plan: CrashPlan) -> DiskState {
-        // For each file and directory: the effects, in the order of its pending operations.
-        let mut effects: SortedMap<Child, Vec<CrashEffect>> = SortedMap::new();
-        for (i, unit) in unsynced_ops.iter().enumerate() {
-            let list = effects.entry(unit.node).or_default();
-            if list.len() <= unit.index {
-                list.resize(unit.index + 1, CrashEffect::Lose);
-            }
-            list[unit.index] = self.effect(unsynced_ops, i, plan);
-        }
+        let effects = self.effects_by_node(unsynced_ops, plan);
         // Rebuild the tree from the root, so that files and directories that have lost their names disappear.
         let mut files = SortedMap::new();
         let mut dirs = SortedMap::new();
@@ -259,15 +252,32 @@ impl CrashPoint {
                         let Some(file) = self.state.files.get(id) else { continue };
                         let effects = effects.get(child).map_or(&[][..], Vec::as_slice);
                         // A file with several names is built once. Each name that has survived counts as a link.
-                        let left =
+                        let survivor =
                             files.entry(*id).or_insert_with(|| Arc::new(file_after_crash(file, effects)));
-                        Arc::make_mut(left).links += 1;
+                        Arc::make_mut(survivor).links += 1;
                     }
                 }
             }
             dirs.insert(id, Arc::new(DirNode { now: names.clone(), durable: names, pending: Vec::new() }));
         }
         self.state.after_power_cut(files, dirs)
+    }
+
+    /// Returns for each file and directory the effects that `plan` assigns to its pending operations, in their order.
+    fn effects_by_node(
+        &self,
+        unsynced_ops: &[UnsyncedOp],
+        plan: CrashPlan,
+    ) -> SortedMap<Child, Vec<CrashEffect>> {
+        let mut effects: SortedMap<Child, Vec<CrashEffect>> = SortedMap::new();
+        for (i, op) in unsynced_ops.iter().enumerate() {
+            let node_effects = effects.entry(op.node).or_default();
+            if node_effects.len() <= op.index {
+                node_effects.resize(op.index + 1, CrashEffect::Lose);
+            }
+            node_effects[op.index] = self.effect(unsynced_ops, i, plan);
+        }
+        effects
     }
 
     /// Hashes a state that a crash at this point has left, to recognize duplicates. Of the files, only the differences
@@ -331,18 +341,7 @@ fn file_after_crash(file: &FileNode, effects: &[CrashEffect]) -> FileNode {
                 CrashEffect::Tail(n) => {
                     image.write(&bytes[n..], position + n as u64);
                 }
-                CrashEffect::Sectors(seed) => {
-                    // Each sector is written or not, by a random bit.
-                    let mut at = 0;
-                    while at < bytes.len() {
-                        let sector = (position + at as u64) / SECTOR;
-                        let end = ((sector + 1) * SECTOR - position).min(bytes.len() as u64) as usize;
-                        if mix(seed, sector) & 1 == 0 {
-                            image.write(&bytes[at..end], position + at as u64);
-                        }
-                        at = end;
-                    }
-                }
+                CrashEffect::Sectors(seed) => write_random_sectors(&mut image, bytes, *position, seed),
                 CrashEffect::Zeros => image.set_len(image.len().max(position + bytes.len() as u64)),
                 CrashEffect::Garbage(seed) => image.write(&garbage(file, bytes.len(), seed), *position),
             },
@@ -355,13 +354,27 @@ fn file_after_crash(file: &FileNode, effects: &[CrashEffect]) -> FileNode {
     FileNode { now: image.clone(), durable: image, modified_ms: file.modified_ms, ..FileNode::default() }
 }
 
+/// Applies a write in part: each sector that it touches is written or not, by a random bit.
+fn write_random_sectors(image: &mut super::image::Image, bytes: &[u8], position: u64, seed: u64) {
+    let mut start = 0;
+    while start < bytes.len() {
+        let sector = (position + start as u64) / SECTOR;
+        let end = ((sector + 1) * SECTOR - position).min(bytes.len() as u64) as usize;
+        if mix(seed, sector) & 1 == 0 {
+            image.write(&bytes[start..end], position + start as u64);
+        }
+        start = end;
+    }
+}
+
 /// Returns what the device may contain instead of a write: random bytes, or an old part of the same file.
 fn garbage(file: &FileNode, len: usize, seed: u64) -> Vec<u8> {
-    let old = file.durable.len();
+    let durable_len = file.durable.len();
     let mut bytes = vec![0; len];
-    // An odd seed takes old content, from the start of a random sector.
-    if seed & 1 == 1 && old > 0 {
-        file.durable.read(&mut bytes, mix(seed, 0) % old / SECTOR * SECTOR);
+    let takes_old_content = seed & 1 == 1 && durable_len > 0;
+    if takes_old_content {
+        let random_sector = mix(seed, 0) % durable_len / SECTOR;
+        file.durable.read(&mut bytes, random_sector * SECTOR);
     } else {
         for (i, chunk) in bytes.chunks_mut(8).enumerate() {
             chunk.copy_from_slice(&mix(seed, i as u64).to_le_bytes()[..chunk.len()]);
@@ -375,15 +388,16 @@ fn garbage(file: &FileNode, len: usize, seed: u64) -> Vec<u8> {
 fn tear_positions(position: u64, len: usize) -> Vec<usize> {
     const PAGE_BYTES: u64 = PAGE as u64;
     let end = position + len as u64;
-    let first = position / PAGE_BYTES;
-    let last = (end - 1) / PAGE_BYTES;
+    let first_page = position / PAGE_BYTES;
+    let last_page = (end - 1) / PAGE_BYTES;
     // For a long write, a sample of its page borders is enough.
-    let step = ((last - first) / 8).max(1);
-    let pages = (first + 1..=last).step_by(step as usize).map(|page| page * PAGE_BYTES);
-    let sectors =
-        [first, last].into_iter().flat_map(|page| (1..8).map(move |i| page * PAGE_BYTES + i * SECTOR));
+    let step = ((last_page - first_page) / 8).max(1);
+    let page_borders = (first_page + 1..=last_page).step_by(step as usize).map(|page| page * PAGE_BYTES);
+    let sector_borders = [first_page, last_page]
+        .into_iter()
+        .flat_map(|page| (1..8).map(move |i| page * PAGE_BYTES + i * SECTOR));
     let tear_positions: SortedSet<u64> =
-        pages.chain(sectors).filter(|cut| position < *cut && *cut < end).collect();
+        page_borders.chain(sector_borders).filter(|cut| position < *cut && *cut < end).collect();
     tear_positions.into_iter().map(|cut| (cut - position) as usize).collect()
 }
 

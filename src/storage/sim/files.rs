@@ -70,23 +70,7 @@ impl Storage for SimDisk {
             (Some(_), Open::New) => return Err(fail(path, "open", io::ErrorKind::AlreadyExists)),
             (Some(Child::Dir(_)), _) => return Err(Error::bad_file(path, "it is not a regular file")),
             (Some(Child::File(id)), _) => {
-                match how {
-                    Open::Read => inner.uses.check_open(id, path, "open")?,
-                    _ => inner.uses.check_change(id, path, "open")?,
-                }
-                inner.begin_or_fail(FaultOp::Open, path, "open")?;
-                let links = inner.state.file(id).links;
-                if how != Open::Read && links > 1 {
-                    return Err(Error::bad_file(
-                        path,
-                        format!("it has {links} hard links, but must have exactly one"),
-                    ));
-                }
-                if how == Open::Truncate {
-                    inner.uses.check_unmapped(id, path, "set length")?;
-                    inner.begin_or_fail(FaultOp::SetLen, path, "set length")?;
-                    inner.change(id, FileOp::SetLen(0));
-                }
+                open_existing(&mut inner, id, path, how)?;
                 id
             }
             (None, Open::Read | Open::Write) => return Err(fail(path, "open", io::ErrorKind::NotFound)),
@@ -185,6 +169,26 @@ impl Storage for SimDisk {
     }
 }
 
+/// Runs the checks and the injected faults for opening the existing file `id`, and empties it for `Open::Truncate`.
+fn open_existing(inner: &mut SimInner, id: u64, path: &Path, how: Open) -> Result<()> {
+    // `uses` simulates what Windows refuses while a file is in use.
+    match how {
+        Open::Read => inner.uses.check_open(id, path, "open")?,
+        _ => inner.uses.check_change(id, path, "open")?,
+    }
+    inner.begin_or_fail(FaultOp::Open, path, "open")?;
+    let links = inner.state.file(id).links;
+    if how != Open::Read && links > 1 {
+        return Err(Error::bad_file(path, format!("it has {links} hard links, but must have exactly one")));
+    }
+    if how == Open::Truncate {
+        inner.uses.check_unmapped(id, path, "set length")?;
+        inner.begin_or_fail(FaultOp::SetLen, path, "set length")?;
+        inner.change(id, FileOp::SetLen(0));
+    }
+    Ok(())
+}
+
 #[derive(Debug)]
 struct SimLock {
     disk: SimDisk,
@@ -264,21 +268,21 @@ impl File for SimFile {
     }
 
     fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()> {
-        let total: usize = parts.iter().map(|part| part.len()).sum();
-        let end = self.check("write", position.checked_add(total as u64))?;
+        let total_bytes: usize = parts.iter().map(|part| part.len()).sum();
+        let end = self.check("write", position.checked_add(total_bytes as u64))?;
         let mut inner = lock_for(&self.disk, FaultOp::Write);
         let fault = inner.begin(FaultOp::Write);
-        // An injected fault or a full disk makes the write short: only `allowed` bytes are written before it fails.
-        let mut allowed = fault.as_ref().map_or(total, |fault| fault.written.min(total));
-        let len = inner.image(self.id).map_or(0, Image::len);
-        // How many bytes from `position` on fit on the disk.
-        let space = inner.len_that_fits(len, end).saturating_sub(position);
-        allowed = allowed.min(usize::try_from(space).unwrap_or(usize::MAX));
-        inner.counts.bytes_written += allowed as u64;
+        // An injected fault or a full disk makes the write short: only `bytes_to_write` bytes are written before it
+        // fails.
+        let mut bytes_to_write = fault.as_ref().map_or(total_bytes, |fault| fault.written.min(total_bytes));
+        let file_len = inner.image(self.id).map_or(0, Image::len);
+        let bytes_that_fit = inner.len_that_fits(file_len, end).saturating_sub(position);
+        bytes_to_write = bytes_to_write.min(usize::try_from(bytes_that_fit).unwrap_or(usize::MAX));
+        inner.counts.bytes_written += bytes_to_write as u64;
         // A disk that simulates crashes records the write as pending. Any other writes the parts in place.
         if inner.state.can_crash {
             let mut bytes = parts.concat();
-            bytes.truncate(allowed);
+            bytes.truncate(bytes_to_write);
             if !bytes.is_empty() {
                 inner.change(self.id, FileOp::Write { position, bytes: bytes.into() });
             }
@@ -287,17 +291,19 @@ impl File for SimFile {
             let file = inner.state.file(self.id);
             file.modified_ms = now;
             let mut at = position;
-            let mut left = allowed;
+            let mut bytes_left = bytes_to_write;
             for part in parts {
-                let part = &part[..part.len().min(left)];
+                let part = &part[..part.len().min(bytes_left)];
                 file.now.write(part, at);
                 at += part.len() as u64;
-                left -= part.len();
+                bytes_left -= part.len();
             }
         }
         match fault {
             Some(fault) => Err(Error::io(&self.path, "write", &fault.kind.error())),
-            None if allowed < total => Err(Error::io(&self.path, "write", &FaultKind::NoSpace.error())),
+            None if bytes_to_write < total_bytes => {
+                Err(Error::io(&self.path, "write", &FaultKind::NoSpace.error()))
+            }
             None => Ok(()),
         }
     }
@@ -319,9 +325,9 @@ impl File for SimFile {
 
     /// Makes the pending changes durable. An injected fault loses them instead, as a failed sync does on Linux.
     fn sync_data(&self) -> Result<()> {
-        let time = self.disk.lock().sync_time;
-        if !time.is_zero() {
-            std::thread::sleep(time);
+        let sync_time = self.disk.lock().sync_time;
+        if !sync_time.is_zero() {
+            std::thread::sleep(sync_time);
         }
         let mut inner = lock_for(&self.disk, FaultOp::SyncData);
         let fault = inner.begin(FaultOp::SyncData);
@@ -369,7 +375,7 @@ impl File for SimFile {
     }
 
     /// Maps exist only with the rules of Windows. There they cover whole files that do not change, so a copy is enough.
-    fn map(&self, _there: u64, len: u64) -> Result<Option<Arc<Map>>> {
+    fn map(&self, _min_file_len: u64, len: u64) -> Result<Option<Arc<Map>>> {
         let mut inner = self.disk.lock();
         if !inner.state.has_windows_rules {
             return Ok(None);

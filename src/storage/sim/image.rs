@@ -24,9 +24,10 @@ impl Image {
     /// Reads from `position` and returns the number of bytes read. Holes read as zeros.
     pub(super) fn read(&self, into: &mut [u8], position: u64) -> usize {
         let n = into.len().min(usize::try_from(self.len.saturating_sub(position)).unwrap_or(usize::MAX));
-        for (page, at, range) in spans(position, n) {
+        for (page, position_in_page, range) in spans(position, n) {
             match self.page(page) {
-                Some(bytes) => into[range.clone()].copy_from_slice(&bytes[at..at + range.len()]),
+                Some(bytes) => into[range.clone()]
+                    .copy_from_slice(&bytes[position_in_page..position_in_page + range.len()]),
                 None => into[range].fill(0),
             }
         }
@@ -40,13 +41,14 @@ impl Image {
         }
         self.len = self.len.max(position + bytes.len() as u64);
         let pages = Arc::make_mut(&mut self.pages);
-        for (page, at, range) in spans(position, bytes.len()) {
+        for (page, position_in_page, range) in spans(position, bytes.len()) {
             let page = page as usize;
             if pages.len() <= page {
                 pages.resize(page + 1, None);
             }
             let slot = pages[page].get_or_insert_with(|| Arc::new([0; PAGE]));
-            Arc::make_mut(slot)[at..at + range.len()].copy_from_slice(&bytes[range]);
+            Arc::make_mut(slot)[position_in_page..position_in_page + range.len()]
+                .copy_from_slice(&bytes[range]);
         }
     }
 
@@ -56,9 +58,9 @@ impl Image {
             let pages = Arc::make_mut(&mut self.pages);
             pages.truncate(usize::try_from(len.div_ceil(PAGE as u64)).unwrap_or(usize::MAX));
             let last = (len / PAGE as u64) as usize;
-            let at = (len % PAGE as u64) as usize;
+            let position_in_page = (len % PAGE as u64) as usize;
             if let Some(Some(page)) = pages.get_mut(last) {
-                Arc::make_mut(page)[at..].fill(0);
+                Arc::make_mut(page)[position_in_page..].fill(0);
             }
         }
         self.len = len;
@@ -83,16 +85,16 @@ impl Image {
     pub(super) fn hash_changes(&self, base: &Image, hasher: &mut impl Hasher) {
         self.len.hash(hasher);
         for i in 0..self.pages.len().max(base.pages.len()) as u64 {
-            let ours = self.page(i);
-            let theirs = base.page(i);
-            let same = match (ours, theirs) {
+            let own_page = self.page(i);
+            let base_page = base.page(i);
+            let same = match (own_page, base_page) {
                 (Some(a), Some(b)) => Arc::ptr_eq(a, b) || a == b,
                 (Some(page), None) | (None, Some(page)) => **page == [0; PAGE],
                 (None, None) => true,
             };
             if !same {
                 i.hash(hasher);
-                ours.map_or(&[0; PAGE], |page| &**page).hash(hasher);
+                own_page.map_or(&[0; PAGE], |page| &**page).hash(hasher);
             }
         }
     }
@@ -105,15 +107,15 @@ impl Image {
 /// Splits `len` bytes at `position` at page borders. Each item has the number of the page, the position in that page,
 /// and the matching range of the caller's buffer.
 fn spans(position: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
-    let mut done = 0;
+    let mut bytes_done = 0;
     std::iter::from_fn(move || {
-        if done == len {
+        if bytes_done == len {
             return None;
         }
-        let position = position + done as u64;
-        let at = (position % PAGE as u64) as usize;
-        let n = (PAGE - at).min(len - done);
-        done += n;
-        Some((position / PAGE as u64, at, done - n..done))
+        let position = position + bytes_done as u64;
+        let position_in_page = (position % PAGE as u64) as usize;
+        let span_len = (PAGE - position_in_page).min(len - bytes_done);
+        bytes_done += span_len;
+        Some((position / PAGE as u64, position_in_page, bytes_done - span_len..bytes_done))
     })
 }

@@ -243,7 +243,8 @@ impl SimInner {
         if self.state.find(to, OP)?.is_some() {
             return Err(fail(to, OP, io::ErrorKind::AlreadyExists));
         }
-        let ((dir, name), seq) = (self.state.find_parent(to, OP)?, self.ops);
+        let (dir, name) = self.state.find_parent(to, OP)?;
+        let seq = self.ops;
         self.state.change(dir, seq, NameOp::Link { name: name.into(), child: Child::File(id) });
         self.state.file(id).links += 1;
         Ok(true)
@@ -254,6 +255,7 @@ impl SimInner {
     pub(super) fn remove(&mut self, path: &Path, expected: EntryKind) -> Result<()> {
         const OP: &str = "remove";
         if let Ok(Some(Child::File(id))) = self.state.find(path, OP) {
+            // `uses` simulates what Windows refuses while a file is in use.
             self.uses.check_change(id, path, OP)?;
             self.uses.check_unmapped(id, path, OP)?;
         }
@@ -281,7 +283,8 @@ impl SimInner {
     }
 
     fn unlink(&mut self, path: &Path, child: Child) -> Result<()> {
-        let ((dir, name), seq) = (self.state.find_parent(path, "remove")?, self.ops);
+        let (dir, name) = self.state.find_parent(path, "remove")?;
+        let seq = self.ops;
         self.state.change(dir, seq, NameOp::Unlink { name: name.into() });
         self.state.unlinked(child);
         Ok(())
@@ -298,7 +301,8 @@ impl SimInner {
                 // The path is still valid, because a directory with an open file cannot be renamed.
                 let _ = self.unlink(&path, Child::File(id));
             } else if was_writable && random.is_multiple_of(4) {
-                self.uses.scan(id, 1 + (random / 4 % 5) as u32);
+                let refused_attempts = 1 + (random / 4 % 5) as u32;
+                self.uses.scan(id, refused_attempts);
             }
         }
         self.state.release(id);

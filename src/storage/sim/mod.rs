@@ -273,44 +273,18 @@ impl SimDisk {
     pub fn write_file(&self, path: impl AsRef<Path>, bytes: impl AsRef<[u8]>) -> Result<()> {
         let path = path.as_ref();
         let mut inner = self.0.lock();
-        let now = inner.now_ms();
+        let now_ms = inner.now_ms();
         let state = &mut inner.state;
-        let names = parts(path, "plant")?;
-        let (name, dirs) =
-            names.split_last().ok_or_else(|| fail(path, "plant", io::ErrorKind::InvalidInput))?;
-        // Walk down the directories, creating and syncing those that are missing.
-        let mut dir_id = ROOT;
-        for dir in dirs {
-            dir_id = match state.dir(dir_id).now.get(*dir) {
-                Some(Child::Dir(id)) => *id,
-                Some(Child::File(_)) => return Err(fail(path, "plant", io::ErrorKind::NotADirectory)),
-                None => {
-                    let id = state.new_dir();
-                    // The 0 stands for the number of the operation, which this call does not have.
-                    state.change(dir_id, 0, NameOp::Link { name: (*dir).into(), child: Child::Dir(id) });
-                    state.dir(dir_id).sync();
-                    id
-                }
-            };
-        }
-        let id = match state.dir(dir_id).now.get(*name) {
-            Some(Child::File(id)) => *id,
-            Some(Child::Dir(_)) => return Err(fail(path, "plant", io::ErrorKind::IsADirectory)),
-            None => {
-                let id = state.new_file();
-                state.change(dir_id, 0, NameOp::Link { name: (*name).into(), child: Child::File(id) });
-                id
-            }
-        };
-        state.dir(dir_id).sync();
+        let id = find_or_create_durably(state, path)?;
         // Replace the content. Only a disk that simulates crashes keeps a durable copy, which the sync updates.
         let can_crash = state.can_crash;
         let file = state.file(id);
         file.now.set_len(0);
         file.now.write(bytes.as_ref(), 0);
+        // Forget the pages that failed syncs have lost: they belong to the old content.
         file.lost.clear();
         file.links = file.links.max(1);
-        file.modified_ms = now;
+        file.modified_ms = now_ms;
         if can_crash {
             file.sync();
         }
@@ -331,6 +305,39 @@ impl SimDisk {
         }
         hasher.finish()
     }
+}
+
+/// Returns the id of the file at `path`. If the file or its directories are missing, creates them with durable names.
+#[cfg(any(test, feature = "testing"))]
+fn find_or_create_durably(state: &mut DiskState, path: &Path) -> Result<u64> {
+    // These changes do not count as operations, so they have no sequence number.
+    const NO_SEQ: u64 = 0;
+    let names = parts(path, "plant")?;
+    let (name, dirs) = names.split_last().ok_or_else(|| fail(path, "plant", io::ErrorKind::InvalidInput))?;
+    let mut dir_id = ROOT;
+    for dir in dirs {
+        dir_id = match state.dir(dir_id).now.get(*dir) {
+            Some(Child::Dir(id)) => *id,
+            Some(Child::File(_)) => return Err(fail(path, "plant", io::ErrorKind::NotADirectory)),
+            None => {
+                let id = state.new_dir();
+                state.change(dir_id, NO_SEQ, NameOp::Link { name: (*dir).into(), child: Child::Dir(id) });
+                state.dir(dir_id).sync();
+                id
+            }
+        };
+    }
+    let id = match state.dir(dir_id).now.get(*name) {
+        Some(Child::File(id)) => *id,
+        Some(Child::Dir(_)) => return Err(fail(path, "plant", io::ErrorKind::IsADirectory)),
+        None => {
+            let id = state.new_file();
+            state.change(dir_id, NO_SEQ, NameOp::Link { name: (*name).into(), child: Child::File(id) });
+            id
+        }
+    };
+    state.dir(dir_id).sync();
+    Ok(id)
 }
 
 impl fmt::Debug for SimDisk {

@@ -104,10 +104,12 @@ impl FileNode {
             if bytes.is_empty() {
                 continue;
             }
-            for page in position / PAGE_BYTES..=(position + bytes.len() as u64 - 1) / PAGE_BYTES {
-                let first = position.saturating_sub(page * PAGE_BYTES);
-                let lost = self.lost.entry(page).or_insert(first);
-                *lost = first.min(*lost);
+            let first_page = position / PAGE_BYTES;
+            let last_page = (position + bytes.len() as u64 - 1) / PAGE_BYTES;
+            for page in first_page..=last_page {
+                let start_in_page = position.saturating_sub(page * PAGE_BYTES);
+                let first_lost_byte = self.lost.entry(page).or_insert(start_in_page);
+                *first_lost_byte = start_in_page.min(*first_lost_byte);
             }
         }
         // The writes are no longer pending, but the length can still become durable.
@@ -120,7 +122,7 @@ impl FileNode {
     /// Simulates eviction from the page cache: lost pages show their durable content again, unless they were written
     /// since the last sync.
     pub(super) fn drop_cache(&mut self) {
-        let dirty = |page: u64| {
+        let has_pending_write = |page: u64| {
             self.pending.iter().any(|(_, op)| match op {
                 FileOp::Write { position, bytes } => {
                     let start = page * PAGE as u64;
@@ -129,11 +131,11 @@ impl FileNode {
                 FileOp::SetLen(_) => false,
             })
         };
-        let (kept, dropped) =
-            self.lost.iter().map(|(page, first)| (*page, *first)).partition(|(p, _)| dirty(*p));
-        self.lost = kept;
-        let dropped: SortedMap<u64, u64> = dropped;
-        for page in dropped.keys() {
+        let lost_pages = self.lost.iter().map(|(page, first_byte)| (*page, *first_byte));
+        let (still_cached, evicted): (_, SortedMap<u64, u64>) =
+            lost_pages.partition(|(page, _)| has_pending_write(*page));
+        self.lost = still_cached;
+        for page in evicted.keys() {
             self.now.take_page(*page, &self.durable);
         }
     }

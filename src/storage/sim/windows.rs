@@ -67,8 +67,10 @@ impl Uses {
     /// the virus scanner holds one of the files.
     pub(super) fn check_rename(&mut self, state: &DiskState, from: &Path, to: &Path) -> Result<()> {
         const OP: &str = "rename";
+        let source = state.find(from, OP)?;
+        let replaced = state.find(to, OP)?;
         // A missing source is left for the rename itself to report.
-        let (Some(moved), replaced) = (state.find(from, OP)?, state.find(to, OP)?) else { return Ok(()) };
+        let Some(moved) = source else { return Ok(()) };
         let is_refused = match (moved, replaced) {
             (Child::Dir(_), _) => self.is_used(state, moved),
             (Child::File(file), Some(Child::File(old))) if file != old => {
