@@ -125,25 +125,29 @@ impl<'f> Batches<'f> {
 
     /// Returns the next batch or the next damage. Checksums are verified.
     pub(crate) fn next(&mut self) -> Result<BatchOrDamage> {
+        // Skip the damage that the previous call has reported, if any.
         self.resume()?;
-        // `true` verifies the checksum. A valid batch returns from inside the match, so what the match yields is
-        // damage.
-        let (position, why, intact_len) = match self.scan.next(true)? {
-            ScanStep::End => return Ok(BatchOrDamage::End),
-            ScanStep::Bad { position, why } => (position, why, None),
-            ScanStep::Batch { position, header } => match self.check_sequence(position, &header)? {
-                Ok(()) => {
-                    self.next_offset = header.next_offset();
-                    self.is_next_offset_exact = true;
-                    return Ok(BatchOrDamage::Batch { position, header });
+        // `true` verifies the checksum.
+        match self.scan.next(true)? {
+            ScanStep::End => Ok(BatchOrDamage::End),
+            ScanStep::Bad { position, why } => Ok(self.stop_at(Damage { position, intact_len: None }, why)),
+            ScanStep::Batch { position, header } => {
+                if let Err(why) = self.check_sequence(position, &header)? {
+                    let intact_len = Some(header.size() as u64);
+                    return Ok(self.stop_at(Damage { position, intact_len }, why));
                 }
-                Err(why) => (position, why, Some(header.size() as u64)),
-            },
-        };
-        // The scan stays at the damage until the next call skips it.
-        self.scan.move_to(position);
-        self.damage = Some(Damage { position, intact_len });
-        Ok(BatchOrDamage::Damage { position, why })
+                self.next_offset = header.next_offset();
+                self.is_next_offset_exact = true;
+                Ok(BatchOrDamage::Batch { position, header })
+            }
+        }
+    }
+
+    /// Leaves the scan at `damage`, which the next call skips, and returns the report of that damage.
+    fn stop_at(&mut self, damage: Damage, why: Invalid) -> BatchOrDamage {
+        self.scan.move_to(damage.position);
+        self.damage = Some(damage);
+        BatchOrDamage::Damage { position: damage.position, why }
     }
 
     /// Skips the damage that was reported last, if any. Returns `false` if no valid batch follows it.
@@ -164,18 +168,25 @@ impl<'f> Batches<'f> {
         if let Some((position, next_offset)) = self.predicted_next {
             // Often only records are damaged, and the header still leads to the next batch. This is tried
             // first, because the records may contain bytes that look like batches.
-            // The damaged batch is the last one: it reaches the known end offset, and no data follows it.
-            if self.range.end == Some(next_offset) && self.scan.ends_at(position)? {
+            let is_last_batch = self.range.end == Some(next_offset) && self.scan.ends_at(position)?;
+            if is_last_batch {
                 return Ok(false);
             }
             if self.is_valid_batch_at(position)? {
-                let next = self.find_batch_skipped_by_length(damage.position, position, next_offset)?;
-                self.scan.move_to(next.unwrap_or(position));
+                let skipped_batch =
+                    self.find_batch_skipped_by_length(damage.position, position, next_offset)?;
+                self.scan.move_to(skipped_batch.unwrap_or(position));
                 return Ok(true);
             }
         }
-        // Search byte by byte. An intact batch that is out of sequence is skipped as a whole.
-        // `offsets` limits the search to headers with a plausible base offset.
+        self.search_valid_batch_after(damage)
+    }
+
+    /// Searches byte by byte for the first valid batch after `damage`, and leaves the scan there. Returns `false` if
+    /// there is none.
+    fn search_valid_batch_after(&mut self, damage: Damage) -> Result<bool> {
+        // An intact batch that is out of sequence is skipped as a whole. `offsets` limits the search to headers with a
+        // plausible base offset.
         let (mut from, offsets) = match damage.intact_len {
             Some(len) => (damage.position + len, self.scan.offsets()),
             None => (damage.position + 1, self.scan.offsets_behind(damage.position)?),
@@ -205,11 +216,11 @@ impl<'f> Batches<'f> {
         }
         // Only the first batch after the damage is a candidate.
         let offsets = self.scan.offsets();
-        let Some(first) = self.scan.seek(damage + 1, &offsets)? else { return Ok(None) };
-        let is_next = first < predicted_position
-            && self.scan.base_at(first)? == Some(next_offset)
-            && self.is_valid_batch_at(first)?;
-        Ok(is_next.then_some(first))
+        let Some(candidate) = self.scan.seek(damage + 1, &offsets)? else { return Ok(None) };
+        let is_next = candidate < predicted_position
+            && self.scan.base_at(candidate)? == Some(next_offset)
+            && self.is_valid_batch_at(candidate)?;
+        Ok(is_next.then_some(candidate))
     }
 
     fn is_valid_batch_at(&mut self, position: u64) -> Result<bool> {
@@ -255,7 +266,8 @@ impl<'f> Batches<'f> {
         if header.base_offset < self.next_offset {
             return wrong("it is smaller than that of the previous batch");
         }
-        if self.range.contiguous && self.is_next_offset_exact && header.base_offset != self.next_offset {
+        let is_base_known = self.range.contiguous && self.is_next_offset_exact;
+        if is_base_known && header.base_offset != self.next_offset {
             return wrong("it does not follow the previous batch");
         }
         if header.last_offset() - self.range.base > Offset::from(i32::MAX) {
@@ -275,17 +287,27 @@ impl<'f> Batches<'f> {
     /// previous batch, the header of the damaged batch before it, the next batch, or the known end of the segment.
     fn is_confirmed(&mut self, position: u64, header: &BatchHeader) -> Result<bool> {
         let batch_end = position + header.size() as u64;
-        let next = header.next_offset();
+        let offset_after = header.next_offset();
         if !self.range.contiguous {
             // Offsets may have gaps, so the base offset is refuted only if an intact batch follows with a lower offset.
-            let goes_back =
-                self.scan.base_at(batch_end)?.is_some_and(|base| (self.next_offset..next).contains(&base));
-            return Ok(!(goes_back && self.is_intact(batch_end)?));
+            let following_overlaps = self
+                .scan
+                .base_at(batch_end)?
+                .is_some_and(|base| (self.next_offset..offset_after).contains(&base));
+            let is_refuted = following_overlaps && self.is_intact(batch_end)?;
+            return Ok(!is_refuted);
         }
-        Ok(self.is_next_offset_exact
-            || self.predicted_next == Some((position, header.base_offset))
-            || self.scan.base_at(batch_end)? == Some(next)
-            || (self.range.end == Some(next) && self.scan.ends_at(batch_end)?))
+        let follows_previous_batch = self.is_next_offset_exact;
+        let is_predicted_by_damaged_header = self.predicted_next == Some((position, header.base_offset));
+        if follows_previous_batch || is_predicted_by_damaged_header {
+            return Ok(true);
+        }
+        let next_batch_follows = self.scan.base_at(batch_end)? == Some(offset_after);
+        if next_batch_follows {
+            return Ok(true);
+        }
+        let reaches_end_offset = self.range.end == Some(offset_after);
+        Ok(reaches_end_offset && self.scan.ends_at(batch_end)?)
     }
 
     /// Returns true if a batch with a valid checksum begins at `position`. The scan does not move.

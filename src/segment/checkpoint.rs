@@ -38,8 +38,8 @@ impl Segment {
         let mut has_markers = false;
         if !bytes.is_empty() {
             let file = self.file(Open::Read)?.as_ref();
-            // `pass` keeps this scan from filling the page cache. `reach` reports the progress to it.
-            let mut pass = ReadOnce::begin(file, bytes.clone());
+            // `evictor` keeps this scan from filling the page cache. `reach` reports the progress to it.
+            let mut evictor = ReadOnce::begin(file, bytes.clone());
             if bytes.start > 0 && self.is_contiguous() {
                 // The range starts inside the segment, so trust the base offset of its first batch. If that is wrong,
                 // the offsets do not match `end`.
@@ -51,7 +51,7 @@ impl Segment {
             loop {
                 match batches.next()? {
                     BatchOrDamage::Batch { position, header } => {
-                        pass.reach(position);
+                        evictor.reach(position);
                         index.note(position, &header);
                         next = header.next_offset();
                         has_markers |= header.is_control();
@@ -98,29 +98,33 @@ impl Segment {
     /// the index in memory is truncated. For any other segment, all these bytes are read.
     pub(crate) fn index_below(&self, position: u64, end: Offset) -> Result<IndexBytes> {
         let index_bytes_max = self.config.segment_index_bytes;
-        let growing = match &*self.index.entries.read() {
+        let copies_in_memory = match &*self.index.entries.read() {
             Index::Growing(growing) if position > 0 => Some((
                 OffsetIndex::from_bytes(self.base, growing.offsets.bytes().to_vec(), index_bytes_max),
                 TimeIndex::from_bytes(self.base, growing.times.bytes().to_vec(), index_bytes_max),
             )),
             _ => None,
         };
-        let Some((mut offsets, mut times)) = growing else { return Ok(self.check(0..position, end)?.index) };
+        let Some((mut offsets, mut times)) = copies_in_memory else {
+            return Ok(self.check(0..position, end)?.index);
+        };
         offsets.truncate_to(end);
         times.truncate_to(end);
         // The last time entry must have the largest timestamp. The index covers the batches up to its last entry, so
         // only the rest must be read.
         let from = offsets.last().map_or(0, |last| u64::from(last.position));
         let mut scan = self.scan(self.file(Open::Read)?.as_ref(), from, position);
-        // The largest timestamp so far (-1 for none), and the last offset of its batch.
-        let mut max_time_entry = (-1, self.base);
+        // -1 stands for "no timestamp".
+        let mut max_timestamp = -1;
+        let mut max_timestamp_offset = self.base;
         // `false`: only headers are needed, so checksums are not verified.
         while let ScanStep::Batch { header, .. } = scan.next(false)? {
-            if header.max_timestamp > max_time_entry.0 {
-                max_time_entry = (header.max_timestamp, header.last_offset());
+            if header.max_timestamp > max_timestamp {
+                max_timestamp = header.max_timestamp;
+                max_timestamp_offset = header.last_offset();
             }
         }
-        times.append_last(max_time_entry.0, max_time_entry.1);
+        times.append_last(max_timestamp, max_timestamp_offset);
         Ok(IndexBytes { offsets: offsets.bytes().to_vec(), times: times.bytes().to_vec() })
     }
 }

@@ -119,9 +119,10 @@ impl Digest {
             let [p0, p1, p2, p3, ..] = *entry;
             u32::from_be_bytes([p0, p1, p2, p3])
         };
-        let found = entries.partition_point(|entry| position_of(entry) < position);
-        let entry = entries.get(found).filter(|entry| position_of(entry) == position);
-        entry.is_some_and(|[_, _, _, _, s @ ..]| u32::from_be_bytes(*s) == sum_of(batch))
+        let index = entries.partition_point(|entry| position_of(entry) < position);
+        let Some(entry) = entries.get(index) else { return false };
+        let [_, _, _, _, stored_sum @ ..] = *entry;
+        position_of(entry) == position && u32::from_be_bytes(stored_sum) == sum_of(batch)
     }
 }
 
@@ -159,20 +160,25 @@ impl Digested {
         };
         let len = file.len()?;
         // Read the last bytes: they are either a whole marker file, or end with the trailer of a digest.
-        let mut end = [0; Self::WITHOUT_GAPS_BYTES];
-        let Some(position) = len.checked_sub(end.len() as u64) else { return Ok(None) };
-        file.read_at(&mut end, position)?;
-        // The file is exactly as long as a marker.
-        if position == 0 {
-            return Ok(if end[..] == without_gaps(base) { Some(Digested::WithoutGaps) } else { None });
+        let mut last_bytes = [0; Self::WITHOUT_GAPS_BYTES];
+        let Some(position) = len.checked_sub(last_bytes.len() as u64) else { return Ok(None) };
+        file.read_at(&mut last_bytes, position)?;
+        let has_marker_length = position == 0;
+        if has_marker_length {
+            return Ok((last_bytes[..] == without_gaps(base)).then_some(Digested::WithoutGaps));
         }
         // The trailer begins with the length of the `.log`.
-        let recorded_len = end.last_chunk::<TAIL_BYTES>().and_then(|tail| tail.first_chunk());
+        let recorded_len = last_bytes.last_chunk::<TAIL_BYTES>().and_then(|tail| tail.first_chunk());
         let recorded_len = recorded_len.map_or(u64::MAX, |recorded_len| u64::from_be_bytes(*recorded_len));
-        let is_valid = recorded_len == log_bytes
-            || recorded_len <= SEGMENT_BYTES_MAX
-                && load(storage, &path, base, recorded_len, false)?.is_some();
-        Ok(if is_valid { Some(Digested::Compacted(recorded_len)) } else { None })
+        if recorded_len == log_bytes {
+            return Ok(Some(Digested::Compacted(recorded_len)));
+        }
+        if recorded_len > SEGMENT_BYTES_MAX {
+            return Ok(None);
+        }
+        let may_map = false;
+        let is_valid = load(storage, &path, base, recorded_len, may_map)?.is_some();
+        Ok(is_valid.then_some(Digested::Compacted(recorded_len)))
     }
 
     /// Writes the marker which says that the offsets from `base` to the next segment have no gaps, unless a valid
@@ -189,15 +195,14 @@ impl Digested {
 pub(crate) fn is_valid_digest(bytes: &[u8], base: Offset, log_bytes: u64) -> bool {
     let Some((body, sum)) = bytes.split_last_chunk::<4>() else { return false };
     let Some((rest, count)) = body.split_last_chunk::<4>() else { return false };
-    let Some((rest, len)) = rest.split_last_chunk::<8>() else { return false };
-    // `rest` now consists of the head (magic and base offset) and the entries.
-    let entries_bytes = rest.len().checked_sub(HEAD_BYTES);
-    // The magic and the base offset, the length of the `.log`, the number of entries and the checksum must all match.
-    rest.strip_prefix(MAGIC).and_then(|rest| rest.first_chunk()) == Some(&base.to_be_bytes())
-        && u64::from_be_bytes(*len) == log_bytes
-        && entries_bytes
-            == usize::try_from(u32::from_be_bytes(*count)).ok().and_then(|n| n.checked_mul(ENTRY_BYTES))
-        && u32::from_be_bytes(*sum) == crc32fast::hash(body)
+    let Some((head_and_entries, len)) = rest.split_last_chunk::<8>() else { return false };
+    let stored_base = head_and_entries.strip_prefix(MAGIC).and_then(|after_magic| after_magic.first_chunk());
+    let head_matches = stored_base == Some(&base.to_be_bytes());
+    let len_matches = u64::from_be_bytes(*len) == log_bytes;
+    let entry_count = usize::try_from(u32::from_be_bytes(*count)).ok();
+    let entries_bytes = head_and_entries.len().checked_sub(HEAD_BYTES);
+    let count_matches = entries_bytes == entry_count.and_then(|count| count.checked_mul(ENTRY_BYTES));
+    head_matches && len_matches && count_matches && u32::from_be_bytes(*sum) == crc32fast::hash(body)
 }
 
 /// Returns a function that checks whether the digest contains a batch, for use without a [`Segment`]. Returns
@@ -226,7 +231,11 @@ pub(crate) fn entries(
     // one begins.
     let entries = entries.iter().map(|entry| u64::from_be_bytes(*entry));
     let ends = entries.clone().skip(1).map(|next| next >> 32).chain([log_bytes]);
-    Ok(entries.zip(ends).map(|(entry, end)| (entry as u32, entry >> 32..end.max(entry >> 32))).collect())
+    let sum_and_range = |(entry, end): (u64, u64)| {
+        let start = entry >> 32;
+        (entry as u32, start..end.max(start))
+    };
+    Ok(entries.zip(ends).map(sum_and_range).collect())
 }
 
 /// Reads the digest at `path`, through a map if `may_map` is set. Returns `None` if it is missing, or not valid for a
@@ -244,35 +253,35 @@ fn load(
         Err(error) => return Err(error),
     };
     let len = file.len()?;
-    // No batch is shorter than a header, so a digest of this segment cannot be longer than this.
-    let len_max = log_bytes / BATCH_HEADER_BYTES as u64 * ENTRY_BYTES as u64;
-    // Messages of the old formats are shorter than that, but have at least 26 bytes.
-    let len_max = len_max.saturating_mul(3) + (HEAD_BYTES + TAIL_BYTES + ENTRY_BYTES) as u64;
+    // A digest has an entry for each batch, which bounds its length. No batch is shorter than a header, except for
+    // messages of the old formats, which have at least 26 bytes, more than a third of a header.
+    let batches_max = log_bytes / BATCH_HEADER_BYTES as u64;
+    let entries_bytes_max = (batches_max * ENTRY_BYTES as u64).saturating_mul(3);
+    let len_max = entries_bytes_max + (HEAD_BYTES + TAIL_BYTES + ENTRY_BYTES) as u64;
     if len > len_max {
         return Ok(None);
     }
-    let map = if may_map && len > 0 { file.map(len, len)? } else { None };
-    let region = match map {
-        Some(map) => {
-            // Only published bytes of a map can be read, so publish the whole file.
-            map.publish(len);
-            Region::map(map, 0..len)
-        }
-        None => None,
-    };
-    let region = match region {
-        Some(region) => region,
-        None => {
-            let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
-            let read = file.read_at(&mut bytes, 0)?;
-            bytes.truncate(read);
-            Region::heap(bytes)
-        }
-    };
+    let region = map_or_read(file.as_ref(), len, may_map)?;
     if !is_valid_digest(region.bytes(), base, log_bytes) {
         return Ok(None);
     }
     Ok(Some(Digest { region }))
+}
+
+/// Returns the first `len` bytes of `file`, from a map if `may_map` is set and a map is available.
+fn map_or_read(file: &dyn File, len: u64, may_map: bool) -> Result<Region> {
+    let map = if may_map && len > 0 { file.map(len, len)? } else { None };
+    if let Some(map) = map {
+        // Only published bytes of a map can be read, so publish the whole file.
+        map.publish(len);
+        if let Some(region) = Region::map(map, 0..len) {
+            return Ok(region);
+        }
+    }
+    let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
+    let read = file.read_at(&mut bytes, 0)?;
+    bytes.truncate(read);
+    Ok(Region::heap(bytes))
 }
 
 impl Segment {

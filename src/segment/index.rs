@@ -312,7 +312,7 @@ impl Segment {
     pub(crate) fn flush_index(&self) -> Result<()> {
         // Copy the unwritten tail of each index, so that the lock is not held during the writes. `flushed` has the
         // positions at which these tails belong.
-        let (offsets, times, flushed, is_synced) = match &*self.index.entries.read() {
+        let (new_offsets, new_times, flushed, is_synced) = match &*self.index.entries.read() {
             Index::Growing(growing) => (
                 growing.offsets.bytes().get(growing.flushed.offsets..).unwrap_or_default().to_vec(),
                 growing.times.bytes().get(growing.flushed.times..).unwrap_or_default().to_vec(),
@@ -322,16 +322,17 @@ impl Segment {
             _ => return Ok(()),
         };
         if !is_synced.times {
-            let file = self.write_index(&name::time_index(self.base), &times, flushed.times)?;
+            let file = self.write_index(&name::time_index(self.base), &new_times, flushed.times)?;
             storage::sync_or_evict(file.as_ref())?;
         }
         if !is_synced.offsets {
-            self.write_index(&name::offset_index(self.base), &offsets, flushed.offsets)?;
+            self.write_index(&name::offset_index(self.base), &new_offsets, flushed.offsets)?;
         }
         if let Index::Growing(growing) = &mut *self.index.entries.write() {
-            growing.flushed.offsets = flushed.offsets + offsets.len();
-            growing.flushed.times = flushed.times + times.len();
+            growing.flushed.offsets = flushed.offsets + new_offsets.len();
+            growing.flushed.times = flushed.times + new_times.len();
             growing.synced.times = Some(growing.flushed.times);
+            // The file now matches the index in memory, so the entry that a clean stop wrote needs no tracking.
             growing.closing_entry = None;
         }
         Ok(())
@@ -339,18 +340,19 @@ impl Segment {
 
     /// Appends the unwritten entries of a sealed segment's time index to its file, without a sync.
     pub(crate) fn write_time_index(&self) -> Result<()> {
-        let (times, at) = match &*self.index.entries.read() {
+        let (new_times, position) = match &*self.index.entries.read() {
             Index::Growing(growing) if !growing.is_synced().times => (
                 growing.times.bytes().get(growing.flushed.times..).unwrap_or_default().to_vec(),
                 growing.flushed.times,
             ),
             _ => return Ok(()),
         };
-        self.write_index(&name::time_index(self.base), &times, at)?;
+        self.write_index(&name::time_index(self.base), &new_times, position)?;
         if let Index::Growing(growing) = &mut *self.index.entries.write() {
-            growing.flushed.times = at + times.len();
+            growing.flushed.times = position + new_times.len();
             // The file has unsynced bytes now, so the next `flush_index` syncs it.
             growing.synced.times = None;
+            // The file now matches the index in memory, so the entry that a clean stop wrote needs no tracking.
             growing.closing_entry = None;
         }
         Ok(())
@@ -381,23 +383,25 @@ impl Segment {
         Ok(())
     }
 
-    /// Writes `bytes` at position `at` of the index file `name`, and returns the file without syncing it. A write at
+    /// Writes `bytes` at `position` of the index file `name`, and returns the file without syncing it. A write at
     /// position 0 replaces the whole content.
-    pub(super) fn write_index(&self, name: &str, bytes: &[u8], at: usize) -> Result<Arc<dyn File>> {
+    pub(super) fn write_index(&self, name: &str, bytes: &[u8], position: usize) -> Result<Arc<dyn File>> {
         let path = self.dir.join(name);
         // Before the first write, an existing file can only hold stale entries, so it is truncated.
-        let file = match at {
+        let file = if position > 0 {
+            self.storage.open(&path, Open::Write)?
+        } else if bytes.len() == time_index::ENTRY_BYTES {
             // The only time entry of a small log is replaced in each run. Overwrite it, because truncating would free
             // the file's block each time.
-            0 if bytes.len() == time_index::ENTRY_BYTES => match self.storage.open(&path, Open::Write) {
+            match self.storage.open(&path, Open::Write) {
                 Ok(file) if file.len()? <= bytes.len() as u64 => file,
                 _ => self.storage.open(&path, Open::Truncate)?,
-            },
-            0 => self.storage.open(&path, Open::Truncate)?,
-            _ => self.storage.open(&path, Open::Write)?,
+            }
+        } else {
+            self.storage.open(&path, Open::Truncate)?
         };
         if !bytes.is_empty() {
-            file.write_at(bytes, at as u64)?;
+            file.write_at(bytes, position as u64)?;
         }
         Ok(file)
     }
@@ -422,9 +426,8 @@ impl Segment {
                 if self.index.damaged.load(Ordering::Acquire) {
                     return Ok(i64::MAX);
                 }
-                Ok(self
-                    .with_index(|_, times| time_index::last(times, self.base))?
-                    .map_or(-1, |l| l.timestamp))
+                let rebuilt_last = self.with_index(|_, times| time_index::last(times, self.base))?;
+                Ok(rebuilt_last.map_or(-1, |entry| entry.timestamp))
             }
         }
     }
@@ -485,8 +488,9 @@ impl Segment {
                 if self.index.damaged.load(Ordering::Acquire) {
                     return Ok(self.base);
                 }
-                let again = self.with_index(|_, times| time_index::lookup(times, self.base, timestamp))?;
-                Ok(again.map_or(self.base, |entry| entry.offset))
+                let rebuilt_hint =
+                    self.with_index(|_, times| time_index::lookup(times, self.base, timestamp))?;
+                Ok(rebuilt_hint.map_or(self.base, |entry| entry.offset))
             }
         }
     }
@@ -523,16 +527,19 @@ impl Segment {
         let offsets = self.index_region(&name::offset_index(self.base))?;
         let times = self.index_region(&name::time_index(self.base))?;
         match (offsets, times) {
-            (Some(offsets), Some(times))
-                if offset_index::is_sane(offsets.bytes(), self.visible())
-                    && time_index::is_sane(times.bytes(), self.base)
-                    && self.time_index_covers_tail(offsets.bytes(), times.bytes())? =>
-            {
+            (Some(offsets), Some(times)) if self.are_index_files_sane(offsets.bytes(), times.bytes())? => {
                 *self.index.entries.write() = Index::Sealed { offsets, times };
                 Ok(())
             }
             _ => self.rebuild_index(),
         }
+    }
+
+    /// Returns true if the entries of both index files increase and are in range, and the time index is not truncated.
+    fn are_index_files_sane(&self, offsets: &[u8], times: &[u8]) -> Result<bool> {
+        Ok(offset_index::is_sane(offsets, self.visible())
+            && time_index::is_sane(times, self.base)
+            && self.time_index_covers_tail(offsets, times)?)
     }
 
     /// Maps or reads the whole index file `name`. Returns `None` if it does not exist.
@@ -573,12 +580,8 @@ impl Segment {
     pub(crate) fn repair_index(&self) -> Result<()> {
         let offsets = self.index_region(&name::offset_index(self.base))?;
         let times = self.index_region(&name::time_index(self.base))?;
-        // Nothing needs repair if both files exist, their entries increase and are in range, and the time index is not
-        // cut short.
         if let (Some(offsets), Some(times)) = (offsets, times)
-            && offset_index::is_sane(offsets.bytes(), self.visible())
-            && time_index::is_sane(times.bytes(), self.base)
-            && self.time_index_covers_tail(offsets.bytes(), times.bytes())?
+            && self.are_index_files_sane(offsets.bytes(), times.bytes())?
         {
             return Ok(());
         }
@@ -600,6 +603,7 @@ impl Segment {
                 // Unlink the old files instead of overwriting them, because a reader in another process may have mapped
                 // them.
                 self.remove_index_files();
+                // Write the new files, and evict the index from memory.
                 self.close_index();
                 self.storage.sync_dir(&self.dir)?;
             }
@@ -653,44 +657,36 @@ impl Segment {
         is_clean_stop: bool,
         read_only: bool,
     ) -> Result<(u64, Offset)> {
-        // Read both files. An unreadable one counts as missing.
-        let read_index = |name: String| match storage::read_small(self.storage.as_ref(), &self.dir.join(name))
-        {
-            Err(error) if error.is_unreadable() => Ok(None),
-            bytes => bytes,
-        };
-        let offsets = read_index(name::offset_index(self.base))?;
-        let times = read_index(name::time_index(self.base))?;
+        let offsets = self.read_index_file(&name::offset_index(self.base))?;
+        let times = self.read_index_file(&name::time_index(self.base))?;
         // Create the files that are missing or unreadable.
-        if !read_only {
-            for (name, found) in
-                [(name::offset_index(self.base), &offsets), (name::time_index(self.base), &times)]
-            {
-                if found.is_none() {
-                    self.write_index(&name, &[], 0)?;
-                }
-            }
+        if !read_only && offsets.is_none() {
+            self.write_index(&name::offset_index(self.base), &[], 0)?;
+        }
+        if !read_only && times.is_none() {
+            self.write_index(&name::time_index(self.base), &[], 0)?;
         }
         let offsets_len = offsets.as_ref().map_or(0, Vec::len);
         let times_len = times.as_ref().map_or(0, Vec::len);
         // A clean stop has synced both files.
         let is_durable = is_clean_stop && offsets.is_some() && times.is_some();
-        // A clean stop leaves a small segment with no offset entry and one time entry.
+        // A clean stop leaves a small segment with no offset entry and a single time entry, the closing entry. The
+        // conversion succeeds only if the file holds exactly one entry.
         let closing_entry = match times.as_deref() {
             Some(times) if is_durable && offsets_len == 0 => times.try_into().ok(),
             _ => None,
         };
         // Keep the entries that the log confirms. If there are none, the index starts empty at the beginning of the
         // segment.
-        let resumed = match (offsets, times) {
+        let verified_prefix = match (offsets, times) {
             (Some(offsets), Some(times)) => {
                 self.verified_index_prefix(&offsets, &times, proven, len, is_clean_stop)?
             }
             // If one file is missing, the other one alone is not enough.
             _ => None,
         };
-        let (mut growing, resume) =
-            resumed.unwrap_or_else(|| (GrowingIndex::new(self.base, &self.config), (0, self.base)));
+        let (mut growing, position_and_offset) =
+            verified_prefix.unwrap_or_else(|| (GrowingIndex::new(self.base, &self.config), (0, self.base)));
         // The kept entries are a prefix of each file, so they count as written, and after a clean stop as synced.
         growing.flushed =
             PerFile { offsets: growing.offsets.bytes().len(), times: growing.times.bytes().len() };
@@ -710,7 +706,15 @@ impl Segment {
             self.cut_index(&name::time_index(self.base), times_len, growing.flushed.times)?;
         }
         *self.index.entries.write() = Index::Growing(growing);
-        Ok(resume)
+        Ok(position_and_offset)
+    }
+
+    /// Reads the whole index file `name`. Returns `None` if it is missing or unreadable.
+    fn read_index_file(&self, name: &str) -> Result<Option<Vec<u8>>> {
+        match storage::read_small(self.storage.as_ref(), &self.dir.join(name)) {
+            Err(error) if error.is_unreadable() => Ok(None),
+            bytes => bytes,
+        }
     }
 
     /// Durably truncates the index file `name` from `len` to `to` bytes, if it is longer.
@@ -752,22 +756,12 @@ impl Segment {
         times.truncate_to(if is_clean_stop { proven } else { last.offset + 1 });
         let mut growing = GrowingIndex::new(self.base, &self.config);
         growing.first_timestamp = self.valid_header_at(0, len)?.map(|first| first.max_timestamp);
-        // Walk to the batch that the last time entry names, and check its offset and timestamp.
         if let Some(last_time) = times.last() {
-            growing.max_timestamp = last_time.timestamp;
-            growing.max_timestamp_offset = last_time.offset;
-            let from = offset_index::lookup(offsets.bytes(), self.base, last_time.offset);
-            let mut position = from.map_or(0, |entry| u64::from(entry.position));
-            let mut candidate = self.valid_header_at(position, len)?;
-            while let Some(header) = candidate.filter(|header| header.last_offset() < last_time.offset) {
-                position += header.size() as u64;
-                candidate = self.valid_header_at(position, len)?;
-            }
-            if candidate
-                .is_none_or(|h| (h.last_offset(), h.max_timestamp) != (last_time.offset, last_time.timestamp))
-            {
+            if !self.log_confirms_time_entry(last_time, offsets.bytes(), len)? {
                 return Ok(None);
             }
+            growing.max_timestamp = last_time.timestamp;
+            growing.max_timestamp_offset = last_time.offset;
         }
         // The time index must cover the batch of the last offset entry.
         if header.max_timestamp > growing.max_timestamp {
@@ -777,7 +771,27 @@ impl Segment {
         growing.times = times;
         // The batch of the last offset entry counts towards the next entry, as in `GrowingIndex::note`.
         growing.bytes_since_entry = header.size() as u64;
-        Ok(Some((growing, (u64::from(last.position) + header.size() as u64, header.next_offset()))))
+        let next_position = u64::from(last.position) + header.size() as u64;
+        Ok(Some((growing, (next_position, header.next_offset()))))
+    }
+
+    /// Returns true if the first `len` bytes of the `.log` have a batch that ends at the entry's offset and has its
+    /// timestamp. The walk to that batch starts at an entry of the offset index `offsets`.
+    fn log_confirms_time_entry(
+        &self,
+        entry: time_index::TimestampOffset,
+        offsets: &[u8],
+        len: u64,
+    ) -> Result<bool> {
+        let start = offset_index::lookup(offsets, self.base, entry.offset);
+        let mut position = start.map_or(0, |start| u64::from(start.position));
+        while let Some(header) = self.valid_header_at(position, len)? {
+            if header.last_offset() >= entry.offset {
+                return Ok(header.last_offset() == entry.offset && header.max_timestamp == entry.timestamp);
+            }
+            position += header.size() as u64;
+        }
+        Ok(false)
     }
 
     /// Returns the header at `position`, or `None` if there is no valid one.

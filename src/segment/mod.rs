@@ -483,16 +483,16 @@ impl Segment {
         position: u64,
         headers: impl IntoIterator<Item = &'h BatchHeader>,
     ) -> Fill {
-        let mut at = position;
+        let mut batch_position = position;
         let mut index = self.index.entries.write();
         if let Index::Growing(growing) = &mut *index {
             for header in headers {
-                growing.note(at, header);
-                at += header.size() as u64;
+                growing.note(batch_position, header);
+                batch_position += header.size() as u64;
                 self.set_next_offset(header.next_offset());
             }
         }
-        self.ends.written.store(at, Ordering::Release);
+        self.ends.written.store(batch_position, Ordering::Release);
         index.fill()
     }
 
@@ -540,21 +540,21 @@ impl Segment {
     /// change.
     pub(crate) fn sync_to(&self, written: u64) -> Result<()> {
         self.sync_name()?;
-        // `true` also syncs the `.txnindex`.
+        // Write the list of aborted transactions to the `.txnindex`; `true` also syncs that file.
         match self.flush_aborted(true) {
             // A transient failure to write the `.txnindex` must not block commits and deletions, for example on a full
             // disk. The next sync tries again.
             Err(error) if error.is_transient() && !self.is_sealed() => {}
             flushed => flushed?,
         }
-        let unsynced = written.saturating_sub(self.ends.synced.load(Ordering::Acquire));
-        // A cut is a truncation of the file. The count is read before the sync, so that a cut during the sync still
-        // counts as unsynced.
-        let cuts = self.ahead.cuts();
-        if unsynced > 0 || self.ahead.has_unsynced_cut() {
+        let unsynced_bytes = written.saturating_sub(self.ends.synced.load(Ordering::Acquire));
+        // `ahead` tracks the zeros that are preallocated after the data, and counts the truncations ("cuts") of the
+        // file. A truncation during the sync must still count as unsynced.
+        let truncations_before_sync = self.ahead.cuts();
+        if unsynced_bytes > 0 || self.ahead.has_unsynced_cut() {
             self.file(Open::Write)?.sync_data()?;
             self.ends.synced.fetch_max(written, Ordering::AcqRel);
-            self.ahead.record_sync(unsynced, cuts);
+            self.ahead.record_sync(unsynced_bytes, truncations_before_sync);
         }
         Ok(())
     }
@@ -570,20 +570,15 @@ impl Segment {
         let visible = self.visible();
         let map = self.map(visible)?;
         let map = map.as_ref();
-        // Choose where to start: near the previous search, at an index entry for the very batch, or at the last index
-        // entry before the offset. If that entry is wrong in a sealed segment, rebuild the index.
         let hint = match self.near_last_found(map, offset, visible) {
             Some(hint) => hint,
-            None => match self.find_indexed_batch(map, offset, visible)? {
-                Some(found) => return Ok(Some(found)),
-                None => match self.hint(map, offset, visible)? {
-                    IndexHint::Wrong if self.is_sealed() => {
-                        self.rebuild_index()?;
-                        self.hint(map, offset, visible)?
-                    }
-                    hint => hint,
-                },
-            },
+            None => {
+                // A large batch has an index entry of its own, so no walk is needed.
+                if let Some(found) = self.find_indexed_batch(map, offset, visible)? {
+                    return Ok(Some(found));
+                }
+                self.hint_rebuilding_wrong_index(map, offset, visible)?
+            }
         };
         // `expected_base` is the base offset that the batch at `position` has if no records are missing before it.
         let (mut position, mut expected_base) = match hint {
@@ -597,9 +592,11 @@ impl Segment {
             let header = self.header_at(map, position, visible)?;
             if header.last_offset() >= offset {
                 // Remember the batch as the starting point of the next search.
-                if expected_base == Some(header.base_offset) && !self.is_sealed() {
-                    let relative = header.base_offset.abs_diff(self.base);
-                    self.index.last_found.store(relative << 32 | position, Ordering::Relaxed);
+                let is_in_sequence = expected_base == Some(header.base_offset);
+                if is_in_sequence && !self.is_sealed() {
+                    let relative_offset = header.base_offset.abs_diff(self.base);
+                    // The offset goes into the high 32 bits, and the position into the low ones.
+                    self.index.last_found.store(relative_offset << 32 | position, Ordering::Relaxed);
                 }
                 return Ok(Some(FoundBatch { position, header, expected_base }));
             }
@@ -607,6 +604,23 @@ impl Segment {
             position += header.size() as u64;
         }
         Ok(None)
+    }
+
+    /// Looks up the last index entry at or before `offset`. If that entry does not match the `.log` of a sealed
+    /// segment, rebuilds the index and looks again.
+    fn hint_rebuilding_wrong_index(
+        &self,
+        map: Option<&Arc<Map>>,
+        offset: Offset,
+        visible: u64,
+    ) -> Result<IndexHint, Fault> {
+        match self.hint(map, offset, visible)? {
+            IndexHint::Wrong if self.is_sealed() => {
+                self.rebuild_index()?;
+                self.hint(map, offset, visible)
+            }
+            hint => Ok(hint),
+        }
     }
 
     /// Returns the position of the first batch that ends at or after `offset`, or the end of the segment. Unlike
@@ -640,17 +654,19 @@ impl Segment {
     /// matches. So a reader at the end of a log does not walk all batches since the last index entry for each read.
     fn near_last_found(&self, map: Option<&Arc<Map>>, offset: Offset, visible: u64) -> Option<IndexHint> {
         // The high 32 bits are the batch's base offset relative to the segment's, and the low 32 bits are its position.
-        let found = self.index.last_found.load(Ordering::Relaxed);
-        let first = self.base.checked_add_unsigned(found >> 32)?;
-        let position = found & u64::from(u32::MAX);
+        let packed = self.index.last_found.load(Ordering::Relaxed);
+        let batch_base = self.base.checked_add_unsigned(packed >> 32)?;
+        let position = packed & u64::from(u32::MAX);
         // Position 0 is excluded: it is also the initial value, before any search.
-        let is_near =
-            (1..visible).contains(&position) && (0..NEAR_OFFSETS).contains(&offset.checked_sub(first)?);
-        if !is_near {
+        if !(1..visible).contains(&position) {
+            return None;
+        }
+        let offsets_ahead = offset.checked_sub(batch_base)?;
+        if !(0..NEAR_OFFSETS).contains(&offsets_ahead) {
             return None;
         }
         let header = self.header_at(map, position, visible).ok()?;
-        (header.base_offset == first).then_some(IndexHint::Batch { position, header })
+        (header.base_offset == batch_base).then_some(IndexHint::Batch { position, header })
     }
 
     /// Returns the batch that contains `offset` if that batch has its own index entry, as large batches do.
@@ -664,19 +680,16 @@ impl Segment {
         let entry = self.with_index(|offsets, _| offset_index::lookup_end(offsets, self.base, offset))?;
         let Some(entry) = entry.filter(|entry| u64::from(entry.position) < visible) else { return Ok(None) };
         let position = u64::from(entry.position);
-        match self.header_at(map, position, visible) {
-            // The entry must match the header, and the batch must begin at or before `offset`. An old format does not
-            // qualify, because its header may lack the first offset.
-            Ok(header)
-                if header.last_offset() == entry.offset
-                    && header.base_offset <= offset
-                    && !header.is_legacy() =>
-            {
-                Ok(Some(FoundBatch { position, header, expected_base: Some(header.base_offset) }))
-            }
-            Ok(_) | Err(Fault::Bytes { .. }) => Ok(None),
-            Err(fault) => Err(fault),
-        }
+        let header = match self.header_at(map, position, visible) {
+            Ok(header) => header,
+            Err(Fault::Bytes { .. }) => return Ok(None),
+            Err(fault) => return Err(fault),
+        };
+        let matches_entry = header.last_offset() == entry.offset;
+        // The header of an old message format may lack the first offset.
+        let begins_at_or_before_offset = !header.is_legacy() && header.base_offset <= offset;
+        let found = FoundBatch { position, header, expected_base: Some(header.base_offset) };
+        Ok((matches_entry && begins_at_or_before_offset).then_some(found))
     }
 
     /// Returns the batch at `position`, where a previous read ended, if it starts with `offset`.
@@ -706,14 +719,14 @@ impl Segment {
     pub(crate) fn find_after_damage(&self, offset: Offset) -> Result<Option<FoundBatch>, Fault> {
         let visible = self.visible();
         let map = self.map(visible)?;
-        // Start at the index entry, or else at the start of the segment. The header of an old format may lack the first
-        // offset, so that offset is not exact then.
-        let (start, base, is_next_offset_exact) = match self.hint(map.as_ref(), offset, visible)? {
+        // Start at the index entry, or else at the start of the segment. The header of an old message format may lack
+        // the first offset, so `next_offset` is only a lower bound then.
+        let (start, next_offset, is_next_offset_exact) = match self.hint(map.as_ref(), offset, visible)? {
             IndexHint::Batch { position, header } => (position, header.base_offset, !header.is_legacy()),
             IndexHint::Nothing | IndexHint::Wrong => (0, self.base, true),
         };
         let file = self.file(Open::Read)?;
-        let mut batches = self.batches(file.as_ref(), start..visible, base, is_next_offset_exact)?;
+        let mut batches = self.batches(file.as_ref(), start..visible, next_offset, is_next_offset_exact)?;
         loop {
             let expected_base = batches.expected();
             match batches.next()? {

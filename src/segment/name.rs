@@ -63,24 +63,22 @@ fn is_offset(digits: &str) -> bool {
 /// and its temporary suffix, if any (`.cleaned`, `.swap` or `.deleted`).
 pub(crate) fn split_suffix(name: &str) -> Option<(Offset, &str, &str)> {
     const KINDS: [&str; 5] = [".log", ".index", ".timeindex", ".txnindex", ".snapshot"];
-    let (digits, kinds) = match name.strip_prefix(DIGEST_PREFIX) {
-        Some(rest) => (rest, &[".sum"][..]),
+    let (from_digits, kinds) = match name.strip_prefix(DIGEST_PREFIX) {
+        Some(after_prefix) => (after_prefix, &[".sum"][..]),
         None => (name, &KINDS[..]),
     };
-    let len = digits.find('.')?;
-    let (digits, rest) = digits.split_at_checked(len)?;
+    let first_dot = from_digits.find('.')?;
+    let (digits, extensions) = from_digits.split_at_checked(first_dot)?;
     if !is_offset(digits) {
         return None;
     }
     let base = digits.parse().ok()?;
-    // `rest` is the kind of the file, such as `.log`, and then nothing or a temporary suffix.
-    let kind = kinds
-        .iter()
-        .find(|kind| rest.strip_prefix(**kind).is_some_and(|s| s.is_empty() || s.starts_with('.')))?;
-    let suffix = rest.strip_prefix(kind)?;
-    let plain = name.strip_suffix(suffix)?;
+    // `extensions` is the kind of the file, such as `.log`, and then nothing or a temporary suffix.
+    let mut after_each_kind = kinds.iter().filter_map(|kind| extensions.strip_prefix(*kind));
+    let suffix = after_each_kind.find(|suffix| suffix.is_empty() || suffix.starts_with('.'))?;
+    let regular_name = name.strip_suffix(suffix)?;
     match suffix {
-        "" | ".cleaned" | ".swap" | DELETED_SUFFIX => Some((base, plain, suffix)),
+        "" | ".cleaned" | ".swap" | DELETED_SUFFIX => Some((base, regular_name, suffix)),
         _ => None,
     }
 }

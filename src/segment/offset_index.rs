@@ -45,10 +45,9 @@ impl OffsetIndex {
     /// last one.
     pub(crate) fn append(&mut self, offset: Offset, position: u32) -> bool {
         let Ok(relative) = u32::try_from(offset - self.base) else { return false };
-        if self.slots_free() == 0
-            || relative > i32::MAX as u32
-            || self.last().is_some_and(|last| offset <= last.offset)
-        {
+        let is_in_range = relative <= i32::MAX as u32;
+        let is_increasing = self.last().is_none_or(|last| offset > last.offset);
+        if self.slots_free() == 0 || !is_in_range || !is_increasing {
             return false;
         }
         self.bytes.extend_from_slice(&relative.to_be_bytes());
@@ -86,14 +85,14 @@ pub(crate) fn is_sane(bytes: &[u8], log_bytes: u64) -> bool {
 pub(crate) fn sane_prefix(bytes: &[u8], log_bytes: u64) -> &[u8] {
     // The first batch of a segment has no entry, so a valid position is never 0.
     let mut previous = OffsetPosition { offset: -1, position: 0 };
-    let good = entries(bytes).iter().take_while(|entry| {
+    let sane_entries = entries(bytes).iter().take_while(|entry| {
         // With the base 0, the offset stays relative to the segment.
         let current = decode(entry, 0);
         let rising = current.offset > previous.offset && current.position > previous.position;
         previous = current;
         rising && current.offset <= Offset::from(i32::MAX) && u64::from(current.position) < log_bytes
     });
-    bytes.get(..good.count() * ENTRY_BYTES).unwrap_or_default()
+    bytes.get(..sane_entries.count() * ENTRY_BYTES).unwrap_or_default()
 }
 
 /// Returns the last entry at or before `target`.
@@ -123,17 +122,18 @@ pub(crate) fn lookup_around(bytes: &[u8], base: Offset, target: Offset, end: u64
 /// The estimate is good if each batch has an index entry and its records have similar sizes.
 pub(crate) fn lookup_near(bytes: &[u8], base: Offset, target: Offset) -> Option<(OffsetPosition, usize)> {
     let entries = entries(bytes);
-    let at = count_below(entries, target.saturating_sub(base));
-    let entry = decode(entries.get(at)?, base);
+    let index = count_below(entries, target.saturating_sub(base));
+    let entry = decode(entries.get(index)?, base);
     // The batch is assumed to have all offsets after the previous entry, and to end where the next entry points. For
     // the last entry that end is unknown, and the estimate becomes 0.
-    let previous_offset =
-        at.checked_sub(1).and_then(|at| entries.get(at)).map_or(base - 1, |e| decode(e, base).offset);
-    let end = entries.get(at + 1).map_or(entry.position, |next| decode(next, base).position);
-    let bytes = u64::from(end.saturating_sub(entry.position)).saturating_sub(BATCH_HEADER_BYTES as u64);
-    let records = (entry.offset - previous_offset) as u64;
-    let skipped = (target - previous_offset - 1) as u64;
-    let estimate = (bytes * skipped).checked_div(records).unwrap_or(0);
+    let previous_entry = index.checked_sub(1).and_then(|previous| entries.get(previous));
+    let previous_offset = previous_entry.map_or(base - 1, |entry| decode(entry, base).offset);
+    let end = entries.get(index + 1).map_or(entry.position, |next| decode(next, base).position);
+    let records_bytes =
+        u64::from(end.saturating_sub(entry.position)).saturating_sub(BATCH_HEADER_BYTES as u64);
+    let record_count = (entry.offset - previous_offset) as u64;
+    let records_before_target = (target - previous_offset - 1) as u64;
+    let estimate = (records_bytes * records_before_target).checked_div(record_count).unwrap_or(0);
     Some((entry, usize::try_from(estimate).unwrap_or(0)))
 }
 
@@ -143,22 +143,22 @@ pub(crate) fn lookup_near(bytes: &[u8], base: Offset, target: Offset) -> Option<
 /// that double, and ends with a binary search, so it never takes much longer than a binary search alone.
 fn count_below(entries: &[[u8; ENTRY_BYTES]], offset: Offset) -> usize {
     let offset_at = |index: usize| entries.get(index).map_or(Offset::MAX, |entry| decode(entry, 0).offset);
-    let Some(last) = entries.len().checked_sub(1) else { return 0 };
-    if offset > offset_at(last) {
+    let Some(last_index) = entries.len().checked_sub(1) else { return 0 };
+    if offset > offset_at(last_index) {
         return entries.len();
     }
-    // Neither factor has more than 32 bits.
-    let guess = offset.max(0) as u64 * last as u64 / (offset_at(last) as u64).max(1);
-    let guess = usize::try_from(guess).unwrap_or(last).min(last);
+    // Interpolate linearly. The product cannot overflow, because neither factor has more than 32 bits.
+    let guess = offset.max(0) as u64 * last_index as u64 / (offset_at(last_index) as u64).max(1);
+    let guess = usize::try_from(guess).unwrap_or(last_index).min(last_index);
     let mut step = 1;
     // All entries before the range are below the offset, and none after it.
     let range = if offset_at(guess) < offset {
         let mut low = guess + 1;
-        while low + step < last && offset_at(low + step) < offset {
+        while low + step < last_index && offset_at(low + step) < offset {
             low += step + 1;
             step *= 2;
         }
-        low..last.min(low + step)
+        low..last_index.min(low + step)
     } else {
         let mut high = guess;
         while high >= step && offset_at(high - step) >= offset {

@@ -51,11 +51,18 @@ impl Segment {
         let Ok([before, here, after]) = self.with_index(around) else { return };
         // If batches are small, the record can be anywhere between the neighbouring index entries. If they are large,
         // it is usually in the batch at `here`, and only otherwise in an unindexed batch before it.
-        if here == end || here.saturating_sub(before) <= SMALL_BATCHES_BYTES {
+        let are_batches_small = here.saturating_sub(before) <= SMALL_BATCHES_BYTES;
+        if here == end || are_batches_small {
             self.request_once(before..after);
-        } else if self.request_once(here..after)
-            && matches!(self.batch_at(here), Ok(Some(batch)) if batch.header.base_offset > offset)
-        {
+            return;
+        }
+        let is_requested = self.request_once(here..after);
+        if !is_requested {
+            return;
+        }
+        let is_in_earlier_batch =
+            matches!(self.batch_at(here), Ok(Some(batch)) if batch.header.base_offset > offset);
+        if is_in_earlier_batch {
             self.request(before..here);
         }
     }
@@ -80,16 +87,16 @@ impl Segment {
         let requests = self.requests.get_or_init(Box::default);
         // Test and set the bit of the page in which the request starts.
         let page = usize::try_from(bytes.start / PAGE_BYTES).unwrap_or(usize::MAX);
-        let (Some(word), bit) = (requests.begun.get_or_create(page / 64), 1 << (page % 64)) else {
-            return false;
-        };
-        if word.load(Ordering::Relaxed) & bit != 0 {
+        let Some(word) = requests.begun.get_or_create(page / 64) else { return false };
+        let bit = 1 << (page % 64);
+        let was_requested = word.load(Ordering::Relaxed) & bit != 0;
+        if was_requested {
             return false;
         }
         word.fetch_or(bit, Ordering::Relaxed);
         // A scan is left to the system's own read-ahead. 0 means that there was no request before.
-        let last = requests.last.swap(bytes.start, Ordering::Relaxed);
-        let is_random_read = last == 0 || last.abs_diff(bytes.start) > NEAR_BYTES;
+        let previous_start = requests.last.swap(bytes.start, Ordering::Relaxed);
+        let is_random_read = previous_start == 0 || previous_start.abs_diff(bytes.start) > NEAR_BYTES;
         if is_random_read {
             self.request(bytes);
         }

@@ -83,8 +83,9 @@ impl Preallocation {
         }
         // `margin` is the distance that the zeros keep from `roll_bytes`: at least the size of this append.
         let margin = (roll_bytes / 64).min(SMALL_SYNC_BYTES).max(end - start);
-        let to = (end + (end / 4).min(AHEAD_BYTES_MAX)).next_multiple_of(BLOCK_BYTES);
-        let len = to.min(roll_bytes.min(SEGMENT_BYTES_MAX).saturating_sub(margin)).saturating_sub(end);
+        let wanted_end = (end + (end / 4).min(AHEAD_BYTES_MAX)).next_multiple_of(BLOCK_BYTES);
+        let allowed_end = roll_bytes.min(SEGMENT_BYTES_MAX).saturating_sub(margin);
+        let len = wanted_end.min(allowed_end).saturating_sub(end);
         usize::try_from(len).ok().and_then(|len| ZEROS.get(..len)).unwrap_or_default()
     }
 }
@@ -95,15 +96,15 @@ impl Segment {
     /// old length. If that fails too, the caller must stop using the segment.
     pub(crate) fn write(&self, parts: &[&[u8]], roll_bytes: u64) -> Result<u64, WriteFailed> {
         let position = self.written();
-        // Nothing was written yet, so the file still has its old length, which is what `cut_back` reports.
+        // `cut_back: true` reports that the file has its old length. Here nothing was written yet.
         let file = self.file(Open::Write).map_err(|error| WriteFailed { error, cut_back: true })?;
         let end = position + parts.iter().map(|part| part.len() as u64).sum::<u64>();
         let zeros = self.ahead.zeros(position..end, roll_bytes);
         let result = match (parts, zeros) {
             ([one], []) => file.write_at(one, position),
-            (many, []) => file.write_all_at(many, position),
-            (many, zeros) => {
-                let with_zeros: Vec<&[u8]> = many.iter().copied().chain([zeros]).collect();
+            (parts, []) => file.write_all_at(parts, position),
+            (parts, zeros) => {
+                let with_zeros: Vec<&[u8]> = parts.iter().copied().chain([zeros]).collect();
                 match file.write_all_at(&with_zeros, position) {
                     Ok(()) => {
                         self.ahead.file_end.store(end + zeros.len() as u64, Ordering::Relaxed);
@@ -111,7 +112,7 @@ impl Segment {
                     }
                     // There may be enough space for the data without the zeros.
                     Err(error) if error.is_full() && self.cut_file(file.as_ref(), position).is_ok() => {
-                        file.write_all_at(many, position)
+                        file.write_all_at(parts, position)
                     }
                     Err(error) => Err(error),
                 }
@@ -121,9 +122,9 @@ impl Segment {
             Ok(()) => Ok(position),
             Err(error) => {
                 // No rollback is needed if the file could not be opened, or if it has not grown.
-                let needs_rollback = !matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. })
-                    && !file.len().is_ok_and(|len| len == position);
-                let cut_back = !needs_rollback || self.cut_file(file.as_ref(), position).is_ok();
+                let is_unopened = matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. });
+                let is_unchanged = is_unopened || file.len().is_ok_and(|len| len == position);
+                let cut_back = is_unchanged || self.cut_file(file.as_ref(), position).is_ok();
                 Err(WriteFailed { error, cut_back })
             }
         }

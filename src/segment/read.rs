@@ -192,15 +192,15 @@ impl Segment {
         let visible = self.visible();
         let map = self.map(visible).ok()??;
         let bytes = map.slice(position..visible)?;
-        // `record` and `at` are positions in the batch: the record, the header, and the record's next cache line.
-        let record = BATCH_HEADER_BYTES + estimated_distance;
-        for at in [record, 0, record + CACHE_LINE] {
-            if let Some(byte) = bytes.get(at) {
+        // Prefetch the record, the header (at 0), and the record's next cache line.
+        let record_in_batch = BATCH_HEADER_BYTES + estimated_distance;
+        for position_in_batch in [record_in_batch, 0, record_in_batch + CACHE_LINE] {
+            if let Some(byte) = bytes.get(position_in_batch) {
                 prefetch(byte);
             }
         }
         if let Some(starts) = self.map.starts.get()
-            && let Some(start) = starts.get(kib(position + record as u64))
+            && let Some(start) = starts.get(kib(position + record_in_batch as u64))
         {
             prefetch(start);
         }
@@ -272,9 +272,9 @@ impl Segment {
             return Ok(None);
         }
         let file = self.file(Open::Read)?;
-        let mut mapped = self.map.map.write();
+        let mut current_map = self.map.map.write();
         // Another reader may have created it meanwhile.
-        if let Some(map) = mapped.as_ref().filter(|map| map.len() >= end) {
+        if let Some(map) = current_map.as_ref().filter(|map| map.len() >= end) {
             map.publish(end);
             return Ok(Some(Arc::clone(map)));
         }
@@ -294,7 +294,7 @@ impl Segment {
             Some(map) => map.publish(end),
             None => self.map.is_disabled.store(true, Ordering::Relaxed),
         }
-        if let Some(old) = std::mem::replace(&mut *mapped, map.clone()) {
+        if let Some(old) = std::mem::replace(&mut *current_map, map.clone()) {
             orphan(&old, &self.pins);
         }
         Ok(map)
@@ -334,30 +334,31 @@ fn record_before(
     count: u32,
     number: u32,
 ) -> RecordStart {
-    // `first..end` are the numbers of the KiB that have entries for this batch.
-    let (first, end) = kibs_inside(position, section);
+    // `first_kib..end_kib` are the numbers of the KiB that have entries for this batch.
+    let (first_kib, end_kib) = kibs_inside(position, section);
     let entry = |kib: usize| starts.get(kib).map_or(0, |start| start.load(Ordering::Relaxed));
     // Decodes the entry of a KiB, whose format `RecordStarts` describes: the remainder removes the flag, and 1 is
     // subtracted because 0 means not indexed. Gives `None` if no record is known to start there.
     let start_in = |kib: usize| {
-        let start = Some(entry(kib))
-            .filter(|entry| *entry != NO_RECORD_START)?
-            .checked_rem(UNIFORM_SIZE)?
-            .checked_sub(1)?;
-        let at = kib * KIB + start as usize % KIB;
-        Some(RecordStart { number: start / KIB as u32, position: at - position as usize })
+        let stored = entry(kib);
+        if stored == NO_RECORD_START {
+            return None;
+        }
+        let packed = (stored % UNIFORM_SIZE).checked_sub(1)?;
+        let file_position = kib * KIB + packed as usize % KIB;
+        Some(RecordStart { number: packed / KIB as u32, position: file_position - position as usize })
     };
     // The batch covers no whole KiB, or the number does not fit into an entry.
-    if first >= end || number >= NUMBER_MAX {
+    if first_kib >= end_kib || number >= NUMBER_MAX {
         return RecordStart::default();
     }
     // The batch has not been indexed yet.
-    if entry(first) == 0 {
+    if entry(first_kib) == 0 {
         index_record_starts(starts, position, section);
     }
     // Record numbers increase. A KiB in which no record starts counts as "not after", and is skipped backwards below.
-    let mut low = first;
-    let mut high = end;
+    let mut low = first_kib;
+    let mut high = end_kib;
     while low < high {
         let middle = low + (high - low) / 2;
         if start_in(middle).is_none_or(|start| start.number <= number) {
@@ -366,12 +367,12 @@ fn record_before(
             high = middle;
         }
     }
-    let mut before = (first..low).rev().filter_map(|kib| Some((kib, start_in(kib)?)));
-    let Some((kib, start)) = before.find(|(_, start)| start.number <= number) else {
+    let mut candidates = (first_kib..low).rev().filter_map(|kib| Some((kib, start_in(kib)?)));
+    let Some((kib, start)) = candidates.find(|(_, start)| start.number <= number) else {
         return RecordStart::default();
     };
     // The first record of the next KiB. After the last KiB, the end of the section stands in for it.
-    let next = if kib + 1 < end {
+    let next = if kib + 1 < end_kib {
         start_in(kib + 1)
     } else {
         Some(RecordStart { number: count, position: section.len() })
@@ -379,8 +380,8 @@ fn record_before(
     // If the records of this KiB have the same size, compute the exact position.
     match next {
         Some(next) if entry(kib) & UNIFORM_SIZE != 0 && (start.number..next.number).contains(&number) => {
-            let size = (next.position - start.position) / (next.number - start.number) as usize;
-            RecordStart { number, position: start.position + (number - start.number) as usize * size }
+            let record_size = (next.position - start.position) / (next.number - start.number) as usize;
+            RecordStart { number, position: start.position + (number - start.number) as usize * record_size }
         }
         _ => start,
     }
@@ -396,7 +397,7 @@ fn kibs_inside(position: u64, section: &[u8]) -> (usize, usize) {
 #[cold]
 fn index_record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
     // `next_kib` is the first KiB that no record has reached yet.
-    let (mut next_kib, end) = kibs_inside(position, section);
+    let (mut next_kib, end_kib) = kibs_inside(position, section);
     let set = |kib, start| {
         if let Some(value) = starts.get_or_create(kib) {
             value.store(start, Ordering::Relaxed);
@@ -406,35 +407,36 @@ fn index_record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
     let mut number = 0;
     // The entry of the current KiB is stored only when the next one begins, because its flag depends on all of its
     // records. `uniform_size` is their size as long as it is the same for all.
-    let mut pending: Option<(usize, u32)> = None;
+    let mut pending_entry: Option<(usize, u32)> = None;
     let mut uniform_size = None;
     let uniform_flag = |uniform_size: Option<usize>| if uniform_size.is_some() { UNIFORM_SIZE } else { 0 };
     while !records.rest().is_empty() && number < NUMBER_MAX {
-        let start = position + (section.len() - records.rest().len()) as u64;
-        let is_first_in_kib = next_kib < end && kib(start) >= next_kib;
+        let record_position = position + (section.len() - records.rest().len()) as u64;
+        let is_first_in_kib = next_kib < end_kib && kib(record_position) >= next_kib;
         if is_first_in_kib {
             // A large record has covered these KiB.
-            for kib in next_kib..kib(start).min(end) {
+            for kib in next_kib..kib(record_position).min(end_kib) {
                 set(kib, NO_RECORD_START);
             }
-            next_kib = kib(start) + 1;
+            next_kib = kib(record_position) + 1;
         }
-        let before = records.rest().len();
+        let bytes_left = records.rest().len();
         records.step_over(1);
-        let record_size = before - records.rest().len();
-        if is_first_in_kib && kib(start) < end {
-            if let Some((kib, value)) = pending {
-                set(kib, value | uniform_flag(uniform_size));
+        let record_size = bytes_left - records.rest().len();
+        if is_first_in_kib && kib(record_position) < end_kib {
+            if let Some((kib, entry)) = pending_entry {
+                set(kib, entry | uniform_flag(uniform_size));
             }
             // The format of an entry is described at `RecordStarts`.
-            pending = Some((kib(start), number * KIB as u32 + (start % KIB as u64) as u32 + 1));
+            pending_entry =
+                Some((kib(record_position), number * KIB as u32 + (record_position % KIB as u64) as u32 + 1));
             uniform_size = Some(record_size);
         }
         uniform_size = uniform_size.filter(|uniform_size| *uniform_size == record_size);
         number += 1;
     }
-    if let Some((kib, value)) = pending {
-        set(kib, value | uniform_flag(uniform_size));
+    if let Some((kib, entry)) = pending_entry {
+        set(kib, entry | uniform_flag(uniform_size));
     }
 }
 

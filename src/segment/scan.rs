@@ -86,13 +86,13 @@ impl<'f> Scan<'f> {
             return Ok(ScanStep::End);
         }
         let bad = |why| Ok(ScanStep::Bad { position, why });
-        let left = usize::try_from(self.end - position).unwrap_or(usize::MAX);
+        let bytes_to_end = usize::try_from(self.end - position).unwrap_or(usize::MAX);
         let header = match BatchHeader::parse(self.bytes(position, BATCH_HEADER_BYTES)?) {
             Ok(header) => header,
             Err(why) => return bad(why),
         };
-        if header.size() > left {
-            return bad(Invalid::Short { have: left, need: header.size() });
+        if header.size() > bytes_to_end {
+            return bad(Invalid::Short { have: bytes_to_end, need: header.size() });
         }
         if header.is_legacy() && !self.legacy {
             return bad(Invalid::Magic(header.magic));
@@ -149,15 +149,15 @@ impl<'f> Scan<'f> {
     /// Returns the base offset field of whatever begins at `position`, which may be beyond the end of the
     /// scan. Returns `None` if the file ends there.
     pub(super) fn base_at(&self, position: u64) -> Result<Option<Offset>> {
-        // Take the field from the window if that holds it. Otherwise read it from the file, and leave the window as it
-        // is.
-        let at = position.checked_sub(self.window_at).and_then(|at| usize::try_from(at).ok());
-        let buffered = at.and_then(|at| self.window.get(at..)).and_then(|bytes| bytes.first_chunk());
+        let position_in_window = position.checked_sub(self.window_at).and_then(|at| usize::try_from(at).ok());
+        let buffered = position_in_window.and_then(|at| self.window.get(at..));
+        if let Some(field) = buffered.and_then(|bytes| bytes.first_chunk()) {
+            return Ok(Some(Offset::from_be_bytes(*field)));
+        }
+        // The window does not hold the field. Read it from the file, and leave the window as it is.
         let mut field = [0; size_of::<Offset>()];
-        match buffered {
-            Some(buffered) => field = *buffered,
-            None if self.file.read_at(&mut field, position)? < field.len() => return Ok(None),
-            None => {}
+        if self.file.read_at(&mut field, position)? < field.len() {
+            return Ok(None);
         }
         Ok(Some(Offset::from_be_bytes(field)))
     }
@@ -176,20 +176,19 @@ impl<'f> Scan<'f> {
         const STRIDE_BYTES: usize = WINDOW_BYTES - BATCH_HEADER_BYTES;
         let legacy = self.legacy;
         while from < self.end {
-            // The position in the window at which the search for a header continues.
-            let mut at = 0;
-            while let Some((found, header)) = find_header(self.bytes(from, WINDOW_BYTES)?, at, legacy)
-                .filter(|(found, _)| *found < STRIDE_BYTES)
+            let mut search_from = 0;
+            while let Some((position_in_window, header)) =
+                find_header(self.bytes(from, WINDOW_BYTES)?, search_from, legacy)
+                && position_in_window < STRIDE_BYTES
             {
-                let position = from + found as u64;
-                if offsets.contains(&header.last_offset())
-                    && header.size() as u64 <= self.end - position
-                    && verify_crc(self.bytes(position, header.size())?, &header).is_ok()
-                {
+                let position = from + position_in_window as u64;
+                let is_candidate =
+                    offsets.contains(&header.last_offset()) && header.size() as u64 <= self.end - position;
+                if is_candidate && verify_crc(self.bytes(position, header.size())?, &header).is_ok() {
                     self.position = position;
                     return Ok(Some(position));
                 }
-                at = found + 1;
+                search_from = position_in_window + 1;
             }
             from += STRIDE_BYTES as u64;
         }
@@ -216,26 +215,26 @@ impl<'f> Scan<'f> {
     /// Returns `len` bytes at `position`, or fewer at the end of the scan. Refills the window if it does not hold them.
     fn bytes(&mut self, position: u64, len: usize) -> Result<&[u8]> {
         let len = bytes_left(self.end, position).min(len);
-        let inside =
+        let is_in_window =
             position >= self.window_at && position + len as u64 <= self.window_at + self.window.len() as u64;
-        if !inside {
+        if !is_in_window {
             // Read a whole window, or more for a larger batch, but nothing beyond the end of the scan.
-            let want = usize::try_from(self.end - position).unwrap_or(usize::MAX).min(len.max(WINDOW_BYTES));
-            if let Some(next) = self
-                .read_ahead_end
-                .and_then(|read_ahead_end| next_read_ahead(read_ahead_end, position, self.end))
+            let window_len =
+                usize::try_from(self.end - position).unwrap_or(usize::MAX).min(len.max(WINDOW_BYTES));
+            if let Some(read_ahead_end) = self.read_ahead_end
+                && let Some(next) = next_read_ahead(read_ahead_end, position, self.end)
             {
                 self.read_ahead_end = Some(next.end);
                 self.file.read_ahead(next);
             }
-            self.window.resize(want, 0);
+            self.window.resize(window_len, 0);
             let read = self.file.read_at(&mut self.window, position)?;
             self.window.truncate(read);
             self.window_at = position;
         }
-        let at = usize::try_from(position - self.window_at).unwrap_or(usize::MAX);
-        let to = (at + len).min(self.window.len());
-        Ok(self.window.get(at..to).unwrap_or_default())
+        let start_in_window = usize::try_from(position - self.window_at).unwrap_or(usize::MAX);
+        let end_in_window = (start_in_window + len).min(self.window.len());
+        Ok(self.window.get(start_in_window..end_in_window).unwrap_or_default())
     }
 }
 

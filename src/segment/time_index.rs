@@ -83,13 +83,13 @@ pub(crate) fn is_sane(bytes: &[u8], base: Offset) -> bool {
 /// Returns the longest prefix whose timestamps increase strictly, and whose offsets never decrease and are in range.
 pub(crate) fn sane_prefix(bytes: &[u8], base: Offset) -> &[u8] {
     let mut previous = TimestampOffset { timestamp: -1, offset: base };
-    let good = entries(bytes).iter().take_while(|entry| {
+    let sane_entries = entries(bytes).iter().take_while(|entry| {
         let current = decode(entry, base);
         let rising = current.timestamp > previous.timestamp && current.offset >= previous.offset;
         previous = current;
         rising && current.offset - base <= Offset::from(i32::MAX)
     });
-    bytes.get(..good.count() * ENTRY_BYTES).unwrap_or_default()
+    bytes.get(..sane_entries.count() * ENTRY_BYTES).unwrap_or_default()
 }
 
 /// Returns the last entry with a timestamp at or before `target`.

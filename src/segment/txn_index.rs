@@ -70,7 +70,7 @@ pub(crate) fn encoded(entries: &[AbortedTxn]) -> Vec<u8> {
 pub(crate) fn sane_prefix(bytes: &[u8], base: Offset) -> &[u8] {
     // A marker follows a record, so its offset is never 0. That rejects an entry of zeros in the first segment too.
     let mut previous_marker = base.saturating_sub(1).max(0);
-    let good = bytes.as_chunks::<ENTRY_BYTES>().0.iter().take_while(|bytes| {
+    let sane_entries = bytes.as_chunks::<ENTRY_BYTES>().0.iter().take_while(|bytes| {
         let entry = AbortedTxn::decode(bytes);
         let rising = entry.last_offset > previous_marker;
         previous_marker = entry.last_offset;
@@ -80,7 +80,7 @@ pub(crate) fn sane_prefix(bytes: &[u8], base: Offset) -> &[u8] {
             && (0..=entry.last_offset).contains(&entry.first_offset)
             && entry.last_offset < Offset::MAX
     });
-    bytes.get(..good.count() * ENTRY_BYTES).unwrap_or_default()
+    bytes.get(..sane_entries.count() * ENTRY_BYTES).unwrap_or_default()
 }
 
 fn is_sane(bytes: &[u8], base: Offset) -> bool {
@@ -256,12 +256,14 @@ impl Segment {
     pub(crate) fn load_aborted(&self, end: Offset) -> Result<()> {
         // Drop implausible entries and those beyond the end of the log, so that new ones do not follow them. Entries
         // that are missing afterwards are recovered from the log when a reader needs them.
-        let mut kept = self.aborted()?;
-        kept.retain(|txn| txn.last_offset < end);
-        let len = kept.len() * ENTRY_BYTES;
-        // `kept` comes from the current entries, so the same length means that nothing was dropped.
-        if !matches!(&*self.aborted.entries.read(), Aborted::Known { bytes, .. } if bytes.len() == len) {
-            self.set_aborted(&kept)?;
+        let mut valid_entries = self.aborted()?;
+        valid_entries.retain(|txn| txn.last_offset < end);
+        let len = valid_entries.len() * ENTRY_BYTES;
+        // `valid_entries` comes from the current entries, so the same length means that nothing was dropped.
+        let is_up_to_date =
+            matches!(&*self.aborted.entries.read(), Aborted::Known { bytes, .. } if bytes.len() == len);
+        if !is_up_to_date {
+            self.set_aborted(&valid_entries)?;
         }
         // Entries from `end` on will be added together with their markers, so they need no comparison with the log.
         self.aborted.compared_from.fetch_min(end, Ordering::AcqRel);
@@ -319,45 +321,45 @@ impl Segment {
         if !self.aborted.is_due.load(Ordering::Acquire) {
             return Ok(());
         }
-        // `bytes` is the part that the file lacks. `flushed_len` is the length of the file's valid part, or `None` if
-        // it must be rewritten.
-        let (bytes, flushed_len) = match &*self.aborted.entries.read() {
+        // `flushed_len` is the length of the file's valid part, or `None` if it must be rewritten.
+        let (unwritten, flushed_len) = match &*self.aborted.entries.read() {
             Aborted::Known { bytes, in_file, .. } if *in_file != Some(bytes.len()) => {
                 (bytes.get(in_file.unwrap_or(0)..).unwrap_or_default().to_vec(), *in_file)
             }
             _ => return Ok(()),
         };
         let path = self.dir.join(name::txn_index(self.base));
-        let from = flushed_len.unwrap_or(0);
-        let file = match (sync, flushed_len) {
-            // The file has no valid entries, so its content is removed. The sync below makes that durable.
-            (true, None | Some(0)) => self.storage.open(&path, Open::Truncate)?,
+        let position = flushed_len.unwrap_or(0);
+        if !sync {
             // A wrong file is only corrected together with a sync.
-            (false, None) => return Ok(()),
-            // The content is not removed here, because another thread may be syncing the same entries.
-            (false, Some(0)) => match self.storage.open(&path, Open::Write) {
-                Err(error) if error.is_not_found() => self.storage.open(&path, Open::New)?,
-                file => file?,
-            },
-            (_, Some(_)) => self.storage.open(&path, Open::Write)?,
-        };
-        if sync {
-            file.write_at(&bytes, from as u64)?;
-            file.sync_data()?;
-            // The file may be new.
-            if from == 0 {
-                self.storage.sync_dir(&self.dir)?;
+            if flushed_len.is_none() {
+                return Ok(());
             }
-        } else {
-            file.write_hint(&bytes, from as u64)?;
+            // Never truncate here, because another thread may be syncing the same entries.
+            let file = match self.storage.open(&path, Open::Write) {
+                Err(error) if position == 0 && error.is_not_found() => self.storage.open(&path, Open::New)?,
+                file => file?,
+            };
+            file.write_hint(&unwritten, position as u64)?;
+            // The write is not durable, so it does not count as progress.
+            return Ok(());
+        }
+        // If the file has no valid entries, its content is removed. The sync below makes that durable.
+        let how = if position == 0 { Open::Truncate } else { Open::Write };
+        let file = self.storage.open(&path, how)?;
+        file.write_at(&unwritten, position as u64)?;
+        file.sync_data()?;
+        // The file may be new.
+        if position == 0 {
+            self.storage.sync_dir(&self.dir)?;
         }
         // Record the progress, unless another thread has flushed or replaced the entries meanwhile.
-        if let Aborted::Known { bytes: known, in_file, .. } = &mut *self.aborted.entries.write()
-            && sync
+        if let Aborted::Known { bytes, in_file, .. } = &mut *self.aborted.entries.write()
             && *in_file == flushed_len
         {
-            *in_file = Some(from + bytes.len());
-            self.aborted.is_due.store(known.len() != from + bytes.len(), Ordering::Release);
+            let synced_len = position + unwritten.len();
+            *in_file = Some(synced_len);
+            self.aborted.is_due.store(bytes.len() != synced_len, Ordering::Release);
         }
         Ok(())
     }

@@ -94,13 +94,13 @@ impl IndexCheck {
         while let Some(entry) = offset_index::entry(&self.offsets.bytes, self.base, self.offsets.next)
             && u64::from(entry.position) <= position
         {
-            let at = (self.offsets.next * offset_index::ENTRY_BYTES) as u64;
+            let position_in_index = (self.offsets.next * offset_index::ENTRY_BYTES) as u64;
             if (u64::from(entry.position), entry.offset) != (position, header.last_offset()) {
                 let why = format!(
                     "there is no batch at byte {1} that ends at offset {0}",
                     entry.offset, entry.position
                 );
-                problems.push((self.offsets.path.clone(), at, why));
+                problems.push((self.offsets.path.clone(), position_in_index, why));
             }
             self.offsets.next += 1;
         }
@@ -108,13 +108,13 @@ impl IndexCheck {
         while let Some(entry) = time_index::entry(&self.times.bytes, self.base, self.times.next)
             && entry.offset <= header.last_offset()
         {
-            let at = (self.times.next * time_index::ENTRY_BYTES) as u64;
+            let position_in_index = (self.times.next * time_index::ENTRY_BYTES) as u64;
             if entry.timestamp != self.max_timestamp || entry.offset < header.base_offset {
                 let why = format!(
                     "the record at offset {} does not have the highest timestamp so far, {}",
                     entry.offset, entry.timestamp
                 );
-                problems.push((self.times.path.clone(), at, why));
+                problems.push((self.times.path.clone(), position_in_index, why));
             }
             self.times.next += 1;
         }
@@ -124,17 +124,19 @@ impl IndexCheck {
     /// largest timestamp.
     pub(crate) fn end(&self, problems: &mut Vec<Disagreement>) {
         if offset_index::entry(&self.offsets.bytes, self.base, self.offsets.next).is_some() {
-            let at = (self.offsets.next * offset_index::ENTRY_BYTES) as u64;
+            let position_in_index = (self.offsets.next * offset_index::ENTRY_BYTES) as u64;
             problems.push((
                 self.offsets.path.clone(),
-                at,
+                position_in_index,
                 "it has entries after the end of the log".to_owned(),
             ));
         }
-        let last = time_index::last(&self.times.bytes, self.base).map_or(-1, |last| last.timestamp);
-        let all_seen = time_index::entry(&self.times.bytes, self.base, self.times.next).is_none();
-        // Time entries lie beyond the last batch, or the last one is too old. An empty time index is not reported here.
-        if (!all_seen || last < self.max_timestamp) && !self.times.bytes.is_empty() {
+        let last_timestamp = time_index::last(&self.times.bytes, self.base).map_or(-1, |last| last.timestamp);
+        let has_entries_beyond_log =
+            time_index::entry(&self.times.bytes, self.base, self.times.next).is_some();
+        let lacks_max_timestamp = last_timestamp < self.max_timestamp;
+        // An empty time index is not reported here.
+        if !self.times.bytes.is_empty() && (has_entries_beyond_log || lacks_max_timestamp) {
             let why = "its last entry is not the newest record".to_owned();
             problems.push((self.times.path.clone(), self.times.bytes.len() as u64, why));
         }
