@@ -12,24 +12,24 @@ impl BatchHeader {
     /// Messages of formats 0 and 1 are accepted too: see [`BatchHeader::is_legacy`].
     #[inline]
     pub(crate) fn parse(bytes: &[u8]) -> Result<BatchHeader, Invalid> {
-        let Some(b) = bytes.first_chunk::<BATCH_HEADER_BYTES>() else {
+        let Some(fixed) = bytes.first_chunk::<BATCH_HEADER_BYTES>() else {
             // Too short for a header of format 2, but it can still be a message of an old format.
             return legacy::parse_short(bytes, BATCH_HEADER_BYTES);
         };
         let header = BatchHeader {
-            base_offset: i64::from_be_bytes(at::get(b, at::BASE_OFFSET)),
-            batch_length: i32::from_be_bytes(at::get(b, at::LENGTH)),
-            leader_epoch: i32::from_be_bytes(at::get(b, at::LEADER_EPOCH)),
-            magic: i8::from_be_bytes(at::get(b, at::MAGIC)),
-            crc: u32::from_be_bytes(at::get(b, at::CRC)),
-            attributes: i16::from_be_bytes(at::get(b, at::ATTRIBUTES)),
-            last_offset_delta: i32::from_be_bytes(at::get(b, at::LAST_OFFSET_DELTA)),
-            base_timestamp: i64::from_be_bytes(at::get(b, at::BASE_TIMESTAMP)),
-            max_timestamp: i64::from_be_bytes(at::get(b, at::MAX_TIMESTAMP)),
-            producer_id: i64::from_be_bytes(at::get(b, at::PRODUCER_ID)),
-            producer_epoch: i16::from_be_bytes(at::get(b, at::PRODUCER_EPOCH)),
-            base_sequence: i32::from_be_bytes(at::get(b, at::BASE_SEQUENCE)),
-            count: i32::from_be_bytes(at::get(b, at::COUNT)),
+            base_offset: i64::from_be_bytes(at::get(fixed, at::BASE_OFFSET)),
+            batch_length: i32::from_be_bytes(at::get(fixed, at::LENGTH)),
+            leader_epoch: i32::from_be_bytes(at::get(fixed, at::LEADER_EPOCH)),
+            magic: i8::from_be_bytes(at::get(fixed, at::MAGIC)),
+            crc: u32::from_be_bytes(at::get(fixed, at::CRC)),
+            attributes: i16::from_be_bytes(at::get(fixed, at::ATTRIBUTES)),
+            last_offset_delta: i32::from_be_bytes(at::get(fixed, at::LAST_OFFSET_DELTA)),
+            base_timestamp: i64::from_be_bytes(at::get(fixed, at::BASE_TIMESTAMP)),
+            max_timestamp: i64::from_be_bytes(at::get(fixed, at::MAX_TIMESTAMP)),
+            producer_id: i64::from_be_bytes(at::get(fixed, at::PRODUCER_ID)),
+            producer_epoch: i16::from_be_bytes(at::get(fixed, at::PRODUCER_EPOCH)),
+            base_sequence: i32::from_be_bytes(at::get(fixed, at::BASE_SEQUENCE)),
+            count: i32::from_be_bytes(at::get(fixed, at::COUNT)),
         };
         // All formats have the length and the magic byte at the same positions. The other fields of an old message
         // differ, so it is parsed again. If its length is impossible, `check` reports that.
@@ -119,16 +119,19 @@ pub(crate) fn find_header(bytes: &[u8], from: usize, include_legacy: bool) -> Op
     let mut position = from;
     loop {
         // Skip to the next position whose magic byte is plausible.
-        position += match bytes.get(position.checked_add(at::MAGIC)?..)? {
+        let magic_bytes = bytes.get(position.checked_add(at::MAGIC)?..)?;
+        position += if include_legacy {
+            bytes.get(position..)?.windows(at::MAGIC + 1).position(may_start_any_format)?
+        } else {
             // Writers always store the magic byte 2. Readers also accept higher values, but with those, ordinary text
             // would pass for a header.
-            candidates if !include_legacy => candidates.iter().position(|&b| b == at::MAGIC_V2 as u8)?,
-            _ => bytes.get(position..)?.windows(at::MAGIC + 1).position(may_start_any_format)?,
+            magic_bytes.iter().position(|&b| b == at::MAGIC_V2 as u8)?
         };
         let candidate = &bytes[position..];
-        // In format 2, the high byte of the attributes is unused and always 0.
         let is_legacy = candidate.get(at::MAGIC).is_some_and(|&b| b < at::MAGIC_V2 as u8);
-        if (is_legacy || candidate.get(at::ATTRIBUTES) == Some(&0))
+        // In format 2, the high byte of the attributes is unused and always 0.
+        let has_plausible_attributes = is_legacy || candidate.get(at::ATTRIBUTES) == Some(&0);
+        if has_plausible_attributes
             && let Ok(header) = BatchHeader::parse(candidate)
             && header.size() <= SEARCHED_BATCH_BYTES_MAX
         {

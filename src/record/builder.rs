@@ -185,8 +185,8 @@ impl BatchBuilder {
         if !headers.is_empty() && headers.len() > HEADERS_MAX {
             return Err(Invalid::Field { name: "headers", why: "it can have at most 1000 headers" });
         }
-        let payload = payload_size(key, value, &headers);
-        let mut writer = self.begin_record(offset_delta, timestamp, payload)?;
+        let payload_bytes = payload_size(key, value, &headers);
+        let mut writer = self.begin_record(offset_delta, timestamp, payload_bytes)?;
         write_nullable(&mut writer, key);
         write_nullable(&mut writer, value);
         if headers.is_empty() {
@@ -196,8 +196,8 @@ impl BatchBuilder {
             writer = write_headers(writer, headers);
         }
         let len = writer.len();
-        // Every key counts at first. The caller takes that back with `mark_last_as_hashed` if the hash has placed the
-        // record.
+        // `chosen_keys` counts keyed records that were not placed by the hash of their key. Every key counts at first;
+        // `mark_last_as_hashed` takes that back.
         self.chosen_keys += u32::from(key.is_some());
         Ok(self.finish_record(len, offset_delta, timestamp))
     }
@@ -229,14 +229,14 @@ impl BatchBuilder {
         self.chosen_keys -= 1;
     }
 
-    /// Starts a record whose key, value and headers take `payload` bytes: validates it, grows the buffer if needed, and
-    /// writes its length, attributes and deltas. The caller writes the payload with the returned writer.
+    /// Starts a record whose key, value and headers take `payload_bytes` bytes: validates it, grows the buffer if
+    /// needed, and writes its length, attributes and deltas. The caller writes the payload with the returned writer.
     #[inline(always)]
     fn begin_record(
         &mut self,
         offset_delta: i32,
         timestamp: i64,
-        payload: usize,
+        payload_bytes: usize,
     ) -> Result<Writer<'_>, Invalid> {
         if offset_delta <= self.last_offset_delta {
             return Err(Invalid::Field { name: "offset", why: "it must be larger than the previous one" });
@@ -248,19 +248,19 @@ impl BatchBuilder {
             });
         }
         // This check also keeps every length below in the range of an `i32`.
-        if payload > (BATCH_BYTES_MAX - RECORD_OVERHEAD).saturating_sub(self.bytes()) {
-            return Err(oversize(self.bytes() + payload));
+        if payload_bytes > (BATCH_BYTES_MAX - RECORD_OVERHEAD).saturating_sub(self.bytes()) {
+            return Err(oversize(self.bytes() + payload_bytes));
         }
         if self.count == 0 {
             self.begin_batch(timestamp);
         }
-        let delta = timestamp.wrapping_sub(self.base_timestamp);
-        let needed = RECORD_OVERHEAD + payload + Writer::OVERSHOOT;
-        if self.buffer.len() - self.end < needed {
-            self.grow(needed);
+        let timestamp_delta = timestamp.wrapping_sub(self.base_timestamp);
+        let needed_bytes = RECORD_OVERHEAD + payload_bytes + Writer::OVERSHOOT;
+        if self.buffer.len() - self.end < needed_bytes {
+            self.grow(needed_bytes);
         }
         let mut writer = Writer::new(&mut self.buffer[self.end..]);
-        writer.prefix(payload, delta, offset_delta);
+        writer.prefix(payload_bytes, timestamp_delta, offset_delta);
         Ok(writer)
     }
 
@@ -278,11 +278,11 @@ impl BatchBuilder {
     /// Adds a copy of a stored record at the same offset delta, with the given timestamp.
     pub(crate) fn push_stored(&mut self, timestamp: i64, record: &RawRecord<'_>) -> Result<u32, Invalid> {
         let (headers, count) = record.headers.stored();
-        let payload = nullable_size(record.key)
+        let payload_bytes = nullable_size(record.key)
             .saturating_add(nullable_size(record.value))
             .saturating_add(len_size(count as usize))
             .saturating_add(headers.len());
-        let mut writer = self.begin_record(record.offset_delta, timestamp, payload)?;
+        let mut writer = self.begin_record(record.offset_delta, timestamp, payload_bytes)?;
         write_nullable(&mut writer, record.key);
         write_nullable(&mut writer, record.value);
         writer.varint(count as i32);
@@ -304,25 +304,27 @@ impl BatchBuilder {
         fill: impl FnOnce(&mut [u8]) -> Result<(), E>,
     ) -> Result<(), E> {
         // The framing is what surrounds the filled bytes: length fields, the header count, and header names.
-        let (framing_bytes, header) = match target {
+        let (framing_bytes, extra_header) = match target {
             // The 1 is the byte of the header count.
-            Fill::Value(header) => (len_size(len) + 1, header),
+            Fill::Value(extra_header) => (len_size(len) + 1, extra_header),
             // The 2 is one byte for the null value and one for the header count.
-            Fill::Header(name, header) => (2 + nullable_size(Some(name.as_bytes())) + len_size(len), header),
+            Fill::Header(name, extra_header) => {
+                (2 + nullable_size(Some(name.as_bytes())) + len_size(len), extra_header)
+            }
             Fill::ValueAndHeaders => (0, None),
         };
-        let header = header.map(|(name, value)| [Some(name.as_bytes()), Some(value)]);
-        let framing_bytes =
-            framing_bytes + header.map_or(0, |[name, value]| nullable_size(name) + nullable_size(value));
-        let payload = nullable_size(key).saturating_add(framing_bytes).saturating_add(len);
-        let mut writer = self.begin_record(offset_delta, timestamp, payload)?;
+        let extra_header = extra_header.map(|(name, value)| [Some(name.as_bytes()), Some(value)]);
+        let framing_bytes = framing_bytes
+            + extra_header.map_or(0, |[name, value]| nullable_size(name) + nullable_size(value));
+        let payload_bytes = nullable_size(key).saturating_add(framing_bytes).saturating_add(len);
+        let mut writer = self.begin_record(offset_delta, timestamp, payload_bytes)?;
         write_nullable(&mut writer, key);
         match target {
             Fill::Value(_) => writer.varint(len as i32),
             Fill::Header(name, _) => {
                 // A null value, the header count, then the name and the value length of the filled header.
                 writer.varint(-1);
-                writer.varint(1 + i32::from(header.is_some()));
+                writer.varint(1 + i32::from(extra_header.is_some()));
                 write_nullable(&mut writer, Some(name.as_bytes()));
                 writer.varint(len as i32);
             }
@@ -331,10 +333,10 @@ impl BatchBuilder {
         fill(writer.next_bytes(len))?;
         // If the filled bytes are the value, the header count follows them: 0 or 1.
         if matches!(target, Fill::Value(_)) {
-            writer.varint(header.is_some().into());
+            writer.varint(extra_header.is_some().into());
         }
-        if let Some(header) = header {
-            for part in header {
+        if let Some(extra_header) = extra_header {
+            for part in extra_header {
                 write_nullable(&mut writer, part);
             }
         }
@@ -435,19 +437,19 @@ impl BatchBuilder {
         scratch: &mut Vec<u8>,
     ) -> Result<Sealed, Invalid> {
         let mut header = self.header()?;
-        let plain = &self.buffer[BATCH_HEADER_BYTES..self.end];
+        let records = &self.buffer[BATCH_HEADER_BYTES..self.end];
         // Without compression the builder's own buffer becomes the batch, with no copy. It can be longer than `len`.
         let (mut bytes, len) = if compression == Compression::None {
             (mem::replace(&mut self.buffer, mem::take(scratch)), self.end)
         } else {
             // A reader would refuse to decompress such a batch.
-            if plain.len() > unpacked::limit() {
+            if records.len() > unpacked::limit() {
                 let limit_is = "StoreOptions::max_unpacked_bytes, for compressed batches";
-                return Err(Invalid::Oversize { bytes: plain.len(), limit: unpacked::limit(), limit_is });
+                return Err(Invalid::Oversize { bytes: records.len(), limit: unpacked::limit(), limit_is });
             }
             scratch.clear();
             scratch.resize(BATCH_HEADER_BYTES, 0);
-            compression::compress(compression, level, plain, scratch)?;
+            compression::compress(compression, level, records, scratch)?;
             if scratch.len() > BATCH_BYTES_MAX {
                 return Err(oversize(scratch.len()));
             }

@@ -91,18 +91,7 @@ pub(super) fn parse(bytes: &[u8]) -> Result<BatchHeader, Invalid> {
         return Err(Invalid::Codec(codec));
     }
     let Some(key_len) = get(bytes, key_length_position(magic)) else { return Err(short(min_size)) };
-    // Key and value fill the message exactly. Each follows its 4-byte length, so the key must leave 4 bytes for the
-    // length of the value. That length is checked only if it lies within `bytes`.
-    let key = field(i32::from_be_bytes(key_len), key_length_position(magic) + 4, size - 4);
-    let Some(key) = key else { return wrong("key", "it is longer than its message") };
-    let value_length_position = key.map_or(key_length_position(magic) + 4, |key| key.end);
-    if let Some(value_len) = get(bytes, value_length_position) {
-        let value = field(i32::from_be_bytes(value_len), value_length_position + 4, size);
-        // Refuse a value that ends after the end of the message, and also one that ends before it.
-        if value.is_none_or(|value| value.map_or(value_length_position + 4, |value| value.end) != size) {
-            return wrong("value", "it is longer than its message");
-        }
-    }
+    check_field_lengths(bytes, magic, i32::from_be_bytes(key_len), size)?;
     // Format 0 has no timestamp.
     let (timestamp, timestamp_type_bit) = match magic {
         0 => (at::NONE.into(), 0),
@@ -126,6 +115,27 @@ pub(super) fn parse(bytes: &[u8]) -> Result<BatchHeader, Invalid> {
         base_sequence: at::NONE.into(),
         count: 1,
     })
+}
+
+/// Checks that the key and the value fill a message of `size` bytes exactly. The length of the value is checked only if
+/// it lies within `bytes`, which may end after the header.
+fn check_field_lengths(bytes: &[u8], magic: i8, key_len: i32, size: usize) -> Result<(), Invalid> {
+    const LENGTH_BYTES: usize = size_of::<i32>();
+    let key_start = key_length_position(magic) + LENGTH_BYTES;
+    // The key must leave space for the length of the value.
+    let Some(key) = field(key_len, key_start, size - LENGTH_BYTES) else {
+        return Err(Invalid::Field { name: "key", why: "it is longer than its message" });
+    };
+    let value_length_position = key.map_or(key_start, |key| key.end);
+    let Some(value_len) = get(bytes, value_length_position) else { return Ok(()) };
+    let value_start = value_length_position + LENGTH_BYTES;
+    let value = field(i32::from_be_bytes(value_len), value_start, size);
+    // A null value ends where it starts.
+    let value_end = value.map(|value| value.map_or(value_start, |value| value.end));
+    if value_end != Some(size) {
+        return Err(Invalid::Field { name: "value", why: "it is longer than its message" });
+    }
+    Ok(())
 }
 
 /// Like [`parse`], for input that is shorter than a header of format 2: a whole message of an old format may
@@ -189,16 +199,17 @@ impl Message {
         if end > message.len() {
             return Err(Invalid::Short { have: message.len(), need: end });
         }
-        let mut from = key_length_position(header.magic);
+        let mut length_position = key_length_position(header.magic);
         // Reads the next length-prefixed field, and returns its range in `messages`.
-        let mut next = |name| {
-            let field = get(message, from).and_then(|len| field(i32::from_be_bytes(len), from + 4, end));
+        let mut next_field = |name| {
+            let field = get(message, length_position)
+                .and_then(|len| field(i32::from_be_bytes(len), length_position + 4, end));
             let field = field.ok_or(Invalid::Field { name, why: "it is longer than its message" })?;
-            from = field.as_ref().map_or(from + 4, |field| field.end);
+            length_position = field.as_ref().map_or(length_position + 4, |field| field.end);
             Ok(field.map(|field| start + field.start..start + field.end))
         };
-        let key = next("key")?;
-        let value = next("value")?;
+        let key = next_field("key")?;
+        let value = next_field("value")?;
         Ok(Message { header, key, value, end: start + end })
     }
 }
@@ -232,8 +243,7 @@ fn check_sequence(outer: &BatchHeader, messages: &[u8], wrapped: bool) -> Result
     let mut start = 0;
     let mut count = 0;
     let mut first: Option<BatchHeader> = None;
-    // The stored offset of the previous message.
-    let mut last = -1;
+    let mut last_offset = -1;
     while start < messages.len() {
         let message = Message::at(messages, start)?;
         let invalid = |why| Invalid::Record { index: count, why };
@@ -246,10 +256,10 @@ fn check_sequence(outer: &BatchHeader, messages: &[u8], wrapped: bool) -> Result
             }
             message.header.check_crc(checksum(messages.get(start..message.end).unwrap_or_default()))?;
         }
-        if message.header.base_offset <= last {
+        if message.header.base_offset <= last_offset {
             return Err(invalid("its offset is not larger than the previous one"));
         }
-        last = message.header.base_offset;
+        last_offset = message.header.base_offset;
         first.get_or_insert(message.header);
         count += 1;
         start = message.end;
@@ -258,13 +268,14 @@ fn check_sequence(outer: &BatchHeader, messages: &[u8], wrapped: bool) -> Result
     let Some(first) = first else { return Err(Invalid::Count { declared: 1, found: 0 }) };
     // The wrapper has the absolute offset of its last message. Its distance to that message's inner offset converts
     // relative offsets to absolute ones.
-    let offset_shift = outer.base_offset.checked_sub(last).filter(|offset_shift| *offset_shift >= 0);
+    let offset_shift = outer.base_offset.checked_sub(last_offset).filter(|offset_shift| *offset_shift >= 0);
     let offset_shift = offset_shift.ok_or(wrong("a record of the compressed set has a larger offset"))?;
     let base = if is_relative(outer, wrapped) { first.base_offset + offset_shift } else { first.base_offset };
-    let span = i32::try_from(outer.base_offset - base);
+    let last_offset_delta = i32::try_from(outer.base_offset - base);
     Ok(BatchHeader {
         base_offset: base,
-        last_offset_delta: span.map_err(|_| wrong("the offsets in the compressed set are too far apart"))?,
+        last_offset_delta: last_offset_delta
+            .map_err(|_| wrong("the offsets in the compressed set are too far apart"))?,
         base_timestamp: first.base_timestamp,
         // A message takes at least 26 bytes, so the count fits.
         count: i32::try_from(count).unwrap_or(i32::MAX),
@@ -287,43 +298,54 @@ fn convert(header: &BatchHeader, messages: &mut Vec<u8>, wrapped: bool) -> Resul
     while read_at < messages.len() {
         let Message { header: message, key, value, end } = Message::at(messages, read_at)?;
         let base = *base.get_or_insert(message.base_offset);
-        let delta = i32::try_from(message.base_offset - base).unwrap_or(i32::MAX);
+        let offset_delta = i32::try_from(message.base_offset - base).unwrap_or(i32::MAX);
         // With `LogAppendTime`, readers take the timestamp from the header of the batch, so the delta is 0.
         let timestamp_delta = match header.attributes & at::LOG_APPEND_TIME {
             0 => message.base_timestamp.wrapping_sub(header.base_timestamp),
             _ => 0,
         };
-        // A field that fits in a message has a length that fits in an `i32`.
-        let len = |field: &Option<Range<usize>>| field.as_ref().map_or(-1, |f| f.len() as i32);
-        let key_len = len(&key);
-        let value_len = len(&value);
-        // The 1 is the byte of the header count.
-        let data_bytes = key_len.max(0) as usize + value_len.max(0) as usize + 1;
-        // Write the record over the messages that were already parsed: the fields before the key, the key, the length
-        // of the value, and the value.
-        let mut head = [0; 2 * varint::WINDOW];
-        let mut head_writer = Writer::new(&mut head);
-        head_writer.prefix(
-            varint::len_32(key_len) + varint::len_32(value_len) + data_bytes,
-            timestamp_delta,
-            delta,
-        );
-        head_writer.varint(key_len);
-        let head_len = head_writer.len();
-        put(messages, &mut write_at, &head[..head_len]);
-        move_field(messages, &mut write_at, key);
-        let mut head_writer = Writer::new(&mut head);
-        head_writer.varint(value_len);
-        let head_len = head_writer.len();
-        put(messages, &mut write_at, &head[..head_len]);
-        move_field(messages, &mut write_at, value);
-        // The number of headers: messages have none.
-        put(messages, &mut write_at, &[0]);
+        // The record overwrites messages that were already parsed.
+        write_record(messages, &mut write_at, timestamp_delta, offset_delta, key, value);
         debug_assert!(write_at <= end, "a record is longer than its message");
         read_at = end;
     }
     messages.truncate(write_at);
     Ok(())
+}
+
+/// Writes a record of format 2 at `write_at` and advances that position. `key` and `value` are the ranges in `messages`
+/// from which its fields are moved, or `None` for null.
+fn write_record(
+    messages: &mut [u8],
+    write_at: &mut usize,
+    timestamp_delta: i64,
+    offset_delta: i32,
+    key: Option<Range<usize>>,
+    value: Option<Range<usize>>,
+) {
+    // Null has the length -1. A field that fits in a message has a length that fits in an `i32`.
+    let stored_len = |field: &Option<Range<usize>>| field.as_ref().map_or(-1, |f| f.len() as i32);
+    let key_len = stored_len(&key);
+    let value_len = stored_len(&value);
+    // The 1 is the byte of the header count.
+    let data_bytes = key_len.max(0) as usize + value_len.max(0) as usize + 1;
+    let payload_bytes = varint::len_32(key_len) + varint::len_32(value_len) + data_bytes;
+    // The fields before the key, then the key.
+    let mut scratch = [0; 2 * varint::WINDOW];
+    let mut writer = Writer::new(&mut scratch);
+    writer.prefix(payload_bytes, timestamp_delta, offset_delta);
+    writer.varint(key_len);
+    let written = writer.len();
+    put(messages, write_at, &scratch[..written]);
+    move_field(messages, write_at, key);
+    // The length of the value, then the value.
+    let mut writer = Writer::new(&mut scratch);
+    writer.varint(value_len);
+    let written = writer.len();
+    put(messages, write_at, &scratch[..written]);
+    move_field(messages, write_at, value);
+    // The number of headers: messages have none.
+    put(messages, write_at, &[0]);
 }
 
 /// Writes `bytes` at `write_at` and advances that position.

@@ -21,8 +21,9 @@ pub(crate) fn move_to_another_cluster(batch: &mut [u8], header: &BatchHeader) {
         return;
     }
     at::put(batch, at::LEADER_EPOCH, 0_i32.to_be_bytes());
-    // The batch has no producer, or its id already has the bit from an earlier move.
-    if header.producer_id < 0 || header.producer_id & FOREIGN_PRODUCER_BIT != 0 {
+    let has_producer = header.producer_id >= 0;
+    let was_moved_before = header.producer_id & FOREIGN_PRODUCER_BIT != 0;
+    if !has_producer || was_moved_before {
         return;
     }
     at::put(batch, at::PRODUCER_ID, (header.producer_id | FOREIGN_PRODUCER_BIT).to_be_bytes());

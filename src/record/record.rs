@@ -53,20 +53,22 @@ impl<'a> RawRecord<'a> {
     #[inline(always)]
     fn take_fast(section: &mut &'a [u8]) -> Option<Self> {
         let start = section.first_chunk::<16>()?;
-        let word = |at: usize| Some(u64::from_le_bytes(*start.get(at..)?.first_chunk()?));
-        let (len, len_bytes) = varint::short_in(word(0)?)?;
+        let word_at = |at: usize| Some(u64::from_le_bytes(*start.get(at..)?.first_chunk()?));
+        // Each varint comes with its size in bytes, by which the word is then shifted.
+        let (len, len_bytes) = varint::short_in(word_at(0)?)?;
         // The byte between the length and the timestamp is the attributes.
-        let fields = word(len_bytes + 1)?;
-        let (timestamp, timestamp_bytes) = varint::medium_in(fields)?;
-        let fields = fields >> (8 * timestamp_bytes);
-        let (offset, offset_bytes) = varint::short_in(fields)?;
-        let (key_len, key_len_bytes) = varint::short_in(fields >> (8 * offset_bytes))?;
+        let from_timestamp = word_at(len_bytes + 1)?;
+        let (timestamp, timestamp_bytes) = varint::medium_in(from_timestamp)?;
+        let from_offset = from_timestamp >> (8 * timestamp_bytes);
+        let (offset, offset_bytes) = varint::short_in(from_offset)?;
+        let (key_len, key_len_bytes) = varint::short_in(from_offset >> (8 * offset_bytes))?;
         // The varints are still zigzag-encoded, so an odd length is negative, and an even one is twice its value.
         if len & 1 != 0 {
             return None;
         }
         let (record, rest) = section.split_at_checked(len_bytes + (len >> 1) as usize)?;
-        let mut body = record.get(len_bytes + 1 + timestamp_bytes + offset_bytes + key_len_bytes..)?;
+        let key_start = len_bytes + 1 + timestamp_bytes + offset_bytes + key_len_bytes;
+        let mut body = record.get(key_start..)?;
         let key = field(&mut body, varint::unzigzag_32(key_len as u32))?;
         let value = nullable(&mut body)?;
         *section = rest;
@@ -82,6 +84,7 @@ impl<'a> RawRecord<'a> {
     /// The slow path of [`RawRecord::take`]: accepts varints of any valid length, and says why a record is invalid.
     #[inline(never)]
     fn take_slow(section: &mut &'a [u8]) -> Result<Self, Why> {
+        // The leading varints are read from a window of fixed size, which needs no bounds checks.
         let padded;
         let window = match section.first_chunk::<{ varint::WINDOW }>() {
             Some(window) => window,

@@ -39,32 +39,34 @@ pub(super) fn write_record(
     }
     let into = into.get_mut(..data_len + OVERHEAD_MAX)?;
 
-    // The zigzag form of a number that is not negative is its double.
-    let (offset_field, offset_len) = short(u64::from(offset_delta) << 1);
-    let (key_field, key_len) = length_field(key);
-    let (value_field, value_len) = length_field(value);
+    // Each `_field` is an encoded varint, and comes with its size. The zigzag form of a number that is not negative is
+    // its double.
+    let (offset_field, offset_field_bytes) = short(u64::from(offset_delta) << 1);
+    let (key_field, key_field_bytes) = length_field(key);
+    let (value_field, value_field_bytes) = length_field(value);
     // The attributes, the timestamp delta and the count of headers have one byte each.
-    let body_len = data_len + (3 + offset_len + key_len + value_len) as usize;
-    let (length_field, length_len) = short((body_len as u64) << 1);
+    let body_len = data_len + (3 + offset_field_bytes + key_field_bytes + value_field_bytes) as usize;
+    let (length_field, length_field_bytes) = short((body_len as u64) << 1);
     // Pack the fields before the key into one little-endian word, in their stored order: length, attributes (0),
     // timestamp delta, offset delta, key length.
-    let after_attributes = timestamp_delta << 1 | (offset_field | key_field << (8 * offset_len)) << 8;
-    let prefix = length_field | after_attributes << (8 * length_len + 8);
+    let after_attributes = timestamp_delta << 1 | (offset_field | key_field << (8 * offset_field_bytes)) << 8;
+    let prefix = length_field | after_attributes << (8 * length_field_bytes + 8);
     *into.first_chunk_mut()? = prefix.to_le_bytes();
 
     // The word can be longer than these fields, so the key starts where they really end. The 2 is the attributes and
     // the timestamp delta.
-    let mut rest = into.get_mut((length_len + 2 + offset_len + key_len) as usize..)?;
+    let mut rest =
+        into.get_mut((length_field_bytes + 2 + offset_field_bytes + key_field_bytes) as usize..)?;
     if !key_bytes.is_empty() {
         rest.split_off_mut(..key_bytes.len())?.copy_from_slice(key_bytes);
     }
     // Two bytes are always written. If the length has only one, the value or the header count overwrites the other.
     *rest.first_chunk_mut()? = (value_field as u16).to_le_bytes();
     let (header_count, stored_value) =
-        rest.get_mut(value_len as usize..)?.get_mut(..=value_bytes.len())?.split_last_mut()?;
+        rest.get_mut(value_field_bytes as usize..)?.get_mut(..=value_bytes.len())?.split_last_mut()?;
     *header_count = 0;
     stored_value.copy_from_slice(value_bytes);
-    Some(length_len as usize + body_len)
+    Some(length_field_bytes as usize + body_len)
 }
 
 /// Returns the varint for the length of a small key or value, which is -1 for `None`, and the size of that varint.

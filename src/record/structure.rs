@@ -7,14 +7,13 @@ use super::{BatchHeader, Invalid, varint};
 /// yields exactly `header.count` records.
 pub(crate) fn check_records(header: &BatchHeader, section: &[u8]) -> Result<(), Invalid> {
     let mut rest = section;
-    // The offset delta of the previous record.
-    let mut last = -1;
+    let mut previous_delta = -1;
     let mut found = 0;
     while found < header.count {
         if rest.is_empty() {
             return Err(Invalid::Count { declared: header.count, found });
         }
-        let before = rest;
+        let from_record = rest;
         let record = match RawRecord::take(&mut rest) {
             Ok(record) => record,
             Err(why) => return Err(invalid(found, why)),
@@ -22,24 +21,25 @@ pub(crate) fn check_records(header: &BatchHeader, section: &[u8]) -> Result<(), 
         if let Err(why) = record.headers.check() {
             return Err(invalid(found, why));
         }
-        if record.offset_delta <= last {
+        if record.offset_delta <= previous_delta {
             return Err(invalid(found, "its offset is not larger than the previous one"));
         }
-        last = record.offset_delta;
+        previous_delta = record.offset_delta;
         found += 1;
         // Fast path: if the next record starts with the same two bytes, it probably has the same size and layout. A run
         // of such records is validated with bit masks, without decoding them.
-        if before.first_chunk::<2>() == rest.first_chunk()
-            && let Some(layout) = Layout::of(&before[..before.len() - rest.len()], &record)
+        if from_record.first_chunk::<2>() == rest.first_chunk()
+            && let Some(layout) = Layout::of(&from_record[..from_record.len() - rest.len()], &record)
         {
-            let (matching, last_matching) = layout.count_matching(rest, header.count - found, last);
-            rest = &rest[matching as usize * layout.size..];
-            last = last_matching;
-            found += matching;
+            let (matching_count, last_matching_delta) =
+                layout.count_matching(rest, header.count - found, previous_delta);
+            rest = &rest[matching_count as usize * layout.size..];
+            previous_delta = last_matching_delta;
+            found += matching_count;
         }
     }
     // The deltas increase, so it is enough to check the last one against the range.
-    if last > header.last_offset_delta {
+    if previous_delta > header.last_offset_delta {
         return Err(invalid(found - 1, "its offset is larger than the last one of the batch"));
     }
     if !rest.is_empty() {
@@ -84,8 +84,8 @@ impl Layout {
     fn of(record: &[u8], decoded: &RawRecord<'_>) -> Option<Layout> {
         /// The continuation bit of each byte of a varint.
         const CONTINUATION_BITS: u64 = 0x8080_8080_8080_8080;
-        let word = u64::from_le_bytes(*record.first_chunk()?);
-        let varint_len_at = |at: usize| Some(varint::short_in(word.checked_shr(8 * at as u32)?)?.1);
+        let first_word = u64::from_le_bytes(*record.first_chunk()?);
+        let varint_len_at = |at: usize| Some(varint::short_in(first_word.checked_shr(8 * at as u32)?)?.1);
         let byte_mask = |from: usize, to: usize| u64::MAX >> (64 - 8 * (to - from)) << (8 * from);
         // The byte position of each field. The attributes byte lies between the length and the timestamp delta.
         let timestamp_at = varint_len_at(0)? + 1;
@@ -102,15 +102,15 @@ impl Layout {
             | byte_mask(timestamp_at, key_len_at) & CONTINUATION_BITS
             | sign
             | byte_mask(key_len_at, key_at);
-        // `value` is the 4 bytes at the length field of the value, and `value_len` is the size of that field.
+        // `value_word` is the 4 bytes at the length field of the value, and `value_len` is the size of that field.
         let value_at = key_at + decoded.key.map_or(0, <[u8]>::len);
-        let value = u32::from_le_bytes(*record.get(value_at..)?.first_chunk()?);
-        let (_, value_len) = varint::medium_in(value.into())?;
+        let value_word = u32::from_le_bytes(*record.get(value_at..)?.first_chunk()?);
+        let (_, value_len) = varint::medium_in(value_word.into())?;
         let value_mask = u32::MAX >> (32 - 8 * value_len);
         Some(Layout {
             size: record.len(),
-            start: Masked { bits: word & mask, mask },
-            value: Masked { bits: value & value_mask, mask: value_mask },
+            start: Masked { bits: first_word & mask, mask },
+            value: Masked { bits: value_word & value_mask, mask: value_mask },
             value_at,
             offset_at: 8 * offset_at,
             is_offset_long: key_len_at - offset_at == 2,
@@ -132,19 +132,22 @@ impl Layout {
             };
             let start = u64::from_le_bytes(*start);
             let value = u32::from_le_bytes(*value);
-            let stored = (start >> self.offset_at) as u32;
+            let from_offset_delta = (start >> self.offset_at) as u32;
             // Decode the varint of the offset delta: 7 bits from each of its one or two bytes.
-            let offset =
-                if self.is_offset_long { stored & 0x7f | stored >> 1 & 0x3f80 } else { stored & 0x7f };
+            let offset_delta = if self.is_offset_long {
+                from_offset_delta & 0x7f | from_offset_delta >> 1 & 0x3f80
+            } else {
+                from_offset_delta & 0x7f
+            };
             // The last byte of a record without headers is the header count 0.
             if start & self.start.mask != self.start.bits
                 || value & self.value.mask != self.value.bits
                 || record.last() != Some(&0)
-                || offset <= last
+                || offset_delta <= last
             {
                 break;
             }
-            last = offset;
+            last = offset_delta;
             count += 1;
         }
         (count, (last / 2) as i32)

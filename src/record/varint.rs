@@ -120,15 +120,15 @@ pub(super) fn window_64(window: &Window, at: &mut usize) -> Option<i64> {
 #[inline(always)]
 fn window_varint(window: &Window, at: &mut usize, max: usize) -> Option<u64> {
     // The remainder keeps the index in range, so the compiler removes the bounds checks.
-    let a = window[*at % WINDOW];
-    if a < 0x80 {
+    let first_byte = window[*at % WINDOW];
+    if first_byte < 0x80 {
         *at += 1;
-        return Some(a.into());
+        return Some(first_byte.into());
     }
-    let b = window[(*at + 1) % WINDOW];
-    if b < 0x80 {
+    let second_byte = window[(*at + 1) % WINDOW];
+    if second_byte < 0x80 {
         *at += 2;
-        return Some(u64::from(a & 0x7f) | u64::from(b) << 7);
+        return Some(u64::from(first_byte & 0x7f) | u64::from(second_byte) << 7);
     }
     let mut rest = &window[*at % WINDOW..];
     let before = rest.len();
@@ -188,20 +188,23 @@ impl<'a> Writer<'a> {
     pub(super) fn prefix(&mut self, payload: usize, timestamp_delta: i64, offset_delta: i32) {
         let timestamp = zigzag_64(timestamp_delta);
         let offset = u64::from(zigzag_32(offset_delta));
-        // True if both deltas and the zigzag-encoded record length, at most `payload + 5`, are below 2^14.
-        if timestamp | offset | (payload as u64 + 5) << 1 < 1 << 14 {
+        // Test whether both deltas and the zigzag-encoded record length, at most `payload + 5`, are below 2^14.
+        let are_all_short = timestamp | offset | (payload as u64 + 5) << 1 < 1 << 14;
+        if are_all_short {
             // Each field takes one or two bytes, so they are combined in a register and stored at once.
-            let ((timestamp, timestamp_len), (offset, offset_len)) = (short(timestamp), short(offset));
+            let (timestamp, timestamp_len) = short(timestamp);
+            let (offset, offset_len) = short(offset);
             let deltas = timestamp | offset << (8 * timestamp_len);
-            let body = 1 + timestamp_len as usize + offset_len as usize + payload;
-            let (length, length_len) = short((body as u64) << 1);
+            let body_len = 1 + timestamp_len as usize + offset_len as usize + payload;
+            let (length, length_len) = short((body_len as u64) << 1);
             // The byte between the length and the deltas is the attributes, which are 0.
             let word = length | deltas << (8 * length_len + 8);
             self.into[self.at..self.at + 8].copy_from_slice(&word.to_le_bytes());
             self.at += (length_len + 1 + timestamp_len + offset_len) as usize;
         } else {
-            let body = 1 + len(timestamp) + len(offset) + payload;
-            self.write(u64::from(zigzag_32(body as i32)));
+            let body_len = 1 + len(timestamp) + len(offset) + payload;
+            self.write(u64::from(zigzag_32(body_len as i32)));
+            // The attributes.
             self.write(0);
             self.write(timestamp);
             self.write(offset);

@@ -56,14 +56,13 @@ pub(super) fn compress(plain: &[u8], out: &mut Vec<u8>) -> Result<(), Invalid> {
 /// another way; Kafka does not verify it there either.
 pub(super) fn decompress(packed: &[u8], header_checked: bool, out: &mut Output) -> Result<(), Invalid> {
     let frame = packed.strip_prefix(&MAGIC).ok_or(INVALID)?;
-    let &[flags, size, ..] = frame else { return Err(INVALID) };
+    let &[flags, block_size_code, ..] = frame else { return Err(INVALID) };
     // Accept only frames of version 1, without a dictionary, and with independent blocks.
     if flags & VERSION != VERSION_1 || flags & FORBIDDEN != 0 || flags & INDEPENDENT == 0 {
         return Err(INVALID);
     }
-    let block_max = block_max(size).ok_or(INVALID)?;
-    let descriptor = descriptor_len(flags);
-    let (descriptor, rest) = frame.split_at_checked(descriptor).ok_or(INVALID)?;
+    let block_max = block_max(block_size_code).ok_or(INVALID)?;
+    let (descriptor, rest) = frame.split_at_checked(descriptor_len(flags)).ok_or(INVALID)?;
     let (&checksum, mut rest) = rest.split_first().ok_or(INVALID)?;
     // The header checksum is the second byte of the descriptor's hash.
     if header_checked && (xxh32(descriptor) >> 8) as u8 != checksum {
@@ -91,25 +90,31 @@ pub(super) fn decompress(packed: &[u8], header_checked: bool, out: &mut Output) 
         }
         if block_header & STORED != 0 {
             out.copy(block)?;
-            continue;
+        } else {
+            decompress_block(block, block_max, out)?;
         }
-        let at_most = block_max.min(block.len() * RATIO_MAX);
-        if at_most <= BLOCK {
-            // A block does not declare its decompressed size, so it is decompressed into a reused buffer and then
-            // copied. Decompressing into `out` would allocate and zero the largest possible block for each batch, and
-            // keep that memory as long as the records.
-            let mut buffer = SCRATCH_BUFFERS.take().unwrap_or_else(|| vec![0; BLOCK]);
-            let used =
-                decompress_into(block, buffer.get_mut(..at_most).ok_or(INVALID)?).map_err(|_| INVALID)?;
-            out.copy(buffer.get(..used).ok_or(INVALID)?)?;
-            SCRATCH_BUFFERS.give_back(buffer);
-            continue;
-        }
-        // The limit may shorten the buffer below `at_most`. A failure then counts as output that is too large.
-        let at_limit = out.limit - out.bytes.len() < at_most;
-        let error = if at_limit { out.too_large() } else { INVALID };
-        out.fill(at_most, |buffer| decompress_into(block, buffer).map_err(|_| error))?;
     }
+}
+
+/// Appends one compressed block to `out`. `block_max` is the largest decompressed size that its frame allows.
+fn decompress_block(block: &[u8], block_max: usize, out: &mut Output) -> Result<(), Invalid> {
+    let size_bound = block_max.min(block.len() * RATIO_MAX);
+    if size_bound <= BLOCK {
+        // A block does not declare its decompressed size, so it is decompressed into a reused buffer and then copied.
+        // Decompressing into `out` would allocate and zero the largest possible block for each batch, and keep that
+        // memory as long as the records.
+        let mut buffer = SCRATCH_BUFFERS.take().unwrap_or_else(|| vec![0; BLOCK]);
+        let size =
+            decompress_into(block, buffer.get_mut(..size_bound).ok_or(INVALID)?).map_err(|_| INVALID)?;
+        out.copy(buffer.get(..size).ok_or(INVALID)?)?;
+        SCRATCH_BUFFERS.give_back(buffer);
+        return Ok(());
+    }
+    // The limit may shorten the buffer below `size_bound`. A failure then counts as output that is too large.
+    let at_limit = out.limit - out.bytes.len() < size_bound;
+    let error = if at_limit { out.too_large() } else { INVALID };
+    out.fill(size_bound, |buffer| decompress_into(block, buffer).map_err(|_| error))?;
+    Ok(())
 }
 
 /// Decodes the block size byte of a frame descriptor into the largest decompressed size of a block.
@@ -132,8 +137,8 @@ fn descriptor_len(flags: u8) -> usize {
 #[cold]
 pub(super) fn size_at_most(packed: &[u8]) -> Option<u64> {
     let frame = packed.strip_prefix(&MAGIC)?;
-    let &[flags, size, ..] = frame else { return None };
-    let block_max = block_max(size)?;
+    let &[flags, block_size_code, ..] = frame else { return None };
+    let block_max = block_max(block_size_code)?;
     // Skip the descriptor and the one byte of its checksum.
     let mut rest = frame.get(descriptor_len(flags) + 1..)?;
     let mut sum = 0_u64;
@@ -148,7 +153,8 @@ pub(super) fn size_at_most(packed: &[u8]) -> Option<u64> {
         let unpacked =
             if block_header & STORED == 0 { block_max.min(len.saturating_mul(RATIO_MAX)) } else { len };
         sum += unpacked as u64;
-        rest = after.get(len..)?.get(if flags & BLOCK_CHECKSUM == 0 { 0 } else { 4 }..)?;
+        let checksum_bytes = if flags & BLOCK_CHECKSUM == 0 { 0 } else { 4 };
+        rest = after.get(len..)?.get(checksum_bytes..)?;
     }
 }
 

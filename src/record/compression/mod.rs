@@ -58,7 +58,7 @@ pub(super) fn decompress_framed(
     // The output grows in steps of four times the compressed size.
     let step = packed.len().saturating_mul(4).clamp(Output::STEP_MIN, Output::STEP_MAX);
     let mut out = Output { bytes: Vec::new(), limit, step };
-    let done = match codec {
+    let result = match codec {
         Compression::None => out.copy(packed),
         #[cfg(feature = "gzip")]
         Compression::Gzip => gzip::decompress(packed, &mut out),
@@ -71,7 +71,7 @@ pub(super) fn decompress_framed(
         #[allow(unreachable_patterns)]
         codec => return Err(Invalid::CodecMissing(codec.name())),
     };
-    match done {
+    match result {
         Ok(()) => Ok(out.bytes),
         Err(Invalid::TooLarge { .. }) => {
             // The decoder has stopped at the limit, so the real size is unknown. Estimate it; it is at least one byte
@@ -149,9 +149,9 @@ impl Output {
         let available = at_most.min(self.limit - len);
         self.reserve(available)?;
         self.bytes.resize(len + available, 0);
-        let used = write(&mut self.bytes[len..])?.min(available);
-        self.bytes.truncate(len + used);
-        Ok(used)
+        let written = write(&mut self.bytes[len..])?.min(available);
+        self.bytes.truncate(len + written);
+        Ok(written)
     }
 }
 

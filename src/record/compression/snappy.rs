@@ -46,7 +46,8 @@ pub(super) fn decompress(packed: &[u8], out: &mut Output) -> Result<(), Invalid>
             let (header, blocks) = rest.split_first_chunk::<16>().ok_or(INVALID)?;
             // The version is big-endian, so its bytes compare like the number.
             let version = MAGIC.len()..MAGIC.len() + 4;
-            if header[version.clone()] < HEADER[version] {
+            let is_below_version_1 = header[version.clone()] < HEADER[version];
+            if is_below_version_1 {
                 return Err(INVALID);
             }
             rest = blocks;

@@ -66,18 +66,18 @@ pub(super) fn decompress(packed: &[u8], out: &mut Output) -> Result<(), Invalid>
         Some(context) => context,
         None => DCtx::try_create().ok_or(INVALID)?,
     };
-    let done = if size_bound <= BLOCK {
+    let result = if size_bound <= BLOCK {
         // A block does not declare its decompressed size, so it is decompressed into a reused buffer and then copied.
         let mut buffer = SCRATCH_BUFFERS.take().unwrap_or_else(|| Vec::with_capacity(BLOCK));
-        let done =
+        let result =
             context.decompress(&mut buffer, packed).map_err(|_| INVALID).and_then(|_| out.copy(&buffer));
         SCRATCH_BUFFERS.give_back(buffer);
-        done
+        result
     } else {
         decompress_large(&mut context, packed, size_bound, out)
     };
     DECOMPRESSORS.give_back(context);
-    done
+    result
 }
 
 /// Decompresses frames of several blocks, whose decompressed size is at most `size_bound`. Memory grows with the real
@@ -122,37 +122,49 @@ pub(super) fn size_at_most(packed: &[u8]) -> Option<u64> {
         if magic != FRAME {
             return None;
         }
-        let (&descriptor, after) = after.split_first()?;
-        // A frame with a single segment has no window byte, but always a content size.
-        let is_single_segment = descriptor & 0x20 != 0;
-        let content_size_bytes = match descriptor >> 6 {
-            0 => usize::from(is_single_segment),
-            log => 1 << log,
-        };
-        let dictionary_id_bytes = [0, 1, 2, 4][usize::from(descriptor & 3)];
-        rest = after.get(usize::from(!is_single_segment) + dictionary_id_bytes + content_size_bytes..)?;
-        loop {
-            // A block header has 3 bytes: bit 0 marks the last block, bits 1 and 2 are the type, and the rest is the
-            // size.
-            let (&[a, b, c], after) = rest.split_first_chunk::<3>()?;
-            let block = u32::from_le_bytes([a, b, c, 0]);
-            let len = (block >> 3) as usize;
-            // The block types are: stored uncompressed, one repeated byte, and compressed.
-            let (stored, unpacked) = match block >> 1 & 3 {
-                0 => (len, len),
-                1 => (1, len),
-                2 => (len, BLOCK),
-                _ => return None,
-            };
-            size += unpacked as u64;
-            rest = after.get(stored..)?;
-            if block & 1 != 0 {
-                break;
-            }
-        }
-        // Bit 2 of the descriptor says that a 4-byte checksum ends the frame.
-        let checksum = if descriptor & 4 == 0 { 0 } else { 4 };
-        rest = rest.get(checksum..)?;
+        let (frame_size, after_frame) = frame_size_at_most(after)?;
+        size += frame_size;
+        rest = after_frame;
     }
     Some(size)
+}
+
+/// Walks one frame, of which `frame` is the part after the magic number. Returns the largest size that it can
+/// decompress to, and the bytes after it.
+fn frame_size_at_most(frame: &[u8]) -> Option<(u64, &[u8])> {
+    // The descriptor gives the sizes of the optional header fields (RFC 8878, section 3.1.1.1).
+    let (&descriptor, after) = frame.split_first()?;
+    // A frame with a single segment has no window byte, but always a content size.
+    let is_single_segment = descriptor & 0x20 != 0;
+    let window_bytes = usize::from(!is_single_segment);
+    let content_size_bytes = match descriptor >> 6 {
+        0 => usize::from(is_single_segment),
+        log => 1 << log,
+    };
+    let dictionary_id_bytes = [0, 1, 2, 4][usize::from(descriptor & 3)];
+    let mut rest = after.get(window_bytes + dictionary_id_bytes + content_size_bytes..)?;
+    let mut size = 0_u64;
+    loop {
+        // A block header has 3 bytes: bit 0 marks the last block, bits 1 and 2 are the type, and the rest is the size.
+        let (&[a, b, c], after) = rest.split_first_chunk::<3>()?;
+        let block_header = u32::from_le_bytes([a, b, c, 0]);
+        let is_last_block = block_header & 1 != 0;
+        let block_type = block_header >> 1 & 3;
+        let len = (block_header >> 3) as usize;
+        // The block types are: stored uncompressed, one repeated byte, and compressed.
+        let (stored_bytes, unpacked_bytes) = match block_type {
+            0 => (len, len),
+            1 => (1, len),
+            2 => (len, BLOCK),
+            _ => return None,
+        };
+        size += unpacked_bytes as u64;
+        rest = after.get(stored_bytes..)?;
+        if is_last_block {
+            break;
+        }
+    }
+    // Bit 2 of the descriptor says that a 4-byte checksum ends the frame.
+    let checksum_bytes = if descriptor & 4 == 0 { 0 } else { 4 };
+    Some((size, rest.get(checksum_bytes..)?))
 }
