@@ -313,33 +313,8 @@ impl ConsumerConfig {
                 self.max_partition_fetch_bytes = parse("max.partition.fetch.bytes", value)?;
             }
             "check.crcs" => self.check_crcs = parse_bool("check.crcs", value)?,
-            "isolation.level" => {
-                self.isolation_level = match value.trim() {
-                    "read_uncommitted" => Some(IsolationLevel::ReadUncommitted),
-                    "read_committed" => Some(IsolationLevel::ReadCommitted),
-                    _ => {
-                        return Err(invalid(
-                            "isolation.level",
-                            value,
-                            "it must be read_uncommitted or read_committed",
-                        ));
-                    }
-                }
-            }
-            "auto.offset.reset" => {
-                self.auto_offset_reset = Some(match value.trim() {
-                    "earliest" => AutoOffsetReset::Earliest,
-                    "latest" => AutoOffsetReset::Latest,
-                    "none" => AutoOffsetReset::None,
-                    text => match text.strip_prefix("by_duration:").and_then(parse_iso) {
-                        Some(duration) => AutoOffsetReset::ByDuration(duration),
-                        None => {
-                            let why = "it must be earliest, latest, none, or by_duration:PnDTnHnMn.nS";
-                            return Err(invalid("auto.offset.reset", value, why));
-                        }
-                    },
-                })
-            }
+            "isolation.level" => self.isolation_level = Some(parse_isolation_level(value)?),
+            "auto.offset.reset" => self.auto_offset_reset = Some(parse_auto_offset_reset(value)?),
             "group.id" => self.group_id = Some(value.into()),
             "group.instance.id" => self.group_instance_id = Some(value.into()),
             "client.id" => self.client_id = Some(value.into()),
@@ -390,6 +365,30 @@ impl ConsumerConfig {
             "",
             "it must name at least one strategy",
         )
+    }
+}
+
+fn parse_isolation_level(value: &str) -> Result<IsolationLevel> {
+    match value.trim() {
+        "read_uncommitted" => Ok(IsolationLevel::ReadUncommitted),
+        "read_committed" => Ok(IsolationLevel::ReadCommitted),
+        _ => Err(invalid("isolation.level", value, "it must be read_uncommitted or read_committed")),
+    }
+}
+
+/// Parses the value of `auto.offset.reset`. The duration after `by_duration:` has the format of ISO 8601.
+fn parse_auto_offset_reset(value: &str) -> Result<AutoOffsetReset> {
+    match value.trim() {
+        "earliest" => Ok(AutoOffsetReset::Earliest),
+        "latest" => Ok(AutoOffsetReset::Latest),
+        "none" => Ok(AutoOffsetReset::None),
+        text => match text.strip_prefix("by_duration:").and_then(parse_iso) {
+            Some(duration) => Ok(AutoOffsetReset::ByDuration(duration)),
+            None => {
+                let why = "it must be earliest, latest, none, or by_duration:PnDTnHnMn.nS";
+                Err(invalid("auto.offset.reset", value, why))
+            }
+        },
     }
 }
 

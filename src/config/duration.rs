@@ -32,24 +32,25 @@ pub(super) fn parse_iso(text: &str) -> Option<Duration> {
     let text = text.strip_prefix('P')?;
     // Without a `T` there is no time part, which counts as 0 seconds.
     let (days, time) = text.split_once('T').unwrap_or((text, "0S"));
-    // Refuse a `T` with nothing after it, and a `P` alone.
-    if time.is_empty() || text == days && days.is_empty() {
+    let is_time_empty = time.is_empty();
+    let is_only_prefix = text.is_empty();
+    if is_time_empty || is_only_prefix {
         return None;
     }
-    let (day, others) = UNITS.split_at(1);
-    add_parts(days, day)?.checked_add(add_parts(time, others)?)
+    let (day_unit, time_units) = UNITS.split_at(1);
+    add_parts(days, day_unit)?.checked_add(add_parts(time, time_units)?)
 }
 
 /// Parses numbers with unit letters, such as `1H30M`, and returns their sum. `units` has the allowed letters with their
 /// lengths in seconds, in the order in which they must appear. Only seconds may have a fraction.
 fn add_parts(mut text: &str, mut units: &[(char, u64)]) -> Option<Duration> {
     let mut total = Duration::ZERO;
-    while let Some(at) = text.find(|c: char| c.is_ascii_alphabetic()) {
-        let number = text.get(..at)?;
-        let unit = text[at..].chars().next()?;
-        text = text.get(at + 1..)?;
-        let unit_index = units.iter().position(|(known, _)| *known == unit)?;
-        let (_, seconds) = units.get(unit_index)?;
+    while let Some(unit_position) = text.find(|c: char| c.is_ascii_alphabetic()) {
+        let number = text.get(..unit_position)?;
+        let unit = text[unit_position..].chars().next()?;
+        text = text.get(unit_position + 1..)?;
+        let unit_index = units.iter().position(|(letter, _)| *letter == unit)?;
+        let (_, unit_seconds) = units.get(unit_index)?;
         // Only later units may follow, so none appears twice or out of order.
         units = units.get(unit_index + 1..)?;
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
@@ -57,7 +58,8 @@ fn add_parts(mut text: &str, mut units: &[(char, u64)]) -> Option<Duration> {
         if whole.is_empty() || !is_number(whole) || !is_number(fraction) {
             return None;
         }
-        total = total.checked_add(Duration::from_secs(whole.parse::<u64>().ok()?.checked_mul(*seconds)?))?;
+        total =
+            total.checked_add(Duration::from_secs(whole.parse::<u64>().ok()?.checked_mul(*unit_seconds)?))?;
         if !fraction.is_empty() {
             if unit != 'S' || fraction.len() > 9 {
                 return None;
@@ -66,6 +68,7 @@ fn add_parts(mut text: &str, mut units: &[(char, u64)]) -> Option<Duration> {
             total = total.checked_add(Duration::from_nanos(format!("{fraction:0<9}").parse().ok()?))?;
         }
     }
+    // Text that is left over is a number without a unit.
     text.is_empty().then_some(total)
 }
 

@@ -417,8 +417,8 @@ impl ProducerConfig {
             check(idempotent, "producer.name", name, "a producer with a name needs enable.idempotence")?;
         }
         if let Some(level) = self.levels.gzip {
-            let good = level == -1 || (1..=9).contains(&level);
-            check(good, "compression.gzip.level", level, "it must be 1 to 9, or -1 for the default")?;
+            let is_valid = level == -1 || (1..=9).contains(&level);
+            check(is_valid, "compression.gzip.level", level, "it must be 1 to 9, or -1 for the default")?;
         }
         if let Some(level) = self.levels.lz4 {
             check((1..=17).contains(&level), "compression.lz4.level", level, "it must be 1 to 17")?;

@@ -44,15 +44,20 @@ impl TopicConfig {
 
     /// Refuses compaction and limits of retention in an append-only topic.
     pub(super) fn validate_append_only(&self) -> Result<()> {
+        if !self.append_only {
+            return Ok(());
+        }
         let why = "the topic is append-only, so nothing may delete its records; it needs \
                    retention.ms=-1, retention.bytes=-1 and cleanup.policy=delete";
         let ms = self.retention.ms;
         let bytes = self.retention.bytes;
-        // A limit is harmless if the topic is not append-only, or if its policy does not delete.
-        let keeps = |limit: Option<u64>| !self.append_only || !self.cleanup.delete || limit.is_none();
-        check(!self.append_only || !self.cleanup.compact, "cleanup.policy", self.cleanup, why)?;
-        check(keeps(ms), "retention.ms", ms.unwrap_or_default(), why)?;
-        check(keeps(bytes), "retention.bytes", bytes.unwrap_or_default(), why)
+        check(!self.cleanup.compact, "cleanup.policy", self.cleanup, why)?;
+        // A limit is harmless if the policy does not delete.
+        if !self.cleanup.delete {
+            return Ok(());
+        }
+        check(ms.is_none(), "retention.ms", ms.unwrap_or_default(), why)?;
+        check(bytes.is_none(), "retention.bytes", bytes.unwrap_or_default(), why)
     }
 
     /// Returns an error if the settings of a topic change from `before` to these, and it would no longer be

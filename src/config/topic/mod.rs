@@ -223,17 +223,18 @@ impl TopicConfig {
     /// Returns, for an error message, the settings that the program set here and that have different values in
     /// `topic`. `None` if there are none.
     pub(crate) fn difference(&self, topic: &TopicConfig) -> Option<String> {
-        let wanted = self.values();
-        let found = topic.values();
+        let wanted_properties = self.values();
+        let topic_properties = topic.values();
         // A setting that is missing or empty is shown as "none".
-        let value = |properties: &[(&'static str, String)], setting: &str| {
+        let value_in = |properties: &[(&'static str, String)], setting: &str| {
             let property = properties.iter().find(|(name, value)| *name == setting && !value.is_empty());
             property.map_or_else(|| "none".to_owned(), |(_, value)| value.clone())
         };
         let mut differences = Vec::new();
+        // `named.compared` has the settings that the program has set or unset, or all if `self` comes from a topic.
         for setting in self.named.compared.iter() {
-            let wanted = value(&wanted, setting);
-            let found = value(&found, setting);
+            let wanted = value_in(&wanted_properties, setting);
+            let found = value_in(&topic_properties, setting);
             if wanted != found {
                 differences.push(format!("{setting} is {found}, not {wanted}"));
             }
@@ -664,9 +665,13 @@ impl TopicConfig {
             "delete.retention.ms" => self.delete_retention_ms = parse("delete.retention.ms", value)?,
             "logstead.append.only" => self.append_only = parse_bool("logstead.append.only", value)?,
             "logstead.encrypted" => self.encrypted = parse_bool("logstead.encrypted", value)?,
-            // These calls set the property if it is one of retention or of the index, and return whether it was.
-            _ if self.retention.set(name, value)? || self.index.set(name, value)? => {}
-            _ => return Err(unknown(name)),
+            _ => {
+                // Each `set` returns whether the property is one of its own, and has set it then.
+                let is_known = self.retention.set(name, value)? || self.index.set(name, value)?;
+                if !is_known {
+                    return Err(unknown(name));
+                }
+            }
         }
         Ok(())
     }

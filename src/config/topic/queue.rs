@@ -78,16 +78,18 @@ impl TopicConfig {
         let retention = &self.retention;
         let hold = &self.retention.hold;
         let Some(bytes) = retention.queue_bytes else { return Ok(()) };
-        let needs = |is_met, why| check(is_met, Self::QUEUE_MAX_BYTES, bytes, why);
-        needs(bytes >= 1_024, "it must be at least 1024, or -1 for a topic that is no queue")?;
-        needs(!hold.groups.is_empty(), "a queue needs its readers in logstead.hold.groups")?;
-        needs(
-            hold.max_bytes.or(hold.max_ms).is_none(),
+        let require = |is_met, why| check(is_met, Self::QUEUE_MAX_BYTES, bytes, why);
+        require(bytes >= 1_024, "it must be at least 1024, or -1 for a topic that is no queue")?;
+        require(!hold.groups.is_empty(), "a queue needs its readers in logstead.hold.groups")?;
+        require(
+            hold.max_bytes.is_none() && hold.max_ms.is_none(),
             "a queue drops no unread records, so logstead.hold.max.bytes and logstead.hold.max.ms must be -1",
         )?;
-        needs(
-            (self.cleanup, retention.bytes, retention.file_delete_delay_ms)
-                == (CleanupPolicy::DELETE, Some(0), 0),
+        let deletes_read_records_at_once = self.cleanup == CleanupPolicy::DELETE
+            && retention.bytes == Some(0)
+            && retention.file_delete_delay_ms == 0;
+        require(
+            deletes_read_records_at_once,
             "a queue needs cleanup.policy=delete, retention.bytes=0 and file.delete.delay.ms=0; set these, or set \
              this to -1 for a topic that is no queue",
         )

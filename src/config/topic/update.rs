@@ -81,42 +81,57 @@ impl TopicConfig {
             new.retention.ms = None;
         }
         if self.is_event_store() && self.partitions == 1 {
-            let why = "the topic is an event store, which could not be opened any more";
-            check(new.partitions == 1, "num.partitions", new.partitions, why)?;
-            check(new.index.keys, "logstead.index.keys", false, why)?;
-            // Keep the index of the header `tag`. A program lists only its own headers, as for `Events::open_with`.
-            if !new.is_event_store() {
-                new.index.headers.push("tag".to_owned());
-                sort(&mut new.index.headers);
-                new.index.headers.dedup();
-            }
+            new.keep_event_store_settings()?;
         }
         Ok(new)
+    }
+
+    /// Called on the updated settings of an event store, which needs one partition and the indexes of its keys and of
+    /// the header `tag`. Refuses a change of the first two, and restores the third.
+    fn keep_event_store_settings(&mut self) -> Result<()> {
+        let why = "the topic is an event store, which could not be opened any more";
+        check(self.partitions == 1, "num.partitions", self.partitions, why)?;
+        check(self.index.keys, "logstead.index.keys", false, why)?;
+        // A program lists only its own headers, as for `Events::open_with`, so an update can have dropped `tag`.
+        if !self.is_event_store() {
+            self.index.headers.push("tag".to_owned());
+            sort(&mut self.index.headers);
+            self.index.headers.dedup();
+        }
+        Ok(())
     }
 
     /// Returns the settings from which [`TopicConfig::from_settings`] rebuilds this configuration in another process:
     /// those that the program has set or unset, and those that differ from their defaults.
     pub(crate) fn to_settings(&self) -> Result<Vec<Setting>> {
+        // The lists are passed as text, where a name with a comma would become two names.
         self.retention.validate_groups()?;
         self.index.validate()?;
         let defaults = TopicConfig::default().every_property();
-        let mut all = self.every_property();
-        all.retain(|one| self.named.compared.contains(one.0) || !defaults.contains(one));
+        let mut properties = self.every_property();
+        // `named.compared` has the settings that the program has set or unset, and `named.set` only those that it has
+        // set.
+        properties.retain(|property @ (name, _)| {
+            self.named.compared.contains(name) || !defaults.contains(property)
+        });
         let setting = |(name, value): (&'static str, String)| Setting {
             name: name.to_owned(),
             value,
             is_named: self.named.compared.contains(name),
             is_set: self.named.set.contains(name),
         };
-        Ok(all.into_iter().map(setting).collect())
+        Ok(properties.into_iter().map(setting).collect())
     }
 
     /// Rebuilds a configuration from the result of [`TopicConfig::to_settings`].
     pub(crate) fn from_settings(settings: &[Setting]) -> Result<TopicConfig> {
         let mut config = TopicConfig::default();
-        let known = config.every_property();
+        let all_properties = config.every_property();
         for Setting { name, value, is_named, is_set } in settings {
-            let (name, _) = known.iter().find(|(known, _)| known == name).ok_or_else(|| unknown(name))?;
+            // Look the name up to get it as a `&'static str`.
+            let (name, _) =
+                all_properties.iter().find(|(known, _)| known == name).ok_or_else(|| unknown(name))?;
+            // `is_named`: the program has set or unset the setting, so an update applies it.
             config.set(name, value)?;
             if *is_named {
                 config.named.compared.insert(*name);
@@ -132,7 +147,8 @@ impl TopicConfig {
     pub(crate) fn every_property(&self) -> Vec<(&'static str, String)> {
         let mut properties = self.values();
         for name in [super::append_only::APPEND_ONLY, super::encrypted::ENCRYPTED] {
-            if properties.iter().all(|(known, _)| *known != name) {
+            let is_omitted = properties.iter().all(|(listed, _)| *listed != name);
+            if is_omitted {
                 properties.push((name, false.to_string()));
             }
         }
