@@ -63,14 +63,14 @@ impl<T: Copy> MappedVec<T> {
         self.truncate(len);
         self.make_room(len);
         match &mut self.0 {
-            // `before` is the length so far. Only the items after it are filled.
-            Memory::Map { map, len: before } => {
+            Memory::Map { map, len: current_len } => {
                 // SAFETY: the map is page-aligned, so the pointer is aligned for `T`. `make_room` has ensured a
                 // capacity of at least `len` items. A slice of `MaybeUninit<T>` may refer to uninitialized memory.
                 let places: &mut [MaybeUninit<T>] =
                     unsafe { std::slice::from_raw_parts_mut(map.as_mut_ptr().cast(), len) };
-                places.split_at_mut(*before).1.fill(MaybeUninit::new(item));
-                *before = len;
+                let (_, added) = places.split_at_mut(*current_len);
+                added.fill(MaybeUninit::new(item));
+                *current_len = len;
             }
             Memory::Heap(items) => items.resize(len, item),
         }
@@ -119,14 +119,14 @@ impl MappedVec<u8> {
 
     /// Adds this many bytes, and returns them for the caller to fill.
     pub(crate) fn grow(&mut self, added: usize) -> &mut [u8] {
-        let before = self.len();
-        self.make_room(before + added);
+        let old_len = self.len();
+        self.make_room(old_len + added);
         match &mut self.0 {
             // All bytes of a map are initialized.
             Memory::Map { len, .. } => *len += added,
-            Memory::Heap(bytes) => bytes.resize(before + added, 0),
+            Memory::Heap(bytes) => bytes.resize(old_len + added, 0),
         }
-        self.split_at_mut(before).1
+        self.split_at_mut(old_len).1
     }
 }
 

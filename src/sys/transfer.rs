@@ -64,37 +64,40 @@ mod linux {
     use super::SendTarget;
 
     /// How much of a file is mapped at once for `mincore`.
-    const LOOK_BYTES: u64 = 64 << 20;
+    const MINCORE_MAP_BYTES: u64 = 64 << 20;
 
     /// Returns the pages of a range that are not in the cache, in ascending order. Linux reports none to a process
     /// that neither owns the file nor may write to it.
     pub(crate) fn uncached(file: &File, range: Range<u64>) -> io::Result<Vec<Range<u64>>> {
         // If `mincore` or its map is not allowed, report nothing as uncached.
-        if has_call_filter() || !crate::sys::may_map(LOOK_BYTES) {
+        if has_call_filter() || !crate::sys::may_map(MINCORE_MAP_BYTES) {
             return Ok(Vec::new());
         }
         // SAFETY: the call has no preconditions.
-        let page = u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).map_err(io::Error::other)?;
-        let mut found = Vec::<Range<u64>>::new();
-        let mut flags = Vec::new();
-        // Examine the range in maps of `LOOK_BYTES`. A map must start at a page border.
-        for start in (range.start / page * page..range.end).step_by(LOOK_BYTES as usize) {
-            let len = (range.end - start).min(LOOK_BYTES);
+        let page_bytes =
+            u64::try_from(unsafe { libc::sysconf(libc::_SC_PAGESIZE) }).map_err(io::Error::other)?;
+        let mut uncached = Vec::<Range<u64>>::new();
+        let mut page_flags = Vec::new();
+        // Examine the range in maps of `MINCORE_MAP_BYTES`. A map must start at a page border.
+        for start in (range.start / page_bytes * page_bytes..range.end).step_by(MINCORE_MAP_BYTES as usize) {
+            let len = (range.end - start).min(MINCORE_MAP_BYTES);
             let map = memmap2::MmapOptions::new().offset(start).len(len as usize).map_raw_read_only(file)?;
-            flags.resize(len.div_ceil(page) as usize, 0_u8);
-            // SAFETY: the range is a live map, which is not touched, and `flags` has a byte for each of its pages.
-            if unsafe { libc::mincore(map.as_mut_ptr().cast(), map.len(), flags.as_mut_ptr()) } != 0 {
+            page_flags.resize(len.div_ceil(page_bytes) as usize, 0_u8);
+            // SAFETY: the range is a live map, which is not touched, and `page_flags` has a byte for each of its pages.
+            if unsafe { libc::mincore(map.as_mut_ptr().cast(), map.len(), page_flags.as_mut_ptr()) } != 0 {
                 return Err(io::Error::last_os_error());
             }
             // Bit 0 says that the page is cached. Merge adjacent uncached pages into ranges.
-            for (at, _) in (start..).step_by(page as usize).zip(&flags).filter(|(_, flag)| **flag & 1 == 0) {
-                match found.last_mut() {
-                    Some(last) if last.end == at => last.end += page,
-                    _ => found.push(at..at + page),
+            for (page_start, _) in
+                (start..).step_by(page_bytes as usize).zip(&page_flags).filter(|(_, flag)| **flag & 1 == 0)
+            {
+                match uncached.last_mut() {
+                    Some(last) if last.end == page_start => last.end += page_bytes,
+                    _ => uncached.push(page_start..page_start + page_bytes),
                 }
             }
         }
-        Ok(found)
+        Ok(uncached)
     }
 
     /// Returns true if this thread may have a seccomp filter. The usual filter of systemd kills the process at
@@ -117,16 +120,16 @@ mod linux {
         if to.is_socket() && !is_sigpipe_ignored() {
             return 0;
         }
-        let mut at = range.start;
-        while at < range.end {
-            let len = (range.end - at).min(1 << 30) as usize;
-            // `sendfile` advances `at` by the bytes that it has sent.
-            match sendfile(to.descriptor(), file, Some(&mut at), len) {
+        let mut position = range.start;
+        while position < range.end {
+            let len = (range.end - position).min(1 << 30) as usize;
+            // `sendfile` advances `position` by the bytes that it has sent.
+            match sendfile(to.descriptor(), file, Some(&mut position), len) {
                 Ok(1..) | Err(Errno::INTR) => {}
                 Ok(0) | Err(_) => break,
             }
         }
-        at - range.start
+        position - range.start
     }
 
     /// Returns true if the process ignores SIGPIPE. A Rust program does from its start, but a library in another

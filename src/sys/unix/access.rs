@@ -51,19 +51,21 @@ impl AccessRules {
     /// Returns the owner and mode for a new file at `path`: those of the most recently registered directory that
     /// contains it, else those of the store, else the defaults.
     fn of(&self, path: &Path) -> Access {
-        let place = {
+        let registered = {
             let places = self.places.read();
-            let place = places.iter().rev().find(|(dir, _)| path.starts_with(dir)).or(places.first());
-            place.map(|(_, access)| access.clone())
+            let containing_dir = places.iter().rev().find(|(dir, _)| path.starts_with(dir));
+            let store_dir = places.first();
+            containing_dir.or(store_dir).map(|(_, access)| access.clone())
         };
-        place.unwrap_or_else(|| Access {
-            owner: match path.parent() {
-                Some(dir) if self.copies.is_near(path) => owner_for_root(dir),
-                _ => None,
-            },
-            mode: self.mode.get().copied().unwrap_or(PRIVATE.mode),
-            acl: None,
-        })
+        if let Some(access) = registered {
+            return access;
+        }
+        // In the target of a backup or a restore, a process of root gives files to the owner of their directory.
+        let owner = match path.parent() {
+            Some(dir) if self.copies.is_near(path) => owner_for_root(dir),
+            _ => None,
+        };
+        Access { owner, mode: self.mode.get().copied().unwrap_or(PRIVATE.mode), acl: None }
     }
 
     /// Gives a new file the owner and mode that apply at its path.
@@ -80,20 +82,20 @@ impl AccessRules {
     pub(crate) fn learn(&self, dir: &Path) -> Result<Access> {
         let files = files_of(dir)?;
         // The store's own directory is the first one that is registered, so it is `dir` unless another one is known.
-        let is_own = self.places.read().iter().all(|(place, _)| place == dir);
+        let is_store_dir = self.places.read().iter().all(|(place, _)| place == dir);
         // Follow the existing files. In a directory without files, use the rules that apply at its path.
         let mut access = most_common(&files)?.unwrap_or_else(|| {
             let access = self.of(dir);
             Access { owner: owner_for_root(dir).or(access.owner), ..access }
         });
-        if let (Some(&mode), true) = (self.mode.get(), is_own) {
+        if is_store_dir && let Some(&mode) = self.mode.get() {
             access.mode = mode;
             access.acl = None;
-            // `spread` changes these files last, so if all have the mode, the partitions have it too.
+            // The files in the root get the mode last, so if all of them have it, the partitions have it too.
             if files.iter().any(|(_, meta)| meta.mode() & 0o777 != mode) {
-                access.spread(dir, &files)?;
+                access.set_mode_of_store(dir, &files)?;
             }
-            access.widen(dir)?;
+            access.add_rights_to_dir(dir)?;
         }
         let mut places = self.places.write();
         places.retain(|(place, _)| place != dir);
@@ -121,12 +123,12 @@ impl AccessRules {
         let failed = |error| Error::io(&path, "create", &error);
         let file = super::fs::open(&path, OpenMode::Create).map_err(failed)?;
         // A filter of system calls may forbid `fchown`, so it is not called without need.
-        let given = match file.metadata() {
+        let chown_result = match file.metadata() {
             Ok(meta) if (meta.uid(), meta.gid()) == (uid, gid) => Ok(()),
             _ => rustix::fs::fchown(&file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid))),
         };
         uninterrupted(|| rustix::fs::unlink(&path)).map_err(failed)?;
-        match given {
+        match chown_result {
             Ok(()) => Ok(None),
             // The process runs as that user and only cannot set the group.
             Err(Errno::PERM) if rustix::process::geteuid().as_raw() == uid => Ok(None),
@@ -142,26 +144,21 @@ impl Access {
     pub(crate) fn give(&self, path: &Path, file: &File, strict: bool) -> Result<()> {
         let failed = |op, errno: Errno| Error::io(path, op, &errno.into());
         let meta = file.metadata().map_err(|error| Error::io(path, "stat", &error))?;
-        if let Some((uid, gid)) = self.owner.filter(|owner| *owner != (meta.uid(), meta.gid())) {
-            let uid = Uid::from_raw(uid);
-            let gid = Gid::from_raw(gid);
-            // If the owner cannot be set, set at least the group: its members may need to read the file.
-            let given = rustix::fs::fchown(file, Some(uid), Some(gid))
-                .or_else(|_| rustix::fs::fchown(file, None, Some(gid)));
-            match given {
-                Ok(()) | Err(Errno::PERM | Errno::INVAL | Errno::OPNOTSUPP) => {}
-                Err(errno) => return Err(failed("set owner", errno)),
-            }
+        if let Some((uid, gid)) = self.owner
+            && (uid, gid) != (meta.uid(), meta.gid())
+        {
+            chown_if_permitted(file, Uid::from_raw(uid), Gid::from_raw(gid))
+                .map_err(|errno| failed("set owner", errno))?;
         }
         if let Some(acl) = &self.acl {
             // If the file could not be given to the store's owner, add that user to the ACL, so that it can still use
             // the file.
-            let owner = self
-                .owner
-                .map(|(uid, _)| uid)
-                .filter(|uid| file.metadata().is_ok_and(|now| now.uid() != *uid));
+            let extra_user = match self.owner {
+                Some((uid, _)) if file.metadata().is_ok_and(|current| current.uid() != uid) => Some(uid),
+                _ => None,
+            };
             // The ACL sets the mode too. A backup can be on a file system without ACLs, and then gets only the mode.
-            if acl.give(file, meta.is_dir(), owner).is_ok() {
+            if acl.give(file, meta.is_dir(), extra_user).is_ok() {
                 return Ok(());
             }
         }
@@ -178,7 +175,7 @@ impl Access {
 
     /// Sets the mode of all partition directories of a store and of their files, and then of `files`, which are
     /// directly in its root.
-    fn spread(&self, root: &Path, files: &[(PathBuf, Metadata)]) -> Result<()> {
+    fn set_mode_of_store(&self, root: &Path, files: &[(PathBuf, Metadata)]) -> Result<()> {
         let mode_only = Access { owner: None, ..self.clone() };
         let failed = |error| Error::io(root, "list", &error);
         for entry in super::fs::read_dir(root).map_err(failed)? {
@@ -211,10 +208,21 @@ impl Access {
 
     /// Adds the rights of this mode to the store's own directory, which another account may have created. So each
     /// account that may read the files can also list and search it.
-    fn widen(&self, dir: &Path) -> Result<()> {
+    fn add_rights_to_dir(&self, dir: &Path) -> Result<()> {
         let file = open_dir(dir)?;
-        let now = file.metadata().map_err(|error| Error::io(dir, "stat", &error))?.mode() & 0o777;
-        Access { mode: self.mode | now, ..PRIVATE }.give(dir, &file, true)
+        let current_mode = file.metadata().map_err(|error| Error::io(dir, "stat", &error))?.mode() & 0o777;
+        Access { mode: self.mode | current_mode, ..PRIVATE }.give(dir, &file, true)
+    }
+}
+
+/// Sets the user and the group of a file. A missing permission, or missing support, is not an error.
+fn chown_if_permitted(file: &File, uid: Uid, gid: Gid) -> std::result::Result<(), Errno> {
+    // If the user cannot be set, set at least the group: its members may need to read the file.
+    let result =
+        rustix::fs::fchown(file, Some(uid), Some(gid)).or_else(|_| rustix::fs::fchown(file, None, Some(gid)));
+    match result {
+        Err(Errno::PERM | Errno::INVAL | Errno::OPNOTSUPP) => Ok(()),
+        result => result,
     }
 }
 
@@ -262,10 +270,13 @@ fn most_common(files: &[(PathBuf, Metadata)]) -> Result<Option<Access>> {
         // The owner must be able to write the files, and none of them is executable.
         let mode = meta.mode() & 0o666 | PRIVATE.mode;
         // Without group bits an ACL grants no rights, so it is not read.
-        let acl = match if mode & 0o070 == 0 { Ok(None) } else { Acl::of(path) } {
+        let has_group_bits = mode & 0o070 != 0;
+        let acl = if has_group_bits { Acl::of(path) } else { Ok(None) };
+        let acl = match acl {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => continue,
             acl => acl.map_err(|error| Error::io(path, "read the ACL of", &error))?,
         };
+        // With an ACL, the group bits of the mode are its mask. Reduce them to the real rights of the group.
         let mode = acl.as_ref().map_or(mode, |acl| acl.narrow(mode));
         *counts.entry((meta.uid(), meta.gid(), mode, acl)).or_insert(0_u32) += 1;
     }

@@ -47,11 +47,11 @@ impl Acl {
         mode & (0o707 | u32::from(group) << 3)
     }
 
-    /// Gives a file this ACL, which also sets its mode. If `also` is given, that user gets an additional entry to read
-    /// and write.
-    pub(super) fn give(&self, file: &File, is_dir: bool, also: Option<u32>) -> io::Result<()> {
+    /// Gives a file this ACL, which also sets its mode. If `extra_user` is given, that user gets an additional entry to
+    /// read and write.
+    pub(super) fn give(&self, file: &File, is_dir: bool, extra_user: Option<u32>) -> io::Result<()> {
         let mut entries = self.0.clone();
-        if let Some(id) = also {
+        if let Some(id) = extra_user {
             entries.retain(|entry| (entry.tag, entry.id) != (USER, id));
             let added = Entry { tag: USER, id, rights: READ_WRITE };
             entries.insert(entries.partition_point(|entry| *entry < added), added);

@@ -60,9 +60,10 @@ const FIRST_OWN: i32 = 3;
 /// other threads.
 pub(super) fn fill_standard_descriptors() {
     // On Linux, one `poll` that reports nothing shows that all three are open.
-    let mut all = [0, 1, 2].map(|fd| libc::pollfd { fd, events: 0, revents: 0 });
-    // SAFETY: the pointer and the count are those of `all`. The call reports closed descriptors, and does not wait.
-    if cfg!(target_os = "linux") && unsafe { libc::poll(all.as_mut_ptr(), 3, 0) } == 0 {
+    let mut standard_streams = [0, 1, 2].map(|fd| libc::pollfd { fd, events: 0, revents: 0 });
+    // SAFETY: the pointer and the count are those of `standard_streams`. The call reports closed descriptors, and does
+    // not wait.
+    if cfg!(target_os = "linux") && unsafe { libc::poll(standard_streams.as_mut_ptr(), 3, 0) } == 0 {
         return;
     }
     // SAFETY: the call only reads the flags of a descriptor, and returns -1 if that is closed.

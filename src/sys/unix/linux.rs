@@ -165,12 +165,12 @@ impl Drop for Notifier {
 
 impl Notifier {
     pub(crate) fn new() -> Option<Notifier> {
-        let one_more = |count| if count < NOTIFIERS_MAX { Some(count + 1) } else { None };
+        let increment_below_max = |count| if count < NOTIFIERS_MAX { Some(count + 1) } else { None };
         // Check the limit before descriptors are created. The instance is counted only when both exist.
-        one_more(NOTIFIERS.load(Ordering::Relaxed))?;
+        increment_below_max(NOTIFIERS.load(Ordering::Relaxed))?;
         let events = new_descriptor(|| inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)).ok()?;
         let wakes = new_descriptor(|| eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)).ok()?;
-        NOTIFIERS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, one_more).ok()?;
+        NOTIFIERS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment_below_max).ok()?;
         Some(Notifier {
             events,
             wakes,
@@ -183,27 +183,29 @@ impl Notifier {
     /// Reads all queued events. Returns each watch that has ended, and whether directory entries changed (rather than
     /// only the content of a file). Returns `None` if the queue has overflowed.
     fn drain(&self) -> Option<Vec<(i32, bool)>> {
-        let mut changed = Vec::new();
+        let mut ended_watches = Vec::new();
         let mut ending = self.ending.lock();
         let mut buffer = [MaybeUninit::uninit(); 4_096];
         let mut events = inotify::Reader::new(&self.events, &mut buffer);
         // The loop ends with "would block". After any other error there are no events to read either.
         while let Ok(event) = events.next() {
-            let number = event.wd();
-            let what = event.events();
-            if what.contains(ReadFlags::QUEUE_OVERFLOW) {
+            let watch_descriptor = event.wd();
+            let flags = event.events();
+            if flags.contains(ReadFlags::QUEUE_OVERFLOW) {
                 ending.clear();
                 return None;
             }
-            // A watch is returned only when it has ended. If no change came before its end, directory entries count as
-            // changed.
-            if what.contains(ReadFlags::IGNORED) {
-                changed.push((number, ending.remove(&number).unwrap_or(true)));
+            // A one-shot watch reports its change, and then `IGNORED` when it has ended. `ending` keeps the kind of the
+            // change in between. If no change came before the end, directory entries count as changed.
+            if flags.contains(ReadFlags::IGNORED) {
+                let entries_changed = ending.remove(&watch_descriptor).unwrap_or(true);
+                ended_watches.push((watch_descriptor, entries_changed));
             } else {
-                ending.insert(number, !what.contains(ReadFlags::MODIFY));
+                let entries_changed = !flags.contains(ReadFlags::MODIFY);
+                ending.insert(watch_descriptor, entries_changed);
             }
         }
-        Some(changed)
+        Some(ended_watches)
     }
 
     /// Requests one report of the next change in a directory, and returns the watch descriptor that identifies it.
@@ -228,11 +230,12 @@ impl Notifier {
     pub(crate) fn wait(&self, timeout: Option<Duration>) -> Option<Vec<(i32, bool)>> {
         // A timeout that is too long for the system means no timeout.
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
-        let mut both = [&self.events, &self.wakes].map(|fd| PollFd::new(fd, PollFlags::IN));
+        let mut poll_fds = [&self.events, &self.wakes].map(|fd| PollFd::new(fd, PollFlags::IN));
         // If this fails, for example by a signal, the caller checks for itself and waits again.
-        let _ = poll(&mut both, timeout.as_ref());
+        let _ = poll(&mut poll_fds, timeout.as_ref());
         // Reset the counter of wakes, so that the next wait can sleep. The read does not block.
         let _ = rustix::io::read(&self.wakes, &mut [0; 8]);
+        // Set before the events leave the queue, so that `has_reports` stays true until the caller has handled them.
         self.is_reporting.store(true, Ordering::SeqCst);
         self.drain()
     }

@@ -19,17 +19,17 @@ pub(crate) fn try_lock(file: &File) -> io::Result<Locking> {
     if HAS_SEPARATE_FLOCK {
         match flock(file, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Ok(Locking::Refused),
-            taken => taken?,
+            result => result?,
         }
     }
-    let taken = match record_lock::set(file, Kind::Exclusive, ALL) {
+    let result = match record_lock::set(file, Kind::Exclusive, ALL) {
         // This file system, or a sandbox, supports POSIX locks only.
         Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
             fcntl_lock(file, FlockOperation::NonBlockingLockExclusive).map_err(io::Error::from)
         }
-        taken => taken,
+        result => result,
     };
-    match taken {
+    match result {
         Ok(()) => Ok(Locking::Taken),
         // `EAGAIN` and `EACCES` mean that the lock is held. Any other error is a failure of the call.
         Err(error) if !matches!(Errno::from_io_error(&error), Some(Errno::AGAIN | Errno::ACCESS)) => {

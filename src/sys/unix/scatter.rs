@@ -58,11 +58,16 @@ impl Scatter {
                 |map: &&MmapRaw| libc::iovec { iov_base: map.as_mut_ptr().cast(), iov_len: N.min(map.len()) };
             let targets = Vec::from_iter(maps.iter().map(target));
             let bytes = bytes.as_flattened();
-            rustix::io::write(&self.to, bytes).ok().filter(|written| *written == bytes.len())?;
+            let written = rustix::io::write(&self.to, bytes).ok()?;
+            if written != bytes.len() {
+                return None;
+            }
             // SAFETY: the pointer and the count are those of `targets`. Each target lies inside a map that is borrowed
             // for this call, and to whose bytes no reference exists.
             let read = unsafe { libc::readv(self.from.as_raw_fd(), targets.as_ptr(), targets.len() as _) };
-            usize::try_from(read).ok().filter(|read| *read == bytes.len())?;
+            if usize::try_from(read) != Ok(bytes.len()) {
+                return None;
+            }
         }
         Some(self)
     }

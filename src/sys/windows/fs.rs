@@ -68,17 +68,21 @@ fn ns_since_1970(time: i64) -> i128 {
 /// Describes an open file.
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
 pub fn info_of(file: &File) -> io::Result<FileInfo> {
-    let found = information(file)?;
+    let handle_info = information(file)?;
     // A directory or a reparse point needs a further call, because a reparse point can still be a regular file.
-    let is_file = match found.dwFileAttributes & (FILE_ATTRIBUTE_DIRECTORY | FILE_ATTRIBUTE_REPARSE_POINT) {
-        0 => true,
-        _ => file.metadata()?.is_file(),
-    };
+    let is_file =
+        match handle_info.dwFileAttributes & (FILE_ATTRIBUTE_DIRECTORY | FILE_ATTRIBUTE_REPARSE_POINT) {
+            0 => true,
+            _ => file.metadata()?.is_file(),
+        };
     let times = times_and_attributes(file)?;
     Ok(FileInfo {
-        id: (found.dwVolumeSerialNumber.into(), joined(found.nFileIndexHigh, found.nFileIndexLow)),
-        links: found.nNumberOfLinks.into(),
-        len: joined(found.nFileSizeHigh, found.nFileSizeLow),
+        id: (
+            handle_info.dwVolumeSerialNumber.into(),
+            joined(handle_info.nFileIndexHigh, handle_info.nFileIndexLow),
+        ),
+        links: handle_info.nNumberOfLinks.into(),
+        len: joined(handle_info.nFileSizeHigh, handle_info.nFileSizeLow),
         is_file,
         modified_ns: ns_since_1970(times.LastWriteTime),
         changed_s: (ns_since_1970(times.ChangeTime.max(times.CreationTime)) / 1_000_000_000) as i64,
@@ -148,10 +152,10 @@ pub(crate) fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
     options.read(true).write(mode != OpenMode::Read);
     options.create(mode == OpenMode::Create).create_new(mode == OpenMode::CreateNew);
     let file = options.custom_flags(ANY_KIND | NO_FOLLOW).open(path)?;
-    let found = times_and_attributes(&file)?;
+    let basic_info = times_and_attributes(&file)?;
     // Files that the system has compressed, deduplicated or moved to a server are reparse points too. Their content is
     // only found by following them.
-    if found.FileAttributes & FILE_ATTRIBUTE_REPARSE_POINT != 0 && file.metadata()?.is_file() {
+    if basic_info.FileAttributes & FILE_ATTRIBUTE_REPARSE_POINT != 0 && file.metadata()?.is_file() {
         return options.custom_flags(0).open(path);
     }
     Ok(file)
@@ -226,15 +230,15 @@ pub(crate) fn write_at(file: &File, bytes: &[u8], position: u64) -> io::Result<u
 /// Writes a prefix of `parts`, and returns its length. Windows has vectored writes only for unbuffered files, so small
 /// parts are joined in a copy.
 pub(crate) fn write_parts_at(file: &File, parts: &[IoSlice<'_>], position: u64) -> io::Result<usize> {
-    let mut total = 0;
+    let mut joined_bytes = 0;
     let fits = |part: &&IoSlice<'_>| {
-        total += part.len();
-        total <= JOINED_BYTES_MAX
+        joined_bytes += part.len();
+        joined_bytes <= JOINED_BYTES_MAX
     };
     match parts.iter().take_while(fits).map(|part| &**part).collect::<Vec<&[u8]>>()[..] {
         // Fewer than two parts fit together, so write the first one alone, without a copy.
         [] | [_] => write_at(file, parts.first().map_or(&[], |first| first), position),
-        ref small => write_at(file, &small.concat(), position),
+        ref joinable_parts => write_at(file, &joinable_parts.concat(), position),
     }
 }
 

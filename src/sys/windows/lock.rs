@@ -93,19 +93,24 @@ impl Claim {
     pub(crate) fn take(dir: &Path, use_: DirUse) -> Result<Option<Claim>, DirInUse> {
         let Ok(info) = super::fs::info_of_target(dir) else { return Ok(None) };
         let name = |use_: DirUse| event_name(info.id, use_ as u8);
-        let own = name(use_);
+        let own_name = name(use_);
         // SAFETY: the name ends with a zero and outlives the call. The result is null or a new handle.
         let event =
-            unsafe { HandleOrNull::from_raw_handle(CreateEventW(std::ptr::null(), 0, 0, own.as_ptr())) };
+            unsafe { HandleOrNull::from_raw_handle(CreateEventW(std::ptr::null(), 0, 0, own_name.as_ptr())) };
         // The call above has created the object of this use, so only its error code says whether that existed before.
         let existed = last_error_is(ERROR_ALREADY_EXISTS);
-        let is_used = |other: &DirUse| if *other == use_ { existed } else { exists(&name(*other)) };
+        let is_used = |conflicting_use: &DirUse| {
+            if *conflicting_use == use_ { existed } else { exists(&name(*conflicting_use)) }
+        };
         match OwnedHandle::try_from(event) {
             Ok(_) if use_.conflicts().iter().any(is_used) => Err(DirInUse),
             Ok(event) => Ok(Some(Claim { _event: event })),
-            // The call also fails for the object of another account. In a sandbox, any name looks like such an object.
+            // The creation has failed. That happens if another account owns the object, which counts as a conflict
+            // below. But in a sandbox every name looks like such an object, even `NO_USE`, which no process creates.
             Err(_) if exists(&event_name(info.id, NO_USE)) => Ok(None),
-            Err(_) if use_.conflicts().iter().any(|other| exists(&name(*other))) => Err(DirInUse),
+            Err(_) if use_.conflicts().iter().any(|conflicting_use| exists(&name(*conflicting_use))) => {
+                Err(DirInUse)
+            }
             Err(_) => Ok(None),
         }
     }
