@@ -13,17 +13,15 @@ const WITHHELD: &str = "the reason is not shown, because it can quote encrypted 
 /// come from the value.
 #[cold]
 pub(crate) fn reason(why: &(dyn Error + 'static), is_encrypted: bool) -> String {
-    // The whole text is safe for a value that is not encrypted, and for these types of errors, which do not quote it.
-    if !is_encrypted
-        || why.is::<crate::error::Error>()
-        || why.is::<Fixed>()
-        || why.is::<std::str::Utf8Error>()
-    {
+    let never_quotes_value =
+        why.is::<crate::error::Error>() || why.is::<Fixed>() || why.is::<std::str::Utf8Error>();
+    if !is_encrypted || never_quotes_value {
         return why.to_string();
     }
     // Keep the wrapper's own words, and filter the error inside it.
     if let Some(Unreadable(form, why)) = why.downcast_ref() {
-        return Unreadable(form, reason(&**why, true).into()).to_string();
+        let filtered = reason(&**why, is_encrypted);
+        return Unreadable(form, filtered.into()).to_string();
     }
     #[cfg(feature = "serde")]
     if let Some(text) = why.downcast_ref().and_then(without_values) {
@@ -55,15 +53,18 @@ fn without_values(error: &serde_json::Error) -> Option<String> {
     const PROBLEMS: [&str; 5] =
         ["invalid type", "invalid value", "invalid length", "unknown variant", "unknown field"];
     let text = error.to_string();
-    // Errors of syntax or I/O quote no value, and these two quote only the name of a field of the type.
-    if !error.is_data() || text.starts_with("missing field `") || text.starts_with("duplicate field `") {
+    let quotes_only_field_name = text.starts_with("missing field `") || text.starts_with("duplicate field `");
+    // Errors of syntax or I/O quote no value.
+    if !error.is_data() || quotes_only_field_name {
         return Some(text);
     }
     let problem = PROBLEMS.into_iter().find(|problem| text.starts_with(problem))?;
     // The message has the form "problem: value, expected ...". For a type without variants or fields it ends with
     // "there are no ...", and an "expected" in it is part of the value.
-    let expected = text.rsplit_once(", expected ").filter(|(_, rest)| !rest.contains("`, there are no "));
-    Some(expected.map_or_else(|| problem.to_owned(), |(_, rest)| format!("{problem}, expected {rest}")))
+    match text.rsplit_once(", expected ") {
+        Some((_, rest)) if !rest.contains("`, there are no ") => Some(format!("{problem}, expected {rest}")),
+        _ => Some(problem.to_owned()),
+    }
 }
 
 #[cfg(test)]

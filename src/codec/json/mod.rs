@@ -79,18 +79,22 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 /// caches the paths of `value`, so that similar values skip this check. `root` is the path of the type.
 #[inline(never)]
 fn read_back<T: Serialize + DeserializeOwned>(value: &T, json: &[u8], root: u64) -> Result<(), CodecError> {
-    let read = Json.decode(json).map_err(unreadable)?;
-    compare(value, &read)?;
+    let decoded = Json.decode(json).map_err(unreadable)?;
+    compare(value, &decoded)?;
+    // A type "reads by content" if its `Deserialize` chooses what to read by the JSON that it finds, as untagged
+    // enums do. One round trip then proves nothing about other values of the same shape.
     if !known::reads_content(root) {
-        // The strict deserializer fails for a type that chooses by content.
-        if Json.decode(json).is_ok_and(|json| T::deserialize(Declared::strict(json)).is_ok()) {
+        // The strict deserializer fails for such a type.
+        let is_independent_of_content =
+            Json.decode(json).is_ok_and(|json| T::deserialize(Declared::strict(json)).is_ok());
+        if is_independent_of_content {
             known::add_all(value, root);
             return Ok(());
         }
         known::set_reads_content(root);
     }
     // The type chooses by content, so it may have been read as another untagged variant.
-    compare_variants(value, &read)
+    compare_variants(value, &decoded)
 }
 
 /// Returns the reason for refusing a value whose JSON cannot be decoded.
