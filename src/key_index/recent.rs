@@ -104,15 +104,15 @@ impl Recent {
     /// Removes the entries for whose offsets `is_removed` returns `true`, and rebuilds the chains if there were any.
     #[cfg(any(feature = "events", feature = "encryption"))]
     pub(crate) fn remove(&mut self, is_removed: &dyn Fn(Offset) -> bool) {
-        let mut kept = 0;
+        let mut kept_count = 0;
         for number in 0..self.links.len() {
             if !is_removed(self.entry(&self.links[number]).offset) {
-                self.links[kept] = self.links[number];
-                kept += 1;
+                self.links[kept_count] = self.links[number];
+                kept_count += 1;
             }
         }
-        if kept < self.links.len() {
-            self.links.truncate(kept);
+        if kept_count < self.links.len() {
+            self.links.truncate(kept_count);
             self.last.fill(0);
             self.linked = 0;
             self.link();
@@ -121,22 +121,26 @@ impl Recent {
 
     /// Adds the entries that were pushed since the last call to the chains, so that searches find them.
     pub(crate) fn link(&mut self) {
+        // Keep the hash table at most half full.
         if self.links.len() > self.last.len() / 2 {
             self.grow();
         }
-        for number in self.linked..self.links.len() {
-            let slot = self.slot(self.links[number].hash);
+        for index in self.linked..self.links.len() {
             // Entry numbers in the table and in the links are 1-based, so that 0 means none.
-            let previous = std::mem::replace(&mut self.last[slot], number as u32 + 1);
-            // Follow the skip links back to the first entry that does not have a lower rank.
+            let number = index as u32 + 1;
+            // The hash table `last` has the newest entry of each hash. This entry takes that place.
+            let slot = self.slot(self.links[index].hash);
+            let previous = std::mem::replace(&mut self.last[slot], number);
+            // As in a skip list, each entry has a pseudo-random rank. Its skip link leads to the latest earlier entry
+            // of its chain that does not have a lower rank.
             let mut skip = previous;
             while let Some(earlier) = self.by_number(skip)
-                && rank(skip) < rank(number as u32 + 1)
+                && rank(skip) < rank(number)
             {
                 skip = earlier.skip;
             }
-            self.links[number].previous = previous;
-            self.links[number].skip = skip;
+            self.links[index].previous = previous;
+            self.links[index].skip = skip;
         }
         self.linked = self.links.len();
     }

@@ -167,17 +167,19 @@ impl Run {
             return Ok(None);
         }
         let len = file.len()?;
-        let Some(head) = Head::decode(&bytes).filter(|head| head.file_bytes() as u64 == len) else {
-            return Ok(None);
-        };
-        if head.name() != name {
+        let Some(head) = Head::decode(&bytes) else { return Ok(None) };
+        if head.file_bytes() as u64 != len || head.name() != name {
             return Ok(None);
         }
-        let map = file.map(len, len)?.and_then(|map| {
-            map.publish(len);
-            Region::map(map, 0..len)
-        });
-        Ok(Some(Run::new(head, map.map_or(RunSource::File(file), RunSource::Region))))
+        let region = match file.map(len, len)? {
+            Some(map) => {
+                // Only published bytes of a map can be read, so publish the whole file.
+                map.publish(len);
+                Region::map(map, 0..len)
+            }
+            None => None,
+        };
+        Ok(Some(Run::new(head, region.map_or(RunSource::File(file), RunSource::Region))))
     }
 
     /// Creates a run that exists only in memory. `bytes` are those of a file.
@@ -214,6 +216,7 @@ impl Run {
         if start >= end || self.head.count == 0 {
             return Ok(0..0);
         }
+        // The top 16 of the hash's 48 bits select the bucket.
         let bucket = self.bucket((hash >> 32) as usize % BUCKETS)?;
         // A bucket is sorted by one number: the low 32 bits of the hash, followed by the relative offset.
         let sort_key = |offset: Offset| {
@@ -223,8 +226,8 @@ impl Run {
         let begin = self.lower_bound(sort_key(start), bucket.clone())?;
         // Most values have few entries, so try a short linear scan before the binary search for the end.
         for next in begin..bucket.end.min(begin + 8) {
-            // `.0` is the sort key of the entry.
-            if self.read_entry(next)?.0 >= sort_key(end) {
+            let (next_key, _) = self.read_entry(next)?;
+            if next_key >= sort_key(end) {
                 return Ok(begin..next);
             }
         }
@@ -251,10 +254,11 @@ impl Run {
 
     /// Returns the indexes of the entries in a bucket, which is given by the top 16 bits of their hashes.
     fn bucket(&self, bucket: usize) -> Result<Range<usize>> {
-        let mut copy = Vec::new();
+        let mut buffer = Vec::new();
         let count = self.head.count as usize;
         if self.head.has_full_directory() {
-            let mut bytes = self.body(bucket * 4..bucket * 4 + 8, &mut copy)?;
+            // The directory has the index of the first entry of each bucket, in 4 bytes. The next bucket's is the end.
+            let mut bytes = self.body(bucket * 4..bucket * 4 + 8, &mut buffer)?;
             let mut number = || take(&mut bytes).map_or(0, u32::from_le_bytes) as usize;
             let begin = number();
             let end = number();
@@ -275,18 +279,20 @@ impl Run {
         let entries_of = |buckets: usize| (buckets as u64 * count as u64 / BUCKETS as u64) as usize;
         let mut high = count;
         let mut estimate = if low == 0 { entries_of(bucket) } else { low };
-        let mut copy = Vec::new();
+        let mut buffer = Vec::new();
         let mut steps = 0;
         while low < high {
-            let at = if steps < ESTIMATES { estimate.clamp(low, high - 1) } else { low + (high - low) / 2 };
-            let mut bytes = self.body(at * 2..at * 2 + 2, &mut copy)?;
-            let found = usize::from(take(&mut bytes).map_or(0, u16::from_le_bytes));
-            if found < bucket {
-                low = at + 1;
-                estimate = at + entries_of(bucket - found);
+            let probe =
+                if steps < ESTIMATES { estimate.clamp(low, high - 1) } else { low + (high - low) / 2 };
+            // The directory has the bucket of each entry, in 2 bytes.
+            let mut bytes = self.body(probe * 2..probe * 2 + 2, &mut buffer)?;
+            let probed_bucket = usize::from(take(&mut bytes).map_or(0, u16::from_le_bytes));
+            if probed_bucket < bucket {
+                low = probe + 1;
+                estimate = probe + entries_of(bucket - probed_bucket);
             } else {
-                high = at;
-                estimate = at.saturating_sub(entries_of(found - bucket));
+                high = probe;
+                estimate = probe.saturating_sub(entries_of(probed_bucket - bucket));
             }
             steps += 1;
         }
@@ -314,8 +320,8 @@ impl Run {
         }
         // The small form has the bucket of each entry. Count the entries of each bucket, and then sum the counts up.
         let mut starts = MappedVec::filled(0, BUCKETS + 1);
-        for bits in bytes.as_chunks().0 {
-            starts[usize::from(u16::from_le_bytes(*bits)) + 1] += 1;
+        for bucket in bytes.as_chunks().0 {
+            starts[usize::from(u16::from_le_bytes(*bucket)) + 1] += 1;
         }
         for bucket in 0..BUCKETS {
             starts[bucket + 1] += starts[bucket];
@@ -348,41 +354,56 @@ impl Run {
     /// mapped block is verified only once. `copy` is the buffer if the file is not mapped.
     fn body<'b>(&'b self, range: Range<usize>, copy: &'b mut Vec<u8>) -> Result<&'b [u8]> {
         let blocks = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
-        let found = match &self.source {
+        let bytes = match &self.source {
             RunSource::Region(region) => {
-                for block in blocks {
-                    // The bit in `checked` that says that this block was verified.
-                    let word = self.checked.get(block / 64);
-                    let bit = 1 << (block % 64);
-                    if word.is_some_and(|word| word.load(Ordering::Relaxed) & bit != 0) {
-                        continue;
-                    }
-                    let inside = self.block(block);
-                    let sum = region.bytes().get(self.sum_at(block)..).and_then(<[u8]>::first_chunk);
-                    self.verify_block(region.bytes().get(inside), sum)?;
-                    if let Some(word) = word {
-                        word.fetch_or(bit, Ordering::Relaxed);
-                    }
-                }
+                self.verify_blocks_once(region, blocks)?;
                 region.bytes().get(HEAD_BYTES + range.start..HEAD_BYTES + range.end)
             }
             RunSource::File(file) => {
-                // Read and verify the whole blocks, then return the requested part.
-                let first = blocks.start * BLOCK_BYTES;
-                let end = blocks.end * BLOCK_BYTES;
-                copy.resize(end.min(self.head.body_bytes()).saturating_sub(first), 0);
-                if file.read_at(copy, (HEAD_BYTES + first) as u64)? < copy.len() {
-                    return Err(self.damaged());
-                }
-                let mut sums = vec![0; blocks.len() * SUM_BYTES];
-                file.read_at(&mut sums, self.sum_at(blocks.start) as u64)?;
-                for (bytes, sum) in copy.chunks(BLOCK_BYTES).zip(sums.as_chunks().0) {
-                    self.verify_block(Some(bytes), Some(sum))?;
-                }
-                copy.get(range.start - first..range.end - first)
+                let copy_start = blocks.start * BLOCK_BYTES;
+                self.read_verified_blocks(file.as_ref(), blocks, copy)?;
+                copy.get(range.start - copy_start..range.end - copy_start)
             }
         };
-        found.ok_or_else(|| self.damaged())
+        bytes.ok_or_else(|| self.damaged())
+    }
+
+    /// Verifies the checksums of these blocks in `region`, the whole file, except those that were verified before.
+    #[inline]
+    fn verify_blocks_once(&self, region: &Region, blocks: Range<usize>) -> Result<()> {
+        for block in blocks {
+            // `checked` has one bit for each block.
+            let word = self.checked.get(block / 64);
+            let bit = 1 << (block % 64);
+            let is_verified = word.is_some_and(|word| word.load(Ordering::Relaxed) & bit != 0);
+            if is_verified {
+                continue;
+            }
+            let block_range = self.block(block);
+            let sum = region.bytes().get(self.sum_at(block)..).and_then(<[u8]>::first_chunk);
+            self.verify_block(region.bytes().get(block_range), sum)?;
+            if let Some(word) = word {
+                word.fetch_or(bit, Ordering::Relaxed);
+            }
+        }
+        Ok(())
+    }
+
+    /// Replaces the content of `into` by these blocks of the body, read from `file`, and verifies their checksums.
+    fn read_verified_blocks(&self, file: &dyn File, blocks: Range<usize>, into: &mut Vec<u8>) -> Result<()> {
+        let start = blocks.start * BLOCK_BYTES;
+        // The last block of the body can be shorter.
+        let end = (blocks.end * BLOCK_BYTES).min(self.head.body_bytes());
+        into.resize(end.saturating_sub(start), 0);
+        if file.read_at(into, (HEAD_BYTES + start) as u64)? < into.len() {
+            return Err(self.damaged());
+        }
+        let mut sums = vec![0; blocks.len() * SUM_BYTES];
+        file.read_at(&mut sums, self.sum_at(blocks.start) as u64)?;
+        for (bytes, sum) in into.chunks(BLOCK_BYTES).zip(sums.as_chunks().0) {
+            self.verify_block(Some(bytes), Some(sum))?;
+        }
+        Ok(())
     }
 
     /// Returns the byte range of a block in the file.

@@ -72,8 +72,12 @@ fn fill_directory(directory: &mut [u8], head: &Head, starts: &[u32]) {
         return;
     }
     // The small form has one slot for each entry, with the number of its bucket.
-    for (bucket, range) in starts.windows(2).enumerate().filter(|(_, range)| range[0] < range[1]) {
-        directory.as_chunks_mut().0[range[0] as usize..range[1] as usize].fill((bucket as u16).to_le_bytes());
+    let slots = directory.as_chunks_mut().0;
+    for (bucket, bounds) in starts.windows(2).enumerate() {
+        let entries = bounds[0] as usize..bounds[1] as usize;
+        if !entries.is_empty() {
+            slots[entries].fill((bucket as u16).to_le_bytes());
+        }
     }
 }
 
@@ -117,6 +121,7 @@ impl Run {
         if let Some((storage, dir)) = location
             && let Ok(file) = create(storage, dir, &head)
         {
+            // An index can be rebuilt, so it is written as a hint, which needs no sync.
             let written = file.write_hint(&bytes, 0).and_then(|()| Run::open(storage, dir, &head.name()));
             drop(file);
             if let Ok(Some(run)) = written {
@@ -141,8 +146,8 @@ impl Run {
         };
         // The merged run records the last batch of the newest run that has one.
         let marks = runs.iter().rev().map(|run| run.head.last);
-        let mark = marks.into_iter().find(|mark| *mark != Mark::NONE).unwrap_or(Mark::NONE);
-        let head = Head { from: first.head.from, last: mark, ..last.head };
+        let last_batch = marks.into_iter().find(|mark| *mark != Mark::NONE).unwrap_or(Mark::NONE);
+        let head = Head { from: first.head.from, last: last_batch, ..last.head };
         let inputs = runs.iter().map(|run| MergeInput::new(run, head.from)).collect::<Result<_>>()?;
         Run::of_inputs(storage, dir, head, inputs, sync, stop)
     }
@@ -179,16 +184,17 @@ impl Run {
         sync: bool,
         stop: &dyn Fn() -> bool,
     ) -> Result<Run> {
-        let last = inputs.last().ok_or(ErrorKind::Closed)?.run;
+        // `last_run` only gives its name to errors.
+        let last_run = inputs.last().ok_or(ErrorKind::Closed)?.run;
         // The last of the bucket starts is the number of entries.
-        let counts = inputs.iter().map(|input| u64::from(input.kept()[BUCKETS])).sum::<u64>();
-        head.count = u32::try_from(counts).map_err(|_| last.damaged())?;
+        let entry_count = inputs.iter().map(|input| u64::from(input.kept_starts()[BUCKETS])).sum::<u64>();
+        head.count = u32::try_from(entry_count).map_err(|_| last_run.damaged())?;
         let file = create(storage, dir, &head)?;
         let merged = merge_into(&file, &head, inputs, stop).and_then(|()| {
             if sync {
                 file.sync_data()?;
             }
-            Run::open(storage, dir, &head.name())?.ok_or_else(|| last.damaged())
+            Run::open(storage, dir, &head.name())?.ok_or_else(|| last_run.damaged())
         });
         if merged.is_err() {
             let _ = storage.remove_file(&dir.join(head.name()));
@@ -202,6 +208,7 @@ impl Run {
 fn encode(head: &Head, entries: impl Iterator<Item = Entry> + Clone) -> MappedVec<u8> {
     let bucket = |entry: &Entry| (entry.hash >> 32) as usize % BUCKETS;
     let starts = &mut *MappedVec::filled(0, BUCKETS + 1);
+    // Count the entries of each bucket, and sum the counts up to get the index of each bucket's first entry.
     for entry in entries.clone() {
         starts[bucket(&entry) + 1] += 1;
     }
@@ -214,11 +221,12 @@ fn encode(head: &Head, entries: impl Iterator<Item = Entry> + Clone) -> MappedVe
         let slots = slots.as_chunks_mut().0;
         // Each start is used as the write cursor of its bucket, so it ends up as the bucket's end.
         let ends = starts;
-        for found in entries {
-            let end = &mut ends[bucket(&found)];
-            slots[*end as usize] = entry(sort_key(found.hash, found.offset - head.from), found.position);
+        for source in entries {
+            let end = &mut ends[bucket(&source)];
+            slots[*end as usize] = entry(sort_key(source.hash, source.offset - head.from), source.position);
             *end += 1;
         }
+        // Sort each bucket.
         let mut start = 0;
         for end in ends.iter().map(|end| *end as usize) {
             if end - start > 1 {
@@ -287,11 +295,11 @@ impl<'r> MergeInput<'r> {
         // Set `excluded` first, because `keeps` reads it. One pass then counts the kept entries of each bucket, and the
         // input is rewound.
         self.excluded = Some((offsets.clone(), MappedVec::new()));
-        let mut kept = MappedVec::filled(0, BUCKETS + 1);
+        let mut kept_starts = MappedVec::filled(0, BUCKETS + 1);
         for bucket in 0..BUCKETS {
-            kept[bucket + 1] = kept[bucket];
+            kept_starts[bucket + 1] = kept_starts[bucket];
             while let Some((sort_key, _)) = self.peek(bucket)? {
-                kept[bucket + 1] += u32::from(self.keeps(sort_key));
+                kept_starts[bucket + 1] += u32::from(self.keeps(sort_key));
                 self.next += 1;
             }
         }
@@ -299,14 +307,14 @@ impl<'r> MergeInput<'r> {
             next: 0,
             chunk: Vec::new(),
             chunk_start: 0,
-            excluded: Some((offsets.clone(), kept)),
+            excluded: Some((offsets.clone(), kept_starts)),
             ..self
         })
     }
 
     /// Returns the bucket starts of the entries that this input contributes.
-    fn kept(&self) -> &[u32] {
-        self.excluded.as_ref().map_or(&self.starts, |(_, kept)| kept)
+    fn kept_starts(&self) -> &[u32] {
+        self.excluded.as_ref().map_or(&self.starts, |(_, kept_starts)| kept_starts)
     }
 
     fn keeps(&self, sort_key: u64) -> bool {
@@ -320,6 +328,7 @@ impl<'r> MergeInput<'r> {
         if self.next >= self.starts[bucket + 1] as usize {
             return Ok(None);
         }
+        // Read the next chunk of entries if the current one is used up.
         if self.next >= self.chunk_start + self.chunk.len() / ENTRY_BYTES {
             let end = (self.next + READ_ENTRIES).min(self.run.head.count as usize);
             self.run.copy_entries(self.next..end, &mut self.chunk)?;
@@ -341,8 +350,8 @@ fn merge_into(
     // First the directory: each bucket starts at the sum of its starts in the inputs.
     let mut starts = MappedVec::filled(0, BUCKETS + 1);
     for input in &inputs {
-        for (all, own) in starts.iter_mut().zip(input.kept()) {
-            *all += own;
+        for (merged_start, input_start) in starts.iter_mut().zip(input.kept_starts()) {
+            *merged_start += input_start;
         }
     }
     let mut directory = MappedVec::filled(0, head.directory_bytes());
@@ -355,22 +364,28 @@ fn merge_into(
         if bucket % 256 == 0 && stop() {
             return Err(ErrorKind::Closed.into());
         }
-        // Then the entries: write the least next entry of all inputs, until the bucket is exhausted.
-        loop {
-            let mut least = None;
-            for (i, input) in inputs.iter_mut().enumerate() {
-                if let Some(entry) = input.peek(bucket)?
-                    && least.is_none_or(|(least, _)| entry < least)
-                {
-                    least = Some((entry, i));
-                }
-            }
-            let Some(((sort_key, position), i)) = least else { break };
-            if inputs[i].keeps(sort_key) {
-                output.put(&entry(sort_key, position))?;
-            }
-            inputs[i].next += 1;
-        }
+        merge_bucket(&mut inputs, bucket, &mut output)?;
     }
     output.finish(head)
+}
+
+/// Writes the entries that `inputs` have in `bucket` to `output` in ascending order, except the excluded ones.
+#[inline]
+fn merge_bucket(inputs: &mut [MergeInput<'_>], bucket: usize, output: &mut RunWriter) -> Result<()> {
+    loop {
+        // The least next entry of all inputs, and the index of its input.
+        let mut least = None;
+        for (i, input) in inputs.iter_mut().enumerate() {
+            if let Some(entry) = input.peek(bucket)?
+                && least.is_none_or(|(least, _)| entry < least)
+            {
+                least = Some((entry, i));
+            }
+        }
+        let Some(((sort_key, position), i)) = least else { return Ok(()) };
+        if inputs[i].keeps(sort_key) {
+            output.put(&entry(sort_key, position))?;
+        }
+        inputs[i].next += 1;
+    }
 }
