@@ -54,11 +54,13 @@ pub fn directory(data: &[u8]) {
     let mut bytes = Bytes(data);
     let disk = SimDisk::in_memory();
     let flags = bytes.byte();
-    if flags & 1 != 0 {
+    let starts_from_valid_store = flags & 1 != 0;
+    let skips_first_close = flags & 4 != 0;
+    let was_closed_cleanly = flags & 8 != 0;
+    if starts_from_valid_store {
         make_store(&disk, flags);
     }
-    if flags & 8 == 0 {
-        // The store was not closed in order.
+    if !was_closed_cleanly {
         let _ = remove(&disk, ".kafka_cleanshutdown");
     }
     while !bytes.0.is_empty() {
@@ -93,7 +95,7 @@ pub fn directory(data: &[u8]) {
         });
         let _ = store.create_topic("new", TopicConfig::default());
         let _ = store.maintain();
-        if round == 0 && flags & 4 != 0 {
+        if round == 0 && skips_first_close {
             continue; // dropped without `close`
         }
         let _ = store.close();
@@ -130,14 +132,14 @@ fn remove(disk: &SimDisk, name: &str) -> Result<()> {
 
 /// Creates, extends, cuts, damages or removes one file.
 fn change(disk: &SimDisk, bytes: &mut Bytes<'_>) {
-    let what = bytes.byte();
+    let operation = bytes.byte();
     let name = match bytes.below(4) {
         0 => ROOT_FILES[bytes.below(ROOT_FILES.len())].to_owned(),
         _ => format!("{}/{}", DIRS[bytes.below(DIRS.len())], FILES[bytes.below(FILES.len())]),
     };
     let path = PathBuf::from(ROOT).join(&name);
     let mut content = disk.read_file(&path).unwrap_or_default();
-    match what % 8 {
+    match operation % 8 {
         0 => {
             let len = usize::from(bytes.byte());
             content = bytes.take(len).to_vec();
@@ -148,9 +150,9 @@ fn change(disk: &SimDisk, bytes: &mut Bytes<'_>) {
         }
         2 => content.truncate(bytes.number::<2>() as usize),
         3 => {
-            let at = bytes.number::<2>() as usize;
+            let position = bytes.number::<2>() as usize;
             let mask = bytes.byte();
-            if let Some(byte) = content.get_mut(at) {
+            if let Some(byte) = content.get_mut(position) {
                 *byte ^= mask;
             }
         }
@@ -166,16 +168,21 @@ fn change(disk: &SimDisk, bytes: &mut Bytes<'_>) {
 }
 
 /// Returns a message of format 0 or 1, or a wrapper with arbitrary content.
-fn old_message(bytes: &mut Bytes<'_>, how: u8, offset: Offset) -> Vec<u8> {
+fn old_message(bytes: &mut Bytes<'_>, flags: u8, offset: Offset) -> Vec<u8> {
     let len = usize::from(bytes.byte());
     let value = bytes.take(len);
-    let mut body = vec![how >> 5 & 1, if how & 4 != 0 { bytes.byte() } else { 0 }];
-    if how >> 5 & 1 == 1 {
+    let magic = flags >> 5 & 1;
+    let attributes = if flags & 4 != 0 { bytes.byte() } else { 0 };
+    let mut body = vec![magic, attributes];
+    // Only format 1 has a timestamp.
+    if magic == 1 {
         body.extend(bytes.number::<1>().to_be_bytes());
     }
+    // A null key, then the value after its length.
     body.extend((-1i32).to_be_bytes());
     body.extend((value.len() as i32).to_be_bytes());
     body.extend(value);
+    // The offset, the length (which includes the 4 bytes of the checksum) and the checksum precede the body.
     let mut message = offset.to_be_bytes().to_vec();
     message.extend((body.len() as i32 + 4).to_be_bytes());
     message.extend(crc32fast::hash(&body).to_be_bytes());
@@ -185,38 +192,42 @@ fn old_message(bytes: &mut Bytes<'_>, how: u8, offset: Offset) -> Vec<u8> {
 
 /// Returns a whole batch with an arbitrary offset, which is often small.
 fn batch(bytes: &mut Bytes<'_>) -> Vec<u8> {
-    let how = bytes.byte();
-    let offset = match how & 3 {
+    let flags = bytes.byte();
+    let offset = match flags & 3 {
         0 => bytes.number::<8>() as i64,
         1 => i64::from(i32::MAX) + bytes.number::<1>() as i64 - 8,
         _ => bytes.number::<1>() as i64,
     };
-    if how & 0x40 != 0 {
-        return old_message(bytes, how, offset);
+    let is_old_format = flags & 0x40 != 0;
+    if is_old_format {
+        return old_message(bytes, flags, offset);
     }
+    let has_offset_gaps = flags & 4 != 0;
     let mut builder = BatchBuilder::new(0);
     for i in 0..1 + bytes.below(4) as i32 {
-        let delta = if how & 4 != 0 { i * 3 } else { i };
+        let delta = if has_offset_gaps { i * 3 } else { i };
         let timestamp = i64::from(bytes.byte()) - 1;
-        let value = usize::from(bytes.byte() & 31);
-        let value = bytes.take(value);
+        let value_len = usize::from(bytes.byte() & 31);
+        let value = bytes.take(value_len);
         if builder.push_at(delta, timestamp, None, Some(value), &[]).is_err() {
             return Vec::new();
         }
     }
     let codec =
-        if how & 8 != 0 && Compression::Lz4.is_built() { Compression::Lz4 } else { Compression::None };
+        if flags & 8 != 0 && Compression::Lz4.is_built() { Compression::Lz4 } else { Compression::None };
     let Ok(mut sealed) = builder.seal(codec, None, &mut Vec::new()) else { return Vec::new() };
-    sealed.place(offset, i32::from(how >> 4));
+    let leader_epoch = i32::from(flags >> 4);
+    sealed.place(offset, leader_epoch);
     sealed.bytes().to_vec()
 }
 
-fn each_partition(store: &Store, mut see: impl FnMut(&Partition)) {
+/// Calls `visit` for each partition that can be opened, and then polls all topics once with a consumer.
+fn each_partition(store: &Store, mut visit: impl FnMut(&Partition)) {
     for name in store.topic_names() {
         let Ok(topic) = store.topic(&name) else { continue };
         for partition in 0..i32::try_from(topic.partitions()).unwrap_or(0) {
             if let Ok(partition) = topic.partition(partition) {
-                see(&partition);
+                visit(&partition);
             }
         }
     }

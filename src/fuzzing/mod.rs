@@ -71,6 +71,7 @@ pub fn batch(data: &[u8]) {
     if !header.is_legacy() {
         let _ = record::empty_batch(&header);
     }
+    // These calls must not overflow, whatever the header holds.
     let _ = (header.last_sequence(), header.next_offset(), header.timestamp(i64::MIN));
 
     // The checksum is not required from here on, because a hostile writer can compute a valid one.
@@ -114,7 +115,13 @@ pub fn index(data: &[u8]) {
     let target = bytes.number::<8>() as i64;
     let targets = [target, base.saturating_add(target & 0xffff), i64::MIN, i64::MAX, base];
     let entries = bytes.0;
+    check_offset_index(entries, base, log_bytes, target, targets);
+    check_time_index(entries, base, target, targets);
+}
 
+/// Compares lookups of `targets` in the valid prefix of an offset index with a linear search. Then appends to that
+/// prefix, and truncates it at `target`.
+fn check_offset_index(entries: &[u8], base: i64, log_bytes: u64, target: i64, targets: [i64; 5]) {
     let sane = offset_index::sane_prefix(entries, log_bytes);
     assert_eq!(offset_index::is_sane(entries, log_bytes), sane.len() == entries.len());
     for target in targets {
@@ -122,10 +129,15 @@ pub fn index(data: &[u8]) {
         let scanned = sane
             .chunks_exact(offset_index::ENTRY_BYTES)
             .map(|entry| entry.split_at(4))
-            .map(|(relative, at)| (u32::from_be_bytes(relative.try_into().expect("its length")), at))
+            .map(|(relative, position)| {
+                (u32::from_be_bytes(relative.try_into().expect("its length")), position)
+            })
             .rfind(|(relative, _)| i64::from(*relative) <= target.saturating_sub(base))
-            .map(|(relative, at)| {
-                (base.saturating_add(relative.into()), u32::from_be_bytes(at.try_into().expect("its length")))
+            .map(|(relative, position)| {
+                (
+                    base.saturating_add(relative.into()),
+                    u32::from_be_bytes(position.try_into().expect("its length")),
+                )
             });
         let found = offset_index::lookup(sane, base, target);
         assert_eq!(found.map(|found| (found.offset, found.position)), scanned);
@@ -136,7 +148,11 @@ pub fn index(data: &[u8]) {
     index.truncate_to(target);
     assert!(index.last().is_none_or(|last| last.offset < target));
     let _ = index.slots_free();
+}
 
+/// Compares lookups of `targets` in the valid prefix of a time index with a linear search. Then appends to that prefix,
+/// and truncates it at `target`.
+fn check_time_index(entries: &[u8], base: i64, target: i64, targets: [i64; 5]) {
     let sane = time_index::sane_prefix(entries, base);
     assert_eq!(time_index::is_sane(entries, base), sane.len() == entries.len());
     for target in targets {
@@ -144,8 +160,11 @@ pub fn index(data: &[u8]) {
         let scanned = sane
             .chunks_exact(time_index::ENTRY_BYTES)
             .map(|entry| (i64::from_be_bytes(entry[..8].try_into().expect("its length")), &entry[8..]))
-            .map(|(time, at)| {
-                (time, base.saturating_add(u32::from_be_bytes(at.try_into().expect("its length")).into()))
+            .map(|(time, relative)| {
+                (
+                    time,
+                    base.saturating_add(u32::from_be_bytes(relative.try_into().expect("its length")).into()),
+                )
             })
             .rfind(|(time, _)| *time <= target);
         let found = time_index::lookup(sane, base, target);
@@ -166,6 +185,8 @@ pub fn checkpoint(data: &[u8]) {
     let root = Path::new("/");
     let path = root.join("x");
     let plant = |name: &Path, bytes: &[u8]| disk.write_file(name, bytes).expect("planted");
+    // The first byte selects the file: an offset checkpoint, the leader epochs, the catalog, the committed end of a
+    // partition, or the name of a segment's file.
     match kind % 5 {
         0 => {
             plant(&path, content);
@@ -193,6 +214,7 @@ pub fn checkpoint(data: &[u8]) {
             let _ = Catalog::read(&disk, root);
         }
         3 => {
+            // Also try the input with a valid checksum after its first 20 bytes.
             let mut slot = content.to_vec();
             slot.resize(20, 0);
             slot.extend(crc32fast::hash(&slot).to_be_bytes());
@@ -229,6 +251,11 @@ pub fn offsets(data: &[u8]) {
         }
         _ => {}
     }
+    check_store_with_offset_records(data);
+}
+
+/// Appends records that are made from the input to `__consumer_offsets` of a new store, and queries its groups.
+fn check_store_with_offset_records(data: &[u8]) {
     let store = Store::in_memory().expect("opened");
     let topic = store.create_topic(OFFSETS_TOPIC, TopicConfig::default()).expect("made");
     let mut bytes = Bytes(data);
@@ -245,9 +272,10 @@ pub fn offsets(data: &[u8]) {
         };
         let len = bytes.below(64);
         let value = bytes.take(len);
-        // No public call appends to this topic.
+        let is_tombstone = kind & 8 != 0;
+        let value = if is_tombstone { None } else { Some(value) };
+        // No public call appends to this topic, so the batch is built here.
         let mut builder = BatchBuilder::new(0);
-        let value = if kind & 8 == 0 { Some(value) } else { None };
         builder.push(0, Some(&key), value, &[]).expect("pushed");
         let batch = builder.seal(Compression::None, None, &mut Vec::new()).expect("sealed");
         let log = topic.inner.log(0).expect("opened");

@@ -16,6 +16,7 @@ use crate::storage::SimDisk;
 /// a duplicate.
 pub fn producers(data: &[u8]) {
     let Some((kind, content)) = data.split_first() else { return };
+    // The first byte selects the input: a snapshot, an index of aborted transactions, the producers' names, or batches.
     match kind % 4 {
         0 => read_snapshot(content),
         1 => {
@@ -33,9 +34,9 @@ pub fn producers(data: &[u8]) {
             let sum = format!("crc32 {:08x}\n", crc32fast::hash(content));
             let file = [content, sum.as_bytes()].concat();
             disk.write_file(root.join(names::FILE_NAME), &file).expect("planted");
-            let known = ProducerNames::default();
-            if known.read(&disk, root).is_ok() {
-                let first = known.claim(&disk, root, "name").expect("claimed");
+            let producer_names = ProducerNames::default();
+            if producer_names.read(&disk, root).is_ok() {
+                let first = producer_names.claim(&disk, root, "name").expect("claimed");
                 let again = ProducerNames::default();
                 again.read(&disk, root).expect("our own");
                 assert_ne!(again.claim(&disk, root, "name").expect("claimed"), first);
@@ -45,11 +46,14 @@ pub fn producers(data: &[u8]) {
     }
 }
 
+/// Decodes the input as a snapshot of producers, as it is and with a valid checksum. An accepted snapshot must survive
+/// encoding and decoding.
 fn read_snapshot(content: &[u8]) {
     let mut bytes = Bytes(content);
     let offset = (bytes.number::<8>() >> 1) as i64;
     let mut file = bytes.0.to_vec();
     let _ = snapshot::decode(&file, offset);
+    // The checksum is in the bytes 2 to 5, and covers all bytes after it.
     if let Some(rest) = file.get(6..) {
         let sum = crc32c(rest);
         file.splice(2..6, sum.to_be_bytes());
@@ -77,6 +81,7 @@ fn batches(content: &[u8]) {
             leader_epoch: 0,
             magic: 2,
             crc: 0,
+            // The bits "transactional" and "control".
             attributes: i16::from(flags & 0x30),
             last_offset_delta: count - 1,
             base_timestamp: 0,
@@ -97,7 +102,8 @@ fn batches(content: &[u8]) {
         };
         let checked = state.check(&header, Some(&marker));
         // Batches that a client may not send can still be in a log.
-        if checked == Ok(SequenceCheck::Append) || flags & 0x80 != 0 {
+        let is_forced = flags & 0x80 != 0;
+        if checked == Ok(SequenceCheck::Append) || is_forced {
             let aborted = state.apply(&header, Some(&marker), flags >> 6 & 1 == 0);
             assert!(aborted.is_none_or(|txn| txn.first_offset < txn.last_offset));
             next = header.next_offset();
