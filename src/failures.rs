@@ -242,12 +242,13 @@ impl Failures {
         self.with_state(|state| {
             // A success ends the failure, if there is one.
             let Some(error) = error else { return state.end(&key) };
+            // Work that has stopped because its store was closed or its topic deleted has not failed.
             if matches!(error.kind(), ErrorKind::Closed | ErrorKind::TopicDeleted { .. }) {
                 return;
             }
             // The failure continues: keep its latest error, without a new message.
-            if let Some(known) = state.current.get_mut(&key) {
-                known.failure.error = error.clone();
+            if let Some(active) = state.current.get_mut(&key) {
+                active.failure.error = error.clone();
                 return;
             }
             let failure =
@@ -273,6 +274,7 @@ impl Failures {
 
     /// Ends the failures that are about damaged records of a partition before `start`, its new log start offset.
     pub(crate) fn end_damage_before(&self, topic: &str, partition: i32, start: i64) {
+        // Only reads and worker pools report damaged records.
         if !self.may_have(Work::Reading) && !self.may_have(Work::Pool) {
             return;
         }

@@ -66,7 +66,7 @@ pub fn check_new_topic(name: &str, config: &TopicConfig) -> crate::Result<()> {
 /// have a name that is not UTF-8, but these can.
 pub fn encode_headers<N: AsRef<[u8]>, V: AsRef<[u8]>>(headers: &[(N, Option<V>)]) -> Vec<u8> {
     // Appends a length as a zigzag varint. `None` is -1, which stands for null.
-    fn length(out: &mut Vec<u8>, length: Option<usize>) {
+    fn push_length(out: &mut Vec<u8>, length: Option<usize>) {
         let mut zigzag = length.map_or(1, |length| length << 1);
         while zigzag >= 0x80 {
             out.push(zigzag as u8 | 0x80);
@@ -76,15 +76,15 @@ pub fn encode_headers<N: AsRef<[u8]>, V: AsRef<[u8]>>(headers: &[(N, Option<V>)]
     }
     // The attributes, the timestamp and offset deltas, and the lengths of a null key and value (-1 in zigzag encoding).
     let mut body = vec![0, 0, 0, 1, 1];
-    length(&mut body, Some(headers.len()));
+    push_length(&mut body, Some(headers.len()));
     for (name, value) in headers {
         for field in [Some(name.as_ref()), value.as_ref().map(V::as_ref)] {
-            length(&mut body, field.map(<[u8]>::len));
+            push_length(&mut body, field.map(<[u8]>::len));
             body.extend_from_slice(field.unwrap_or_default());
         }
     }
     let mut record = Vec::new();
-    length(&mut record, Some(body.len()));
+    push_length(&mut record, Some(body.len()));
     record.append(&mut body);
     record
 }
@@ -198,7 +198,7 @@ pub fn batch_json(bytes: &[u8], position: u64, detail: Detail) -> Value {
     }
     if detail != Detail::Batch && !header.is_legacy() {
         let mut records = Vec::new();
-        if let Err((_, why)) =
+        if let Err((_unread_count, why)) =
             each_record(&header, bytes, |record| records.push(record_json(&header, record, detail)))
         {
             batch["damage"] = why.into();
@@ -239,27 +239,27 @@ fn describe_records(header: &BatchHeader, bytes: &[u8], detail: Detail, lines: &
     checked.is_ok()
 }
 
-/// Calls `see` for each readable record of a batch. If the records are damaged, returns the number that could not be
+/// Calls `visit` for each readable record of a batch. If the records are damaged, returns the number that could not be
 /// read, and the cause.
 fn each_record(
     header: &BatchHeader,
     bytes: &[u8],
-    mut see: impl FnMut(&RawRecord<'_>),
+    mut visit: impl FnMut(&RawRecord<'_>),
 ) -> Result<(), (i64, String)> {
     let section = match header.compression() {
         Compression::None => Ok(Cow::from(bytes.get(BATCH_HEADER_BYTES..header.size()).unwrap_or_default())),
         _ => decompress(header, bytes).map(Cow::from),
     };
-    let mut left = i64::from(header.count);
+    let mut unread_count = i64::from(header.count);
     let checked = section.and_then(|section| {
         let records = RecordIter::new(&section).take(header.count as usize);
         for record in records.take_while(|record| record.headers.check().is_ok()) {
-            see(&record);
-            left -= 1;
+            visit(&record);
+            unread_count -= 1;
         }
         check_records(header, &section)
     });
-    checked.map(drop).map_err(|why| (left, why.to_string()))
+    checked.map(drop).map_err(|why| (unread_count, why.to_string()))
 }
 
 /// Returns the type of a transaction marker, as `kafka-dump-log` prints it.
@@ -316,15 +316,16 @@ fn describe_record(header: &BatchHeader, record: &RawRecord<'_>, detail: Detail,
 fn text(bytes: &[u8]) -> String {
     let mut text = Vec::with_capacity(bytes.len());
     let mut rest = bytes;
-    while let [first, behind @ ..] = rest {
+    while let [first, after @ ..] = rest {
         rest = match rest {
-            [0xed, 0xa0..=0xbf, 0x80..=0xbf, behind @ ..] | [0xed, 0xa0..=0xbf, behind @ ..] => {
+            // A surrogate begins with these two bytes. Its third byte may be missing.
+            [0xed, 0xa0..=0xbf, 0x80..=0xbf, after @ ..] | [0xed, 0xa0..=0xbf, after @ ..] => {
                 text.extend_from_slice("\u{fffd}".as_bytes());
-                behind
+                after
             }
             _ => {
                 text.push(*first);
-                behind
+                after
             }
         };
     }

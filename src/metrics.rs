@@ -178,16 +178,16 @@ impl SyncCounter {
         let bucket = bucket_of(u64::try_from(took.as_micros()).unwrap_or(u64::MAX)) as u8;
         let mut buckets = self.0.lock();
         buckets.nanos = buckets.nanos.saturating_add(u64::try_from(took.as_nanos()).unwrap_or(u64::MAX));
-        match buckets.counts.binary_search_by_key(&bucket, |(known, _)| *known) {
-            Ok(at) => {
-                if let Some((_, count)) = buckets.counts.get_mut(at) {
+        match buckets.counts.binary_search_by_key(&bucket, |(listed_bucket, _)| *listed_bucket) {
+            Ok(index) => {
+                if let Some((_, count)) = buckets.counts.get_mut(index) {
                     *count = count.saturating_add(1);
                 }
             }
-            Err(at) => {
+            Err(index) => {
                 // Grow by one entry only, because each partition has such a list.
                 buckets.counts.reserve_exact(1);
-                buckets.counts.insert(at, (bucket, 1));
+                buckets.counts.insert(index, (bucket, 1));
             }
         }
     }
@@ -238,10 +238,10 @@ impl SyncTimes {
     pub fn percentile(&self, percent: f64) -> Option<Duration> {
         // The position of the wanted sync among all, counted from the shortest and from 1.
         let rank = (self.count() as f64 * percent.clamp(0.0, 100.0) / 100.0).ceil().max(1.0);
-        let mut below = 0;
+        let mut syncs_so_far = 0;
         for (end, count) in self.buckets() {
-            below += count;
-            if below as f64 >= rank {
+            syncs_so_far += count;
+            if syncs_so_far as f64 >= rank {
                 return Some(end);
             }
         }

@@ -315,19 +315,22 @@ struct Setback {
 }
 
 impl Readings {
-    /// Starts a setback if `reading` is far behind the expected time, and ends the current one if it no longer is.
+    /// Tracks setbacks, the periods in which the wall clock is far behind the time that the steady clock predicts.
+    /// Starts one if `reading` is far behind, and ends the current one if it no longer is.
     fn note_setback(&mut self, reading: ClockReading) {
-        let Some(expected) = self.agreed.map(|agreed| agreed.expected_at(reading.steady)) else { return };
-        let behind_ms = expected.saturating_sub(reading.wall_ms);
+        let Some(agreed) = self.agreed else { return };
+        let expected_ms = agreed.expected_at(reading.steady);
+        let behind_ms = expected_ms.saturating_sub(reading.wall_ms);
         if behind_ms > to_ms(CLOCK_TOLERANCE) {
             // The clock can have been set back at any time since the previous reading.
-            let first = reading.wall_ms.saturating_sub(to_ms(reading.steady.saturating_sub(self.last)));
-            self.current.get_or_insert(Setback { wall_range_ms: (first, first), behind_ms });
-        // The clock has returned. The last time that it can have shown during the setback is the expected one, less the
-        // distance.
-        } else if let Some(Setback { wall_range_ms: (first, _), behind_ms }) = self.current.take() {
-            self.ended =
-                Some(Setback { wall_range_ms: (first, expected.saturating_sub(behind_ms)), behind_ms });
+            let since_previous_ms = to_ms(reading.steady.saturating_sub(self.last));
+            let first_ms = reading.wall_ms.saturating_sub(since_previous_ms);
+            self.current.get_or_insert(Setback { wall_range_ms: (first_ms, first_ms), behind_ms });
+        } else if let Some(setback) = self.current.take() {
+            // The clock has returned. It can have been behind until just now.
+            let (first_ms, _) = setback.wall_range_ms;
+            let last_ms = expected_ms.saturating_sub(setback.behind_ms);
+            self.ended = Some(Setback { wall_range_ms: (first_ms, last_ms), ..setback });
         }
     }
 }
@@ -369,11 +372,11 @@ fn check_reading(agreed: Option<ClockReading>, reading: ClockReading) -> (Checke
     let tolerance = to_ms(CLOCK_TOLERANCE);
     match reading.wall_ms.saturating_sub(expected) {
         // The wall clock has jumped forward, so count the time by the steady clock.
-        ahead if ahead > tolerance => {
-            (CheckedTime { now_ms: expected, ahead_ms: ahead.unsigned_abs() }, agreed)
+        ahead_ms if ahead_ms > tolerance => {
+            (CheckedTime { now_ms: expected, ahead_ms: ahead_ms.unsigned_abs() }, agreed)
         }
         // The wall clock is far behind. The last agreement is kept, in case the clock returns to it.
-        ahead if ahead < -tolerance => (trusted, agreed),
+        ahead_ms if ahead_ms < -tolerance => (trusted, agreed),
         _ => (trusted, reading),
     }
 }
