@@ -66,9 +66,9 @@ impl Builder {
 /// Describes one step: its name, its topic or states, and the names of the steps before and after it.
 fn describe_step(graph: &Graph, id: StepId) -> StepDescription {
     let name = |id: &StepId| graph.steps[id.0].name.clone();
-    let this = &graph.steps[id.0];
-    let next = graph.steps.iter().filter(|step| step.parents.contains(&id));
-    let kind = match this.kind {
+    let step = &graph.steps[id.0];
+    let children = graph.steps.iter().filter(|child| child.parents.contains(&id));
+    let kind = match step.kind {
         StepKind::Source(topic) => DescribedKind::Source(graph.topic_name(topic)),
         StepKind::Sink(topic) => DescribedKind::Sink(graph.topic_name(topic)),
         StepKind::Processor | StepKind::Custom | StepKind::TableOfTopic | StepKind::TableChange => {
@@ -76,12 +76,12 @@ fn describe_step(graph: &Graph, id: StepId) -> StepDescription {
             DescribedKind::Processor(states.map(|state| state.name.clone()).collect())
         }
     };
-    let before = this.parents.iter().map(name).collect();
+    let before = step.parents.iter().map(name).collect();
     StepDescription {
-        name: this.name.clone(),
+        name: step.name.clone(),
         kind,
         before,
-        after: next.map(|step| step.name.clone()).collect(),
+        after: children.map(|child| child.name.clone()).collect(),
     }
 }
 

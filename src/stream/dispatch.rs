@@ -41,15 +41,16 @@ impl Graph {
     /// back until then, and fires the stream-time timers of the state. Returns whether held results may have been
     /// emitted.
     pub(super) fn catch_up(&self, task: &mut Task, state: StateId, now: i64) -> StepResult<bool> {
-        let mut has_closed = false;
-        // `closes_at` caches the stream time at which the next held result of the state is due. `i64::MIN` is unknown.
+        let mut may_have_emitted = false;
+        // `closes_at` caches the stream time at which the next held result of each state is due.
         if let Some(close) = &self.states[state.0].close
             && now >= task.closes_at[state.0]
         {
+            const NOT_CACHED: i64 = i64::MIN;
             // The emitted results can reach later states, so the cached times of their next results become invalid too.
-            task.closes_at[state.0..].fill(i64::MIN);
+            task.closes_at[state.0..].fill(NOT_CACHED);
             task.closes_at[state.0] = task.guard(|task| close(task, now))?;
-            has_closed = true;
+            may_have_emitted = true;
         }
         task.clock(state).now = now;
         for timer in &self.timers {
@@ -57,7 +58,7 @@ impl Graph {
                 timer.fire_if_due(task, now)?;
             }
         }
-        Ok(has_closed)
+        Ok(may_have_emitted)
     }
 
     /// Starts the timers that do not run yet. Stream time counts its intervals from 0, and the wall clock from `now`.
@@ -69,7 +70,7 @@ impl Graph {
             let due = &mut task.clock(timer.state).due;
             *due = Some(match timer.clock {
                 TimerClock::Stream => due.unwrap_or(0),
-                // The program may have a shorter interval now.
+                // Keep a stored due time, but wait at most one interval: the program may have a shorter interval now.
                 TimerClock::Wall => due.unwrap_or(i64::MAX).min(now.saturating_add(timer.every)),
             });
         }

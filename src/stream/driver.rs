@@ -120,14 +120,15 @@ impl TestDriver {
     ) -> Result<()> {
         let mut key_bytes = Vec::new();
         let mut value_bytes = Vec::new();
-        let refused = |why: Refusal| ErrorKind::Unencodable { topic: topic.to_owned(), why: why.to_string() };
+        let unencodable =
+            |why: Refusal| ErrorKind::Unencodable { topic: topic.to_owned(), why: why.to_string() };
         // `publish` only encodes, as for a topic of the user. It returns `false` for a missing key or value.
-        let has_key = publish(&key, &mut key_bytes).map_err(refused)?;
-        let has_value = publish(&value, &mut value_bytes).map_err(refused)?;
+        let has_key = publish(&key, &mut key_bytes).map_err(unencodable)?;
+        let has_value = publish(&value, &mut value_bytes).map_err(unencodable)?;
         let key = has_key.then_some(&key_bytes[..]);
         let value = has_value.then_some(&value_bytes[..]);
-        let unknown = || ErrorKind::UnknownTopic { topic: topic.to_owned() };
-        let topic = self.source(topic).ok_or_else(unknown)?;
+        let unknown_topic = || ErrorKind::UnknownTopic { topic: topic.to_owned() };
+        let topic = self.source(topic).ok_or_else(unknown_topic)?;
         let mut header_bytes = Vec::new();
         let mut passed_bytes = Vec::new();
         let headers = Headers::collect(&mut header_bytes, || {
@@ -180,23 +181,23 @@ impl TestDriver {
     fn finish(&mut self, outcome: StepResult) -> Result<()> {
         let results_before = self.results.len();
         let outcome = outcome.and_then(|()| self.route_sent());
-        if outcome.is_err() {
+        let rollback = if outcome.is_ok() {
+            self.task.commit_record();
+            Ok(())
+        } else {
             self.task.sent.clear();
             self.sent.clear();
             self.results.truncate(results_before);
-        }
-        let mut rolled_back = Ok(());
-        if outcome.is_ok() {
-            self.task.commit_record();
-        } else {
-            rolled_back = self.task.roll_back_record();
-        }
+            self.task.roll_back_record()
+        };
         self.task.all_delivered();
         // Timers and closed windows fail apart from the record, and cause no rollback. Their first fault is reported
         // only if nothing else has failed. The others are dropped.
         let detached_fault = self.task.faults.drain(..).next();
-        let fault = rolled_back.and(outcome).err().map(|fault| *fault).or(detached_fault);
-        match fault {
+        if let Err(fault) = rollback.and(outcome) {
+            return Err(self.error(*fault));
+        }
+        match detached_fault {
             Some(fault) => Err(self.error(fault)),
             None => Ok(()),
         }
@@ -208,17 +209,10 @@ impl TestDriver {
         loop {
             // Flush the partial counts of `count_by`, so that its table changes after each record.
             self.topology.release(&mut self.task)?;
-            self.sent.extend(self.task.sent.iter().map(|message| {
-                let Message { topic, key, value, time, is_detached, .. } = message;
-                let mut headers = Vec::new();
-                message.headers.append_to(&mut headers);
-                let key = key.map(<[u8]>::to_vec);
-                let value = value.map(<[u8]>::to_vec);
-                RawRecord { topic, key, value, headers, time, is_detached }
-            }));
-            self.task.sent.clear();
+            self.queue_sent();
             let Some(record) = self.sent.pop_front() else { return Ok(()) };
-            if self.topology.sources.iter().any(|source| source.topic == record.topic) {
+            let is_read_by_topology = self.topology.sources.iter().any(|source| source.topic == record.topic);
+            if is_read_by_topology {
                 let message =
                     Message::new(record.topic, record.key.as_deref(), record.value.as_deref(), record.time);
                 let headers = Headers::from_appended(&record.headers);
@@ -228,6 +222,19 @@ impl TestDriver {
                 self.results.push(record);
             }
         }
+    }
+
+    /// Moves the records that the task has sent to the end of the driver's queue.
+    fn queue_sent(&mut self) {
+        self.sent.extend(self.task.sent.iter().map(|message| {
+            let Message { topic, key, value, time, is_detached, .. } = message;
+            let mut headers = Vec::new();
+            message.headers.append_to(&mut headers);
+            let key = key.map(<[u8]>::to_vec);
+            let value = value.map(<[u8]>::to_vec);
+            RawRecord { topic, key, value, headers, time, is_detached }
+        }));
+        self.task.sent.clear();
     }
 
     fn error(&self, fault: Fault) -> crate::Error {
@@ -257,7 +264,8 @@ impl TestDriver {
     fn decode<K: Data, V: Data>(&self, raw: RawRecord) -> Result<TestRecord<K, V>> {
         let decode = || {
             let key = K::from_inner(raw.key.as_deref().map(K::Inner::receive).transpose()?)?;
-            Ok((key, V::from_inner(raw.value.as_deref().map(V::Inner::receive).transpose()?)?))
+            let value = V::from_inner(raw.value.as_deref().map(V::Inner::receive).transpose()?)?;
+            Ok((key, value))
         };
         let topic = self.topology.topic_name(raw.topic);
         let (key, value) = decode().map_err(|error| {

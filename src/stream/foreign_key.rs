@@ -143,10 +143,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let request_hashes = Arc::new(app.memory::<RequestHashes>());
         let sent_hashes = Arc::clone(&request_hashes);
         self.node.out.add(Box::new(move |task, key, change, time| {
-            // `new` and `old` are the foreign keys of the row after and before the change.
-            let new = foreign(change.new);
-            let old = foreign(change.old);
-            let has_same_foreign_key = key_bytes(&new)? == key_bytes(&old)?;
+            let new_foreign = foreign(change.new);
+            let old_foreign = foreign(change.old);
+            let has_same_foreign_key = key_bytes(&new_foreign)? == key_bytes(&old_foreign)?;
             let hash = change.new.as_ref().map(hash).transpose()?;
             let RequestHashes(hashes) = task.memory(&sent_hashes);
             hashes.insert(bytes_of(key)?, hash);
@@ -154,22 +153,23 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let mut request = |foreign: &Option<K2::Inner>, instruction| {
                 send_request(task, requests, foreign, key, instruction, hash, time)
             };
-            let had_row = change.old.is_some();
-            // No result can change: in a left join if the row exists neither before nor after, and in an inner join if
-            // it has a foreign key neither before nor after.
-            if is_left && change.new.is_none() && !had_row || !is_left && new.is_none() && old.is_none() {
+            let has_or_had_row = change.new.is_some() || change.old.is_some();
+            let has_or_had_foreign_key = new_foreign.is_some() || old_foreign.is_some();
+            let result_can_change = if is_left { has_or_had_row } else { has_or_had_foreign_key };
+            if !result_can_change {
                 return Ok(());
             }
-            if !is_left && new.is_none() {
-                return request(&old, Instruction::UnsubscribeAndDelete);
+            if !is_left && new_foreign.is_none() {
+                return request(&old_foreign, Instruction::UnsubscribeAndDelete);
             }
-            if old.is_some() && !has_same_foreign_key {
-                request(&old, Instruction::Unsubscribe)?;
+            let leaves_old_foreign_key = old_foreign.is_some() && !has_same_foreign_key;
+            if leaves_old_foreign_key {
+                request(&old_foreign, Instruction::Unsubscribe)?;
             }
             // A left join has a result without a right row too. After a change of the foreign key, the result of the
             // old one must be deleted even if the new right row is missing.
-            let must_answer = is_left || old.is_some() && !has_same_foreign_key;
-            request(&new, if must_answer { Instruction::Always } else { Instruction::IfFound })
+            let must_answer = is_left || leaves_old_foreign_key;
+            request(&new_foreign, if must_answer { Instruction::Always } else { Instruction::IfFound })
         }));
 
         // Stage 2: the right side stores the subscriptions, and answers each request and each change of a right row.
@@ -204,32 +204,34 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let node = TableNode::new();
         let results = Arc::clone(&node);
         let source = app.read_raw(answers, move |task, key, answer, time| {
-            let last_hash = task.memory(&request_hashes).0.get(key.unwrap_or_default()).copied().flatten();
+            let requested_hash =
+                task.memory(&request_hashes).0.get(key.unwrap_or_default()).copied().flatten();
             let key: K = stored(K::load(key.unwrap_or_default()))?;
-            // `first` is the right row, `second` the hash of the left value in the request, and `mark` the hash of the
-            // foreign key.
-            let answer = stored(Pair::<T, u64>::load(answer.unwrap_or_default()))?;
+            let Pair { mark: foreign_key_mark, first: right_value, second: answered_hash } =
+                stored(Pair::<T, u64>::load(answer.unwrap_or_default()))?;
             let current = left_row(task, &key)?.map(|(value, _)| value);
-            let is_about_current = || -> Result<bool, Refusal> {
-                Ok(answer.mark != NO_KEY && answer.mark == key_mark(foreign_key(&current).as_ref())?)
+            let names_current_foreign_key = || -> Result<bool, Refusal> {
+                Ok(foreign_key_mark != NO_KEY
+                    && foreign_key_mark == key_mark(foreign_key(&current).as_ref())?)
             };
             // The answer is up to date if it has this hash.
             let current_hash = match &current {
                 None => None,
-                Some(_) if last_hash.is_some() => last_hash,
-                Some(_) if is_about_current()? => answer.second,
+                Some(_) if requested_hash.is_some() => requested_hash,
+                Some(_) if names_current_foreign_key()? => answered_hash,
                 // No request is in flight, so an earlier version of this crate has left this answer in a stored topic.
                 Some(value) => Some(hash(value)?),
             };
-            let has_result = answer.first.is_some() || is_left;
+            let has_result = right_value.is_some() || is_left;
             // An outdated answer is ignored, unless it deletes the result of an inner join: no later answer may do
             // that.
-            if current_hash != answer.second {
+            let is_outdated = current_hash != answered_hash;
+            if is_outdated {
                 if has_result {
                     return Ok(());
                 }
                 let foreign = foreign_key(&current);
-                match answer.mark {
+                match foreign_key_mark {
                     // Answers about one foreign key come in order, so no newer one has been applied.
                     mark if mark == key_mark(foreign.as_ref())? => {}
                     // The row has a foreign key again, and its answer may or may not have come.
@@ -249,7 +251,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 }
             }
             let result = match current {
-                Some(value) if has_result => join(&value, answer.first.as_ref()),
+                Some(value) if has_result => join(&value, right_value.as_ref()),
                 _ => None,
             };
             results.replace(task, &key, &result, time)
@@ -328,9 +330,9 @@ fn handle_request<K2: Stored, K: Stored, T: Stored>(
     request: Option<&[u8]>,
     time: i64,
 ) -> StepResult {
-    // `mark` is the instruction, `first` the key of the left row, and `second` the hash of its value.
-    let message = stored(Pair::<K, u64>::load(request.unwrap_or_default()))?;
-    let (Some(instruction), Some(left)) = (Instruction::from_mark(message.mark), message.first) else {
+    let Pair { mark, first: left, second: left_hash } =
+        stored(Pair::<K, u64>::load(request.unwrap_or_default()))?;
+    let (Some(instruction), Some(left)) = (Instruction::from_mark(mark), left) else {
         return Ok(());
     };
     let mut foreign: Option<K2> = stored(foreign.map(K2::load).transpose())?;
@@ -344,7 +346,7 @@ fn handle_request<K2: Stored, K: Stored, T: Stored>(
         let subscription = Subscription { foreign: key, left: copied(&left)? };
         let subscribes = matches!(instruction, Instruction::IfFound | Instruction::Always);
         // Writing `None` deletes the subscription.
-        let hash = if subscribes { message.second } else { None };
+        let hash = if subscribes { left_hash } else { None };
         subscriptions.put(task, &subscription, &hash, time)?;
         foreign = Some(subscription.foreign);
     }
@@ -352,9 +354,11 @@ fn handle_request<K2: Stored, K: Stored, T: Stored>(
         Instruction::Unsubscribe => Ok(()),
         Instruction::IfFound if row.is_none() => Ok(()),
         Instruction::UnsubscribeAndDelete => {
-            send_answer::<K, K2, T>(task, answers, &left, None, None, message.second, time)
+            send_answer::<K, K2, T>(task, answers, &left, None, None, left_hash, time)
         }
-        _ => send_answer(task, answers, &left, foreign.as_ref(), row.as_ref(), message.second, time),
+        Instruction::IfFound | Instruction::Always => {
+            send_answer(task, answers, &left, foreign.as_ref(), row.as_ref(), left_hash, time)
+        }
     }
 }
 
@@ -364,13 +368,13 @@ fn subscribers<K2: Stored, K: Stored>(
     subscriptions: Subscriptions<K2, K>,
     foreign: &K2,
 ) -> StepResult<Vec<(K, u64)>> {
-    let mut found = Vec::new();
+    let mut subscribers = Vec::new();
     let foreign = prefix_of(foreign)?;
     let state = &mut *task.state(subscriptions.state());
     Rows::scan_prefix(state, &foreign, |subscription: Subscription<K2, K>, hash: u64| {
-        found.push((subscription.left, hash));
+        subscribers.push((subscription.left, hash));
     })?;
-    Ok(found)
+    Ok(subscribers)
 }
 
 /// The hash of each left row, by the key that it names and its own key.

@@ -351,18 +351,18 @@ impl Graph {
     }
 
     /// Returns `step` and all steps whose results reach it, sorted. The search continues from a source to the sinks of
-    /// its topic if `crosses` returns `true` for that topic.
-    pub(super) fn upstream(&self, step: StepId, crosses: impl Fn(TopicId) -> bool) -> Vec<StepId> {
-        self.upstream_through(step, crosses, |_| true)
+    /// its topic if `follows_topic` returns `true` for that topic.
+    pub(super) fn upstream(&self, step: StepId, follows_topic: impl Fn(TopicId) -> bool) -> Vec<StepId> {
+        self.upstream_through(step, follows_topic, |_| true)
     }
 
-    /// Like [`Graph::upstream`], but the search stops at the steps for which `passes` returns `false`. These steps are
-    /// included, and their inputs are not.
+    /// Like [`Graph::upstream`], but the search stops at the steps for which `follows_inputs` returns `false`. These
+    /// steps are included, and their inputs are not.
     pub(super) fn upstream_through(
         &self,
         step: StepId,
-        crosses: impl Fn(TopicId) -> bool,
-        passes: impl Fn(StepId) -> bool,
+        follows_topic: impl Fn(TopicId) -> bool,
+        follows_inputs: impl Fn(StepId) -> bool,
     ) -> Vec<StepId> {
         let mut seen = vec![false; self.steps.len()];
         let mut to_visit = vec![step];
@@ -371,9 +371,9 @@ impl Graph {
                 continue;
             }
             seen[step.0] = true;
-            if passes(step) {
+            if follows_inputs(step) {
                 to_visit.extend(&self.steps[step.0].parents);
-                if let Some(topic) = self.source(step).filter(|topic| crosses(*topic)) {
+                if let Some(topic) = self.source(step).filter(|topic| follows_topic(*topic)) {
                     to_visit.extend(self.sinks(topic));
                 }
             }
@@ -392,38 +392,44 @@ impl Graph {
     /// Returns the parts of the topology, which Kafka calls sub-topologies: the groups of steps that are connected
     /// without a topic between them. Each group is sorted.
     pub(super) fn parts(&self) -> Vec<Vec<StepId>> {
-        // Each step is labelled with the lowest index in its part.
-        let mut part: Vec<usize> = (0..self.steps.len()).collect();
-        let mut unite = |a: StepId, b: StepId| {
-            let low = part[a.0].min(part[b.0]);
-            let high = part[a.0].max(part[b.0]);
-            for number in &mut part {
-                if *number == high {
-                    *number = low;
+        let labels = self.part_labels();
+        // Group the steps by their labels.
+        let mut parts: Vec<(usize, Vec<StepId>)> = Vec::new();
+        for (id, label) in labels.into_iter().enumerate() {
+            match parts.iter_mut().find(|(part_label, _)| *part_label == label) {
+                Some((_, steps)) => steps.push(StepId(id)),
+                None => parts.push((label, vec![StepId(id)])),
+            }
+        }
+        parts.into_iter().map(|(_, steps)| steps).collect()
+    }
+
+    /// Returns a label for each step: the lowest index of a step in its part of the topology.
+    fn part_labels(&self) -> Vec<usize> {
+        // Each step begins in a part of its own, and the parts of connected steps are merged.
+        let mut labels: Vec<usize> = (0..self.steps.len()).collect();
+        let mut merge_parts = |a: StepId, b: StepId| {
+            let low = labels[a.0].min(labels[b.0]);
+            let high = labels[a.0].max(labels[b.0]);
+            for label in &mut labels {
+                if *label == high {
+                    *label = low;
                 }
             }
         };
         for (id, step) in self.steps.iter().enumerate() {
             for parent in &step.parents {
-                unite(StepId(id), *parent);
+                merge_parts(StepId(id), *parent);
             }
         }
         for source in &self.sources {
             // Steps that read the same topic get its records from the same task.
-            let first = self.sources.iter().find(|other| other.topic == source.topic);
-            if let Some(first) = first {
-                unite(first.step, source.step);
+            let first_of_topic = self.sources.iter().find(|other| other.topic == source.topic);
+            if let Some(first_of_topic) = first_of_topic {
+                merge_parts(first_of_topic.step, source.step);
             }
         }
-        // Group the steps by their labels.
-        let mut parts: Vec<(usize, Vec<StepId>)> = Vec::new();
-        for (id, first) in part.into_iter().enumerate() {
-            match parts.iter_mut().find(|(known, _)| *known == first) {
-                Some((_, steps)) => steps.push(StepId(id)),
-                None => parts.push((first, vec![StepId(id)])),
-            }
-        }
-        parts.into_iter().map(|(_, steps)| steps).collect()
+        labels
     }
 }
 

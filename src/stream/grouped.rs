@@ -33,26 +33,29 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         if !self.rekeyed {
             return GroupedStream::of(self.clone(), None);
         }
+        // The records are repartitioned. If only counts follow, their values are neither encoded nor decoded. So there
+        // are two output edges: `counts` without the values, and `out` with them.
         let counts: Arc<Records<K, Option<()>>> = Edge::new();
-        // If only counts follow, the values are neither encoded nor decoded.
         let out: Arc<Records<K, V>> = Edge::new();
-        let all = Arc::clone(&out);
-        let counted = Arc::clone(&counts);
+        let with_values = Arc::clone(&out);
+        let without_values = Arc::clone(&counts);
         // Each count adds a function to both edges, and any other aggregation only to `out`.
-        let needs_values = move || all.functions().len() > counted.functions().len();
-        // `false` drops the records without a key.
-        let topic = self.send_by_key(false, needs_values.clone());
-        let all = Arc::clone(&out);
-        let counted = Arc::clone(&counts);
+        let needs_values = move || with_values.functions().len() > without_values.functions().len();
+        let keeps_keyless = false;
+        let topic = self.send_by_key(keeps_keyless, needs_values.clone());
+        let with_values = Arc::clone(&out);
+        let without_values = Arc::clone(&counts);
         let step = self.app.read_raw(topic, move |task, key, value, time| {
             let key = decode(key, K::Inner::load, "the key cannot be decoded")?;
             if value.is_none() || needs_values() {
-                all.send(task, &key, &decode(value, V::Inner::load, "the value cannot be decoded")?, time)
+                let value = decode(value, V::Inner::load, "the value cannot be decoded")?;
+                with_values.send(task, &key, &value, time)
             } else {
-                counted.send(task, &key, &Some(()), time)
+                without_values.send(task, &key, &Some(()), time)
             }
         });
-        GroupedStream { stream: Stream::new(self.app, step, out, false), fed_by: Some(topic), counts }
+        let rekeyed = false;
+        GroupedStream { stream: Stream::new(self.app, step, out, rekeyed), fed_by: Some(topic), counts }
     }
 
     /// Groups the records by another key, for an aggregation. The records are repartitioned, so
@@ -167,6 +170,8 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
         let out: Arc<Records<K, Option<()>>> = Edge::new();
         let of_all = Arc::clone(&out);
         let of_counts = Arc::clone(&out);
+        // The records arrive on one of two edges: with their values, or on `counts` if the repartition has left the
+        // values out.
         self.stream.out.add(Box::new(move |task, key, value, time| {
             of_all.send(task, key, &value.inner().map(drop), time)
         }));
@@ -213,8 +218,9 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
             // Records without a key or without a value are left out.
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
             let before = rows.get(task, key)?;
-            let time = before.as_ref().map_or(time, |(_, before)| time.max(*before));
-            // The row is read again for the old value, because `fold.add` consumes `before`.
+            let time = before.as_ref().map_or(time, |(_, row_time)| time.max(*row_time));
+            // The old value of the change, if a later step needs it. The row is read again for it, because `fold.add`
+            // consumes `before`. For a new row, Kafka Streams sends the initial value of the aggregation.
             let old = match &before {
                 _ if !results.sends_old() => None,
                 Some(_) => rows.value(task, key)?,

@@ -42,13 +42,13 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     ) -> Stream<'b, K, R> {
         // Only a left join has results for records without a key, so only it keeps them in a repartition.
         let (stream, _) = self.by_key(is_left);
-        let get = table.getter();
-        // `false`: the step does not change the keys.
-        let joined = stream.step("KSTREAM-JOIN", false, |next| {
+        let get_row = table.getter();
+        let rekeyed = false;
+        let joined = stream.step("KSTREAM-JOIN", rekeyed, |next| {
             Box::new(move |task, key, value, time| {
                 let Some(value) = value.inner() else { return Ok(()) };
                 let row = match key.inner() {
-                    Some(key) => get(task, key)?.map(|(row, _)| row),
+                    Some(key) => get_row(task, key)?.map(|(row, _)| row),
                     None => None,
                 };
                 match join(value, row.as_ref()) {
@@ -57,6 +57,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
                 }
             })
         });
+        // The table is a second input of the step, and must be co-partitioned with the stream.
         let mut graph = self.app.graph();
         graph.steps[joined.step.0].parents.push(table.step);
         graph.joins.push(joined.step);
@@ -131,69 +132,70 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         // A row of this table changes.
         let table = Arc::clone(&node);
         let apply = Arc::clone(&join);
-        let get = Arc::clone(&right);
+        let get_partner = Arc::clone(&right);
         let has_expired = other.has_expired();
         self.node.out.add(Box::new(move |task, key, change, time| {
-            let (row, row_time) = get(task, key)?.unzip();
+            let (partner, partner_time) = get_partner(task, key)?.unzip();
             // The partner is missing because its window has expired in the other table, so this change is late.
-            if row.is_none() && change.new.is_some() && has_expired(task, key) {
+            if partner.is_none() && change.new.is_some() && has_expired(task, key) {
                 task.count_late();
             }
-            let is_absent = change.new.is_none() && change.old.is_none();
+            let has_no_row_before_or_after = change.new.is_none() && change.old.is_none();
             // Without a partner there is nothing to send in an inner join, or if this row has not existed either.
-            if row.is_none() && (kind == JoinKind::Inner || is_absent) {
+            if partner.is_none() && (kind == JoinKind::Inner || has_no_row_before_or_after) {
                 return Ok(());
             }
-            let result = |value: &Option<V>| apply(value.as_ref(), row.as_ref());
+            let result = |value: &Option<V>| apply(value.as_ref(), partner.as_ref());
             put_and_send(
                 &table,
                 task,
                 key,
                 &result(change.new),
                 || result(change.old),
-                latest(time, row_time),
+                latest(time, partner_time),
             )
         }));
 
         // A row of the other table changes.
         let table = Arc::clone(&node);
         let apply = Arc::clone(&join);
-        let get = Arc::clone(&left);
+        let get_partner = Arc::clone(&left);
         let has_expired = self.has_expired();
         other.node.out.add(Box::new(move |task, key, change, time| {
-            let (row, row_time) = get(task, key)?.unzip();
+            let (partner, partner_time) = get_partner(task, key)?.unzip();
             // The partner is missing because its window has expired in the left table, so this change is late.
-            if row.is_none() && change.new.is_some() && has_expired(task, key) {
+            if partner.is_none() && change.new.is_some() && has_expired(task, key) {
                 task.count_late();
             }
-            let is_absent = change.new.is_none() && change.old.is_none();
+            let has_no_row_before_or_after = change.new.is_none() && change.old.is_none();
             // Without a left row only an outer join has a result, and only if the right row exists or has existed.
-            if row.is_none() && (kind != JoinKind::Outer || is_absent) {
+            if partner.is_none() && (kind != JoinKind::Outer || has_no_row_before_or_after) {
                 return Ok(());
             }
-            let result = |value: &Option<T>| apply(row.as_ref(), value.as_ref());
+            let result = |value: &Option<T>| apply(partner.as_ref(), value.as_ref());
             put_and_send(
                 &table,
                 task,
                 key,
                 &result(change.new),
                 || result(change.old),
-                latest(time, row_time),
+                latest(time, partner_time),
             )
         }));
 
-        // The hooks for later steps. Old results are computed from the old rows of both tables, so `true` makes these
-        // send them even if they need a state for that.
+        // The hooks for later steps. Old results are computed from the old rows of both tables, so these must send
+        // them even if they need a state for that.
         let left_hooks = Rc::clone(&self.hooks);
         let right_hooks = Rc::clone(&other.hooks);
-        let old = Arc::clone(&node);
+        let joined_node = Arc::clone(&node);
         let send_old = move |app: &Builder, _| {
-            (left_hooks.send_old)(app, true);
-            (right_hooks.send_old)(app, true);
-            old.send_old()
+            let may_add_state = true;
+            (left_hooks.send_old)(app, may_add_state);
+            (right_hooks.send_old)(app, may_add_state);
+            joined_node.send_old()
         };
-        let own = Arc::clone(&node);
-        let getter = move |_: &Builder| match own.rows.get() {
+        let joined_node = Arc::clone(&node);
+        let getter = move |_: &Builder| match joined_node.rows.get() {
             Some(rows) => rows_getter(*rows),
             None => joined_row(Arc::clone(&left), Arc::clone(&right), Arc::clone(&join)),
         };
@@ -229,6 +231,9 @@ fn joined_row<K: Stored, A: Stored, B: Stored, R: Stored>(
     Arc::new(move |task, key| {
         let (a, a_time) = left(task, key)?.unzip();
         let (b, b_time) = right(task, key)?.unzip();
-        Ok(join(a.as_ref(), b.as_ref()).zip(a_time.max(b_time)))
+        let joined = join(a.as_ref(), b.as_ref());
+        // The joined row has the later timestamp. `None` is less than every timestamp.
+        let time = a_time.max(b_time);
+        Ok(joined.zip(time))
     })
 }

@@ -48,11 +48,11 @@ impl SourceKey {
         let id = TypeId::of::<K>();
         // Raw bytes and the fixed encodings have one spelling. JSON and the program's own encodings, whose name is
         // empty, can have several.
-        let is_plain =
+        let has_one_spelling =
             id == TypeId::of::<Vec<u8>>() || K::encodings().iter().all(|name| !["", JSON].contains(name));
         let respell: Respell =
             Arc::new(|bytes, _, out| K::receive(bytes).is_ok_and(|key| key.store(out).is_ok()));
-        let respell = (K::IS_WINDOW || !is_plain).then_some(respell);
+        let respell = (K::IS_WINDOW || !has_one_spelling).then_some(respell);
         SourceKey { id, is_typed: false, is_window: K::IS_WINDOW, respell }
     }
 

@@ -87,12 +87,12 @@ impl Messages {
         headers: Headers<'_>,
         time: i64,
     ) -> Result<(), Refusal> {
-        let first = self.bytes.len();
-        let has_key = key(&mut self.bytes).inspect_err(|_| self.bytes.truncate(first))?;
-        let key = has_key.then_some(first..self.bytes.len());
-        let start = self.bytes.len();
-        let has_value = value(&mut self.bytes).inspect_err(|_| self.bytes.truncate(first))?;
-        let value = has_value.then_some(start..self.bytes.len());
+        let key_start = self.bytes.len();
+        let has_key = key(&mut self.bytes).inspect_err(|_| self.bytes.truncate(key_start))?;
+        let key = has_key.then_some(key_start..self.bytes.len());
+        let value_start = self.bytes.len();
+        let has_value = value(&mut self.bytes).inspect_err(|_| self.bytes.truncate(key_start))?;
+        let value = has_value.then_some(value_start..self.bytes.len());
         let headers = self.add_headers(headers);
         self.entries.push(Entry {
             topic,

@@ -50,7 +50,7 @@ fn reads_input_of(graph: &Graph, table: StepId, other: StepId) -> bool {
         // `|_| false`: the search follows no topic, so it stays in this part of the topology.
         graph.upstream(other, |_| false).contains(&table)
     } else {
-        graph.steps[table.0].parents.iter().any(|before| reads_input_of(graph, *before, other))
+        graph.steps[table.0].parents.iter().any(|parent| reads_input_of(graph, *parent, other))
     }
 }
 
@@ -67,11 +67,16 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
         let graph = self.app.graph();
         // Pairs are needed if both tables have windows, if the windows of one are held back, or if one record can
         // change the rows of both.
-        graph.semantics.stores_pairs()
-            && (self.windows.and(other.windows).is_some()
-                || TableWindows::joined(self.windows, other.windows).is_some_and(TableWindows::are_held)
-                || reads_input_of(&graph, self.step, other.step)
-                || reads_input_of(&graph, other.step, self.step))
+        if !graph.semantics.stores_pairs() {
+            return false;
+        }
+        let both_have_windows = self.windows.is_some() && other.windows.is_some();
+        let windows_are_held =
+            TableWindows::joined(self.windows, other.windows).is_some_and(TableWindows::are_held);
+        both_have_windows
+            || windows_are_held
+            || reads_input_of(&graph, self.step, other.step)
+            || reads_input_of(&graph, other.step, self.step)
     }
 
     /// Adds a join with `other` that stores the last pair of rows of each key.
@@ -88,27 +93,30 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
         // When one table changes, the row of the other is looked up if possible, so that no result pairs a new row with
         // an outdated one. A table that holds results back is not looked up: that could return a row before it is
         // emitted.
-        let looks_up = |side: StepId, own: Option<TableWindows>| {
-            !holds_results(&self.app.graph(), side) && !own.and(windows).is_some_and(TableWindows::are_held)
+        let can_look_up = |side: StepId, side_windows: Option<TableWindows>| {
+            let has_held_windows = side_windows.is_some() && windows.is_some_and(TableWindows::are_held);
+            !holds_results(&self.app.graph(), side) && !has_held_windows
         };
 
+        // A change of this table replaces the first row of the pair, and a change of `other` the second.
         let this = Arc::clone(&paired);
-        let get = if looks_up(other.step, other.windows) { Some(other.lookup()) } else { None };
+        let partner_lookup = if can_look_up(other.step, other.windows) { Some(other.lookup()) } else { None };
         self.node.out.add(Box::new(move |task, key, change, time| {
             this.update(task, key, time, |task, pair| {
                 pair.first = change.new.as_ref().map(copied).transpose()?;
-                look_up(get.as_ref(), task, key, &mut pair.second)
+                look_up(partner_lookup.as_ref(), task, key, &mut pair.second)
             })
         }));
         let this = Arc::clone(&paired);
-        let get = if looks_up(self.step, self.windows) { Some(self.lookup()) } else { None };
+        let partner_lookup = if can_look_up(self.step, self.windows) { Some(self.lookup()) } else { None };
         other.node.out.add(Box::new(move |task, key, change, time| {
             this.update(task, key, time, |task, pair| {
                 pair.second = change.new.as_ref().map(copied).transpose()?;
-                look_up(get.as_ref(), task, key, &mut pair.first)
+                look_up(partner_lookup.as_ref(), task, key, &mut pair.first)
             })
         }));
 
+        // The hooks for later steps. Unless the joined table has rows of its own, a lookup joins the stored pair.
         let node = Arc::clone(&paired.table);
         let old = Arc::clone(&paired.table);
         let getter = move |_: &Builder| -> Getter<K, R> {
@@ -130,13 +138,14 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
     /// Returns a function that checks whether the window of a key has expired in a state of this table.
     pub(super) fn has_expired(&self) -> impl Fn(&Task, &K) -> bool + Send + Sync + use<K, A> {
         let graph = self.app.graph();
-        let before = graph.upstream(self.step, |_| false);
-        let states = (0..).map(StateId).zip(&graph.states).filter(|(_, state)| before.contains(&state.step));
-        let layouts =
-            Vec::from_iter(states.map(|(id, state)| (id, state.layout)).filter(|(_, it)| it.has_windows()));
+        let steps_in_part = graph.upstream(self.step, |_| false);
+        let states =
+            (0..).map(StateId).zip(&graph.states).filter(|(_, state)| steps_in_part.contains(&state.step));
+        let layouts = states.map(|(id, state)| (id, state.layout));
+        let windowed_states = Vec::from_iter(layouts.filter(|(_, layout)| layout.has_windows()));
         move |task, key| {
             let Some(window) = key.window_bounds() else { return false };
-            layouts.iter().any(|(id, layout)| task.state(*id).has_expired(*layout, window))
+            windowed_states.iter().any(|(id, layout)| task.state(*id).has_expired(*layout, window))
         }
     }
 }
@@ -165,19 +174,15 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
         time: i64,
         change: impl FnOnce(&Task, &mut Pair<A, B>) -> StepResult,
     ) -> StepResult {
-        let (mut pair, before) =
+        let (mut pair, pair_time) =
             self.pairs.get(task, key)?.unwrap_or((Pair { mark: 0, first: None, second: None }, time));
         let old = task.map_old_value(|| self.row(&pair));
-        let time = time.max(before);
+        let time = time.max(pair_time);
         change(task, &mut pair)?;
         let new = self.row(&pair);
         // A pair without any row is deleted.
-        self.pairs.put(
-            task,
-            key,
-            &Some(pair).filter(|pair| pair.first.is_some() || pair.second.is_some()),
-            time,
-        )?;
+        let has_row = pair.first.is_some() || pair.second.is_some();
+        self.pairs.put(task, key, &has_row.then_some(pair), time)?;
         if old.is_some() || new.is_some() {
             self.table.put(task, key, &new, time)?;
             self.table.send(task, key, &new, &old, time)?;
@@ -188,27 +193,30 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
     /// Removes the pairs of expired windows, if the countdown to the next scan has run out. `changed` is the key that
     /// was just updated.
     fn remove_expired(&self, task: &mut Task, changed: &K) -> StepResult {
-        let (Some(expiry), Some((start, _))) = (&self.expiry, changed.window_bounds()) else { return Ok(()) };
-        if let Countdown(left @ 1..) = task.memory(&expiry.countdown) {
-            *left -= 1;
+        let (Some(expiry), Some((changed_start, _))) = (&self.expiry, changed.window_bounds()) else {
+            return Ok(());
+        };
+        if let Countdown(changes_until_scan @ 1..) = task.memory(&expiry.countdown) {
+            *changes_until_scan -= 1;
             return Ok(());
         }
-        // A step advances its clock before it emits its closed windows in order. So windows after `changed` may still
-        // arrive, and its start limits the time.
-        let now = expiry.clocks.iter().map(|state| task.clock(*state).now).fold(start, i64::min);
+        // Pairs expire by the slowest clock before the join. A step advances its clock before it emits its closed
+        // windows in order, so windows after `changed` may still arrive. Therefore the time is at most the start of
+        // `changed`.
+        let now = expiry.clocks.iter().map(|state| task.clock(*state).now).fold(changed_start, i64::min);
         let mut expired = Vec::new();
-        let mut kept = 0;
+        let mut remaining_pairs = 0;
         self.pairs.scan(task, |stored_key, key, _| {
             match key.window_bounds() {
                 Some((_, end)) if end.saturating_add(expiry.after) < now => {
                     expired.push(stored_key.to_owned())
                 }
-                _ => kept += 1,
+                _ => remaining_pairs += 1,
             }
             true
         })?;
         // The next scan comes after as many changes as there are pairs left.
-        task.memory(&expiry.countdown).0 = kept;
+        task.memory(&expiry.countdown).0 = remaining_pairs;
         for key in &expired {
             self.pairs.remove_stored(task, key)?;
         }
@@ -222,12 +230,12 @@ impl Expiry {
     fn new(app: &Builder, join: StepId, windows: TableWindows) -> Expiry {
         let countdown = app.memory();
         let graph = app.graph();
-        let before = graph.upstream(join, |_| false);
-        let has_clock = |id: &StateId| {
+        let upstream_steps = graph.upstream(join, |_| false);
+        let is_upstream_with_clock = |id: &StateId| {
             let state = &graph.states[id.0];
-            before.contains(&state.step) && (state.layout.has_windows() || state.close.is_some())
+            upstream_steps.contains(&state.step) && (state.layout.has_windows() || state.close.is_some())
         };
-        let clocks: Vec<_> = (0..graph.states.len()).map(StateId).filter(has_clock).collect();
+        let clocks: Vec<_> = (0..graph.states.len()).map(StateId).filter(is_upstream_with_clock).collect();
         let retentions = clocks.iter().filter_map(|id| graph.states[id.0].layout.retention());
         let longest = retentions.fold(windows.closes_after, i64::max);
         let after = longest.saturating_add(windows.held_for.unwrap_or(0));

@@ -84,6 +84,7 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
             .releases
             .push(Release { to: topic, send: Box::new(move |task, to| release(task, &released_slot, to)) });
         drop(graph);
+        // Before the repartition, each task adds up its records in memory.
         self.out.add(Box::new(move |task, key, value, time| {
             let key = select(key, value);
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
@@ -95,6 +96,7 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
             Ok(())
         }));
 
+        // After the repartition, the partial counts are decoded and summed up for each key.
         let out: Arc<Records<K2::Inner, u64>> = Edge::new();
         let next = Arc::clone(&out);
         let step = self.app.read_raw(topic, move |task, key, value, time| {
@@ -175,6 +177,7 @@ fn release(task: &mut Task, slot: &MemorySlot<PartialCounts>, to: TopicId) -> St
     counts.sort_unstable_by_key(|count| (count.latest, count.key.start, count.key.end));
     task.detached(|task| {
         for count in counts {
+            // Returns `true`, which tells `send` that the key or value is present.
             let write = |out: &mut Vec<u8>, parts: &[&[u8]]| {
                 for part in parts {
                     out.extend_from_slice(part);

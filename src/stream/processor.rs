@@ -230,7 +230,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         };
         let next: Arc<Records<P::Key, P::Value>> = Arc::clone(&out);
         let node = Arc::new(ProcessorNode { next, state, make });
-        let timed = Arc::clone(&node);
+        let timer_node = Arc::clone(&node);
         self.out.add(Box::new(move |task, key, value, time| {
             node.call(task, |processor: &mut P, output| processor.process(key, value, time, output))
         }));
@@ -239,10 +239,11 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
             clock: every.clock,
             every: every.every.max(1),
             fire: Box::new(move |task, now| {
-                timed.call(task, |processor: &mut P, output| processor.punctuate(now, output))
+                timer_node.call(task, |processor: &mut P, output| processor.punctuate(now, output))
             }),
         });
-        // `true`: a processor can change the keys.
-        Stream::new(app, step, out, true)
+        // A processor can change the keys.
+        let rekeyed = true;
+        Stream::new(app, step, out, rekeyed)
     }
 }

@@ -168,9 +168,9 @@ where
         }
         self.grouped.stream.out.add(Box::new(move |task, key, value, time| {
             let Some(key) = key.inner() else { return Ok(()) };
-            let closed = task.advance(state, time, gap + grace)?;
-            let add = |task: &mut Task| aggregator.add(task, key, value, time, closed);
-            let rows = add_and_close(task, semantics, add, |task| aggregator.take_closed(task, closed))?;
+            let closed_to = task.advance(state, time, gap + grace)?;
+            let add = |task: &mut Task| aggregator.add(task, key, value, time, closed_to);
+            let rows = add_and_close(task, semantics, add, |task| aggregator.take_closed(task, closed_to))?;
             aggregator.emit_closed(task, rows)
         }));
         let getter =
@@ -208,72 +208,69 @@ where
     K::Inner: Serde,
 {
     /// Adds a record: merges all sessions of `key` within the gap of `time` into one, deletes those that are replaced,
-    /// and emits the changes unless results wait for the close. Sessions that end before `closed` are closed.
-    fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64, closed: i64) -> StepResult {
+    /// and emits the changes unless results wait for the close. Sessions that end before `closed_to` are closed.
+    fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64, closed_to: i64) -> StepResult {
         // A closed session is never extended, even if the retention still keeps it.
         let min_end =
-            if self.semantics.closes_first() { closed.max(time - self.gap) } else { time - self.gap };
+            if self.semantics.closes_first() { closed_to.max(time - self.gap) } else { time - self.gap };
         // The sessions to merge. A `Span` of a session has its end first, and then its start.
-        let mut merged = self.rows.of_key(task, key, min_end, i64::MAX)?;
-        merged.retain(|(Span(_, start), ..)| *start <= time + self.gap);
+        let mut old_sessions = self.rows.of_key(task, key, min_end, i64::MAX)?;
+        old_sessions.retain(|(Span(_, start), ..)| *start <= time + self.gap);
         let mut start = time;
         let mut end = time;
-        for (Span(old_end, old_start), ..) in &merged {
+        for (Span(old_end, old_start), ..) in &old_sessions {
             start = start.min(*old_start);
             end = end.max(*old_end);
         }
-        if end < closed {
+        if end < closed_to {
             task.count_late();
             return Ok(());
         }
         // A session that was and remains a single point is replaced without being deleted.
-        let deletes = (start, end) != (time, time);
-        // Merge the results of the old sessions, and add the record. For each old session, `merged` keeps the value to
-        // send as its old value, if one is needed.
+        let is_single_point = start == time && end == time;
+        // Merge the results of the old sessions, and add the record. For each old session, `old_sessions` keeps the
+        // value to send as its old value, if one is needed.
         let mut result = None;
         let merge = |(span, old, _)| {
-            let sends_old = !self.on_close && (deletes || self.node.sends_old());
+            let sends_old = !self.on_close && (!is_single_point || self.node.sends_old());
             let sent = if sends_old { Some(copied(&old)?) } else { None };
             result = (self.merge)(result.take(), old)?;
             Ok((span, sent))
         };
-        let mut merged: Vec<(Span, Option<R>)> = merged.into_iter().map(merge).collect::<StepResult<_>>()?;
+        let mut old_sessions: Vec<(Span, Option<R>)> =
+            old_sessions.into_iter().map(merge).collect::<StepResult<_>>()?;
         let result = (self.fold.add)(key, value, result)?;
-        let has_same_times = merged.iter().any(|(span, _)| *span == Span(end, start));
+        let replaces_same_span = old_sessions.iter().any(|(span, _)| *span == Span(end, start));
         // The old value that is sent with the new session, if that replaces a single point.
         let mut replaced = None;
-        if !deletes
-            && let Some((_, old)) = merged.pop()
+        if is_single_point
+            && let Some((_, old)) = old_sessions.pop()
             && self.semantics.has_exact_old_values()
         {
             replaced = old;
         }
         // Delete the old sessions, and send their tombstones.
-        if !merged.is_empty() {
+        if !old_sessions.is_empty() {
             // Changes that follow from a timer are not rolled back. So check that the result can be stored before the
             // sessions that it merges are deleted.
             if let Some(result) = &result {
                 self.rows.check(task, result)?;
             }
-            for (span, old) in merged {
+            for (span, old) in old_sessions {
+                let Span(old_end, old_start) = span;
                 if span == Span(end, start) {
                     self.rows.replace(task, key, span, None, end)?;
                 } else {
-                    self.rows.put(task, key, span, None, span.0)?;
+                    self.rows.put(task, key, span, None, old_end)?;
                 }
                 if old.is_some() {
-                    self.node.send(
-                        task,
-                        &Windowed::session(copied(key)?, span.1, span.0),
-                        &None,
-                        &old,
-                        span.0,
-                    )?;
+                    let old_session = Windowed::session(copied(key)?, old_start, old_end);
+                    self.node.send(task, &old_session, &None, &old, old_end)?;
                 }
             }
         }
         // Store the new session, and emit it.
-        if has_same_times && result.is_some() {
+        if replaces_same_span && result.is_some() {
             self.rows.replace(task, key, Span(end, start), result.as_ref(), end)?;
         } else {
             self.rows.put(task, key, Span(end, start), result.as_ref(), end)?;
@@ -288,23 +285,24 @@ where
     /// Advances the stream time to `now` and emits the sessions that close. Returns the stream time at which the next
     /// one closes. See [`Close`](super::graph::Close).
     fn close(&self, task: &mut Task, now: i64) -> StepResult<i64> {
-        let closed = task.clock(self.state).advance(now, self.closes_after)?;
-        let rows = self.take_closed(task, closed)?;
+        let closed_to = task.clock(self.state).advance(now, self.closes_after)?;
+        let rows = self.take_closed(task, closed_to)?;
         self.emit_closed(task, rows)?;
         // `first_from` returns the earliest end of a session that is still open.
-        Ok(self.rows.first_from(task, closed)?.map_or(i64::MAX, |end| end + self.closes_after + 1))
+        Ok(self.rows.first_from(task, closed_to)?.map_or(i64::MAX, |end| end + self.closes_after + 1))
     }
 
     /// Returns the sessions that have closed since the last call, each with its end as its timestamp, and notes them as
     /// emitted. Returns none unless results are emitted on close.
-    fn take_closed(&self, task: &mut Task, closed: i64) -> StepResult<Closed<K::Inner, R>> {
+    fn take_closed(&self, task: &mut Task, closed_to: i64) -> StepResult<Closed<K::Inner, R>> {
         let clock = task.clock(self.state);
-        if !self.on_close || closed <= clock.emitted_to {
+        if !self.on_close || closed_to <= clock.emitted_to {
             return Ok(Vec::new());
         }
         // `emitted_to` is -1 before the first emission.
-        let first = std::mem::replace(&mut clock.emitted_to, closed).max(0);
-        let rows = self.rows.between(task, first, closed - 1)?.into_iter();
+        let min_end = clock.emitted_to.max(0);
+        clock.emitted_to = closed_to;
+        let rows = self.rows.between(task, min_end, closed_to - 1)?.into_iter();
         Ok(rows.map(|(Span(end, start), key, result, _)| (start, key, result, end)).collect())
     }
 

@@ -42,8 +42,8 @@ where
     /// Adds a record to all open windows that contain it, and creates the windows that it defines. Drops it if it is
     /// late.
     pub(super) fn add(&self, task: &mut Task, added: &AddedRecord<'_, K::Inner, V>) -> StepResult {
-        let closed = task.advance(self.state, added.time, self.grace)?;
-        if added.time + self.size < closed {
+        let closed_to = task.advance(self.state, added.time, self.grace)?;
+        if added.time + self.size < closed_to {
             task.count_late();
             return Ok(());
         }
@@ -59,11 +59,11 @@ where
     /// Advances the stream time to `now` and emits the windows that close. Returns the stream time at which the next
     /// one closes. See [`Close`](super::graph::Close).
     pub(super) fn close(&self, task: &mut Task, now: i64) -> StepResult<i64> {
-        let closed = task.clock(self.state).advance(now, self.grace)?;
+        let closed_to = task.clock(self.state).advance(now, self.grace)?;
         let rows = self.take_closed(task)?;
         self.results.emit_closed(task, rows)?;
         // The earliest start of a window that is still open.
-        let next = self.rows.first_from(task, closed - self.size)?;
+        let next = self.rows.first_from(task, closed_to - self.size)?;
         Ok(next.map_or(i64::MAX, |start| start + self.size + self.grace + 1))
     }
 
@@ -95,15 +95,17 @@ where
         self.results.update(task, &*self.rows, key, start, value, before, *time)
     }
 
-    /// Creates the window that begins right after the record. `later` is the row that has the records after it. Does
-    /// nothing if there are none.
+    /// Creates the window that begins right after the record. `row_of_later_records` is the row that has the records
+    /// after it. Does nothing if there are none.
     fn begin_after(
         &self,
         task: &mut Task,
         added: &AddedRecord<'_, K::Inner, V>,
-        later: Option<Row<R>>,
+        row_of_later_records: Option<Row<R>>,
     ) -> StepResult {
-        let Some((result, time)) = later.filter(|(_, time)| *time > added.time) else { return Ok(()) };
+        let Some((result, time)) = row_of_later_records.filter(|(_, time)| *time > added.time) else {
+            return Ok(());
+        };
         let start = added.time + 1;
         let result = Some(result);
         self.rows.put_window(task, added.key, start, &result, time)?;
@@ -120,37 +122,37 @@ where
         let time = added.time;
         let windows = self.rows.of_key(task, added.key, 0, time + 1)?;
         let existing_starts: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
-        // `first` is the row of the window at 0, `later` a row with the records after this one, and `previous` the
-        // timestamp of the record before this one.
-        let mut first = None;
-        let mut later = None;
-        let mut previous = None;
-        for (Span(start, _), result, latest) in windows {
+        // `row_at_zero` is the row of the window at 0, `row_of_later_records` a row with the records after this one,
+        // and `previous_time` the timestamp of the record before this one.
+        let mut row_at_zero = None;
+        let mut row_of_later_records = None;
+        let mut previous_time = None;
+        for (Span(start, _), result, latest_time) in windows {
             if start == 0 {
-                previous = (latest < time).then_some(latest);
-                first = Some((result, latest));
+                previous_time = (latest_time < time).then_some(latest_time);
+                row_at_zero = Some((result, latest_time));
             } else if start <= time {
-                later = Some((copied(&result)?, latest));
-                self.update(task, added, start, Some((result, latest)))?;
+                row_of_later_records = Some((copied(&result)?, latest_time));
+                self.update(task, added, start, Some((result, latest_time)))?;
             }
         }
         // If no other window has the later records, the window at 0 can have them.
-        if later.is_none()
-            && let Some((result, latest)) = &first
-            && *latest > time
+        if row_of_later_records.is_none()
+            && let Some((result, latest_time)) = &row_at_zero
+            && *latest_time > time
         {
-            later = Some((copied(result)?, *latest));
+            row_of_later_records = Some((copied(result)?, *latest_time));
         }
         // Create the missing windows that begin right after this record and right after the previous one.
         if !existing_starts.contains(&(time + 1)) {
-            self.begin_after(task, added, later)?;
+            self.begin_after(task, added, row_of_later_records)?;
         }
-        if let Some(previous) = previous
-            && !existing_starts.contains(&(previous + 1))
+        if let Some(previous_time) = previous_time
+            && !existing_starts.contains(&(previous_time + 1))
         {
-            self.update(task, added, previous + 1, None)?;
+            self.update(task, added, previous_time + 1, None)?;
         }
-        self.update(task, added, 0, first)
+        self.update(task, added, 0, row_at_zero)
     }
 
     /// Adds a record whose timestamp is at least the window size. Updates the windows that contain it, and creates
@@ -162,64 +164,74 @@ where
         // The window that holds the previous record can begin up to two sizes earlier.
         let windows = self.rows.of_key(task, added.key, (time - 2 * size).max(0), time + 1)?;
         let existing_starts: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
-        // `before` is the result of the last window that ends before the record, `later` the row of the last window
-        // that contains it and ends after it, and `previous` the timestamp of the record before this one.
-        let mut before = None;
-        let mut later = None;
-        let mut previous = None;
-        for (Span(start, _), result, latest) in windows.into_iter().rev() {
+        // `preceding_result` is the result of the last window that ends before the record, `row_of_later_records` the
+        // row of the last window that contains it and ends after it, and `previous_time` the timestamp of the record
+        // before this one.
+        let mut preceding_result = None;
+        let mut row_of_later_records = None;
+        let mut previous_time = None;
+        for (Span(start, _), result, latest_time) in windows.into_iter().rev() {
             let end = start + size;
             // The window that begins right after the record does not contain it.
             if start == time + 1 {
                 continue;
             }
             if end < time {
-                previous = Some(latest);
-                before = Some(result);
+                previous_time = Some(latest_time);
+                preceding_result = Some(result);
                 break;
             }
-            if end > time && later.is_none() {
-                later = Some((copied(&result)?, latest));
+            if end > time && row_of_later_records.is_none() {
+                row_of_later_records = Some((copied(&result)?, latest_time));
             }
-            self.update(task, added, start, Some((result, latest)))?;
+            self.update(task, added, start, Some((result, latest_time)))?;
             if end == time {
-                if latest == time {
+                if latest_time == time {
                     // Another record with this timestamp has created the windows around it.
                     return Ok(());
                 }
-                previous = Some(latest);
+                previous_time = Some(latest_time);
             }
         }
-        // If the window after the previous record ends with this one, Kafka Streams creates it here and again below.
-        if let Some(previous) = previous
-            && !existing_starts.contains(&(previous + 1))
-            && previous + size + 1 >= time + self.results.semantics.last_ms()
-        {
-            self.update(task, added, previous + 1, None)?;
+        // Create the window that begins after the previous record, if it contains this one. If it ends with this one,
+        // Kafka Streams creates it here and again below.
+        if let Some(previous_time) = previous_time {
+            let start = previous_time + 1;
+            let contains_record = start + size >= time + self.results.semantics.last_ms();
+            if contains_record && !existing_starts.contains(&start) {
+                self.update(task, added, start, None)?;
+            }
         }
         // Create the window that ends with this record. If the previous record is in it, it inherits the result
-        // `before`.
+        // `preceding_result`.
         if !existing_starts.contains(&(time - size)) {
-            let has_previous = previous.is_some_and(|previous| time - size <= previous);
-            let shared = if has_previous { before } else { None };
-            self.update_from(task, added, time - size, (shared.map(|result| (result, time)), true))?;
+            let has_previous = previous_time.is_some_and(|previous_time| time - size <= previous_time);
+            let shared = if has_previous { preceding_result } else { None };
+            let inherited_row = shared.map(|result| (result, time));
+            let is_new = true;
+            self.update_from(task, added, time - size, (inherited_row, is_new))?;
         }
-        if existing_starts.contains(&(time + 1)) { Ok(()) } else { self.begin_after(task, added, later) }
+        if existing_starts.contains(&(time + 1)) {
+            Ok(())
+        } else {
+            self.begin_after(task, added, row_of_later_records)
+        }
     }
 
     /// Returns the windows that have closed since the last call, and notes them as emitted. Returns none unless results
     /// are emitted on close.
     fn take_closed(&self, task: &mut Task) -> StepResult<Closed<K::Inner, R>> {
         let clock = task.clock(self.state);
-        let closed = clock.closed_to;
-        if !self.results.on_close || closed <= clock.emitted_to {
+        let closed_to = clock.closed_to;
+        if !self.results.on_close || closed_to <= clock.emitted_to {
             return Ok(Vec::new());
         }
-        // `first` and the other bound are starts of windows. A window is closed when its inclusive end is before
-        // `closed`.
-        let first = if clock.emitted_to == UNKNOWN { 0 } else { clock.emitted_to - self.size };
-        clock.emitted_to = closed;
-        let rows = self.rows.between(task, first, closed - self.size - 1)?;
+        // The rows are sorted by the starts of their windows. A window is closed when its inclusive end is before
+        // `closed_to`.
+        let min_start = if clock.emitted_to == UNKNOWN { 0 } else { clock.emitted_to - self.size };
+        clock.emitted_to = closed_to;
+        let max_start = closed_to - self.size - 1;
+        let rows = self.rows.between(task, min_start, max_start)?;
         let rows = rows.into_iter().map(|(Span(start, _), key, result, time)| (start, key, result, time));
         Ok(rows.collect())
     }

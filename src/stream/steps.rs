@@ -59,7 +59,8 @@ impl Builder {
             let value = decode(raw_value, value, "the value cannot be decoded")?;
             next.send(task, &key, &value, time)
         });
-        Stream::new(self, step, out, false)
+        let rekeyed = false;
+        Stream::new(self, step, out, rekeyed)
     }
 }
 
@@ -118,7 +119,8 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         &self,
         map: impl Fn(&K, &V) -> (K2, V2) + Send + Sync + 'static,
     ) -> Stream<'b, K2, V2> {
-        self.step("KSTREAM-MAP", true, |next| {
+        let rekeyed = true;
+        self.step("KSTREAM-MAP", rekeyed, |next| {
             Box::new(move |task, key, value, time| {
                 let (key, value) = map(key, value);
                 next.send(task, &key, &value, time)
@@ -141,7 +143,8 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         &self,
         map: impl Fn(&K, &V) -> Option<(K2, V2)> + Send + Sync + 'static,
     ) -> Stream<'b, K2, V2> {
-        self.step("KSTREAM-FLATMAP", true, |next| {
+        let rekeyed = true;
+        self.step("KSTREAM-FLATMAP", rekeyed, |next| {
             Box::new(move |task, key, value, time| match map(key, value) {
                 Some((key, value)) => next.send(task, &key, &value, time),
                 None => Ok(()),
@@ -207,13 +210,13 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
 
     /// Joins the records of both streams into one stream, without any order between them.
     pub fn merge(&self, other: &Stream<'b, K, V>) -> Stream<'b, K, V> {
-        let pass = |next: Arc<Records<K, V>>| -> Box<OnRecord<K, V>> {
+        let forward_to = |next: Arc<Records<K, V>>| -> Box<OnRecord<K, V>> {
             Box::new(move |task, key, value, time| next.send(task, key, value, time))
         };
-        let merged = self.step("KSTREAM-MERGE", self.rekeyed || other.rekeyed, pass);
+        let merged = self.step("KSTREAM-MERGE", self.rekeyed || other.rekeyed, forward_to);
         // A stream that is merged with itself gives each record once.
         if !Arc::ptr_eq(&self.out, &other.out) {
-            other.out.add(pass(Arc::clone(&merged.out)));
+            other.out.add(forward_to(Arc::clone(&merged.out)));
             self.app.graph().steps[merged.step.0].parents.push(other.step);
         }
         merged
@@ -321,7 +324,9 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// Passes each record to the task of its key, so that all records with the same key are in the same
     /// partition. Groups and joins do this themselves where it is necessary.
     pub fn repartition(&self) -> Stream<'b, K, V> {
-        self.repartitioned(true).0
+        let keeps_keyless = true;
+        let (stream, _) = self.repartitioned(keeps_keyless);
+        stream
     }
 
     /// Repartitions the stream by key, and also returns the internal topic. Records without a key are dropped unless
@@ -343,6 +348,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             if key.inner().is_none() && !keeps_keyless {
                 return Ok(());
             }
+            // The two encoders append the bytes, and return whether the record has a key or a value at all.
             let key = |out: &mut Vec<u8>| store_some(key.inner(), out);
             let value = |out: &mut Vec<u8>| {
                 let inner = value.inner();

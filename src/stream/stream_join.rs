@@ -92,18 +92,18 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         let layout = Layout::Spans { of: SpansOf::Records, retention };
         let (step, states, waiting) = {
             let mut graph = app.graph();
-            let this = graph.step("KSTREAM-JOINTHIS", &[left.step], StepKind::Processor);
-            let that = graph.step("KSTREAM-JOINOTHER", &[right.step], StepKind::Processor);
+            let left_step = graph.step("KSTREAM-JOINTHIS", &[left.step], StepKind::Processor);
+            let right_step = graph.step("KSTREAM-JOINOTHER", &[right.step], StepKind::Processor);
             let states = [
-                graph.state::<K::Inner, V::Inner>(layout, this),
-                graph.state::<K::Inner, V2::Inner>(layout, that),
+                graph.state::<K::Inner, V::Inner>(layout, left_step),
+                graph.state::<K::Inner, V2::Inner>(layout, right_step),
             ];
             // A partner can be later than the record, and is then kept for a whole join window itself.
             let length = (before + after).saturating_add(before.max(after));
             for state in states {
                 graph.states[state.0].closing = Some(Closing { length, grace });
             }
-            let step = graph.join("KSTREAM-MERGE", &[this, that], StepKind::Processor);
+            let step = graph.join("KSTREAM-MERGE", &[left_step, right_step], StepKind::Processor);
             // Left and outer joins have a third state, for the unmatched records. No join emits only those of the right
             // side.
             let waiting = if emits_unmatched.left {
@@ -140,7 +140,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         }
         let left_rows = Arc::new(Spans::new(states[0], retention));
         let right_rows = Arc::new(Spans::new(states[1], retention));
-        let this = Side {
+        let left_side = Side {
             is_left: true,
             own_rows: Arc::clone(&left_rows),
             other_rows: Arc::clone(&right_rows),
@@ -148,7 +148,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             emits_unmatched: emits_unmatched.left,
             context: Arc::clone(&context),
         };
-        let that = Side {
+        let right_side = Side {
             is_left: false,
             own_rows: right_rows,
             other_rows: left_rows,
@@ -156,8 +156,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             emits_unmatched: emits_unmatched.right,
             context,
         };
-        left.out.add(Box::new(move |task, key, value, time| this.add(task, key, value.inner(), time)));
-        right.out.add(Box::new(move |task, key, value, time| that.add(task, key, value.inner(), time)));
+        left.out.add(Box::new(move |task, key, value, time| left_side.add(task, key, value.inner(), time)));
+        right.out.add(Box::new(move |task, key, value, time| right_side.add(task, key, value.inner(), time)));
         Stream::new(app, step, out, false)
     }
 }
@@ -283,23 +283,24 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
         let Some(row_key) = key.inner() else {
             return if self.emits_unmatched { self.emit(task, key, value, None, time) } else { Ok(()) };
         };
-        // Partners have timestamps from `time - earlier` to `time + later`.
-        let earlier = context.later.of(!self.is_left);
-        let later = context.later.of(self.is_left);
+        // Partners have timestamps from `time - max_earlier_ms` to `time + max_later_ms`.
+        let max_earlier_ms = context.later.of(!self.is_left);
+        let max_later_ms = context.later.of(self.is_left);
         // Kafka Streams looks for expired records only when a record has the greatest timestamp so far.
         if !context.semantics.ends_joins_in_time() && time == now {
-            context.emit_expired(task, now, later)?;
+            context.emit_expired(task, now, max_later_ms)?;
         }
         // Store the record. `number` tells it from others with the same key and timestamp.
         let number = self.own_rows.add(task, row_key, time, value)?;
-        // After a growth, the key may come from another task. What had expired there stays expired, and the stream time
-        // of that task counts too.
-        let first = (time - earlier).max(self.other_rows.kept_by_former_task(task));
-        let partners = self.other_rows.of_key(task, row_key, first, time + later)?;
+        // After the topic has got more partitions, the key may come from another task. Records that had expired there
+        // stay expired, and the stream time of that task counts too.
+        let min_partner_time = (time - max_earlier_ms).max(self.other_rows.kept_by_former_task(task));
+        let partners = self.other_rows.of_key(task, row_key, min_partner_time, time + max_later_ms)?;
         let now = now.max(self.own_rows.former_time(task)).max(self.other_rows.former_time(task));
         let has_partner = !partners.is_empty();
         // The record is late: it gives no result, and partners that it may have had have expired.
-        if !has_partner && !self.emits_unmatched && time + earlier + later + context.grace < now {
+        if !has_partner && !self.emits_unmatched && time + max_earlier_ms + max_later_ms + context.grace < now
+        {
             task.count_late();
         }
         // The partners are matched now, so they no longer wait.
@@ -314,7 +315,8 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
         }
         match &context.waiting {
             Some(waiting) if self.emits_unmatched && !has_partner => {
-                if time + later < now {
+                let has_window_passed = time + max_later_ms < now;
+                if has_window_passed {
                     return self.emit(task, key, value, None, time);
                 }
                 let clock = task.clock(context.clock);
@@ -345,28 +347,20 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
         Ok(oldest.map_or(now, |oldest| oldest.saturating_add(self.shortest_wait + self.grace + 1)))
     }
 
-    /// Emits and removes the unmatched records whose join window and grace period have passed. No scan is needed while
-    /// [`Clock::oldest`] is within `later` and the grace period of `now`.
+    /// Emits and removes the unmatched records whose join window and grace period have passed. The rows are scanned
+    /// only if the oldest record ([`Clock::oldest`]) has waited for more than `wait_ms` and the grace period.
     ///
     /// Kafka Streams takes the record at which its last scan ended for the oldest one, and so emits some too late.
     /// `Semantics::Kafka` imitates that.
     ///
     /// [`Clock::oldest`]: super::clock::Clock::oldest
-    fn emit_expired(&self, task: &mut Task, now: i64, later: i64) -> StepResult {
+    fn emit_expired(&self, task: &mut Task, now: i64, wait_ms: i64) -> StepResult {
         let Some(waiting) = &self.waiting else { return Ok(()) };
         let oldest = match task.clock(self.clock).oldest {
             Some(oldest) => oldest,
-            None => {
-                // The rows are sorted by time, so the scan stops at the first.
-                let mut oldest = i64::MAX;
-                waiting.scan(task, |_, row, _| {
-                    oldest = row.time;
-                    false
-                })?;
-                oldest
-            }
+            None => Self::oldest_time(task, waiting)?,
         };
-        if oldest.saturating_add(later + self.grace) >= now {
+        if oldest.saturating_add(wait_ms + self.grace) >= now {
             task.clock(self.clock).oldest = Some(oldest);
             return Ok(());
         }
@@ -380,14 +374,15 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
             let is_unexpired = time + self.later.of(row.is_left) + self.grace >= now;
             // `true` except with `Semantics::Kafka`. The scan then ends where no record of either side can be expired.
             // Kafka Streams goes on until it has passed an unexpired record of each side.
-            let is_in_time = self.semantics.ends_joins_in_time();
-            let continues = if is_in_time {
-                time + later + self.grace < now
+            let is_corrected = self.semantics.ends_joins_in_time();
+            let continues = if is_corrected {
+                time + wait_ms + self.grace < now
             } else {
                 !(has_unexpired.left && has_unexpired.right)
             };
             // Keep the time of the first unexpired record, or for Kafka Streams that of the last one visited.
-            if !is_in_time || (is_unexpired && !has_unexpired.left && !has_unexpired.right) {
+            let is_first_unexpired = is_unexpired && !has_unexpired.left && !has_unexpired.right;
+            if !is_corrected || is_first_unexpired {
                 oldest = time;
             }
             if row.is_left {
@@ -411,6 +406,17 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
             })?;
         }
         Ok(())
+    }
+
+    /// Returns the timestamp of the oldest unmatched record, or `i64::MAX` if there is none.
+    fn oldest_time(task: &Task, waiting: &Rows<Waiting<K::Inner>, Vec<u8>>) -> StepResult<i64> {
+        let mut oldest = i64::MAX;
+        // The rows are sorted by time, so `false` stops the scan at the first.
+        waiting.scan(task, |_, row, _| {
+            oldest = row.time;
+            false
+        })?;
+        Ok(oldest)
     }
 }
 

@@ -62,8 +62,8 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         // A window that was emitted must accept no more records, whichever task has closed it. So the windows before
         // this step share their stream time.
         let mut graph = self.app.graph();
-        let before = graph.upstream(self.step, |topic| graph.topics[topic.0].internal);
-        for state in graph.states.iter_mut().filter(|state| before.contains(&state.step)) {
+        let upstream_steps = graph.upstream(self.step, |topic| graph.topics[topic.0].internal);
+        for state in graph.states.iter_mut().filter(|state| upstream_steps.contains(&state.step)) {
             state.shares_time |= state.layout.has_windows();
         }
         drop(graph);
@@ -124,15 +124,19 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         node: Arc<TableNode<K, V>>,
         waiting: Rows<K, Pair<V, V>>,
     ) -> Table<'b, K, V> {
-        let old = Rc::clone(&self.hooks);
-        let before = Rc::clone(&self.hooks);
-        let send_old = move |app: &Builder, force| (old.send_old)(app, force);
+        let hooks_for_old_values = Rc::clone(&self.hooks);
+        let input_hooks = Rc::clone(&self.hooks);
+        let send_old =
+            move |app: &Builder, may_add_state| (hooks_for_old_values.send_old)(app, may_add_state);
         let getter = move |app: &Builder| -> Getter<K, V> {
-            let get = (before.getter)(app);
+            let get = (input_hooks.getter)(app);
             // A buffered row needs the value that was emitted last, so the table before has to send old values.
-            (before.send_old)(app, true);
+            let may_add_state = true;
+            (input_hooks.send_old)(app, may_add_state);
             Arc::new(move |task, key| match waiting.get(task, key)? {
-                Some((row, time)) => Ok(row.second.map(|emitted| (emitted, time))),
+                Some((Pair { second: last_emitted, .. }, time)) => {
+                    Ok(last_emitted.map(|value| (value, time)))
+                }
                 None => get(task, key),
             })
         };
@@ -164,10 +168,12 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
 
     /// Buffers a change. A key that is buffered already keeps the start of its wait.
     fn add(&self, task: &mut Task, key: &K, change: Change<'_, V>, time: i64) -> StepResult {
-        let first = change.new.as_ref().map(copied).transpose()?;
+        let new = change.new.as_ref().map(copied).transpose()?;
         let old = || change.old.as_ref().map(copied).transpose();
-        // `mark` is the start of the wait, `first` the new value, and `second` the value that was emitted last.
-        let (mark, second) = match self.rows.value(task, key)? {
+        // A buffered row is a `Pair` of the new value and the one that was emitted last. Its mark is the start of the
+        // wait.
+        let (wait_start, last_emitted) = match self.rows.value(task, key)? {
+            // Kafka Streams takes the old value of the latest change.
             Some(row) if !self.semantics.has_exact_old_values() => (row.mark, old()?),
             Some(row) => (row.mark, row.second),
             None => {
@@ -176,7 +182,7 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
                 (wait_start, old()?)
             }
         };
-        self.rows.put(task, key, &Some(Pair { mark, first, second }), time)
+        self.rows.put(task, key, &Some(Pair { mark: wait_start, first: new, second: last_emitted }), time)
     }
 
     /// Updates the index for a buffered row that moves between tasks.
@@ -200,19 +206,20 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
         loop {
             let keys = self.keys(task)?;
             let is_full = keys.len() > self.rule.max_keys;
-            let Some(first) = keys.first_entry() else { return Ok(i64::MAX) };
-            // `.0` is the start of the wait of the oldest key.
-            if !is_full && first.key().0 > now.saturating_sub(self.rule.wait) {
-                return Ok(first.key().0.saturating_add(self.rule.wait));
+            let Some(oldest) = keys.first_entry() else { return Ok(i64::MAX) };
+            let &(wait_start, _) = oldest.key();
+            let is_waiting = wait_start > now.saturating_sub(self.rule.wait);
+            if is_waiting && !is_full {
+                return Ok(wait_start.saturating_add(self.rule.wait));
             }
-            let stored_key = first.remove();
+            let stored_key = oldest.remove();
             let key = super::fault::stored(K::load(&stored_key))?;
             let Some((row, time)) = self.rows.get_stored(task, &stored_key)? else { continue };
             self.rows.remove_stored(task, &stored_key)?;
-            // `first` is the new value, so `None` is a tombstone. `second` is the value that was emitted last.
-            if row.first.is_some() || self.rule.emits_deletions {
-                self.table.put(task, &key, &row.first, time)?;
-                let change = Change { new: &row.first, old: &row.second };
+            let Pair { first: new, second: last_emitted, .. } = &row;
+            if new.is_some() || self.rule.emits_deletions {
+                self.table.put(task, &key, new, time)?;
+                let change = Change { new, old: last_emitted };
                 task.detached(|task| self.table.out.send(task, &key, change, time))?;
             }
         }
@@ -226,6 +233,7 @@ fn sort_key<K: Stored>(wait_start: i64, key: &K) -> Result<(i64, Vec<u8>), Refus
     key.publish(&mut bytes).map(|()| (wait_start, bytes))
 }
 
+/// Builds the index of the buffered keys from all rows of the state.
 fn load_keys<K: Stored, V: Stored>(task: &Task, rows: Rows<K, Pair<V, V>>) -> StepResult<Keys> {
     let mut keys = Vec::new();
     rows.scan(task, |stored_key, key, row| {

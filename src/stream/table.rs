@@ -68,7 +68,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// Makes a table, in which each record replaces the row of its key. A record without a value deletes the
     /// row. Records without a key are ignored.
     pub fn to_table(&self) -> Table<'b, K::Inner, V::Inner> {
-        let (stream, fed_by) = self.by_key(false);
+        let keeps_keyless = false;
+        let (stream, fed_by) = self.by_key(keeps_keyless);
         let table = TableNode::source(&stream, "KSTREAM-TOTABLE", StepKind::Processor);
         table.fed_by(fed_by);
         table
@@ -195,6 +196,7 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
         let table = Arc::clone(&node);
         records.out.add(Box::new(move |task, key, value, time| {
             let Some(key) = key.inner() else { return Ok(()) };
+            // The outer result is that of converting the value, and the inner one that of the later steps.
             stored(value.with_option(|value| table.replace(task, key, value, time)))?
         }));
         let step = records.app.graph().step(name, &[records.step], kind);
@@ -220,8 +222,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     pub(super) fn replaced_by_records(app: &'b Builder, step: StepId, node: Arc<TableNode<K, V>>) -> Self {
         let node_for_old = Arc::clone(&node);
         let node_for_getter = Arc::clone(&node);
-        let send_old = move |app: &Builder, force: bool| {
-            if node_for_old.rows.get().is_none() && !force {
+        let send_old = move |app: &Builder, may_add_state: bool| {
+            if node_for_old.rows.get().is_none() && !may_add_state {
                 return false;
             }
             node_for_old.keep_rows(app, step);
@@ -303,24 +305,25 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             node.send_old();
         }
         let table = Arc::clone(&node);
-        let passes = Arc::clone(&keep);
+        let keep_for_changes = Arc::clone(&keep);
         let step = self.on_change(
             "KTABLE-FILTER",
             StepKind::TableChange,
             Box::new(move |task, key, change, time| {
-                let pass = |value: &'_ Option<V>| value.as_ref().is_some_and(|value| passes(key, value));
-                let new = if pass(change.new) { change.new } else { none() };
-                let stored;
+                let passes_filter =
+                    |value: &'_ Option<V>| value.as_ref().is_some_and(|value| keep_for_changes(key, value));
+                let new = if passes_filter(change.new) { change.new } else { none() };
+                let stored_old;
                 // The old value is that of this table's state. Without a state, it is the old value of the input if
                 // that passed the filter.
-                let old = match table.rows.get() {
-                    _ if !table.sends_old() => none(),
-                    Some(rows) => {
-                        stored = rows.value(task, key)?;
-                        &stored
-                    }
-                    None if task.map_old_value(|| Some(pass(change.old))) == Some(true) => change.old,
-                    None => none(),
+                let old = if !table.sends_old() {
+                    none()
+                } else if let Some(rows) = table.rows.get() {
+                    stored_old = rows.value(task, key)?;
+                    &stored_old
+                } else {
+                    let old_passed = task.map_old_value(|| Some(passes_filter(change.old))).unwrap_or(false);
+                    if old_passed { change.old } else { none() }
                 };
                 // The row is not in the filtered table, before or after. Without old values that is unknown, so a
                 // tombstone is sent.
@@ -331,9 +334,10 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 table.out.send(task, key, Change { new, old }, time)
             }),
         );
-        let getter = move |before: Getter<K, V>| -> Getter<K, V> {
+        // A lookup in the filtered table reads the row of the input, and filters it again.
+        let getter = move |input_getter: Getter<K, V>| -> Getter<K, V> {
             let keep = Arc::clone(&keep);
-            Arc::new(move |task, key| Ok(before(task, key)?.filter(|(value, _)| keep(key, value))))
+            Arc::new(move |task, key| Ok(input_getter(task, key)?.filter(|(value, _)| keep(key, value))))
         };
         self.derived(step, node, getter)
     }
@@ -352,19 +356,23 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             StepKind::TableChange,
             Box::new(move |task, key, change, time| {
                 let new = change.new.as_ref().and_then(|value| apply(key, value));
-                let old = match table.rows.get() {
-                    _ if !table.sends_old() => None,
-                    Some(rows) => rows.value(task, key)?,
-                    None => task.map_old_value(|| apply(key, change.old.as_ref()?)),
+                // Without a state of its own, the old value is computed again from that of the input.
+                let old = if !table.sends_old() {
+                    None
+                } else if let Some(rows) = table.rows.get() {
+                    rows.value(task, key)?
+                } else {
+                    task.map_old_value(|| apply(key, change.old.as_ref()?))
                 };
                 table.put(task, key, &new, time)?;
                 table.send(task, key, &new, &old, time)
             }),
         );
-        let getter = move |before: Getter<K, V>| -> Getter<K, V2::Inner> {
+        // A lookup in the mapped table reads the row of the input, and maps it again.
+        let getter = move |input_getter: Getter<K, V>| -> Getter<K, V2::Inner> {
             let map = Arc::clone(&map);
             Arc::new(move |task, key| {
-                Ok(before(task, key)?.and_then(|(value, time)| Some((map(key, &value)?, time))))
+                Ok(input_getter(task, key)?.and_then(|(value, time)| Some((map(key, &value)?, time))))
             })
         };
         self.derived(step, node, getter)
@@ -380,9 +388,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     ) -> Table<'b, K, V2> {
         let parent_hooks = Rc::clone(&self.hooks);
         let node_for_old = Arc::clone(&node);
-        let send_old = move |app: &Builder, force: bool| {
+        let send_old = move |app: &Builder, may_add_state: bool| {
             // Old values come from this table's own state, or else from the old values of the table before it.
-            if node_for_old.rows.get().is_some() || (parent_hooks.send_old)(app, force) {
+            if node_for_old.rows.get().is_some() || (parent_hooks.send_old)(app, may_add_state) {
                 node_for_old.send_old();
             }
             node_for_old.sends_old()

@@ -54,6 +54,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     ) -> GroupedTable<'b, K2::Inner, V2::Inner> {
         self.require_old_values();
         let topic = self.app.graph().repartition_after::<K2::Inner>("KTABLE", self.step);
+        // Before the repartition: send the new and the old value of each changed row to their groups.
         self.node.out.add(Box::new(move |task, key, change, time| {
             let group = |value: &Option<V>| {
                 let (key, value) = select(key, value.as_ref()?);
@@ -63,6 +64,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let old = task.map_old_value(|| group(change.old));
             send_to_groups(task, topic, new, old, time)
         }));
+        // After the repartition: decode each message, a `Pair` of the new and the old value, into a change.
         let out = Edge::new();
         let next: Arc<Changes<K2::Inner, V2::Inner>> = Arc::clone(&out);
         let step = self.app.read_raw(topic, move |task, key, value, time| {
@@ -87,22 +89,22 @@ fn send_to_groups<K: Stored, V: Stored>(
     old: Option<(K, V)>,
     time: i64,
 ) -> StepResult {
-    let mut change = |key: &K, new: Option<&V>, old: Option<&V>| {
+    let mut send_change = |key: &K, new: Option<&V>, old: Option<&V>| {
         let key = |out: &mut Vec<u8>| store_some(Some(key), out);
-        // The mark of the pair, 0, is not used.
+        // The mark of the pair, 0, is not used. `true` says that the message has a value.
         let value = |out: &mut Vec<u8>| pair::write(out, 0, new, old).map(|()| true);
         task.send(topic, key, value, time)
     };
     match (&new, &old) {
         (Some((key, new_value)), Some((old_key, old_value))) if bytes_of(key)? == bytes_of(old_key)? => {
-            change(key, Some(new_value), Some(old_value))
+            send_change(key, Some(new_value), Some(old_value))
         }
         _ => {
             if let Some((key, value)) = &old {
-                change(key, None, Some(value))?;
+                send_change(key, None, Some(value))?;
             }
             if let Some((key, value)) = &new {
-                change(key, Some(value), None)?;
+                send_change(key, Some(value), None)?;
             }
             Ok(())
         }
@@ -171,16 +173,17 @@ impl<'b, K: Stored, V: Stored> GroupedTable<'b, K, V> {
             let (before, before_time) = rows.get(task, key)?.unzip();
             let old = if results.sends_old() { before.as_ref().map(copied).transpose()? } else { None };
             // If a value is removed or added, the result keeps the greater of its own timestamp and that of the change.
+            let merged_time = time.max(before_time.unwrap_or(time));
             let mut time = time;
             let mut result = match (change.old, before) {
                 (Some(value), Some(result)) => {
-                    time = time.max(before_time.unwrap_or(time));
+                    time = merged_time;
                     (fold.remove)(value, result)?
                 }
                 (_, before) => before,
             };
             if let Some(value) = change.new {
-                time = time.max(before_time.unwrap_or(time));
+                time = merged_time;
                 result = (fold.add)(value, result.or_else(&fold.init))?;
             }
             rows.put(task, key, &result, time)?;

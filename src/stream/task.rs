@@ -163,8 +163,9 @@ impl Task {
 
     /// Exchanges a state and its clock with `other`. The task must have no changes that could still be rolled back.
     pub(super) fn swap_state(&mut self, state: StateId, other: &mut (Option<SharedState>, Clock)) {
-        std::mem::swap(&mut self.states[state.0], &mut other.0);
-        std::mem::swap(&mut self.clocks[state.0], &mut other.1);
+        let (other_state, other_clock) = other;
+        std::mem::swap(&mut self.states[state.0], other_state);
+        std::mem::swap(&mut self.clocks[state.0], other_clock);
         if let Some(committed_clocks) = &mut self.committed_clocks {
             committed_clocks[state.0] = self.clocks[state.0];
         }
@@ -202,13 +203,13 @@ impl Task {
     /// too.
     pub(super) fn detached(&mut self, send: impl FnOnce(&mut Task) -> StepResult) -> StepResult {
         let headers = std::mem::take(&mut self.headers);
-        let first = self.sent.len();
-        // These times belong to the key of the current record, so they are set aside like its headers.
+        let first_sent = self.sent.len();
+        // `former_times` applies only to the key of the current record, so it is set aside like the headers.
         let former_times = std::mem::take(&mut self.former_times);
         let result = self.guard(send);
         self.former_times = former_times;
         self.headers = headers;
-        self.sent.detach_from(first);
+        self.sent.detach_from(first_sent);
         match result {
             Err(fault) if self.skips() && fault.is_of_record() => self.faults.push(*fault),
             result => result?,

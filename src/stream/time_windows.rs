@@ -121,9 +121,11 @@ where
         // One more millisecond keeps a window until it is emitted, if it closes exactly at the end of the retention.
         let mut retention = self.retention + i64::from(self.on_close);
         let size = self.windows.size;
-        if self.windows.advance.is_none() {
-            retention = retention
-                .max(2 * size + self.windows.grace + self.grouped.stream.app.graph().semantics.last_ms());
+        let is_sliding = self.windows.advance.is_none();
+        if is_sliding {
+            // Sliding windows need the rows of up to two sizes before a record.
+            let last_ms = self.grouped.stream.app.graph().semantics.last_ms();
+            retention = retention.max(2 * size + self.windows.grace + last_ms);
         }
         let layout = match self.windows.advance {
             Some(_) => Layout::Windows { size, retention },
@@ -134,7 +136,7 @@ where
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
             let state = graph.state::<K::Inner, R>(layout, step);
             // A sliding window can contain the record and a later one, whose own windows reach one more size ahead.
-            let length = if self.windows.advance.is_some() { size } else { size.saturating_mul(2) };
+            let length = if is_sliding { size.saturating_mul(2) } else { size };
             graph.states[state.0].closing = Some(Closing { length, grace: self.windows.grace });
             graph.states[state.0].method = match self.windows.advance {
                 Some(advance) => format!("{} in windows of {size} ms every {advance} ms", fold.method.name()),
@@ -165,17 +167,15 @@ where
             Arc::new(RegularAggregator { rows: Arc::clone(&rows), state, results, advance, grace });
         if self.on_close {
             let aggregator = Arc::clone(&aggregator);
-            self.grouped
-                .stream
-                .app
-                .graph()
-                .holds_results(state, move |task, now| aggregator.close(task, now));
+            let app = self.grouped.stream.app;
+            app.graph().holds_results(state, move |task, now| aggregator.close(task, now));
         }
         self.grouped.stream.out.add(Box::new(move |task, key, value, time| match key.inner() {
             Some(key) => aggregator.add(task, key, value, time),
             None => Ok(()),
         }));
         let getter = move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, key.start);
+        // If results wait for the close, they come no later than that.
         let held_for = self.on_close.then_some(0);
         let windows = TableWindows { closes_after: grace, shared: Some((size, retention)), held_for };
         self.table(step, state, node, getter, windows)
@@ -206,6 +206,7 @@ where
         let getter =
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.start, 0));
         let closes_after = grace + self.grouped.stream.app.graph().semantics.last_ms();
+        // If results wait for the close, they come no later than that.
         let held_for = self.on_close.then_some(0);
         self.table(step, state, node, getter, TableWindows { closes_after, shared: None, held_for })
     }
@@ -256,16 +257,16 @@ where
     fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64) -> StepResult {
         let size = self.results.size;
         let advance = self.advance;
-        let closed = task.advance(self.state, time, self.grace)?;
-        // `time / advance * advance` is the start of the last window that contains the record.
-        if time / advance * advance + size <= closed {
+        let closed_to = task.advance(self.state, time, self.grace)?;
+        let last_window_start = time / advance * advance;
+        if last_window_start + size <= closed_to {
             task.count_late();
         }
         let add = |task: &mut Task| {
             // The start of the first window that contains the record.
             let mut start = (time - size + advance).max(0) / advance * advance;
             while start <= time {
-                if start + size > closed {
+                if start + size > closed_to {
                     let before = self.rows.get(task, key, start)?;
                     let is_new = before.is_none();
                     self.results.update(task, &*self.rows, key, start, value, (before, is_new), time)?;
@@ -274,34 +275,37 @@ where
             }
             Ok(())
         };
-        let rows = add_and_close(task, self.results.semantics, add, |task| self.take_closed(task, closed))?;
+        let rows =
+            add_and_close(task, self.results.semantics, add, |task| self.take_closed(task, closed_to))?;
         self.results.emit_closed(task, rows)
     }
 
     /// Advances the stream time to `now` and emits the windows that close. Returns the stream time at which the next
     /// one can close. See [`Close`](super::graph::Close).
     fn close(&self, task: &mut Task, now: i64) -> StepResult<i64> {
-        let closed = task.clock(self.state).advance(now, self.grace)?;
-        let rows = self.take_closed(task, closed)?;
+        let closed_to = task.clock(self.state).advance(now, self.grace)?;
+        let rows = self.take_closed(task, closed_to)?;
         self.results.emit_closed(task, rows)?;
-        // Windows end at `size` plus a multiple of `advance`. Add the distance from `closed` to the next such end.
-        Ok(now + self.advance - (closed - self.results.size).rem_euclid(self.advance))
+        // Windows end at `size` plus a multiple of `advance`. Add the distance from `closed_to` to the next such end.
+        Ok(now + self.advance - (closed_to - self.results.size).rem_euclid(self.advance))
     }
 
     /// Returns the windows that have closed since the last call, and notes them as emitted. Returns none unless results
     /// are emitted on close.
-    fn take_closed(&self, task: &mut Task, closed: i64) -> StepResult<Closed<K::Inner, R>> {
+    fn take_closed(&self, task: &mut Task, closed_to: i64) -> StepResult<Closed<K::Inner, R>> {
         let clock = task.clock(self.state);
         let size = self.results.size;
-        if !self.results.on_close || closed <= clock.emitted_to {
+        if !self.results.on_close || closed_to <= clock.emitted_to {
             return Ok(Vec::new());
         }
-        // The earliest start of a window that was not emitted yet. A window is closed when its end is at most `closed`.
-        let first = if clock.emitted_to == UNKNOWN { 0 } else { clock.emitted_to - size + 1 };
-        clock.emitted_to = closed;
+        // The earliest start of a window that was not emitted yet. A window is closed when its end is at most
+        // `closed_to`.
+        let min_start = if clock.emitted_to == UNKNOWN { 0 } else { clock.emitted_to - size + 1 };
+        clock.emitted_to = closed_to;
         // Windows begin at multiples of `advance`, so most of the time none closes.
-        if (closed - size).div_euclid(self.advance) * self.advance >= first {
-            self.rows.between(task, first, closed - size)
+        let last_closed_start = (closed_to - size).div_euclid(self.advance) * self.advance;
+        if last_closed_start >= min_start {
+            self.rows.between(task, min_start, closed_to - size)
         } else {
             Ok(Vec::new())
         }

@@ -108,31 +108,33 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         let mut graph = self.app.graph();
         let layout = Layout::Windows { size, retention };
         let step = graph.step("KTABLE-TOP", &[changes.step], StepKind::TableChange);
-        let rows = graph.state::<K, V>(layout, step);
+        let rows_state = graph.state::<K, V>(layout, step);
         // Every row belongs to the task of the empty key.
-        graph.states[rows.0].task_key = |_, _| Some(&[]);
-        graph.states[rows.0].method = format!("rows of windows of {size} ms");
+        graph.states[rows_state.0].task_key = |_, _| Some(&[]);
+        graph.states[rows_state.0].method = format!("rows of windows of {size} ms");
         let step = graph.step("KTABLE-TOP", &[step], StepKind::TableChange);
-        let state = graph.state::<(), Ranking<K, V>>(layout, step);
-        graph.states[state.0].method = format!("the first {count} in windows of {size} ms");
-        graph.states[state.0].computed_from = Some(rows);
+        let rankings_state = graph.state::<(), Ranking<K, V>>(layout, step);
+        graph.states[rankings_state.0].method = format!("the first {count} in windows of {size} ms");
+        graph.states[rankings_state.0].computed_from = Some(rows_state);
         drop(graph);
 
         let node = TableNode::new();
-        node.set_state(self.app, state);
-        let states = [rows, state];
-        let rows = WindowRows::new(rows, retention);
-        let rankings = WindowRows::new(state, retention);
+        node.set_state(self.app, rankings_state);
+        let states = [rows_state, rankings_state];
+        let rows = WindowRows::new(rows_state, retention);
+        let rankings = WindowRows::new(rankings_state, retention);
         let ranker = Arc::new(Ranker { rows, rankings, node: Arc::clone(&node), size, count, rank });
-        let changed = Arc::clone(&ranker);
-        let all = Arc::clone(&ranker);
-        self.app.graph().states[state.0].compute = Some(Box::new(move |task| all.rank_all(task)));
+        let ranker_for_changes = Arc::clone(&ranker);
+        let ranker_for_compute = Arc::clone(&ranker);
+        self.app.graph().states[rankings_state.0].compute =
+            Some(Box::new(move |task| ranker_for_compute.rank_all(task)));
         changes.out.add(Box::new(move |task, (), change, time| {
             // Advance the stream time of these states, because a later join uses it to expire its windows.
+            let window_start = change.mark;
             for state in states {
-                task.clock(state).now = task.clock(state).now.max(change.mark);
+                task.clock(state).now = task.clock(state).now.max(window_start);
             }
-            changed.change(task, change, time)
+            ranker_for_changes.change(task, change, time)
         }));
         let getter = move |task: &Task, key: &Windowed<()>| ranker.rankings.get(task, &(), key.start);
         let table = Table::aggregated(self.app, step, node, Arc::new(getter));
@@ -172,14 +174,14 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
             self.rankings.put(task, &(), start, &None, time)?;
         }
         // The rows are sorted by the start of their window, so each pass of the loop takes one window.
-        let mut all = self.rows.between(task, 0, i64::MAX)?.into_iter().peekable();
-        while let Some(&(start, _, _, mut latest)) = all.peek() {
+        let mut all_rows = self.rows.between(task, 0, i64::MAX)?.into_iter().peekable();
+        while let Some(&(start, _, _, mut latest_time)) = all_rows.peek() {
             let mut rows = Vec::new();
-            while let Some((_, key, value, time)) = all.next_if(|(other, ..)| *other == start) {
+            while let Some((_, key, value, time)) = all_rows.next_if(|(row_start, ..)| *row_start == start) {
                 rows.push((key, value));
-                latest = latest.max(time);
+                latest_time = latest_time.max(time);
             }
-            self.rankings.put(task, &(), start, &self.best(rows), latest)?;
+            self.rankings.put(task, &(), start, &self.best(rows), latest_time)?;
         }
         Ok(())
     }
@@ -196,31 +198,35 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
         }
         let new_sort_key = new.as_ref().map(|new| self.sort_key(key, new));
         let old_sort_key = self.rows.get(task, key, *start)?.map(|(old, _)| self.sort_key(key, &old));
-        let (old, latest) = self.rankings.get(task, &(), *start)?.unzip();
+        let (old, ranking_time) = self.rankings.get(task, &(), *start)?.unzip();
         self.rows.put(task, key, *start, new, time)?;
 
         // The sort key of the last ranked row. `None` if the ranking is not full, and so has all rows of its window.
-        let last = old.as_ref().and_then(|old| old.rows.get(self.count - 1));
-        let last = last.map(|(key, value)| self.sort_key(key, value));
+        let last_ranked = old.as_ref().and_then(|old| old.rows.get(self.count - 1));
+        let last_ranked = last_ranked.map(|(key, value)| self.sort_key(key, value));
         let is_ranked = |sort_key: &Option<_>| {
-            sort_key.as_ref().is_some_and(|sort_key| last.as_ref().is_none_or(|last| sort_key <= last))
+            sort_key.as_ref().is_some_and(|sort_key| {
+                last_ranked.as_ref().is_none_or(|last_ranked| sort_key <= last_ranked)
+            })
         };
         if !is_ranked(&old_sort_key) && !is_ranked(&new_sort_key) {
             return Ok(());
         }
         let rows: Vec<(K, V)> = match &old {
             // The row drops out of a full ranking, so the next best one has to be found among all rows of the window.
-            Some(_) if last.is_some() && !is_ranked(&new_sort_key) => {
+            Some(_) if last_ranked.is_some() && !is_ranked(&new_sort_key) => {
                 let all = self.rows.between(task, *start, *start)?;
                 all.into_iter().map(|(_, key, value, _)| (key, value)).collect()
             }
+            // The old ranking has all other rows that can be in the new one, so only the changed row is replaced.
             old => {
-                // Otherwise the old ranking is enough: replace the row in it. The second part of a sort key is the
-                // bytes of the row's key.
                 let mut rows = old.as_ref().map(copied).transpose()?.map_or_else(Vec::new, |old| old.rows);
-                rows.retain(|(key, value)| {
-                    old_sort_key.as_ref().is_none_or(|(_, old)| *old != self.sort_key(key, value).1)
-                });
+                if let Some((_, changed_key_bytes)) = &old_sort_key {
+                    rows.retain(|(key, value)| {
+                        let (_, key_bytes) = self.sort_key(key, value);
+                        key_bytes != *changed_key_bytes
+                    });
+                }
                 if let Some(new) = new {
                     rows.push((copied(key)?, copied(new)?));
                 }
@@ -228,7 +234,7 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
             }
         };
         let new = self.best(rows);
-        let time = latest.map_or(time, |latest| time.max(latest));
+        let time = ranking_time.map_or(time, |ranking_time| time.max(ranking_time));
         self.rankings.put(task, &(), *start, &new, time)?;
         self.node.send(task, &Windowed::new((), *start, start + self.size), &new, &old, time)
     }

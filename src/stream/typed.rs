@@ -48,6 +48,7 @@ impl<K: 'static, V: 'static> Stream<'_, K, V> {
             // Both are encoded first, so that nothing is sent if one of them fails.
             let encoded = topic.encode(key, value).map_err(|error| Box::new(Fault::Refused(error)))?;
             let record = encoded.record();
+            // Appends a key or a value, and returns whether the record has it.
             let write = |out: &mut Vec<u8>, bytes: Option<&[u8]>| {
                 out.extend_from_slice(bytes.unwrap_or_default());
                 Ok(bytes.is_some())

@@ -144,19 +144,20 @@ impl<K: Stored, V: Stored> View<K, V> {
         // Whether the order of the stored bytes is that of the keys. Only then can a scan begin at `start` and stop
         // early.
         let is_sorted = self.layout == Layout::Plain && K::is_sorted_from(start);
-        let mut from = Vec::new();
+        let mut scan_from = Vec::new();
         if is_sorted {
-            store_some(start, &mut from).map_err(|why| self.error(*Box::<Fault>::from(why)))?;
+            store_some(start, &mut scan_from).map_err(|why| self.error(*Box::<Fault>::from(why)))?;
         }
-        let keep_first = |rows: &mut Vec<Row<K, V>>| {
+        let sort_and_truncate = |rows: &mut Vec<Row<K, V>>| {
             rows.sort_by(|a, b| a.key.cmp(&b.key));
             rows.truncate(limit);
         };
         let mut rows = Vec::new();
         let (states, _moving) = self.states()?;
         for state in states {
-            let mut found = 0;
-            self.scan(&state, &from, |row| {
+            let mut rows_in_range = 0;
+            // The closure returns whether the scan goes on.
+            self.scan(&state, &scan_from, |row| {
                 if !keys.contains(&row.key) {
                     // In a sorted scan, a key outside the range is past its end, unless it is the excluded start.
                     return !is_sorted || start == Some(&row.key);
@@ -164,13 +165,13 @@ impl<K: Stored, V: Stored> View<K, V> {
                 rows.push(row);
                 // Limit the memory to about twice the result.
                 if rows.len() / 2 > limit {
-                    keep_first(&mut rows);
+                    sort_and_truncate(&mut rows);
                 }
-                found += 1;
-                !is_sorted || found < limit
+                rows_in_range += 1;
+                !is_sorted || rows_in_range < limit
             })?;
         }
-        keep_first(&mut rows);
+        sort_and_truncate(&mut rows);
         Ok(rows)
     }
 
@@ -181,6 +182,7 @@ impl<K: Stored, V: Stored> View<K, V> {
             Some((table_key, _)) if self.is_visible(key, &state) => {
                 Ok(visit(Row { key: stored(K::load(&table_key))?, value, timestamp_ms }))
             }
+            // Skip an expired row, and go on.
             _ => Ok(true),
         });
         read.map_err(|fault| self.error(*fault))
@@ -195,13 +197,13 @@ impl<K: Serde, V: Stored> View<Windowed<K>, V> {
     /// Returns the errors of [`View::get`].
     pub fn windows(&self, starts: impl RangeBounds<i64>) -> Result<Vec<Row<Windowed<K>, V>>> {
         let is_sorted = matches!(self.layout, Layout::Windows { .. });
-        let first = match starts.start_bound() {
-            Bound::Included(first) => *first,
+        let min_start = match starts.start_bound() {
+            Bound::Included(min_start) => *min_start,
             Bound::Excluded(before) => before.saturating_add(1),
             Bound::Unbounded => 0,
         };
         // The stored keys of tumbling and hopping windows begin with the start of the window.
-        let from = first.max(0).to_be_bytes();
+        let from = min_start.max(0).to_be_bytes();
         let mut rows = Vec::new();
         let (states, _moving) = self.states()?;
         for state in states {
@@ -210,6 +212,7 @@ impl<K: Serde, V: Stored> View<Windowed<K>, V> {
                 if is_wanted {
                     rows.push(row);
                 }
+                // Whether the scan goes on. In a sorted scan, the first window outside the range is past its end.
                 is_wanted || !is_sorted
             })?;
         }

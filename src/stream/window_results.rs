@@ -77,12 +77,16 @@ where
         (before, is_new): (Option<(R, i64)>, bool),
         time: i64,
     ) -> StepResult {
-        let time = before.as_ref().map_or(time, |(_, before)| time.max(*before));
-        let old = match &before {
-            _ if self.on_close || !self.node.sends_old() => None,
-            _ if is_new && self.semantics.has_exact_old_values() => None,
-            Some((result, _)) => Some(copied(result)?),
-            None => (self.fold.first)(),
+        let time = before.as_ref().map_or(time, |(_, row_time)| time.max(*row_time));
+        let needs_old = !self.on_close && self.node.sends_old();
+        let has_no_old = is_new && self.semantics.has_exact_old_values();
+        let old = if !needs_old || has_no_old {
+            None
+        } else if let Some((result, _)) = &before {
+            Some(copied(result)?)
+        } else {
+            // Kafka Streams sends the initial value of the aggregation as the old value of a new window.
+            (self.fold.first)()
         };
         let new = (self.fold.add)(key, value, before.map(|(result, _)| result))?;
         rows.put_window(task, key, start, &new, time)?;

@@ -66,6 +66,7 @@ impl Builder {
         });
         self.graph().window_sources.push((step, kind));
         // The stream counts as rekeyed, because a topic partitions a window by other bytes than a repartition does.
-        Stream::new(self, step, out, true)
+        let rekeyed = true;
+        Stream::new(self, step, out, rekeyed)
     }
 }

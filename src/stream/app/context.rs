@@ -101,9 +101,9 @@ impl Status {
             match &inner.tables {
                 Some(tables) => {
                     let states = tables[id.0].clone();
-                    let keys = inner.keys.clone();
+                    let key_state = inner.keys.clone();
                     // The keyring can run code of the user, so the lock is released.
-                    let is_outdated = MutexGuard::unlocked(&mut inner, move || keys.is_outdated())?;
+                    let is_outdated = MutexGuard::unlocked(&mut inner, move || key_state.is_outdated())?;
                     if !is_outdated || self.signal.is_own_thread() {
                         return Ok(states);
                     }
@@ -263,13 +263,12 @@ impl AppContext {
         loop {
             // The application can write to its own input, so the ends are read again after the check and must not have
             // moved.
-            let ends = self.ends()?;
-            // No timer was due at the time of the call, and each position is at the end of its partition.
+            let end_offsets = self.ends()?;
             let is_caught_up = |idle: &IdlePoint| {
-                idle.due.is_none_or(|due| due > called_ms)
-                    && ends
-                        .iter()
-                        .all(|(at, end)| idle.positions.get(at).is_some_and(|position| position >= end))
+                let has_due_timer = idle.due.is_some_and(|due| due <= called_ms);
+                let is_read_to =
+                    |partition, end| idle.positions.get(partition).is_some_and(|position| position >= end);
+                !has_due_timer && end_offsets.iter().all(|(partition, end)| is_read_to(partition, end))
             };
             let mut inner = self.status.inner.lock();
             if inner.has_ended {
@@ -277,16 +276,16 @@ impl AppContext {
             }
             if inner.idle.as_ref().is_some_and(is_caught_up) {
                 drop(inner);
-                if self.ends()? == ends {
+                if self.ends()? == end_offsets {
                     return Ok(true);
                 }
                 inner = self.status.inner.lock();
             }
             // Wake the main thread: it does not notice by itself that the wall clock was set, or that a position has
             // moved without a record.
-            if woken_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL)
-                && std::mem::take(&mut inner.is_asleep)
-            {
+            let may_wake_again = woken_at.is_none_or(|at| at.elapsed() >= CHECK_INTERVAL);
+            if may_wake_again && inner.is_asleep {
+                inner.is_asleep = false;
                 woken_at = Some(Instant::now());
                 let waker = inner.waker.clone();
                 MutexGuard::unlocked(&mut inner, || {
@@ -295,8 +294,8 @@ impl AppContext {
                     }
                 });
             }
-            let Some(left) = timeout.checked_sub(start.elapsed()) else { return Ok(false) };
-            self.status.changed.wait_for(&mut inner, left.min(CHECK_INTERVAL));
+            let Some(time_left) = timeout.checked_sub(start.elapsed()) else { return Ok(false) };
+            self.status.changed.wait_for(&mut inner, time_left.min(CHECK_INTERVAL));
         }
     }
 
@@ -304,9 +303,8 @@ impl AppContext {
     fn ends(&self) -> Result<Vec<((TopicId, i32), Offset)>> {
         let steps: Vec<_> = self.topology.sources.iter().map(|source| source.step).collect();
         let mut ends = Vec::new();
-        for id in
-            self.topology.sources_of(&steps).into_iter().filter(|id| !self.topology.topics[id.0].internal)
-        {
+        let read_topics = self.topology.sources_of(&steps);
+        for id in read_topics.into_iter().filter(|id| !self.topology.topics[id.0].internal) {
             let topic = self.store.topic(&self.topology.topics[id.0].name)?;
             for number in numbers(topic.partitions()) {
                 ends.push(((id, number), topic.partition(number)?.try_log_end_offset()?));

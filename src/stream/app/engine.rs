@@ -96,8 +96,10 @@ impl<'a> Engine<'a> {
         for number in 1..self.threads() {
             let context = self.context;
             let routes = self.routes;
-            let waiting = self.waiting.1.clone();
-            let finished = self.finished.0.clone();
+            let (_, waiting) = &self.waiting;
+            let waiting = waiting.clone();
+            let (finished, _) = &self.finished;
+            let finished = finished.clone();
             let work = move || {
                 // Marks this thread as one of the application, so that calls which would wait for it fail instead.
                 context.signal().enter();
@@ -192,10 +194,10 @@ impl<'a> Engine<'a> {
             let took = elapsed().max(real_start.elapsed());
             // The next round takes as many records as fit into a slice at this speed. It at most doubles, and is halved
             // at least if this round has filled the transaction.
-            let fitting_slice = SLICE.as_nanos() * taken as u128 / took.as_nanos().max(1);
-            let next = if self.needs_commit() { taken / 2 } else { 2 * taken };
-            let most = next.min(threads * RECORDS_PER_THREAD_MAX).min(RECORDS_MAX);
-            self.round_size = usize::try_from(fitting_slice).unwrap_or(usize::MAX).min(most);
+            let records_per_slice = SLICE.as_nanos() * taken as u128 / took.as_nanos().max(1);
+            let growth_limit = if self.needs_commit() { taken / 2 } else { 2 * taken };
+            let size_max = growth_limit.min(threads * RECORDS_PER_THREAD_MAX).min(RECORDS_MAX);
+            self.round_size = usize::try_from(records_per_slice).unwrap_or(usize::MAX).min(size_max);
         }
         Ok(taken > 0)
     }
@@ -228,23 +230,25 @@ impl<'a> Engine<'a> {
             }
             bytes += message.value.map_or(0, <[u8]>::len);
             let AppContext { topology, is_encrypted, .. } = self.context;
-            let failed = |fault: Box<Fault>| fault.into_error(&topology.name, None, *is_encrypted);
-            let mut route = self.router.task_of(&message, offset, &self.units).map_err(failed)?;
+            let to_error = |fault: Box<Fault>| fault.into_error(&topology.name, None, *is_encrypted);
+            let mut route = self.router.task_of(&message, offset, &self.units).map_err(to_error)?;
             let moves_rows = route.rows_in.is_some() || route.migrates_from.is_some();
-            if input > 0 && (moves_rows || route.needs_other_task()) {
+            let is_barrier = moves_rows || route.needs_other_task();
+            if input > 0 && is_barrier {
                 // The records before this one may still change these rows and clocks.
                 let origin = self.origins.pop();
                 self.finish_round()?;
                 self.origins.extend(origin);
                 // `finish_round` has cleared `origins`, so this record now has the index 0.
-                finished += std::mem::take(&mut input);
+                finished += input;
+                input = 0;
             }
             if let Some(from) = route.migrates_from {
-                route = self.migrate(&message, from, route).map_err(failed)?;
+                route = self.migrate(&message, from, route).map_err(to_error)?;
             }
             let partition = route.task;
             if let Some(from) = route.rows_in {
-                self.router.move_rows(&message, from, partition).map_err(failed)?;
+                self.router.move_rows(&message, from, partition).map_err(to_error)?;
             }
             let (unit, _) = self.routes.reader(message.topic, partition);
             let message = Message { partition, order: &Order::of_input(input as u32), ..message };
@@ -299,10 +303,11 @@ impl<'a> Engine<'a> {
     fn set_former_times(&mut self, message: &Message<'_>, former_tasks: &[FormerTask]) {
         let plan = self.routes.plan;
         let Some(part) = plan.topics[message.topic.0].reader else { return };
-        let mut times = Vec::new();
+        let mut former_times = Vec::new();
+        // A former task is one that had the key before its topic got more partitions.
         for former in former_tasks {
             let task = self.task(part, former.task);
-            times.resize(plan.topology.states.len(), None);
+            former_times.resize(plan.topology.states.len(), None);
             for &id in &plan.parts[part].states {
                 let state = &plan.topology.states[id.0];
                 let Some(closing) = state.closing else { continue };
@@ -312,10 +317,10 @@ impl<'a> Engine<'a> {
                 } else {
                     task.state(id).newest_row_time
                 };
-                times[id.0] = times[id.0].max(former.time_for_key(closing, now));
+                former_times[id.0] = former_times[id.0].max(former.time_for_key(closing, now));
             }
         }
-        self.task(part, message.partition).former_times = times;
+        self.task(part, message.partition).former_times = former_times;
     }
 
     /// Exchanges the processors of a record's task, with their rows and timers, for those of the task `owner`. A second
@@ -358,22 +363,25 @@ impl<'a> Engine<'a> {
     /// Runs the units of a stage that have work, and returns when all are done. This thread runs the first one and
     /// queues the others for the worker threads. Then it takes queued units itself, or waits for finished ones.
     fn run_stage(&mut self, stage: &[usize]) {
-        let mut busy = stage.iter().filter(|index| self.units[**index].has_work());
-        let Some(first) = busy.next() else { return };
-        let others: Vec<usize> = busy.copied().collect();
-        for index in &others {
+        let mut with_work = stage.iter().filter(|index| self.units[**index].has_work());
+        let Some(first) = with_work.next() else { return };
+        let queued: Vec<usize> = with_work.copied().collect();
+        let (waiting_sender, waiting_receiver) = &self.waiting;
+        let (_, finished_receiver) = &self.finished;
+        for index in &queued {
             // The engine has both ends of the channels, so they stay open.
-            let _ = self.waiting.0.send(std::mem::take(&mut self.units[*index]));
+            let _ = waiting_sender.send(std::mem::take(&mut self.units[*index]));
         }
         self.units[*first].run(self.routes);
-        for _ in others {
-            let unit = match self.waiting.1.try_recv() {
+        // Put each queued unit back into its place when it has run.
+        for _ in queued {
+            let unit = match waiting_receiver.try_recv() {
                 Ok(mut unit) => {
                     unit.run(self.routes);
                     unit
                 }
                 Err(_) => {
-                    let finished = self.finished.1.recv().expect("the channel is open");
+                    let finished = finished_receiver.recv().expect("the channel is open");
                     finished.unwrap_or_else(|panic| resume_unwind(panic))
                 }
             };
@@ -404,7 +412,8 @@ impl<'a> Engine<'a> {
         if !unit.passed_on.is_empty() {
             let mut passed_on = std::mem::take(&mut unit.passed_on);
             for message in passed_on.iter() {
-                self.units[self.routes.reader(message.topic, message.partition).0].inbox.push(&message);
+                let (reader, _) = self.routes.reader(message.topic, message.partition);
+                self.units[reader].inbox.push(&message);
             }
             passed_on.clear();
             // The empty list goes back, so that its memory is reused.
@@ -420,8 +429,8 @@ impl<'a> Engine<'a> {
         let Some(failure) = fatal.map(|at| self.failures.swap_remove(at)) else { return Ok(()) };
         let plan = self.routes.plan;
         let origin = if failure.is_detached { None } else { self.origins.get(failure.input) };
-        let other = "a timer, a result that was held back, or a count of count_by";
-        let place = origin.map_or_else(|| other.to_owned(), |origin| origin.describe(plan));
+        let detached_cause = "a timer, a result that was held back, or a count of count_by";
+        let place = origin.map_or_else(|| detached_cause.to_owned(), |origin| origin.describe(plan));
         let fault = match *failure.fault {
             Fault::Record(why) => {
                 let why = why.text(self.context.is_encrypted);
@@ -437,17 +446,17 @@ impl<'a> Engine<'a> {
     /// dropped. A result that its topic refuses becomes a failure.
     fn send_results(&mut self) -> Result<()> {
         let plan = self.routes.plan;
-        let passed_on = [header(PASSED_ON, plan.name())];
+        let passed_on_header = [header(PASSED_ON, plan.name())];
         self.results.sort();
         // `check_failures` has sorted the failures, which the binary search needs.
-        let failed = self.failures.iter().filter(|failure| !failure.is_detached);
-        let failed: Vec<usize> = failed.map(|failure| failure.input).collect();
+        let failed_inputs = self.failures.iter().filter(|failure| !failure.is_detached);
+        let failed_inputs: Vec<usize> = failed_inputs.map(|failure| failure.input).collect();
         let has_not_failed =
-            |message: &Message<'_>| failed.binary_search(&Order::input(message.order)).is_err();
+            |message: &Message<'_>| failed_inputs.binary_search(&Order::input(message.order)).is_err();
         for message in self.results.iter().filter(has_not_failed) {
             // There is no outbox during a rebuild, which drops its results.
             let Some(outbox) = &mut self.outbox else { break };
-            let Some(record) = outbox::record(plan, &message, &passed_on) else { continue };
+            let Some(record) = outbox::record(plan, &message, &passed_on_header) else { continue };
             match outbox.send_result(record) {
                 Err(error) if is_refusal(&error) => {
                     let input = Order::input(message.order);
@@ -470,8 +479,11 @@ impl<'a> Engine<'a> {
             let Some(outbox) = &mut self.outbox else { break };
             let origin = if is_detached { None } else { self.origins.get(input) };
             // The failures are sorted by input record, so further ones of the same record follow directly.
-            if origin.is_some() && last_input.replace(input) == Some(input) {
-                continue;
+            if origin.is_some() {
+                if last_input == Some(input) {
+                    continue;
+                }
+                last_input = Some(input);
             }
             self.context.count(|dropped| dropped.failed += 1);
             if let Some(dead_letters) = &self.context.dead_letters

@@ -71,8 +71,9 @@ impl FormerTask {
 }
 
 impl FormerTasks {
-    /// Returns `None` if no growth has moved keys between the tasks of the part. `latest` is its greatest stream time.
-    pub(super) fn new(plan: &Plan, part: &SubTopology, latest: i64) -> Result<Option<FormerTasks>> {
+    /// Returns `None` if no growth has moved keys between the tasks of the part. `stream_time_max` is its greatest
+    /// stream time.
+    pub(super) fn new(plan: &Plan, part: &SubTopology, stream_time_max: i64) -> Result<Option<FormerTasks>> {
         let mut inputs = Vec::new();
         for &id in &part.inputs {
             let planned = &plan.topics[id.0];
@@ -87,7 +88,7 @@ impl FormerTasks {
         inputs.retain(|input| input.history.has_grown);
         let closings = part.states.iter().filter_map(|id| plan.topology.states[id.0].closing);
         let grace = closings.map(|closing| closing.grace).min().unwrap_or(0);
-        Ok((!inputs.is_empty()).then_some(FormerTasks { inputs, grace, latest }))
+        Ok((!inputs.is_empty()).then_some(FormerTasks { inputs, grace, latest: stream_time_max }))
     }
 
     pub(super) fn has_grown(&self, topic: TopicId) -> bool {
@@ -129,14 +130,15 @@ impl FormerTasks {
         }
         let hash = keys.hasher.hash(key);
         let mut ahead = Vec::new();
+        // Check each other partition that had the key before a growth.
         for partition in numbers(plan.topics[message.topic.0].partitions) {
-            // A former task counts if the key was in its partition, the record is in another one and came after that
-            // growth, and the former partition had passed `open_until` by then.
-            if let Some(former) = keys.times.get(&(hash, partition))
-                && partition != message.partition
-                && offset >= history.periods[former.period].end(message.partition)
-                && former.partition_time > open_until
-            {
+            let Some(former) = keys.times.get(&(hash, partition)) else { continue };
+            if partition == message.partition {
+                continue;
+            }
+            let came_after_growth = offset >= history.periods[former.period].end(message.partition);
+            let may_have_closed_window = former.partition_time > open_until;
+            if came_after_growth && may_have_closed_window {
                 ahead.push(*former);
             }
         }
@@ -165,18 +167,23 @@ impl KeysBeforeGrowth {
             let mut start = 0;
             let mut partition_time = UNKNOWN;
             // A period is the time between two growths. The current one has no `ends`.
-            for (period, ends) in history.periods.iter().enumerate().filter(|(_, one)| one.ends.is_some()) {
+            let ended_periods =
+                history.periods.iter().enumerate().filter(|(_, period)| period.ends.is_some());
+            for (period_index, period) in ended_periods {
                 let mut key_times = HashMap::new();
-                read_last_keys(topic, task, start..ends.end(task), &mut |key, time| {
+                read_last_keys(topic, task, start..period.end(task), &mut |key, time| {
                     let key = planned.task_key(Some(key), &mut buffer).unwrap_or(key);
                     let key_time = key_times.entry(keys.hasher.hash(key)).or_insert(time);
                     *key_time = time.max(*key_time);
                     partition_time = time.max(partition_time);
                 })?;
                 for (hash, key_time) in key_times {
-                    keys.times.insert((hash, task), FormerTask { task, period, key_time, partition_time });
+                    keys.times.insert(
+                        (hash, task),
+                        FormerTask { task, period: period_index, key_time, partition_time },
+                    );
                 }
-                start = ends.end(task);
+                start = period.end(task);
             }
             keys.latest = keys.latest.max(partition_time);
         }

@@ -32,7 +32,7 @@ pub(super) fn ends(
         // A copy or a repair of the store can end earlier.
         let end = |number| Ok(period.end(number).min(topic.partition(number)?.try_log_end_offset()?));
         let ends: Vec<Offset> = (0..).take(starts.len()).map(end).collect::<Result<_>>()?;
-        // Only for a table is a growth searched that the store has not recorded.
+        // Search for a growth that the store has not recorded, but only if the records go to a table.
         if period.may_have_grown() && history.producers.is_empty() && is_table(topology, id) {
             growths.extend(ends_at_unrecorded_growth(context, topic, period, &starts, &ends)?);
         }
@@ -59,18 +59,18 @@ fn ends_at_unrecorded_growth(
     starts: &[Offset],
     ends: &[Offset],
 ) -> Result<Option<Vec<Offset>>> {
-    let mut found = starts.to_vec();
-    for (number, (found, end)) in (0..).zip(found.iter_mut().zip(ends)) {
+    let mut growth_ends = starts.to_vec();
+    for (number, (growth_end, end)) in (0..).zip(growth_ends.iter_mut().zip(ends)) {
         let partition = topic.partition(number)?;
         // A read error ends this scan. The application reports it when it reads that record itself.
-        for records in partition.scan(partition.try_log_start_offset()?.max(*found)).map_while(Result::ok) {
+        let scan_start = partition.try_log_start_offset()?.max(*growth_end);
+        for records in partition.scan(scan_start).map_while(Result::ok) {
             for record in records.iter().filter(|record| record.offset() < *end) {
-                // `count_for` returns a number of partitions for which the hash of the key gives this partition, or
-                // `None` if there is none. Records without a key say nothing.
-                match record.key().map(|key| period.count_for(murmur2(key), number)) {
-                    Some(None) => return Ok(None),
-                    Some(Some(count)) if count < period.partitions() => *found = record.offset() + 1,
-                    _ => {}
+                let Some(key) = record.key() else { continue };
+                // A number of partitions for which the hash of the key gives this partition.
+                let Some(count) = period.count_for(murmur2(key), number) else { return Ok(None) };
+                if count < period.partitions() {
+                    *growth_end = record.offset() + 1;
                 }
             }
             if context.is_stopping() || records.next_offset().is_none_or(|next| next >= *end) {
@@ -78,7 +78,7 @@ fn ends_at_unrecorded_growth(
             }
         }
     }
-    Ok(Some(found))
+    Ok(Some(growth_ends))
 }
 
 /// Whether records of `topic` reach `step`, directly or through other topics.

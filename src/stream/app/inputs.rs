@@ -137,6 +137,7 @@ impl Assignor for AllToOne {
         let all = group.topics.iter().enumerate().flat_map(|(topic, spec)| {
             numbers(spec.partitions).map(move |partition| PartitionIndex { topic, partition })
         });
+        // One list of partitions for each member. All but the first stay empty.
         let mut shares = vec![Vec::new(); group.members.len()];
         if let Some(first) = shares.first_mut() {
             first.extend(all);
@@ -225,13 +226,13 @@ impl<'a> Inputs<'a> {
         for (id, _) in &resume.leftovers {
             let steps: Vec<_> =
                 plan.topology.sinks(*id).flat_map(|sink| plan.topology.upstream(sink, |_| true)).collect();
-            let before = plan.topology.sources_of(&steps);
-            // `count` is the number of leftover topics upstream. Lower ranks are read first, and ordinary inputs have
-            // 0.
-            let count = resume.leftovers.iter().filter(|(other, _)| before.contains(other)).count();
+            let upstream_topics = plan.topology.sources_of(&steps);
+            let upstream_leftovers =
+                resume.leftovers.iter().filter(|(other, _)| upstream_topics.contains(other)).count();
+            // Lower ranks are read first, and ordinary inputs have the rank 0.
             for input in &mut inputs.inputs {
                 if input.id == *id {
-                    input.rank = -1 - count as isize;
+                    input.rank = -1 - upstream_leftovers as isize;
                 }
             }
         }
@@ -251,19 +252,19 @@ impl<'a> Inputs<'a> {
         let topics = || topics(plan, resume).filter(|(id, ..)| wanted.contains(id));
         let partitions = topics().map(|(.., partitions)| partitions as usize).sum();
         let consumer = context.store.consumer_with(config(context, partitions))?;
-        let mut this = Inputs::new(context, plan, consumer, topics(), &resume.offsets);
-        this.consumer.assign(this.inputs.iter().map(|input| (input.topic.name(), input.number)))?;
+        let mut replay = Inputs::new(context, plan, consumer, topics(), &resume.offsets);
+        replay.consumer.assign(replay.inputs.iter().map(|input| (input.topic.name(), input.number)))?;
         let mut deleted = 0;
-        for input in &mut this.inputs {
-            let start = this.consumer.beginning_offsets([(input.topic.name(), input.number)])?[0];
-            this.consumer.seek(input.topic.name(), input.number, start)?;
+        for input in &mut replay.inputs {
+            let start = replay.consumer.beginning_offsets([(input.topic.name(), input.number)])?[0];
+            replay.consumer.seek(input.topic.name(), input.number, start)?;
             input.until = input.committed.unwrap_or(0);
             // The log begins at `start`, so the offsets before it were processed once and are gone now.
             deleted += start.min(input.until).unsigned_abs();
         }
         // `0`: the inputs are read from their beginnings.
-        this.find_growths(|_| 0)?;
-        Ok((this, deleted))
+        replay.find_growths(|_| 0)?;
+        Ok((replay, deleted))
     }
 
     /// Finds the growths that lie ahead of the inputs, and sets `grows_at` to the first. `start` returns the offset
@@ -272,14 +273,16 @@ impl<'a> Inputs<'a> {
         for (id, topic) in self.plan.inputs() {
             let Some(range) = self.by_name.get(topic.name()).cloned() else { continue };
             let inputs = &mut self.inputs[range.clone()];
-            let mut ends = growth::ends(self.context, id, topic, &Vec::from_iter(inputs.iter().map(start)))?;
+            let starts = Vec::from_iter(inputs.iter().map(start));
+            // For each growth, the end offsets that the partitions had at that time.
+            let mut growths = growth::ends(self.context, id, topic, &starts)?;
             // Keep the growths that some partition has not passed yet.
-            ends.retain(|ends| inputs.iter().zip(ends).any(|(input, end)| start(input) < *end));
-            if let Some(first) = ends.pop_front() {
-                for (input, end) in inputs.iter_mut().zip(first) {
+            growths.retain(|ends| inputs.iter().zip(ends).any(|(input, end)| start(input) < *end));
+            if let Some(next_growth) = growths.pop_front() {
+                for (input, end) in inputs.iter_mut().zip(next_growth) {
                     input.grows_at = end;
                 }
-                self.growths.push((range, ends));
+                self.growths.push((range, growths));
             }
         }
         Ok(())
@@ -298,19 +301,19 @@ impl<'a> Inputs<'a> {
             .growths
             .iter()
             .position(|(range, _)| self.inputs[range.clone()].iter().all(has_reached_growth));
-        // `later` has the end offsets at the further growths of this topic.
-        let Some((range, mut later)) = passed.map(|at| self.growths.swap_remove(at)) else {
+        // `later_growths` has the end offsets at the further growths of this topic.
+        let Some((range, mut later_growths)) = passed.map(|at| self.growths.swap_remove(at)) else {
             return Ok(false);
         };
-        let next = later.pop_front();
+        let next_growth = later_growths.pop_front();
         for (number, index) in range.clone().enumerate() {
-            self.inputs[index].grows_at = next.as_ref().map_or(Offset::MAX, |ends| ends[number]);
+            self.inputs[index].grows_at = next_growth.as_ref().map_or(Offset::MAX, |ends| ends[number]);
             if std::mem::take(&mut self.inputs[index].is_waiting) {
                 self.push_head(index)?;
             }
         }
-        if next.is_some() {
-            self.growths.push((range, later));
+        if next_growth.is_some() {
+            self.growths.push((range, later_growths));
         }
         Ok(true)
     }
@@ -351,7 +354,7 @@ impl<'a> Inputs<'a> {
         match self.last.and_then(|index| self.inputs[index].head(index)) {
             // The heap changes only if another input has the oldest record.
             Some(head) if !self.have_grown => match self.heads.peek_mut() {
-                Some(mut oldest) if oldest.0 < head => Ok(Some(std::mem::replace(&mut oldest.0, head))),
+                Some(mut heap_top) if heap_top.0 < head => Ok(Some(std::mem::replace(&mut heap_top.0, head))),
                 _ => Ok(Some(head)),
             },
             _ => self.read_and_take_oldest(),
@@ -387,7 +390,8 @@ impl<'a> Inputs<'a> {
             input.taken = 0;
             input.polled = Rc::default();
             input.origin = None;
-            if input.read_to.is_none_or(|read_to| read_to < input.until) {
+            let wants_more = input.read_to.is_none_or(|read_to| read_to < input.until);
+            if wants_more {
                 self.consumer.resume(input.topic.name(), input.number)?;
             }
             return Ok(false);
@@ -460,11 +464,11 @@ impl<'a> Inputs<'a> {
         if polled.is_empty() {
             return Ok(PollOutcome::Empty);
         }
-        // Copy the records into their inputs. `filled` collects the indexes of these.
+        // Copy the records into their inputs.
         let polled = Rc::new(polled);
-        let mut filled = Vec::new();
+        let mut filled_inputs = Vec::new();
         let mut headers = Vec::new();
-        let latest = self.context.config.latest_timestamp(self.context.clock.now_ms());
+        let latest_timestamp = self.context.config.latest_timestamp(self.context.clock.now_ms());
         for (topic, number, records) in polled.by_partition() {
             let index =
                 self.by_name.get(topic).and_then(|range| range.clone().nth(usize::try_from(number).ok()?));
@@ -481,7 +485,8 @@ impl<'a> Inputs<'a> {
                 let is_erasure_mark = record.key().is_none()
                     && record.value().is_none()
                     && input.topic.settings().is_event_store();
-                if !is_own && !is_erasure_mark && record.offset() < input.until {
+                let is_wanted = !is_own && !is_erasure_mark && record.offset() < input.until;
+                if is_wanted {
                     let message = Message::new(input.id, record.key(), record.value(), record.timestamp_ms());
                     input.messages.push(&Message {
                         partition: number,
@@ -493,10 +498,22 @@ impl<'a> Inputs<'a> {
                 }
             }
             input.polled = Rc::clone(&polled);
-            input.latest = latest;
-            filled.push(index);
+            input.latest = latest_timestamp;
+            filled_inputs.push(index);
         }
-        // An origin lets `next` check whether a buffered record has been removed from its log since this poll.
+        self.store_origins()?;
+        filled_inputs.sort_unstable();
+        filled_inputs.dedup();
+        for index in filled_inputs {
+            self.consumer.pause(self.inputs[index].topic.name(), self.inputs[index].number)?;
+            self.push_head(index)?;
+        }
+        Ok(PollOutcome::Records)
+    }
+
+    /// Gives each input the origin of its records from the last poll. With it, `next` checks whether a buffered record
+    /// has been removed from its log since then.
+    fn store_origins(&mut self) -> Result<()> {
         for (name, origin) in self.consumer.take_origins() {
             let range = self.by_name.get(&*name.topic).cloned();
             if let Some(index) = range.and_then(|mut range| range.nth(name.partition.unsigned_abs() as usize))
@@ -504,21 +521,17 @@ impl<'a> Inputs<'a> {
                 self.inputs[index].origin = Some(origin.in_partition(name.partition)?);
             }
         }
-        filled.sort_unstable();
-        filled.dedup();
-        for index in filled {
-            self.consumer.pause(self.inputs[index].topic.name(), self.inputs[index].number)?;
-            self.push_head(index)?;
-        }
-        Ok(PollOutcome::Records)
+        Ok(())
     }
 
     /// Moves the positions past offsets without a record, such as those of the markers of transactions.
     pub(super) fn update_positions(&mut self) -> Result<()> {
         // After a growth, `poll` has discarded records, so the position of the consumer can be too far ahead.
-        for input in
-            self.inputs.iter_mut().filter(|input| !self.have_grown && input.taken == input.offsets.len())
-        {
+        if self.have_grown {
+            return Ok(());
+        }
+        let has_no_buffered_record = |input: &&mut Input| input.taken == input.offsets.len();
+        for input in self.inputs.iter_mut().filter(has_no_buffered_record) {
             input.read_to = Some(self.consumer.position(input.topic.name(), input.number)?);
         }
         Ok(())
@@ -585,11 +598,11 @@ impl Origin {
     /// Finds the record in the result of the poll that returned it.
     pub(super) fn record(&self, plan: &Plan) -> Option<RecordRef<'_>> {
         let topic = plan.topology.topic_name(self.topic);
-        let own = self
+        let of_partition = self
             .polled
             .by_partition()
             .filter(|(name, number, _)| (*name, *number) == (&topic, self.partition));
-        own.flat_map(|(.., records)| records).find(|record| record.offset() == self.offset)
+        of_partition.flat_map(|(.., records)| records).find(|record| record.offset() == self.offset)
     }
 
     /// Describes the record in an error.

@@ -31,8 +31,9 @@ pub(super) struct Migration<'m> {
 }
 
 impl Migration<'_> {
-    /// Moves the rows of the key before `message` is processed. Returns `false`, and moves nothing, if the key has to
-    /// stay for one of the reasons in the module's documentation.
+    /// Moves the rows of the key before `message` is processed. Returns `false`, and moves nothing, if the move could
+    /// lose records: the new task may have closed a window of the record, or a row of the key is later than the record
+    /// and could make windows of the new task expire.
     #[cold]
     pub(super) fn run(mut self, former: &mut FormerTasks, message: &Message<'_>) -> StepResult<bool> {
         let plan = self.routes.plan;
@@ -72,16 +73,16 @@ impl Migration<'_> {
         let plan = self.routes.plan;
         let mut time = UNKNOWN;
         for &id in &plan.parts[self.part].states {
-            let spec = &plan.topology.states[id.0];
-            if spec.closing.is_none() {
+            let state_spec = &plan.topology.states[id.0];
+            if state_spec.closing.is_none() {
                 continue;
             }
-            if !spec.shares_time {
+            if !state_spec.shares_time {
                 time = time.max(self.task(number).clock(id).now);
             }
             // The records of a join expire by the newest one of their side and task, also in a left or outer join,
             // whose stream time is shared.
-            if !spec.layout.has_windows() {
+            if !state_spec.layout.has_windows() {
                 time = time.max(self.task(number).state(id).newest_row_time);
             }
         }
@@ -114,11 +115,11 @@ impl Migration<'_> {
         if spec.shares_time {
             // A task updates `emitted_to` only when it has results to emit, so the new task can be behind. It must not
             // emit the moved windows again.
-            let emitted = *self.task(self.from).clock(id);
+            let former_clock = *self.task(self.from).clock(id);
             let to = self.task(self.to);
             let clock = to.clock(id);
-            clock.closed_to = clock.closed_to.max(emitted.closed_to);
-            clock.emitted_to = clock.emitted_to.max(emitted.emitted_to);
+            clock.closed_to = clock.closed_to.max(former_clock.closed_to);
+            clock.emitted_to = clock.emitted_to.max(former_clock.emitted_to);
             // The cached times of the oldest unmatched record and of the next due result have to be found again.
             clock.oldest = None;
             to.closes_at.fill(i64::MIN);

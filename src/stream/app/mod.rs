@@ -113,7 +113,8 @@ impl Builder {
         let name = NameGuard::take(store, &topology.name)?;
         let stored = Progress::read(store, &topology.name)?;
         let plan = Plan::new(&topology, stored.description.as_ref(), &[], store)?;
-        let dead_letters = dead_letters(&plan, &name.0, &config)?;
+        let NameGuard(group) = &name;
+        let dead_letters = dead_letters(&plan, group, &config)?;
         let context = Arc::new(AppContext::new(&plan, config, store, dead_letters));
         let prepared = PreparedRun::new(&context, plan, stored)?;
         let mut threads = ThreadGroup::new(&context, "RunningApp::join");

@@ -21,11 +21,12 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
     for (index, part) in plan.parts.iter().enumerate() {
         // Stray keys are those that are not in the task of their hash. The flag is computed again from the rows below.
         let had_strays = std::mem::take(&mut states.has_strays[index]);
-        // Whether a row of a table may be in the wrong task, so that each has to be checked.
-        let checks_tables = had_strays || part.learns_partitions || !part.moved.is_empty();
+        // Whether a row may be in the wrong task, so that each has to be checked.
+        let may_be_misplaced = had_strays || part.learns_partitions || !part.moved.is_empty();
         let has_time_for_each_partition =
             part.inputs.iter().any(|id| plan.topics[id.0].has_own_tasks && plan.topics[id.0].is_timed);
-        let mut tasks = if part.learns_partitions { recent_keys(plan, part)? } else { KeyTasks::default() };
+        let mut key_tasks =
+            if part.learns_partitions { recent_keys(plan, part)? } else { KeyTasks::default() };
         // The first row of a key decides its task. States with windows come first, because their rows depend on the
         // stream time of their task and should stay there.
         let mut ids = part.states.clone();
@@ -33,8 +34,11 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
         for id in ids {
             let spec = &topology.states[id.0];
             let entries = &mut states.entries[id.0];
-            // Nothing is known about the time of a new partition, which may lag behind all others.
-            if spec.closing.is_none() || spec.shares_time || !has_time_for_each_partition {
+            // A new task starts at the time of the old ones, unless its windows follow the time of its own partition.
+            // Nothing is known about that time, and a new partition may lag behind all others.
+            let follows_partition_time =
+                spec.closing.is_some() && !spec.shares_time && has_time_for_each_partition;
+            if !follows_partition_time {
                 start_clocks(entries);
             }
             match part.placement_of(id) {
@@ -43,14 +47,14 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
                     move_state(entries, spec.layout, &mut |_, _| 0)?
                 }
                 // A row goes to the task of its hash. In a part that follows partitions, it goes to the task that its
-                // key has in `tasks`, which is its present one if the key is new there.
+                // key has in `key_tasks`, which is its present one if the key is new there.
                 Placement::Hash(count, _)
-                    if checks_tables && part.can_move() && !topology.is_of_processor(id) =>
+                    if may_be_misplaced && part.can_move() && !topology.is_of_processor(id) =>
                 {
                     move_state(entries, spec.layout, &mut |row, task| {
                         let key = spec.task_key(row, part.has_windows);
                         let hashed = partition_of(key, count) as i32;
-                        let task = if part.follows_partitions { tasks.get_or(key, task) } else { hashed };
+                        let task = if part.follows_partitions { key_tasks.get_or(key, task) } else { hashed };
                         states.has_strays[index] |= task != hashed;
                         task
                     })?;
@@ -63,7 +67,7 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
                 for entry in entries.iter_mut() {
                     entry.clock.now = now;
                 }
-            } else if checks_tables && spec.shares_time {
+            } else if may_be_misplaced && spec.shares_time {
                 level_clocks(entries);
             }
         }
@@ -74,9 +78,9 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
 /// Starts the clock of each new task at that of the slowest old task, so that it reopens no window that all old tasks
 /// had closed.
 fn start_clocks(entries: &mut [RestoredState]) {
-    // Only an old task has `meta`.
-    let known = entries.iter().filter(|entry| entry.meta.is_some() && entry.clock.now != UNKNOWN);
-    if let Some(slowest) = known.map(|entry| entry.clock).min_by_key(|clock| clock.now) {
+    // Only a task that existed at the last commit has stored metadata.
+    let old_tasks = entries.iter().filter(|entry| entry.meta.is_some() && entry.clock.now != UNKNOWN);
+    if let Some(slowest) = old_tasks.map(|entry| entry.clock).min_by_key(|clock| clock.now) {
         for entry in entries.iter_mut().filter(|entry| entry.meta.is_none()) {
             entry.clock = Clock { oldest: None, due: None, ..slowest };
         }
@@ -89,10 +93,11 @@ fn level_clocks(entries: &mut [RestoredState]) {
     let Some(now) = entries.iter().map(|entry| entry.clock.now).max() else { return };
     // Earlier versions of this crate stored a separate time for each task. Such clocks are left to catch up.
     if entries.iter().all(|entry| entry.clock.now == now) {
-        let latest =
-            |of: fn(&Clock) -> i64| entries.iter().map(|entry| of(&entry.clock)).fold(i64::MIN, i64::max);
-        let closed_to = latest(|clock| clock.closed_to);
-        let emitted_to = latest(|clock| clock.emitted_to);
+        let greatest = |field: fn(&Clock) -> i64| {
+            entries.iter().map(|entry| field(&entry.clock)).fold(i64::MIN, i64::max)
+        };
+        let closed_to = greatest(|clock| clock.closed_to);
+        let emitted_to = greatest(|clock| clock.emitted_to);
         for entry in entries.iter_mut() {
             entry.clock = Clock { closed_to, emitted_to, oldest: None, ..entry.clock };
         }
@@ -116,8 +121,8 @@ fn move_state(
         })?;
         for (to, key, row) in leaving {
             entries[from].state.lock().replace_row(layout, &key, None)?;
-            // `replace_row` returns whether the row existed.
-            if entries[to].state.lock().replace_row(layout, &key, Some(&row))? {
+            let was_present = entries[to].state.lock().replace_row(layout, &key, Some(&row))?;
+            if was_present {
                 return Err(Box::new(Fault::DuplicateRow(entries[to].id)));
             }
             // A task that has no stream time yet takes that of the task from which its first row comes.
@@ -129,13 +134,13 @@ fn move_state(
     Ok(())
 }
 
-/// Reads the latest records of the part's timed inputs, and assigns each of their keys to the task of its partition.
+/// Reads the latest records of those inputs of the part whose partitions have stream times of their own, and assigns
+/// each of their keys to the task of its partition.
 fn recent_keys(plan: &Plan, part: &SubTopology) -> Result<KeyTasks> {
     let mut tasks = KeyTasks::default();
     let mut buffer = Vec::new();
-    for planned in
-        part.inputs.iter().map(|id| &plan.topics[id.0]).filter(|topic| topic.has_own_tasks && topic.is_timed)
-    {
+    let inputs = part.inputs.iter().map(|id| &plan.topics[id.0]);
+    for planned in inputs.filter(|topic| topic.has_own_tasks && topic.is_timed) {
         let Some(topic) = &planned.stored else { continue };
         // The first entry of a key stays, so a key that is in several partitions gets the one with the highest number.
         for number in numbers(planned.partitions).rev() {

@@ -115,12 +115,18 @@ pub(super) fn record<'a>(
     let planned = &plan.topics[message.topic.0];
     let mut record =
         Record::to(planned.stored.as_ref()?).copied_headers(message.headers).timestamp_ms(message.time);
-    record = message.key.map_or(record, |key| record.key(key));
-    record = message.value.map_or(record, |value| record.value(value));
+    if let Some(key) = message.key {
+        record = record.key(key);
+    }
+    if let Some(value) = message.value {
+        record = record.value(value);
+    }
+    if !planned.is_passed_on {
+        return Some(record);
+    }
     // A record that the application has passed on in memory gets the header, so that it is not processed again when it
     // is read.
     Some(match message.key {
-        _ if !planned.is_passed_on => record,
         // The producer chooses the partition, because only it knows whether the topic has grown since the plan was
         // made.
         Some(_) => record.headers(passed_on),
@@ -134,19 +140,17 @@ pub(super) fn refusal(plan: &Plan, message: &Message<'_>) -> Option<Error> {
     let topic = plan.topics[message.topic.0].stored.as_ref()?;
     let config = topic.settings();
     let length = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
-    let headers =
+    let header_bytes =
         message.headers.iter_bytes().map(|(name, value)| name.len() + length(value) + RECORD_OVERHEAD);
     // The name of the application is the value of the header `PASSED_ON`.
-    let bytes = length(message.key) + length(message.value) + headers.sum::<usize>() + plan.name().len();
+    let bytes = length(message.key) + length(message.value) + header_bytes.sum::<usize>() + plan.name().len();
     // The exact check copies the record, so it is skipped for a record that clearly passes.
-    // A record clearly passes if it fits into a batch and into half a queue, has a key if the topic is compacted, and
-    // has a timestamp that the topic accepts.
-    if bytes + RECORD_OVERHEAD <= config.largest_batch()
-        && config.get_queue_max_bytes().is_none_or(|limit| (bytes as u64) < limit / 2)
-        && (message.key.is_some() || !config.cleanup.compact)
-        && message.time >= 0
-        && config.takes_timestamp(message.time, || topic.clock().now_ms())
-    {
+    let fits_batch = bytes + RECORD_OVERHEAD <= config.largest_batch();
+    let fits_half_queue = config.get_queue_max_bytes().is_none_or(|limit| (bytes as u64) < limit / 2);
+    let lacks_required_key = message.key.is_none() && config.cleanup.compact;
+    let has_valid_timestamp =
+        || message.time >= 0 && config.takes_timestamp(message.time, || topic.clock().now_ms());
+    if fits_batch && fits_half_queue && !lacks_required_key && has_valid_timestamp() {
         return None;
     }
     let passed_on = [header(PASSED_ON, plan.name())];

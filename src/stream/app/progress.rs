@@ -95,11 +95,17 @@ impl Placement {
             None if state["by_key"] == true => ("sender".to_owned(), partitions),
             None => return Some(Placement::Partition),
         };
-        let hashes =
-            [Spelling::Sender, Spelling::Codec, Spelling::State].map(|by| Placement::Hash(tasks, by));
-        let mut all = hashes.into_iter().chain([Placement::Partition, Placement::Shared]);
         // A hash needs at least one task, and no more than the state has partitions.
-        all.find(|known| known.encode().0 == name && (1..=partitions).contains(&tasks))
+        if !(1..=partitions).contains(&tasks) {
+            return None;
+        }
+        let hashes = [Spelling::Sender, Spelling::Codec, Spelling::State]
+            .map(|spelling| Placement::Hash(tasks, spelling));
+        let mut candidates = hashes.into_iter().chain([Placement::Partition, Placement::Shared]);
+        candidates.find(|candidate| {
+            let (candidate_name, _) = candidate.encode();
+            candidate_name == name
+        })
     }
 }
 
@@ -186,8 +192,12 @@ pub(super) fn committed(store: &Store, app: &str, topic: &Topic, number: i32) ->
         partition.wait_committed(end, None)?;
         Ok(partition.last_stable_offset()? >= end)
     };
+    if is_stable()? {
+        return Ok(partition);
+    }
     // A transaction whose marker could not be written would hide later commits. Maintenance writes that marker.
-    if is_stable()? || store.maintain().and_then(|_| is_stable())? {
+    store.maintain()?;
+    if is_stable()? {
         return Ok(partition);
     }
     let why = "a transaction there has not ended; Store::transactions lists it".to_owned();
@@ -225,13 +235,14 @@ impl Progress {
     fn read_from(partition: &Partition, app: &str) -> Result<Progress> {
         let mut progress =
             Progress { is_truncated: partition.try_log_start_offset()? > 0, ..Progress::default() };
-        let mut last: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
+        let mut last_values: BTreeMap<Vec<u8>, Option<Vec<u8>>> = BTreeMap::new();
         for records in partition.scan(partition.try_log_start_offset()?) {
             for record in &records? {
-                last.insert(record.key().unwrap_or_default().to_vec(), record.value().map(<[u8]>::to_vec));
+                last_values
+                    .insert(record.key().unwrap_or_default().to_vec(), record.value().map(<[u8]>::to_vec));
             }
         }
-        for (key, value) in last {
+        for (key, value) in last_values {
             // A tombstone.
             let Some(value) = value else { continue };
             let key = String::from_utf8_lossy(&key).into_owned();
@@ -334,6 +345,7 @@ impl StateDescription {
 pub(super) const RECORD_OVERHEAD: usize = 256;
 
 impl StateMetadata {
+    /// Returns the JSON object. Its field names are part of the stored format, so some differ from those in the code.
     pub(super) fn encode(&self) -> String {
         let StateMetadata {
             clock: Clock { now, closed_to, emitted_to, oldest, due },
@@ -352,6 +364,7 @@ impl StateMetadata {
         meta.to_string()
     }
 
+    /// Reads the JSON object of `encode`. Returns `None` if a required field is missing or invalid.
     fn decode(value: &Value) -> Option<StateMetadata> {
         let now = field(value, "now")?;
         let emitted_to = field(value, "closed")?;

@@ -30,46 +30,52 @@ pub(super) fn fill(
     resume: &Resume,
     states: &mut States<'_>,
 ) -> StepResult<bool> {
-    // A new state must be empty when its input is processed again, so it is computed only after that.
-    let is_kept = |id: StateId| resume.starts[id.0] == RowSource::Changelog;
-    states.compute_unstored(|state, _| is_kept(state))?;
+    // A computed state, such as the rankings of `top`, is derived from the rows of another state. If it is new, it
+    // must be empty when its input is processed again. So only the restored ones are computed before that.
+    let is_restored = |id: StateId| resume.starts[id.0] == RowSource::Changelog;
+    states.compute_unstored(|computed, _| is_restored(computed))?;
     // First the states that get the old input again, then those that only get the rows of stored tables.
     let is_filled = fill_all(RowSource::Rebuilt, context, plan, resume, states)?
         && fill_all(RowSource::Empty, context, plan, resume, states)?;
-    // The computed states that were left out above.
-    states.compute_unstored(|state, rows| is_filled && !(is_kept(state) && is_kept(rows)))?;
+    // Now compute the states that are new, or whose source is new.
+    states
+        .compute_unstored(|computed, source| is_filled && !(is_restored(computed) && is_restored(source)))?;
     Ok(is_filled)
 }
 
-/// Fills the states whose [`RowSource`] is `start`: replays the old input if they are rebuilt, and then feeds them the
-/// differences between the replayed and the stored tables. Returns `false` if the application is stopped meanwhile, or
-/// needs a new plan.
+/// Fills the states whose [`RowSource`] is `row_source`: replays the old input if they are rebuilt, and then feeds them
+/// the differences between the replayed and the stored tables. Returns `false` if the application is stopped meanwhile,
+/// or needs a new plan.
 fn fill_all(
-    start: RowSource,
+    row_source: RowSource,
     context: &AppContext,
     plan: &Plan,
     resume: &Resume,
     states: &mut States<'_>,
 ) -> StepResult<bool> {
     let topology = &plan.topology;
-    let all = (0..resume.starts.len()).map(StateId);
-    let is_new = |id: &StateId| resume.starts[id.0] == start;
-    // `before` are the steps upstream of the new states, and `topics` the inputs to replay.
-    let before = Vec::from_iter(all.clone().filter(is_new).flat_map(|id| steps_before(plan, id)));
-    let topics = if start == RowSource::Rebuilt { topology.sources_of(&before) } else { Vec::new() };
+    let all_states = (0..resume.starts.len()).map(StateId);
+    let is_new = |id: &StateId| resume.starts[id.0] == row_source;
+    let upstream_steps =
+        Vec::from_iter(all_states.clone().filter(is_new).flat_map(|id| steps_before(plan, id)));
+    let replayed_topics =
+        if row_source == RowSource::Rebuilt { topology.sources_of(&upstream_steps) } else { Vec::new() };
     // The stored tables before the new states. A state that holds results back is left out, because its rows are not
     // those that the later steps have got.
-    let mut tables = Vec::from_iter(all.filter(|id| {
+    let mut stored_tables = Vec::from_iter(all_states.filter(|id| {
         let state = &topology.states[id.0];
-        resume.starts[id.0] == RowSource::Changelog && state.close.is_none() && before.contains(&state.step)
+        resume.starts[id.0] == RowSource::Changelog
+            && state.close.is_none()
+            && upstream_steps.contains(&state.step)
     }));
-    tables.sort_by_key(|id| topology.states[id.0].step);
-    if topics.is_empty() && tables.is_empty() {
+    stored_tables.sort_by_key(|id| topology.states[id.0].step);
+    if replayed_topics.is_empty() && stored_tables.is_empty() {
         return Ok(true);
     }
 
     // Build tasks for one thread. They have the real new states, and temporary copies of all others.
-    let routes = Routes::new(plan, 1, context.config.skips());
+    let threads = 1;
+    let routes = Routes::new(plan, threads, context.config.skips());
     let mut router = states.router()?;
     let units = Unit::all(&routes, |part, partition| {
         let task = plan.new_task(part, |id| {
@@ -84,23 +90,23 @@ fn fill_all(
         });
         task.rebuilding()
     });
-    let (mut inputs, deleted) = Inputs::again(context, plan, resume, &topics)?;
+    let (mut inputs, deleted) = Inputs::again(context, plan, resume, &replayed_topics)?;
     context.count(|dropped| dropped.missed += deleted);
     // Without an outbox, the engine drops the results for topics.
     let mut engine = Engine::new(context, &routes, router, units, None);
     // Replay the input up to the committed offsets.
-    while !topics.is_empty() && !context.is_stopping() && engine.work(&mut inputs)? {}
+    while !replayed_topics.is_empty() && !context.is_stopping() && engine.work(&mut inputs)? {}
     engine.release()?;
 
     // Correct each copy to the stored rows, and send these changes to the later steps.
-    for entry in tables.iter().flat_map(|id| &states.entries[id.0]) {
+    for entry in stored_tables.iter().flat_map(|id| &states.entries[id.0]) {
         let state = &topology.states[entry.id.0];
-        let number = entry.changelog.number();
+        let partition = entry.changelog.number();
         let Some(pass_on) = &state.pass_on else { continue };
-        let copy = engine.task(entry.part, number);
-        let changes = copy.state(entry.id).changes_to(&entry.state.lock(), state.layout)?;
+        let replay_task = engine.task(entry.part, partition);
+        let changes = replay_task.state(entry.id).changes_to(&entry.state.lock(), state.layout)?;
         for change in changes.iter().take_while(|_| !context.is_stopping()) {
-            let task = engine.task(entry.part, number);
+            let task = engine.task(entry.part, partition);
             task.state(entry.id).restore(state.layout, &change.row, change.new.as_deref())?;
             task.detached(|task| pass_on(task, change))?;
             engine.process_pending()?;

@@ -61,10 +61,10 @@ pub fn reset(store: &Store, name: &str) -> Result<()> {
     // stay. An empty description keeps the next start from adopting those that it takes for its own.
     let roles = [TopicRole::Changelog, TopicRole::Repartition, TopicRole::ForeignKeyJoin];
     let may_be_own = |topic: &Topic| roles.iter().any(|role| role.fits_for(topic.name(), name));
-    let others: Vec<Topic> = store.topics().into_iter().filter(may_be_own).collect();
-    if others.is_empty() {
+    let remaining_topics: Vec<Topic> = store.topics().into_iter().filter(may_be_own).collect();
+    if remaining_topics.is_empty() {
         return Ok(());
     }
-    let encrypted = others.iter().any(|topic| topic.config().get_encrypted());
+    let encrypted = remaining_topics.iter().any(|topic| topic.config().get_encrypted());
     Description::default().write(store, &progress::open(store, name, encrypted)?)
 }

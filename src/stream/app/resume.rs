@@ -56,6 +56,16 @@ struct Comparison<'a> {
     stored: Progress,
 }
 
+/// The findings about the changelog of a stored state.
+struct ChangelogCheck {
+    /// The index of the new state that continues the stored one. `None` if there is none, or it cannot read the rows.
+    successor: Option<usize>,
+    /// Whether the changelog exists and has lost no records.
+    is_complete: bool,
+    /// Whether the stored metadata says that a commit has written rows.
+    were_rows_written: bool,
+}
+
 impl Resume {
     /// Checks that the application can continue, and prepares its internal topics: deletes the changelogs that cannot
     /// be used, stores a description of the states that are kept, and creates the missing changelogs.
@@ -67,7 +77,7 @@ impl Resume {
         let comparison = Comparison { plan, store, offsets, stored };
         // Stored repartition topics: `leftovers` still have records to process, and `drained` can be deleted.
         let (leftovers, drained) = comparison.leftovers()?;
-        // `states` describes the new topology, `before` the stored states, and `kept` those of them that continue.
+        // `states` describes the states of the new topology.
         let states = (0..plan.topology.states.len()).map(|id| describe(plan, StateId(id), &leftovers));
         let states: Vec<StateDescription> = states.collect();
         let is_encrypted = |state: &StateDescription| has_encrypted_source(plan, state);
@@ -79,13 +89,13 @@ impl Resume {
         for state in &states {
             comparison.check_owner(state)?;
         }
-        let before = match &comparison.stored.description {
+        let stored_states = match &comparison.stored.description {
             Some(description) => description.states.clone(),
             None => comparison.adopt(&states)?,
         };
         let mut kept = Vec::new();
-        for old in &before {
-            if comparison.keeps(old, &states, &before)? {
+        for old in &stored_states {
+            if comparison.keeps(old, &states, &stored_states)? {
                 kept.push(old.clone());
             }
         }
@@ -96,28 +106,25 @@ impl Resume {
         let not_kept = |states: &[StateDescription]| -> Vec<String> {
             states.iter().filter(|state| !is_kept(state)).map(|state| state.name.clone()).collect()
         };
-        let discarded = not_kept(&before);
+        let discarded = not_kept(&stored_states);
         let unfinished = not_kept(&states);
         // The changelogs that an earlier start had begun and not completed.
         let interrupted = comparison.stored.description.iter().flat_map(|stored| &stored.unfinished);
         for name in discarded.iter().chain(&unfinished).chain(interrupted) {
-            let Some(changelog) = find_topic(store, &changelog_name(app, name))? else { continue };
-            // An empty topic that fits a new state stays: the user may have created it for its settings.
-            let fits = |new: &StateDescription| new.name == *name && new.partitions == changelog.partitions();
-            if is_used(&changelog)? || !states.iter().any(fits) {
-                store.delete_topic(changelog.name())?;
-            }
+            delete_changelog(store, app, name, &states)?;
         }
         for topic in &drained {
             store.delete_topic(topic.name())?;
         }
 
         let Comparison { offsets, stored, .. } = comparison;
-        let names: Vec<String> = leftovers.iter().map(|(_, topic)| topic.name().to_owned()).collect();
-        // The interim description names only the complete changelogs. The first commit replaces it by `new`.
-        let interim = Description { states: kept, unfinished, leftovers: names.clone() };
-        let is_needed = !states.is_empty() || stored.description.is_some();
-        let progress = if is_needed { Some(progress::open(store, app, plan.is_encrypted())?) } else { None };
+        let leftover_names: Vec<String> =
+            leftovers.iter().map(|(_, topic)| topic.name().to_owned()).collect();
+        // The interim description names only the complete changelogs. The first commit replaces it by the final one.
+        let interim = Description { states: kept, unfinished, leftovers: leftover_names.clone() };
+        let needs_progress_topic = !states.is_empty() || stored.description.is_some();
+        let progress =
+            if needs_progress_topic { Some(progress::open(store, app, plan.is_encrypted())?) } else { None };
         if let Some(topic) = &progress
             && stored.description.as_ref() != Some(&interim)
         {
@@ -125,8 +132,9 @@ impl Resume {
         }
         let changelogs = states.iter().map(|state| open_changelog(store, app, state, is_encrypted(state)));
         let changelogs = changelogs.collect::<Result<_>>()?;
-        let new = Description { states, unfinished: Vec::new(), leftovers: names };
-        let description = if is_needed && new != interim { Some(new) } else { None };
+        let final_description = Description { states, unfinished: Vec::new(), leftovers: leftover_names };
+        let description =
+            if needs_progress_topic && final_description != interim { Some(final_description) } else { None };
         Ok(Resume {
             starts,
             changelogs,
@@ -137,6 +145,17 @@ impl Resume {
             leftovers,
         })
     }
+}
+
+/// Deletes the changelog of the state `name`, if it exists. An empty one that fits one of `new_states` stays: the user
+/// may have created it for its settings.
+fn delete_changelog(store: &Store, app: &str, name: &str, new_states: &[StateDescription]) -> Result<()> {
+    let Some(changelog) = find_topic(store, &changelog_name(app, name))? else { return Ok(()) };
+    let fits = |new: &StateDescription| new.name == name && new.partitions == changelog.partitions();
+    if is_used(&changelog)? || !new_states.iter().any(fits) {
+        store.delete_topic(changelog.name())?;
+    }
+    Ok(())
 }
 
 impl Comparison<'_> {
@@ -173,10 +192,11 @@ impl Comparison<'_> {
         if self.stored.has_state(&state.name) || self.changelog(state)?.is_none() {
             return Ok(());
         }
-        let both = format!("{}-{}", self.plan.name(), state.name);
-        for (at, _) in both.match_indices('-') {
-            let app = &both[..at];
-            let table = &both[at + 1..];
+        let joined_name = format!("{}-{}", self.plan.name(), state.name);
+        // Try each way to split the name into an application and a table.
+        for (at, _) in joined_name.match_indices('-') {
+            let app = &joined_name[..at];
+            let table = &joined_name[at + 1..];
             if Progress::read_of_other(self.store, app)?.has_state(table) {
                 let why = format!(
                     "the table {:?} would share its changelog with the table {table:?} of the application {app:?}; give it \
@@ -208,16 +228,20 @@ impl Comparison<'_> {
         for (id, _) in self.plan.topics.iter().enumerate().filter(|(_, topic)| topic.stored.is_none()) {
             let name = self.plan.topology.topic_name(TopicId(id));
             let Some(topic) = find_topic(self.store, &name)? else { continue };
-            let mut has_more = false;
+            let mut has_unread_records = false;
             for number in numbers(topic.partitions()) {
                 let partition = topic.partition(number)?;
                 let position = self.offset(&name, number).unwrap_or(0).max(partition.try_log_start_offset()?);
-                has_more |= position < partition.try_log_end_offset()?;
+                has_unread_records |= position < partition.try_log_end_offset()?;
             }
             // The records of a topic that the stored description does not list are not processed.
             let is_listed =
                 self.stored.description.as_ref().is_none_or(|stored| stored.leftovers.contains(&name));
-            if has_more && is_listed { unread.push((TopicId(id), topic)) } else { drained.push(topic) }
+            if has_unread_records && is_listed {
+                unread.push((TopicId(id), topic))
+            } else {
+                drained.push(topic)
+            }
         }
         Ok((unread, drained))
     }
@@ -228,7 +252,8 @@ impl Comparison<'_> {
         let mut adopted = Vec::new();
         for state in states {
             let Some(changelog) = self.changelog(state)? else { continue };
-            // Such an application has committed offsets only where it had read records.
+            // Such an application has committed offsets only where it had read records. So they count as lost only if
+            // the sources and the changelog have records, and no source has an offset.
             let mut has_input = false;
             for source in state.sources.keys() {
                 has_input |= is_used(&self.store.topic(source)?)?;
@@ -260,13 +285,13 @@ impl Comparison<'_> {
     }
 
     /// Decides whether the application continues with the stored state `old`. `states` are the states of the new
-    /// topology, and `before` all stored ones. Returns `false` if `old` can be discarded, because it has no rows or
-    /// they can be computed again, and an error if discarding it would lose rows.
+    /// topology, and `stored_states` all stored ones. Returns `false` if `old` can be discarded, because it has no rows
+    /// or they can be computed again, and an error if discarding it would lose rows.
     fn keeps(
         &self,
         old: &StateDescription,
         states: &[StateDescription],
-        before: &[StateDescription],
+        stored_states: &[StateDescription],
     ) -> Result<bool> {
         let name = &old.name;
         let changelog = self.changelog(old)?;
@@ -281,45 +306,19 @@ impl Comparison<'_> {
             return if has_rows { Err(self.offsets_lost(old)) } else { Ok(false) };
         }
 
-        // Find the state of the new topology that continues `old`, and check that the changelog is complete and
-        // readable.
-        let mut successor = states.iter().position(|new| continues(old, new));
-        // `has_rows` is about the changelog as it is now. `had_rows` is also true if only the metadata says that rows
-        // were written.
-        let mut had_rows = has_rows;
-        let mut is_complete = changelog.is_some();
-        for number in numbers(old.partitions) {
-            let meta = self.stored.metadata.get(&metadata_key(name, number));
-            let written = meta.and_then(|meta| meta.written);
-            had_rows |= written.is_some();
-            // A changelog that is missing, or has too few partitions, is incomplete if rows were written to it.
-            let Some(topic) = changelog.as_ref().filter(|topic| topic.partitions() >= old.partitions) else {
-                is_complete &= written.is_none();
-                continue;
-            };
-            let partition = topic.partition(number)?;
-            let state = successor.map(|id| &self.plan.topology.states[id]);
-            let Some(state) = state else { continue };
-            is_complete &= !self.is_truncated(state, &partition, meta)?;
-            // Keys that are now encoded to other bytes would never be found.
-            if has_json_keys(state) && !old.has_sorted_keys && has_respelled_key(state, &partition)? {
-                successor = None;
-            }
-            let Some(written) = written else { continue };
-            // The changelog has to reach beyond the offset at which its last commit began.
-            is_complete &= partition.try_log_end_offset()? > written;
-            if !has_same_types(old, state) && !can_read(state, partition, written) {
-                successor = None;
-            }
-        }
+        let successor = states.iter().position(|new| continues(old, new));
+        let ChangelogCheck { successor, is_complete, were_rows_written } =
+            self.check_changelog(old, changelog.as_ref(), successor)?;
+        let had_rows = has_rows || were_rows_written;
         // Whether the rows are in the wrong tasks and cannot be moved. That includes a state computed from misplaced
         // rows.
         let is_misplaced = |id: usize| {
-            let before = steps_before(self.plan, StateId(id));
-            let all = &self.plan.topology.states;
-            states[id].partitions < old.partitions
-                || states[id].partitions > old.partitions && !is_complete
-                || self.plan.misplaced.iter().any(|other| before.contains(&all[other.0].step))
+            let upstream_steps = steps_before(self.plan, StateId(id));
+            let is_upstream =
+                |other: &StateId| upstream_steps.contains(&self.plan.topology.states[other.0].step);
+            let has_fewer_tasks = states[id].partitions < old.partitions;
+            let has_more_tasks = states[id].partitions > old.partitions;
+            has_fewer_tasks || (has_more_tasks && !is_complete) || self.plan.misplaced.iter().any(is_upstream)
         };
         match successor {
             Some(id) if is_complete && !is_misplaced(id) => return Ok(true),
@@ -334,7 +333,7 @@ impl Comparison<'_> {
         let starts_empty = |new: &StateDescription| {
             new.derived == Derived::Never
                 && !new.meaning.starts_with(CUSTOM_STEP)
-                && !before.iter().any(|old| continues(old, new))
+                && !stored_states.iter().any(|old| continues(old, new))
                 && new.sources.keys().any(|topic| old.sources.contains_key(topic))
         };
         if self.can_be_derived(old)? && !states.iter().any(starts_empty) {
@@ -355,6 +354,44 @@ impl Comparison<'_> {
         }))
     }
 
+    /// Checks that the changelog of the stored state `old` is complete, and that its rows can be read by `successor`,
+    /// the index of the state that continues it in the new topology.
+    fn check_changelog(
+        &self,
+        old: &StateDescription,
+        changelog: Option<&Topic>,
+        mut successor: Option<usize>,
+    ) -> Result<ChangelogCheck> {
+        let mut were_rows_written = false;
+        let mut is_complete = changelog.is_some();
+        for number in numbers(old.partitions) {
+            let meta = self.stored.metadata.get(&metadata_key(&old.name, number));
+            // The offset at which the last commit with rows began.
+            let written = meta.and_then(|meta| meta.written);
+            were_rows_written |= written.is_some();
+            // A changelog that is missing, or has too few partitions, is incomplete if rows were written to it.
+            let Some(topic) = changelog.filter(|topic| topic.partitions() >= old.partitions) else {
+                is_complete &= written.is_none();
+                continue;
+            };
+            let partition = topic.partition(number)?;
+            let state = successor.map(|id| &self.plan.topology.states[id]);
+            let Some(state) = state else { continue };
+            is_complete &= !self.is_truncated(state, &partition, meta)?;
+            // Keys that are now encoded to other bytes would never be found.
+            if has_json_keys(state) && !old.has_sorted_keys && has_respelled_key(state, &partition)? {
+                successor = None;
+            }
+            let Some(written) = written else { continue };
+            // The changelog has to reach beyond the offset at which its last commit began.
+            is_complete &= partition.try_log_end_offset()? > written;
+            if !has_same_types(old, state) && !can_read(state, partition, written) {
+                successor = None;
+            }
+        }
+        Ok(ChangelogCheck { successor, is_complete, were_rows_written })
+    }
+
     /// Whether retention or `delete_records` has removed the beginning of a changelog, so that rows may be lost.
     fn is_truncated(
         &self,
@@ -363,10 +400,11 @@ impl Comparison<'_> {
         meta: Option<&StateMetadata>,
     ) -> Result<bool> {
         let start = changelog.try_log_start_offset()?;
-        if let Some(known) = meta.and_then(|meta| meta.start) {
-            return Ok(start > known);
+        if let Some(stored_start) = meta.and_then(|meta| meta.start) {
+            return Ok(start > stored_start);
         }
-        // Versions of this crate that stored no metadata relied on retention to remove expired rows.
+        // Without a stored start offset, any later start counts as a loss. The exception is a state with windows that
+        // has no metadata: versions of this crate that stored none relied on retention to remove its expired rows.
         let may_expire = meta.is_none() && !self.stored.is_truncated && state.layout.retention().is_some();
         Ok(start > 0 && changelog.topic().config().cleanup.delete && !may_expire)
     }
@@ -405,10 +443,12 @@ fn continues(old: &StateDescription, new: &StateDescription) -> bool {
         Placement::Partition => state.meaning.clone(),
         _ => state.meaning.replace(&format!(" {WINDOWS_TOGETHER}"), ""),
     };
-    (&old.name, meaning(old)) == (&new.name, meaning(new))
-        && (old.inputs.is_none() || old.inputs == new.inputs)
-        && old.encodings.iter().zip(&new.encodings).all(fits)
-        && old.sources.keys().all(|topic| new.sources.contains_key(topic))
+    let is_same_state = old.name == new.name && meaning(old) == meaning(new);
+    // Older descriptions have no `inputs`.
+    let has_same_inputs = old.inputs.is_none() || old.inputs == new.inputs;
+    let has_fitting_encodings = old.encodings.iter().zip(&new.encodings).all(fits);
+    let keeps_sources = old.sources.keys().all(|topic| new.sources.contains_key(topic));
+    is_same_state && has_same_inputs && has_fitting_encodings && keeps_sources
 }
 
 /// Whether the names of the encodings prove that no type has changed.
@@ -438,6 +478,7 @@ fn has_respelled_key(state: &StateSpec, changelog: &Partition) -> Result<bool> {
     for records in changelog.scan(changelog.try_log_start_offset()?) {
         for record in &records? {
             let key = record.key().unwrap_or_default();
+            // A tombstone deletes the row.
             if record.value().is_none() {
                 respelled.remove(key);
             } else if state.is_respelled(key) {
@@ -459,47 +500,28 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     let topology = &plan.topology;
     let steps = steps_before(plan, id);
     let state = &topology.states[id.0];
-    let name_of = |step: &StepId| topology.steps[step.0].name.as_str();
-    let kind = topology.steps[state.step.0].kind_name();
-    // `meaning` collects all that must stay the same for the stored rows to remain valid.
-    let mut meaning = vec![kind, &state.method];
-    // The topics that reach the state without a repartition.
-    let direct = topology.sources_of(&topology.upstream(state.step, |_| false));
-    if direct.iter().all(|topic| topology.topics[topic.0].internal) {
-        meaning.push("repartitioned");
-    }
-    // An internal topic whose records go to several tasks.
-    let is_spread =
-        |topic: &PlannedTopic| topic.stored.is_none() && topic.tasks.unwrap_or(topic.partitions) > 1;
-    if direct.iter().map(|id| &plan.topics[id.0]).any(|topic| topic.meets_windows && is_spread(topic)) {
-        meaning.push(WINDOWS_TOGETHER);
-    }
-    let window_sources = topology.window_sources.iter().filter(|(source, _)| steps.contains(source));
-    meaning.extend(window_sources.map(|(_, kind)| kind.as_str()));
-    if !state.is_named {
-        // The number in its name does not identify a state: another step can have it after a change.
-        meaning.extend(steps.iter().map(name_of));
-    }
-    meaning.retain(|word| !word.is_empty());
 
-    let read = topology.sources_of(&steps);
-    let sources = read.iter().map(|topic| &plan.topics[topic.0]);
+    let read_topics = topology.sources_of(&steps);
+    let sources = read_topics.iter().map(|topic| &plan.topics[topic.0]);
     let sources =
         sources.filter_map(|topic| Some((topic.stored.as_ref()?.name().to_owned(), topic.partitions)));
-    let left: BTreeSet<TopicId> = leftovers.iter().map(|(id, _)| *id).collect();
+    let leftover_ids: BTreeSet<TopicId> = leftovers.iter().map(|(id, _)| *id).collect();
     // Some records of these topics are results of other input, so a replay would count them twice.
-    let is_mixed = |id: &TopicId| {
-        left.contains(id) || plan.topics[id.0].is_passed_on && plan.topics[id.0].stored.is_some()
+    let has_own_results = |id: &TopicId| {
+        let topic = &plan.topics[id.0];
+        leftover_ids.contains(id) || (topic.is_passed_on && topic.stored.is_some())
     };
     // Processors are not called during a rebuild, so rows after one cannot be computed again.
-    let derived = match topology.steps[state.step.0].kind {
-        _ if steps.iter().any(|step| topology.steps[step.0].kind == StepKind::Custom) => Derived::Never,
-        _ if read.iter().any(is_mixed) => Derived::Never,
-        StepKind::TableOfTopic => Derived::FromLastRecords,
-        _ => Derived::FromAllRecords,
+    let follows_processor = steps.iter().any(|step| topology.steps[step.0].kind == StepKind::Custom);
+    let derived = if follows_processor || read_topics.iter().any(has_own_results) {
+        Derived::Never
+    } else if topology.steps[state.step.0].kind == StepKind::TableOfTopic {
+        Derived::FromLastRecords
+    } else {
+        Derived::FromAllRecords
     };
     let name = state.name.clone();
-    let meaning = meaning.join(" ");
+    let meaning = meaning_of(plan, state, &steps);
     let part = plan.part_of(id);
     let partitions = part.partitions;
     let placement = part.placement_of(id);
@@ -518,10 +540,37 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     }
 }
 
-/// Describes the steps before a state whose change makes its rows invalid. `own` is the step of the state, and `before`
-/// are all steps upstream of it. If a window changed, the rows of the old windows would stay beside the new ones. If a
-/// step after a table changed, a total would subtract values that it never added.
-fn inputs_of(topology: &Graph, own: StepId, before: &[StepId]) -> Vec<String> {
+/// Returns a text with all that must stay the same for the stored rows of a state to remain valid. `steps` are the
+/// steps upstream of it.
+fn meaning_of(plan: &Plan, state: &StateSpec, steps: &[StepId]) -> String {
+    let topology = &plan.topology;
+    let kind = topology.steps[state.step.0].kind_name();
+    let mut words = vec![kind, &state.method];
+    // The topics that reach the state without a repartition.
+    let direct = topology.sources_of(&topology.upstream(state.step, |_| false));
+    if direct.iter().all(|topic| topology.topics[topic.0].internal) {
+        words.push("repartitioned");
+    }
+    // An internal topic whose records go to several tasks.
+    let is_spread =
+        |topic: &PlannedTopic| topic.stored.is_none() && topic.tasks.unwrap_or(topic.partitions) > 1;
+    if direct.iter().map(|id| &plan.topics[id.0]).any(|topic| topic.meets_windows && is_spread(topic)) {
+        words.push(WINDOWS_TOGETHER);
+    }
+    let window_sources = topology.window_sources.iter().filter(|(source, _)| steps.contains(source));
+    words.extend(window_sources.map(|(_, kind)| kind.as_str()));
+    if !state.is_named {
+        // The number in its name does not identify a state: another step can have it after a change.
+        words.extend(steps.iter().map(|step| topology.steps[step.0].name.as_str()));
+    }
+    words.retain(|word| !word.is_empty());
+    words.join(" ")
+}
+
+/// Describes the steps before a state whose change makes its rows invalid. `own_step` is the step of the state, and
+/// `upstream_steps` are all steps upstream of it. If a window changed, the rows of the old windows would stay beside
+/// the new ones. If a step after a table changed, a total would subtract values that it never added.
+fn inputs_of(topology: &Graph, own_step: StepId, upstream_steps: &[StepId]) -> Vec<String> {
     let kind = |step: StepId| topology.steps[step.0].kind_name();
     let passes_changes = |step: StepId| match topology.steps[step.0].kind {
         StepKind::TableChange => true,
@@ -530,17 +579,20 @@ fn inputs_of(topology: &Graph, own: StepId, before: &[StepId]) -> Vec<String> {
     };
     let is_internal = |topic: TopicId| topology.topics[topic.0].internal;
     // The steps whose changes of tables reach the state without becoming a stream in between.
-    let tables = topology.upstream_through(own, is_internal, passes_changes);
+    let table_steps = topology.upstream_through(own_step, is_internal, passes_changes);
     // The description has the kinds of these steps, the methods of their states, and those of all windows upstream.
-    let steps =
-        tables.iter().filter(|step| **step != own && topology.steps[step.0].kind == StepKind::TableChange);
-    let states = topology.states.iter().filter(|state| state.step != own && !state.method.is_empty());
-    let states = states.filter(|state| {
-        tables.contains(&state.step) || state.layout.has_windows() && before.contains(&state.step)
+    let change_steps = table_steps
+        .iter()
+        .filter(|step| **step != own_step && topology.steps[step.0].kind == StepKind::TableChange);
+    let other_states =
+        topology.states.iter().filter(|state| state.step != own_step && !state.method.is_empty());
+    let input_states = other_states.filter(|state| {
+        let is_upstream_window = state.layout.has_windows() && upstream_steps.contains(&state.step);
+        table_steps.contains(&state.step) || is_upstream_window
     });
-    let steps = steps.map(|step| kind(*step));
-    let mut inputs =
-        Vec::from_iter(steps.chain(states.map(|state| state.method.as_str())).map(str::to_owned));
+    let kinds = change_steps.map(|step| kind(*step));
+    let methods = input_states.map(|state| state.method.as_str());
+    let mut inputs = Vec::from_iter(kinds.chain(methods).map(str::to_owned));
     sort(&mut inputs);
     inputs
 }

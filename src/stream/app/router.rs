@@ -134,31 +134,39 @@ impl<'a> Router<'a> {
         let key = topic.task_key(message.key, &mut self.key);
         let hashed = topic.task_of(key, message.partition);
         let processor_task = topic.processors_of(key, message.partition);
-        // The hash decides if the topic does not follow rows, or the record has no key.
-        let (true, Some(key), Some(part)) = (topic.follows_rows, key, topic.reader) else {
+        if !topic.follows_rows {
+            return Ok(Route::to(hashed, processor_task));
+        }
+        // A record without a key has no rows to follow.
+        let (Some(key), Some(part)) = (key, topic.reader) else {
             return Ok(Route::to(hashed, processor_task));
         };
         let keys = &mut self.parts[part];
-        // `wanted` is the task that the key gets if it has no rows yet. `known` below is the task that it has.
+        // The task that the key gets if it has no rows yet.
         let wanted = if topic.has_own_tasks { message.partition } else { hashed };
+        // From the first key that is not in the task of its hash (a stray), the task of each key is kept in a map.
         keys.has_strays |= wanted != hashed;
         let mut route = Route::to(hashed, processor_task);
         if keys.has_strays {
             if keys.tasks.tasks.len() >= keys.limit {
                 keys.rebuild(self.plan, part, units)?;
             }
-            let known = keys.tasks.entry(key, wanted);
-            // A key with only plain rows takes them along to the task of its first record for a window.
-            let moves = topic.is_timed && topic.has_own_tasks && !known.is_bound && known.task != wanted;
-            let rows_in = moves.then(|| std::mem::replace(&mut known.task, wanted));
-            known.is_bound |= topic.is_timed;
-            route = Route { rows_in, ..Route::to(known.task, processor_task) };
+            let current = keys.tasks.entry(key, wanted);
+            // A key is bound to its task by rows of windows or joins. One with only plain rows takes them along to the
+            // task of its first record for a window.
+            let mut rows_in = None;
+            if topic.is_timed && topic.has_own_tasks && !current.is_bound && current.task != wanted {
+                rows_in = Some(current.task);
+                current.task = wanted;
+            }
+            current.is_bound |= topic.is_timed;
+            route = Route { rows_in, ..Route::to(current.task, processor_task) };
             // A bound key migrates if a growth has sent it to the partition of its hash.
-            if known.task != wanted
+            if current.task != wanted
                 && self.former[part].as_ref().is_some_and(|former| former.has_grown(message.topic))
                 && topic.partition_of(message.key, wanted) == wanted
             {
-                let migrates_from = Some(std::mem::replace(&mut known.task, wanted));
+                let migrates_from = Some(std::mem::replace(&mut current.task, wanted));
                 route = Route { migrates_from, ..Route::to(wanted, processor_task) };
             }
         }
@@ -191,13 +199,13 @@ impl<'a> Router<'a> {
         let states = &self.parts[part].states;
         let has_windows = self.plan.parts[part].has_windows;
         // All tasks have added their states in the same order.
-        let states_of = |task: i32| states.iter().filter(move |state| state.1 == task);
+        let states_of = |task: i32| states.iter().filter(move |(_, owner, _)| *owner == task);
         let _moving = topology.moving.write();
-        for ((id, _, from), (.., to)) in states_of(from).zip(states_of(to)) {
+        for ((id, _, from_state), (.., to_state)) in states_of(from).zip(states_of(to)) {
             let spec = &topology.states[id.0];
             // Only in such a table is the whole key of a row the one that chooses its task.
             if spec.is_plain() && spec.task_key(key, has_windows) == key {
-                from.lock().move_row(key, &mut to.lock())?;
+                from_state.lock().move_row(key, &mut to_state.lock())?;
             }
         }
         Ok(())
@@ -209,11 +217,11 @@ impl PartKeys {
     #[cold]
     fn rebuild(&mut self, plan: &Plan, part: usize, units: &[Unit]) -> StepResult {
         let mut tasks = KeyTasks::default();
-        let mut rows = 0;
+        let mut row_count = 0;
         let mut buffer = Vec::new();
         for (id, task, state) in &self.states {
             state.lock().for_each_row(|row, _| {
-                rows += 1;
+                row_count += 1;
                 let spec = &plan.topology.states[id.0];
                 let key = spec.task_key(row, plan.parts[part].has_windows);
                 // A row binds its key unless `move_rows` can move it: it has to be in a plain table, under exactly this
@@ -230,7 +238,7 @@ impl PartKeys {
                 tasks.entry(key, message.partition).is_bound |= topic.is_timed;
             }
         }
-        self.limit = tasks.tasks.len() + rows + NEW_KEYS_MIN;
+        self.limit = tasks.tasks.len() + row_count + NEW_KEYS_MIN;
         self.tasks = tasks;
         Ok(())
     }

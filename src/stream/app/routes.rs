@@ -23,56 +23,31 @@ impl<'a> Routes<'a> {
     /// all tasks share one unit.
     pub(super) fn new(plan: &'a Plan, threads: usize, skips: bool) -> Self {
         let count = plan.parts.len();
-        // `reaches[from][to]` says whether records get from one part to another. Tasks that must share a unit are
-        // entered as a cycle.
-        let mut reaches = vec![vec![threads == 1; count]; count];
-        for (from, part) in plan.parts.iter().enumerate() {
-            for topic in
-                outputs(plan, part).map(|topic| &plan.topics[topic.0]).filter(|topic| topic.is_passed_on)
-            {
-                if let Some(to) = topic.reader {
-                    reaches[from][to] = true;
-                }
-            }
-            reaches[from][from] |= !part.shared_clocks.is_empty();
-        }
-        let together = if skips { rolled_back_together(plan) } else { Vec::new() };
-        for from in &together {
-            for to in &together {
-                reaches[*from][*to] = true;
-            }
-        }
-        // Compute the transitive closure.
-        for via in 0..count {
-            let onwards = reaches[via].clone();
-            for row in reaches.iter_mut().filter(|row| row[via]) {
-                for (known, more) in row.iter_mut().zip(&onwards) {
-                    *known |= more;
-                }
-            }
-        }
-        // Give each task its unit. `sizes` has the number of tasks of each unit so far.
+        let reaches = reachability(plan, threads, skips);
+        // Give each task its unit. `unit_sizes` has the number of tasks of each unit so far.
         let mut slots = Vec::<Vec<(usize, usize)>>::new();
         let mut stages = vec![Vec::new(); count];
-        let mut sizes: Vec<usize> = Vec::new();
+        let mut unit_sizes: Vec<usize> = Vec::new();
         for (index, part) in plan.parts.iter().enumerate() {
             // A part runs after all parts that reach it from outside of its cycle.
             let stage = (0..count).filter(|other| reaches[*other][index] && !reaches[index][*other]).count();
             // An earlier part in the same cycle, whose unit this part joins.
-            let cycle = (0..index).find(|other| reaches[*other][index] && reaches[index][*other]);
-            let mut shared = cycle.and_then(|other| slots[other].first()).map(|(unit, _)| *unit);
-            // `shared` is the unit for the next task. It stays `None` outside of a cycle, so each task gets a new one.
-            let mut slot = |_| {
-                let unit = shared.unwrap_or_else(|| {
-                    stages[stage].push(sizes.len());
-                    sizes.push(0);
-                    sizes.len() - 1
+            let earlier_in_cycle = (0..index).find(|other| reaches[*other][index] && reaches[index][*other]);
+            let mut cycle_unit =
+                earlier_in_cycle.and_then(|other| slots[other].first()).map(|(unit, _)| *unit);
+            // `cycle_unit` is the unit for the next task. It stays `None` outside of a cycle, so each task gets a new
+            // one.
+            let mut next_slot = |_| {
+                let unit = cycle_unit.unwrap_or_else(|| {
+                    stages[stage].push(unit_sizes.len());
+                    unit_sizes.push(0);
+                    unit_sizes.len() - 1
                 });
-                shared = reaches[index][index].then_some(unit);
-                sizes[unit] += 1;
-                (unit, sizes[unit] - 1)
+                cycle_unit = reaches[index][index].then_some(unit);
+                unit_sizes[unit] += 1;
+                (unit, unit_sizes[unit] - 1)
             };
-            slots.push(numbers(part.partitions).map(&mut slot).collect());
+            slots.push(numbers(part.partitions).map(&mut next_slot).collect());
         }
         stages.retain(|units| !units.is_empty());
         Routes { plan, slots, stages, skips }
@@ -102,6 +77,40 @@ impl<'a> Routes<'a> {
     }
 }
 
+/// Returns a matrix in which `[from][to]` says whether records get from one part of the topology to another, directly
+/// or through others. Parts whose tasks must share a unit are entered as a cycle.
+fn reachability(plan: &Plan, threads: usize, skips: bool) -> Vec<Vec<bool>> {
+    let count = plan.parts.len();
+    // With one thread, all tasks share a unit.
+    let mut reaches = vec![vec![threads == 1; count]; count];
+    for (from, part) in plan.parts.iter().enumerate() {
+        let written_topics = outputs(plan, part).map(|topic| &plan.topics[topic.0]);
+        for topic in written_topics.filter(|topic| topic.is_passed_on) {
+            if let Some(to) = topic.reader {
+                reaches[from][to] = true;
+            }
+        }
+        // Tasks that share their stream time share a unit.
+        reaches[from][from] |= !part.shared_clocks.is_empty();
+    }
+    let together = if skips { rolled_back_together(plan) } else { Vec::new() };
+    for from in &together {
+        for to in &together {
+            reaches[*from][*to] = true;
+        }
+    }
+    // Compute the transitive closure.
+    for via in 0..count {
+        let onwards = reaches[via].clone();
+        for row in reaches.iter_mut().filter(|row| row[via]) {
+            for (is_reached, is_reached_via) in row.iter_mut().zip(&onwards) {
+                *is_reached |= is_reached_via;
+            }
+        }
+    }
+    reaches
+}
+
 /// The topics to which a part writes.
 fn outputs(plan: &Plan, part: &SubTopology) -> impl Iterator<Item = TopicId> {
     part.steps.iter().filter_map(|step| match plan.topology.steps[step.0].kind {
@@ -113,12 +122,13 @@ fn outputs(plan: &Plan, part: &SubTopology) -> impl Iterator<Item = TopicId> {
 /// Returns the parts that must finish one input record before any of them begins the next, so that a failure in one of
 /// them can be rolled back in all.
 fn rolled_back_together(plan: &Plan) -> Vec<usize> {
-    // Partial counts belong to no input record.
-    let has_counts = |topic: TopicId| plan.topology.releases.iter().any(|release| release.to == topic);
-    let has_records = |topic: TopicId| plan.topics[topic.0].is_passed_on && !has_counts(topic);
-    let receives = |part: &SubTopology| part.inputs.iter().copied().any(has_records);
-    let sends = |part: &SubTopology| outputs(plan, part).any(has_records);
-    let is_stateful = |part: &SubTopology| !part.states.is_empty() || outputs(plan, part).any(has_counts);
+    // The partial counts of `count_by` belong to no input record, so a topic with them ties no parts together. But the
+    // part that adds them up has state.
+    let carries_counts = |topic: TopicId| plan.topology.releases.iter().any(|release| release.to == topic);
+    let carries_records = |topic: TopicId| plan.topics[topic.0].is_passed_on && !carries_counts(topic);
+    let receives = |part: &SubTopology| part.inputs.iter().copied().any(carries_records);
+    let sends = |part: &SubTopology| outputs(plan, part).any(carries_records);
+    let is_stateful = |part: &SubTopology| !part.states.is_empty() || outputs(plan, part).any(carries_counts);
     let has_to_roll_back = |part: &SubTopology| is_stateful(part) && (receives(part) || sends(part));
     // Parts run together only if one with state exchanges records with another. Then all that receive records take
     // part, even without state.

@@ -24,6 +24,7 @@ use super::unit::Unit;
 use crate::stream::fault::{Fault, StepResult};
 use crate::stream::graph::TimerClock;
 use crate::stream::ids::StateId;
+use crate::stream::task::Task;
 use crate::time::{self, WALL_CLOCK_SLEEP};
 use crate::workers::{Stoppable, commit_pause};
 use crate::{Consumer, Error, ErrorKind, Result};
@@ -76,21 +77,21 @@ struct CarriedOver {
 
 /// Runs the application until it is stopped or fails. A new run starts from the last commit after a topic has grown, an
 /// encryption key was deleted, a duplicate row was found, or a transient error occurred.
-pub(super) fn run(context: &AppContext, first: PreparedRun) {
+pub(super) fn run(context: &AppContext, first_run: PreparedRun) {
     let _ends = EndGuard(context);
-    let mut first = Some(first);
+    let mut first_run = Some(first_run);
     let mut carried = CarriedOver::default();
     while !context.is_stopping() {
-        let prepared = match first.take() {
+        let prepared = match first_run.take() {
             Some(prepared) => Ok(prepared),
             None => prepare_again(context, &carried.split),
         };
-        let ran = prepared.map_err(Box::from).and_then(|prepared| {
+        let outcome = prepared.map_err(Box::from).and_then(|prepared| {
             context.withdraw_tables();
             run_once(context, prepared, &mut carried)
         });
         // A run ends without an error if the application is stopped, or if a topic has grown and needs a new plan.
-        let Err(fault) = ran else { continue };
+        let Err(fault) = outcome else { continue };
         context.withdraw_tables();
         if matches!(*fault, Fault::KeyDeleted) {
             // The next run processes the records since the last commit again, so their counts are taken back.
@@ -136,7 +137,8 @@ fn is_transient(error: &Error) -> bool {
 /// needs a new plan.
 fn run_once(context: &AppContext, prepared: PreparedRun, carried: &mut CarriedOver) -> StepResult {
     let PreparedRun { plan, resume, consumer, outbox, keys } = prepared;
-    // A split state that keeps its changelog still has the duplicate rows. The others are built again.
+    // The states in `split` had the same row in two tasks. One that keeps its changelog still has these duplicates, so
+    // the user is warned. The others are built again.
     carried.split.retain(|id| resume.starts[id.0] == RowSource::Changelog);
     for id in &carried.split {
         let changelog = resume.changelogs[id.0].name();
@@ -152,31 +154,15 @@ context.name()
     if !rebuild::fill(context, &plan, &resume, &mut states)? {
         return Ok(());
     }
+    // Give the processors of the previous run back to their tasks.
     for (id, task, processor) in carried.processors.drain(..) {
         if let Some(entry) = states.entries[id.0].get(task) {
             entry.state.lock().processor = Some(processor);
         }
     }
-    // Build the tasks. A shared state exists once, as the entry of the first task.
     let routes = Routes::new(&plan, context.config.threads, context.config.skips());
     let now = context.clock.now_ms();
-    let units = Unit::all(&routes, |part, partition| {
-        let planned = &plan.parts[part];
-        let number = partition.unsigned_abs();
-        let entry = |id: StateId| {
-            &states.entries[id.0][if planned.shared.contains(&id) { 0 } else { number as usize }]
-        };
-        let mut task = plan.new_task(part, |id| Arc::clone(&entry(id).state));
-        for id in &planned.states {
-            *task.clock(*id) = entry(*id).clock;
-        }
-        plan.topology.start_timers(&mut task, now);
-        // The timer of a processor runs only in the tasks that have a state of their own for it.
-        for id in planned.states.iter().filter(|id| number >= planned.tasks_with(**id)) {
-            task.clock(*id).due = None;
-        }
-        task
-    });
+    let units = Unit::all(&routes, |part, partition| build_task(&plan, &states, part, partition, now));
     let tables = states.entries.iter().map(|all| all.iter().map(|entry| Arc::clone(&entry.state)).collect());
     context.publish_tables(tables.collect(), keys.clone());
     let inputs = Inputs::resume(context, &plan, &resume, consumer)?;
@@ -215,6 +201,25 @@ context.name()
     })
 }
 
+/// Builds the task of a part and a partition with its restored states and clocks, and starts its timers.
+fn build_task(plan: &Plan, states: &States<'_>, part: usize, partition: i32, now_ms: i64) -> Task {
+    let planned = &plan.parts[part];
+    let number = partition.unsigned_abs();
+    // A shared state exists once, as the entry of the first task.
+    let entry =
+        |id: StateId| &states.entries[id.0][if planned.shared.contains(&id) { 0 } else { number as usize }];
+    let mut task = plan.new_task(part, |id| Arc::clone(&entry(id).state));
+    for id in &planned.states {
+        *task.clock(*id) = entry(*id).clock;
+    }
+    plan.topology.start_timers(&mut task, now_ms);
+    // The timer of a processor runs only in the tasks that have a state of their own for it.
+    for id in planned.states.iter().filter(|id| number >= planned.tasks_with(**id)) {
+        task.clock(*id).due = None;
+    }
+    task
+}
+
 struct Run<'a> {
     context: &'a AppContext,
     engine: Engine<'a>,
@@ -241,24 +246,26 @@ impl Run<'_> {
         while !context.is_stopping() && !self.inputs.have_grown {
             self.check_keys()?;
             let now = context.clock.now_ms();
-            let is_due = has_timers && self.next_due().is_some_and(|due| due <= now);
-            self.has_worked |= is_due;
+            let is_timer_due = has_timers && self.next_due().is_some_and(|due| due <= now);
+            self.has_worked |= is_timer_due;
             // Timers that are not due yet are called too, so that they notice if the wall clock was set back.
-            if is_due || has_timers && now != self.started_ms {
+            let has_clock_moved = now != self.started_ms;
+            if is_timer_due || (has_timers && has_clock_moved) {
                 self.engine.fire(now)?;
             }
             let is_busy = self.engine.work(&mut self.inputs)?;
             self.has_worked |= is_busy;
             let time = context.clock.monotonic();
+            // Flush the partial counts of `count_by` when idle, and at intervals.
             if !is_busy || time.saturating_sub(released_at) >= RELEASE_INTERVAL {
                 self.engine.release()?;
                 released_at = time;
             }
-            let is_due = time >= self.commit_at() || self.engine.needs_commit();
+            let is_commit_due = time >= self.commit_at() || self.engine.needs_commit();
             // The results of a transaction need a commit to become visible. With encrypted input, uncommitted work is
             // dropped when a key is deleted, and cannot be repeated for the records of that key.
             let commits_when_idle = context.config.exactly_once || context.is_encrypted;
-            if is_due || !is_busy && commits_when_idle || self.states.changed() > CHANGES_MAX {
+            if is_commit_due || (!is_busy && commits_when_idle) || self.states.changed() > CHANGES_MAX {
                 self.commit()?;
             }
             if !is_busy && !self.inputs.have_grown {
@@ -285,16 +292,18 @@ impl Run<'_> {
         if !self.has_worked {
             self.context.report(&Ok(()));
         }
-        // The times until the next commit, if there is anything to commit, and until the next timer.
-        let commit = if self.has_worked || self.inputs.have_moved() {
+        let until_commit = if self.has_worked || self.inputs.have_moved() {
             Some(self.commit_at().saturating_sub(clock.monotonic()))
         } else {
             None
         };
-        let timer = self.next_due().map(|due| time::between(clock.now_ms(), due).min(WALL_CLOCK_SLEEP));
-        let timeout =
-            commit.into_iter().chain(timer).min().map_or(Duration::MAX, |left| watch.sleep_time(left));
-        if self.context.set_idle(self.inputs.positions(), self.next_due()) {
+        let until_timer = self.next_due().map(|due| time::between(clock.now_ms(), due).min(WALL_CLOCK_SLEEP));
+        let timeout = match until_commit.into_iter().chain(until_timer).min() {
+            Some(until_first) => watch.sleep_time(until_first),
+            None => Duration::MAX,
+        };
+        let may_sleep = self.context.set_idle(self.inputs.positions(), self.next_due());
+        if may_sleep {
             self.inputs.wait(timeout)?;
         }
         self.context.wake_up();
@@ -327,8 +336,8 @@ impl Run<'_> {
             self.check_keys()?;
         }
         let Some(outbox) = &mut self.engine.outbox else { return Ok(()) };
-        // `false` means that there was nothing to commit.
-        if self.inputs.commit(|consumer, offsets| outbox.commit(consumer, offsets))? {
+        let has_committed = self.inputs.commit(|consumer, offsets| outbox.commit(consumer, offsets))?;
+        if has_committed {
             self.committed_at = self.context.clock.monotonic();
         }
         self.carried.dropped = self.context.dropped();
@@ -336,6 +345,7 @@ impl Run<'_> {
         if std::mem::take(&mut self.has_worked) {
             self.carried.failures = 0;
         }
+        // Clear the application's entry in the store's list of failures.
         if self.carried.failures == 0 {
             self.context.report(&Ok(()));
         }

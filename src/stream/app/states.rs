@@ -17,10 +17,11 @@ use crate::cipher::SUBJECT;
 use crate::state::Usage;
 use crate::stream::clock::{Clock, UNKNOWN};
 use crate::stream::fault::{Fault, StepResult};
+use crate::stream::graph::StateSpec;
 use crate::stream::ids::StateId;
 use crate::stream::state::{Builtin, LocalState, SharedState, StateStore};
 use crate::workers::Stoppable;
-use crate::{HandlerError, Offset, Partition, Record, Result, Topic, header};
+use crate::{HandlerError, Offset, Partition, Record, Result, Store, Topic, Transaction, header};
 
 /// How long a start waits for threads that still read the tables of the run before it.
 const READERS_END: Duration = Duration::from_secs(60);
@@ -64,20 +65,20 @@ impl<'a> States<'a> {
     ) -> StepResult<Option<Self>> {
         let mut has_strays = vec![false; plan.parts.len()];
         // Each state takes its metadata out of this map. The first commit deletes what is left.
-        let mut unused = resume.metadata.clone();
+        let mut unused_metadata = resume.metadata.clone();
         // The number of state stores, one for each state and task.
-        let shares = plan.parts.iter().map(|part| part.states.len() * part.partitions as usize).sum();
+        let store_count = plan.parts.iter().map(|part| part.states.len() * part.partitions as usize).sum();
         let mut entries: Vec<Vec<RestoredState>> = plan.topology.states.iter().map(|_| Vec::new()).collect();
         for (part, planned) in plan.parts.iter().enumerate() {
-            for (id, number) in
-                planned.states.iter().flat_map(|id| numbers(planned.partitions).map(|n| (*id, n)))
-            {
+            let state_partitions =
+                planned.states.iter().flat_map(|id| numbers(planned.partitions).map(|number| (*id, number)));
+            for (id, number) in state_partitions {
                 let name = &plan.topology.states[id.0].name;
                 let changelog =
                     progress::committed(&context.store, plan.name(), &resume.changelogs[id.0], number)?;
-                let store = open_store(context, name, &changelog, shares)?;
+                let store = open_store(context, name, &changelog, store_count)?;
                 let is_kept = resume.starts[id.0] == RowSource::Changelog;
-                let meta = unused.remove(&metadata_key(name, number));
+                let meta = unused_metadata.remove(&metadata_key(name, number));
                 let mut restored = RestoredState {
                     id,
                     part,
@@ -88,7 +89,8 @@ impl<'a> States<'a> {
                     meta: if is_kept { meta } else { None },
                     has_uncommitted_rows: true,
                 };
-                if !restored.restore(context, plan)? {
+                let is_complete = restored.restore(context, plan)?;
+                if !is_complete {
                     return Ok(None);
                 }
                 has_strays[part] |= restored.meta.is_some_and(|meta| meta.has_strays);
@@ -96,7 +98,7 @@ impl<'a> States<'a> {
             }
         }
         let description = resume.description.iter().map(|new| (DESCRIPTION.to_owned(), Some(new.encode())));
-        let first_changes = description.chain(unused.into_keys().map(|key| (key, None))).collect();
+        let first_changes = description.chain(unused_metadata.into_keys().map(|key| (key, None))).collect();
         Ok(Some(States {
             context,
             plan,
@@ -127,8 +129,8 @@ impl<'a> States<'a> {
     pub(super) fn compute_unstored(&self, is_wanted: impl Fn(StateId, StateId) -> bool) -> StepResult {
         for entry in self.entries.iter().flatten() {
             let spec = &self.plan.topology.states[entry.id.0];
-            if let (Some(compute), Some(rows)) = (&spec.compute, spec.computed_from)
-                && is_wanted(entry.id, rows)
+            if let (Some(compute), Some(source)) = (&spec.compute, spec.computed_from)
+                && is_wanted(entry.id, source)
                 && entry.changelog.topic().config().get_encrypted()
             {
                 let state =
@@ -148,22 +150,12 @@ impl<'a> States<'a> {
     /// the engine. After an error, and if the commit fails, the states cannot be used any more.
     pub(super) fn write(&mut self, engine: &mut Engine<'_>) -> StepResult {
         let store = &self.context.store;
-        let mut changes = std::mem::take(&mut self.first_changes);
+        let mut progress_changes = std::mem::take(&mut self.first_changes);
         for entry in self.entries.iter_mut().flatten() {
-            let topic = entry.changelog.topic();
             let number = entry.changelog.number();
             let clock = *engine.task(entry.part, number).clock(entry.id);
             let mut state = entry.state.lock();
-            // `written` and `deleted` are the offsets at which the last commit with rows, and the last with a
-            // tombstone, began.
-            let (written, deleted) = match entry.meta {
-                Some(meta) => (meta.written, meta.deleted),
-                // A changelog that was stored without metadata can have rows and deletions anywhere.
-                None => {
-                    let end = entry.changelog.try_log_end_offset()?;
-                    if end > 0 { (Some(end - 1), Some(0)) } else { (None, None) }
-                }
-            };
+            let (written, deleted) = entry.last_commit_offsets()?;
             let mut meta = StateMetadata {
                 clock,
                 newest_row_time: state.newest_row_time,
@@ -179,40 +171,16 @@ impl<'a> States<'a> {
                 entry.has_uncommitted_rows = true;
                 meta.written = Some(entry.changelog.try_log_end_offset()?);
                 let transaction = outbox.transaction()?;
-                let mut largest = 0;
                 let spec = &self.plan.topology.states[entry.id.0];
-                let is_encrypted = topic.config().get_encrypted();
-                state.take_changes(|key, row| {
-                    // An encrypted row that is computed from several subjects is not stored: see `compute_unstored`.
-                    let row = if is_encrypted && spec.compute.is_some() { None } else { row };
-                    // A row is encrypted for the subject of its records. A header names that if it is not the key of
-                    // the row.
-                    let subject = if is_encrypted {
-                        spec.record_key(key).filter(|subject| *subject != key)
-                    } else {
-                        None
-                    };
-                    let header = subject.map(|subject| header(SUBJECT, subject));
-                    let bytes = key.len()
-                        + subject.map_or(0, <[u8]>::len)
-                        + row.map_or(0, <[u8]>::len)
-                        + RECORD_OVERHEAD;
-                    // Raise the batch limit of the changelog if this row needs it.
-                    if bytes > largest {
-                        largest = bytes;
-                        store.accept_batches_of(topic.name(), bytes)?;
-                    }
-                    let record = Record::to(topic).partition(number).key(key).headers(header.as_slice());
-                    if row.is_none() {
-                        meta.deleted = meta.written;
-                    }
-                    transaction.send(row.map_or(record, |row| record.value(row)))?;
-                    Ok(())
-                })?;
+                let has_tombstone =
+                    send_changed_rows(store, transaction, spec, &entry.changelog, &mut state)?;
+                if has_tombstone {
+                    meta.deleted = meta.written;
+                }
             }
-            // Metadata is written only if it has changed.
-            if entry.meta.replace(meta) != Some(meta) {
-                changes.push((
+            let previous_meta = entry.meta.replace(meta);
+            if previous_meta != Some(meta) {
+                progress_changes.push((
                     metadata_key(&self.plan.topology.states[entry.id.0].name, number),
                     Some(meta.encode()),
                 ));
@@ -220,7 +188,7 @@ impl<'a> States<'a> {
         }
         // Send the changes of the progress topic. A value of `None` is a tombstone.
         let (Some(topic), Some(outbox)) = (&self.progress, &mut engine.outbox) else { return Ok(()) };
-        for (key, value) in &changes {
+        for (key, value) in &progress_changes {
             if let Some(description) = value
                 && key == DESCRIPTION
             {
@@ -253,6 +221,41 @@ impl<'a> States<'a> {
     }
 }
 
+/// Sends the rows of `state` that have changed since the last commit to its changelog. Returns whether one of the
+/// records is a tombstone.
+fn send_changed_rows(
+    store: &Store,
+    transaction: &Transaction,
+    spec: &StateSpec,
+    changelog: &Partition,
+    state: &mut LocalState,
+) -> StepResult<bool> {
+    let topic = changelog.topic();
+    let number = changelog.number();
+    let is_encrypted = topic.config().get_encrypted();
+    let mut largest_bytes = 0;
+    let mut has_tombstone = false;
+    state.take_changes(|key, row| {
+        // An encrypted row that is computed from several subjects is not stored: see `compute_unstored`.
+        let row = if is_encrypted && spec.compute.is_some() { None } else { row };
+        // A row is encrypted for the subject of its records. A header names that if it is not the key of the row.
+        let subject =
+            if is_encrypted { spec.record_key(key).filter(|subject| *subject != key) } else { None };
+        let header = subject.map(|subject| header(SUBJECT, subject));
+        let bytes = key.len() + subject.map_or(0, <[u8]>::len) + row.map_or(0, <[u8]>::len) + RECORD_OVERHEAD;
+        // Raise the batch limit of the changelog if this row needs it.
+        if bytes > largest_bytes {
+            largest_bytes = bytes;
+            store.accept_batches_of(topic.name(), bytes)?;
+        }
+        let record = Record::to(topic).partition(number).key(key).headers(header.as_slice());
+        has_tombstone |= row.is_none();
+        transaction.send(row.map_or(record, |row| record.value(row)))?;
+        Ok(())
+    })?;
+    Ok(has_tombstone)
+}
+
 /// Opens the state store of one state in one task. `shares` is the number of such stores in the application.
 fn open_store(
     context: &AppContext,
@@ -276,6 +279,16 @@ fn open_store(
 }
 
 impl RestoredState {
+    /// Returns the offsets of the changelog at which the last commit with rows began, and the last with a tombstone.
+    fn last_commit_offsets(&self) -> Result<(Option<Offset>, Option<Offset>)> {
+        if let Some(meta) = self.meta {
+            return Ok((meta.written, meta.deleted));
+        }
+        // A changelog that was stored without metadata can have rows and deletions anywhere.
+        let end = self.changelog.try_log_end_offset()?;
+        Ok(if end > 0 { (Some(end - 1), Some(0)) } else { (None, None) })
+    }
+
     /// Replays the changelog into the state store, and sets the clock. It continues at the position of the store if
     /// that is safe, and otherwise clears the store first. Returns `false` if the application is stopped meanwhile.
     fn restore(&mut self, context: &AppContext, plan: &Plan) -> StepResult<bool> {
@@ -287,23 +300,26 @@ impl RestoredState {
         // A store at the offset `at` can continue if that is within the changelog, and either it has seen the last
         // tombstone, or it is a store of this crate and nothing after `at` was compacted.
         let can_continue = |at: Offset| -> StepResult<bool> {
+            if at > end {
+                return Ok(false);
+            }
+            let has_seen_tombstones = tombstones_from < at;
             let is_builtin = context.config.open_state.is_none();
-            Ok(at <= end && (tombstones_from < at || is_builtin && self.changelog.rewritten_to()? <= at))
+            Ok(has_seen_tombstones || (is_builtin && self.changelog.rewritten_to()? <= at))
         };
         let mut position = match state.position()? {
             Some(at) if can_continue(at)? => Some(at),
             _ => None,
         };
         loop {
-            let size = self.changelog.size_bytes();
+            let size_before = self.changelog.size_bytes();
             if position.is_none() {
                 // The position 0 marks the stored rows as invalid, in case the clearing is interrupted.
                 state.commit(0)?;
                 state.clear()?;
             }
-            for records in
-                self.changelog.scan(position.unwrap_or(0).max(self.changelog.try_log_start_offset()?))
-            {
+            let replay_start = position.unwrap_or(0).max(self.changelog.try_log_start_offset()?);
+            for records in self.changelog.scan(replay_start) {
                 if context.is_stopping() {
                     return Ok(false);
                 }
@@ -317,7 +333,7 @@ impl RestoredState {
             // run.
             let is_complete = match position.take() {
                 Some(at) => can_continue(at)?,
-                None => !has_deletions || self.changelog.size_bytes() == size,
+                None => !has_deletions || self.changelog.size_bytes() == size_before,
             };
             if is_complete {
                 break;

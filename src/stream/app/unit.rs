@@ -120,13 +120,14 @@ impl Unit {
     /// ends the application.
     pub(super) fn run(&mut self, routes: &Routes<'_>) {
         self.inbox.sort();
-        let mut next = 0;
+        let mut next_in_inbox = 0;
         let mut next_own = 0;
         while !self.failures.last().is_some_and(|failure| routes.is_fatal(&failure.fault)) {
-            let other = self.inbox.get(next);
+            let from_inbox = self.inbox.get(next_in_inbox);
             let own = self.own.get(next_own);
-            let is_own = own.is_some_and(|own| other.is_none_or(|other| own.order < other.order));
-            let Some(message) = (if is_own { own } else { other }) else { break };
+            let is_own_first =
+                own.is_some_and(|own| from_inbox.is_none_or(|from_inbox| own.order < from_inbox.order));
+            let Some(message) = (if is_own_first { own } else { from_inbox }) else { break };
             let input = Order::input(message.order);
             // The next input record begins, so the previous one is ended. The loop then chooses this message again.
             if input != self.input && !self.changed.is_empty() {
@@ -134,7 +135,11 @@ impl Unit {
                 continue;
             }
             self.input = input;
-            *(if is_own { &mut next_own } else { &mut next }) += 1;
+            if is_own_first {
+                next_own += 1;
+            } else {
+                next_in_inbox += 1;
+            }
             // The remaining messages of a failed input record are skipped.
             if !self.has_failed {
                 self.order.clear();
@@ -172,12 +177,12 @@ impl Unit {
     pub(super) fn act(&mut self, routes: &Routes<'_>, act: impl Fn(&mut Task) -> StepResult) {
         self.input = 0;
         for slot in 0..self.tasks.len() {
-            let UnitTask { task, number, .. } = &mut self.tasks[slot];
+            let UnitTask { task, number: task_number, .. } = &mut self.tasks[slot];
             let outcome = act(task).map_err(TaskFault::detached);
             self.order.clear();
             // The number of the task is part of the order, so the messages are sorted the same with any number of
             // threads.
-            self.order.extend(Order::of_input(0).into_iter().chain(number.to_be_bytes()));
+            self.order.extend(Order::of_input(0).into_iter().chain(task_number.to_be_bytes()));
             self.finish(routes, slot, outcome);
         }
         self.end_input_record();
@@ -218,18 +223,18 @@ impl Unit {
         // The task has processed a message, so its cached times of the next due results may be wrong.
         task.closes_at.fill(i64::MIN);
         let slots = &routes.slots[*part];
-        let clocks = &routes.plan.parts[*part].shared_clocks;
+        let shared_states = &routes.plan.parts[*part].shared_clocks;
         // All other tasks have the same time, so one of them is enough for the comparison.
-        let (_, first) = slots[0];
-        let (_, other) = if first == slot { slots[1] } else { slots[0] };
+        let (_, first_slot) = slots[0];
+        let (_, other_slot) = if first_slot == slot { slots[1] } else { slots[0] };
         // Results that one step emits can advance the time of a later step, in any task.
         let mut has_emitted = false;
-        for state in clocks {
-            let mut time = |slot: usize| self.tasks[slot].task.clock(*state).now;
-            if !has_emitted && time(slot) == time(other) {
+        for state in shared_states {
+            let mut stream_time = |slot: usize| self.tasks[slot].task.clock(*state).now;
+            if !has_emitted && stream_time(slot) == stream_time(other_slot) {
                 continue;
             }
-            let now = slots.iter().map(|(_, slot)| time(*slot)).fold(i64::MIN, i64::max);
+            let now = slots.iter().map(|(_, slot)| stream_time(*slot)).fold(i64::MIN, i64::max);
             for (_, slot) in slots {
                 let task = &mut self.tasks[*slot].task;
                 if task.clock(*state).now < now {
@@ -265,6 +270,7 @@ impl Unit {
         self.late += std::mem::take(&mut task.late);
         self.is_full |= std::mem::take(&mut task.is_full);
         if routes.skips {
+            // A failed record is rolled back, so the task is listed among those that it has changed.
             if !*is_changed {
                 *is_changed = true;
                 self.changed.push(slot);
@@ -284,18 +290,22 @@ impl Unit {
             }
             let topic = &routes.plan.topics[message.topic.0];
             message.order = &self.order;
-            // `message` gets the partition of the topic, and `passed` the task that reads it. For an internal topic
+            // `message` gets the partition of the topic, and `for_reader` the task that reads it. For an internal topic
             // these are the same. A topic of the store is partitioned by the key as it is written.
             if topic.is_passed_on {
                 let key = topic.task_key(message.key, &mut self.key);
-                message.partition =
-                    topic.partition_of(if topic.stored.is_some() { message.key } else { key }, *from);
-                let mut passed = message;
+                let partition_key = if topic.stored.is_some() { message.key } else { key };
+                message.partition = topic.partition_of(partition_key, *from);
+                let mut for_reader = message;
                 if topic.stored.is_some() {
-                    passed.partition = topic.task_of(key, message.partition);
+                    for_reader.partition = topic.task_of(key, message.partition);
                 }
-                let is_own = routes.reader(passed.topic, passed.partition).0 == self.index;
-                if is_own { self.own.push(&passed) } else { self.passed_on.push(&passed) }
+                let (reader_unit, _) = routes.reader(for_reader.topic, for_reader.partition);
+                if reader_unit == self.index {
+                    self.own.push(&for_reader)
+                } else {
+                    self.passed_on.push(&for_reader)
+                }
             }
             if topic.stored.is_some() {
                 self.results.push(&message);

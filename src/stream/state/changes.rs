@@ -106,7 +106,9 @@ impl Changes {
             return self.store.borrow().get(key, value);
         };
         self.last.set(index);
-        Ok(self.rows[index].value().map(|now| value.extend_from_slice(now)).is_some())
+        let Some(changed_value) = self.rows[index].value() else { return Ok(false) };
+        value.extend_from_slice(changed_value);
+        Ok(true)
     }
 
     /// Returns the index of a key in `rows`. If the key is missing, adds a row with capacity for `value_len` bytes.
@@ -139,8 +141,8 @@ impl Changes {
         self.last.set(index);
         let row = &mut self.rows[index];
         row.set(value);
-        // A row is listed as unwritten only once.
-        if !row.is_unwritten.replace(true) {
+        let was_unwritten = row.is_unwritten.replace(true);
+        if !was_unwritten {
             self.unwritten.get_mut().push(index);
         }
         Ok(())

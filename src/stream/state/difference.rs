@@ -45,33 +45,35 @@ impl LocalState {
         target: &LocalState,
         layout: Layout,
     ) -> StepResult<Vec<RowChange>> {
-        let mut own = BTreeMap::new();
+        let mut own_rows = BTreeMap::new();
         self.scan_from(&[], |row, bytes| {
-            own.insert(row.to_vec(), bytes.to_vec());
+            own_rows.insert(row.to_vec(), bytes.to_vec());
             Ok(true)
         })?;
         let mut changes = Vec::new();
         // Notes the change of one row, unless it has expired or differs only in its timestamp. It always returns
         // `true`, so that the scan goes on.
-        let mut add = |row: &[u8], new: Option<&[u8]>, old: Option<Vec<u8>>| -> StepResult<bool> {
-            let Some((key, expires)) = layout.key_of_table(row) else { return Ok(true) };
+        let mut add_change = |row: &[u8], new: Option<&[u8]>, old: Option<Vec<u8>>| -> StepResult<bool> {
+            let Some((key, expiry_time)) = layout.key_of_table(row) else { return Ok(true) };
             let read = |bytes| read_time(bytes).map_err(|error| target.fault(&error));
             let after = new.map(read).transpose()?;
             let before = old.as_deref().map(read).transpose()?;
             let has_expired =
-                layout.retention().is_some_and(|retention| expires <= target.expired(retention));
+                layout.retention().is_some_and(|retention| expiry_time <= target.expired(retention));
+            let has_new_value = after.map(|(_, value)| value) != before.map(|(_, value)| value);
+            // A deletion gets the timestamp of the deleted row.
             if let Some((time, _)) = after.or(before)
+                && has_new_value
                 && !has_expired
-                && after.map(|(_, value)| value) != before.map(|(_, value)| value)
             {
                 changes.push(RowChange { key, row: row.to_vec(), new: new.map(<[u8]>::to_vec), old, time });
             }
             Ok(true)
         };
-        // Each row of `target` is taken out of `own`, so the rows that are left there have to be deleted.
-        target.scan_from(&[], |row, bytes| add(row, Some(bytes), own.remove(row)))?;
-        for (row, bytes) in own {
-            add(&row, None, Some(bytes))?;
+        // Each row of `target` is taken out of `own_rows`, so the rows that are left there have to be deleted.
+        target.scan_from(&[], |row, bytes| add_change(row, Some(bytes), own_rows.remove(row)))?;
+        for (row, bytes) in own_rows {
+            add_change(&row, None, Some(bytes))?;
         }
         changes.sort_by_key(|change| change.time);
         Ok(changes)

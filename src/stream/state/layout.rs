@@ -32,7 +32,8 @@ const WINDOW_BYTES: usize = 2 * TIME_BYTES + 1;
 impl Layout {
     /// Returns the key in the state for a key of the table. `None` if that is not the key of a window.
     pub(in crate::stream) fn key_in_state(self, key: &[u8]) -> Option<Vec<u8>> {
-        let window = |key: &[u8]| {
+        // Splits the key of a window into the bytes of the record key, of the start and of the end.
+        let split_window = |key: &[u8]| {
             let (key, window) = key.split_at_checked(key.len().checked_sub(WINDOW_BYTES)?)?;
             let (start, end) = window[..2 * TIME_BYTES].split_at(TIME_BYTES);
             Some((key.to_owned(), start.to_owned(), end.to_owned()))
@@ -40,11 +41,11 @@ impl Layout {
         Some(match self {
             Layout::Plain => key.to_owned(),
             Layout::Windows { .. } => {
-                let (key, start, _) = window(key)?;
+                let (key, start, _) = split_window(key)?;
                 [start, key].concat()
             }
             Layout::Spans { of, .. } => {
-                let (key, start, end) = window(key)?;
+                let (key, start, end) = split_window(key)?;
                 match of {
                     SpansOf::Sessions => [vec![BY_KEY], key, end, start].concat(),
                     _ => [vec![BY_KEY], key, start, vec![0; TIME_BYTES]].concat(),
@@ -56,15 +57,17 @@ impl Layout {
     /// Returns the key of the table for a key in the state, and the time by which the row expires. `None` for the
     /// entries of the time index, and for the records of a join.
     pub(in crate::stream) fn key_of_table(self, key: &[u8]) -> Option<(Vec<u8>, i64)> {
-        let windowed = |key: &[u8], start: i64, end: i64, session: bool| {
-            [key, &start.to_be_bytes(), &end.to_be_bytes(), &[u8::from(session)]].concat()
+        let windowed = |key: &[u8], start: i64, end: i64, is_session: bool| {
+            [key, &start.to_be_bytes(), &end.to_be_bytes(), &[u8::from(is_session)]].concat()
         };
+        let time_window = |key: &[u8], start: i64, size: i64| windowed(key, start, start + size, false);
+        let session = |key: &[u8], start: i64, end: i64| windowed(key, start, end, true);
         Some(match self {
             Layout::Plain => (key.to_owned(), i64::MAX),
             Layout::Windows { size, .. } => {
                 let (start, key) = key.split_first_chunk()?;
                 let start = i64::from_be_bytes(*start);
-                (windowed(key, start, start + size, false), start)
+                (time_window(key, start, size), start)
             }
             Layout::Spans { of, .. } => {
                 let key = key.strip_prefix(&[BY_KEY])?;
@@ -74,8 +77,8 @@ impl Layout {
                 let second = second.first_chunk()?;
                 // For a session, `first` is its end and `second` its start.
                 let key = match of {
-                    SpansOf::Windows { size } => windowed(key, first, first + size, false),
-                    SpansOf::Sessions => windowed(key, i64::from_be_bytes(*second), first, true),
+                    SpansOf::Windows { size } => time_window(key, first, size),
+                    SpansOf::Sessions => session(key, i64::from_be_bytes(*second), first),
                     SpansOf::Records => return None,
                 };
                 (key, first)
@@ -92,10 +95,11 @@ impl Layout {
             Layout::Spans { of, .. } => {
                 let key = key.strip_prefix(&[BY_KEY])?;
                 let (key, times) = key.split_at_checked(key.len().checked_sub(TIMES)?)?;
-                let first = times.first_chunk()?;
+                let expiry_time = i64::from_be_bytes(*times.first_chunk()?);
                 let second = times.last_chunk()?;
-                let number = if of == SpansOf::Records { i64::from_be_bytes(*second) } else { 0 };
-                Some((i64::from_be_bytes(*first), number, Some([&[BY_TIME], times, key].concat())))
+                let sequence = if of == SpansOf::Records { i64::from_be_bytes(*second) } else { 0 };
+                let index_key = [&[BY_TIME], times, key].concat();
+                Some((expiry_time, sequence, Some(index_key)))
             }
         }
     }

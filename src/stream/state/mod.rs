@@ -240,7 +240,7 @@ impl LocalState {
         self.set_unlogged(key, value)?;
         match index_key {
             // An entry of the time index has an empty value, and is removed together with its row.
-            Some(row) => self.set_unlogged(&row, value.map(|_| &[][..])),
+            Some(index_key) => self.set_unlogged(&index_key, value.map(|_| &[][..])),
             None => Ok(()),
         }
     }
@@ -266,11 +266,11 @@ impl LocalState {
     ) -> StepResult<Vec<StoredRow>> {
         let mut rows = Vec::new();
         // A range is a prefix of stored keys. Windows have one for each start, and the scan jumps from one to the next.
-        let mut next = Some(layout.first_range(prefix));
-        while let Some(range) = next.take() {
+        let mut next_range = Some(layout.first_range(prefix));
+        while let Some(range) = next_range.take() {
             self.scan_from(&range, |key, value| {
                 if !key.starts_with(&range) {
-                    next = layout.next_range(&range, key);
+                    next_range = layout.next_range(&range, key);
                     return Ok(false);
                 }
                 if is_wanted(key) {
@@ -313,9 +313,9 @@ impl LocalState {
         let mut sequence = self.sequence;
         let mut latest = UNKNOWN;
         self.scan_from(&[], |key, value| {
-            // `first` is the time in the key by which the row expires, and `time` the timestamp in its value.
-            if let (Some((first, number, _)), Ok((time, _))) = (layout.times(key), read_time(value)) {
-                newest_row_time = newest_row_time.max(first);
+            // The key has the time by which the row expires, and the value begins with its timestamp.
+            if let (Some((expiry_time, number, _)), Ok((time, _))) = (layout.times(key), read_time(value)) {
+                newest_row_time = newest_row_time.max(expiry_time);
                 sequence = sequence.max(number);
                 latest = latest.max(time);
             }
@@ -404,15 +404,16 @@ impl LocalState {
 
     /// Calls `visit` with the keys and values from the key `from` on, until it returns `false` or an error.
     fn scan_from(&self, from: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> StepResult<bool>) -> StepResult {
-        let mut failed = Ok(());
+        // The scan of the store cannot return the error of `visit`, so it is saved here, and `false` stops the scan.
+        let mut visit_result = Ok(());
         let scanned = self.rows.scan(from, &mut |key, value| {
             visit(key, value).unwrap_or_else(|fault| {
-                failed = Err(fault);
+                visit_result = Err(fault);
                 false
             })
         });
         scanned.map_err(|error| self.fault(&error))?;
-        failed
+        visit_result
     }
 
     fn decode<V: Stored>(&self, value: &[u8]) -> StepResult<(V, i64)> {

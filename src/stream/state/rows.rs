@@ -53,27 +53,27 @@ impl<K: Stored, V: Stored> Rows<K, V> {
         state.put(value.as_ref(), time)
     }
 
-    /// Removes all rows whose encoded keys differ from that of `key` at most in the last `length` bytes.
+    /// Removes all rows whose encoded keys differ from that of `key` at most in the last `suffix_len` bytes.
     pub(in crate::stream) fn remove_ignoring_suffix(
         &self,
         task: &impl StateLookup,
         key: &K,
-        length: usize,
+        suffix_len: usize,
     ) -> StepResult {
         let state = &mut *task.state(self.state);
         state.store_key(|out| key.store(out))?;
         let key_len = state.key.len();
-        state.key.truncate(key_len - length);
-        let mut similar = Vec::new();
+        state.key.truncate(key_len - suffix_len);
+        let mut matching_keys = Vec::new();
         state.scan(|row, _| {
-            let same_start = row.starts_with(&state.key);
+            let has_prefix = row.starts_with(&state.key);
             // A row of another length has a longer key that only begins with the same bytes.
-            if same_start && row.len() == key_len {
-                similar.push(row.to_owned());
+            if has_prefix && row.len() == key_len {
+                matching_keys.push(row.to_owned());
             }
-            Ok(same_start)
+            Ok(has_prefix)
         })?;
-        for row in similar {
+        for row in matching_keys {
             state.set_key(|out| out.extend(row));
             state.put::<V>(None, 0)?;
         }
@@ -88,11 +88,11 @@ impl<K: Stored, V: Stored> Rows<K, V> {
     ) -> StepResult {
         state.set_key(|out| out.extend(prefix));
         state.scan(|key, value| {
-            let wanted = key.starts_with(prefix);
-            if wanted {
+            let has_prefix = key.starts_with(prefix);
+            if has_prefix {
                 visit(state.key_of(key)?, state.decode(value)?.0);
             }
-            Ok(wanted)
+            Ok(has_prefix)
         })
     }
 

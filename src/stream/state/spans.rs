@@ -48,7 +48,8 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         span: Span,
     ) -> StepResult<Option<(V, i64)>> {
         let state = &mut *task.state(self.state);
-        if span.0 <= state.expired(self.retention) {
+        let Span(expiry_time, _) = span;
+        if expiry_time <= state.expired(self.retention) {
             return Ok(None);
         }
         state.store_key(|out| by_key(out, key, span))?;
@@ -69,11 +70,12 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         // The entry of the time index has an empty value, and is not in the changelog. The key buffer is taken out for
         // the call and put back.
         state.store_key(|out| by_time(out, key, span))?;
-        let row = std::mem::take(&mut state.key);
-        state.set_unlogged(&row, value.map(|_| &[][..]))?;
-        state.key = row;
-        if span.0 > state.newest_row_time {
-            state.newest_row_time = span.0;
+        let index_key = std::mem::take(&mut state.key);
+        state.set_unlogged(&index_key, value.map(|_| &[][..]))?;
+        state.key = index_key;
+        let Span(expiry_time, _) = span;
+        if expiry_time > state.newest_row_time {
+            state.newest_row_time = expiry_time;
             self.expire(state)?;
         }
         Ok(())
@@ -119,14 +121,15 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         first: i64,
     ) -> StepResult<Option<i64>> {
         let state = &mut *task.state(self.state);
-        let mut found = None;
+        let mut first_time = None;
         seek_time(state, first.max(0));
         state.scan(|row, _| {
-            // `[1..]` skips the tag `BY_TIME`, and `.0` is the first time.
-            found = Some(span(&row[1..]).0);
+            // The first entry of the time index decides, so `false` stops the scan. `[1..]` skips the tag `BY_TIME`.
+            let Span(time, _) = span(&row[1..]);
+            first_time = Some(time);
             Ok(false)
         })?;
-        Ok(found)
+        Ok(first_time)
     }
 
     /// Adds a row after all others with the same key and time, and returns its number.
@@ -164,17 +167,17 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         }
         // Encode the last possible key of the range, and then the first, at which the scan begins.
         state.store_key(|out| by_key(out, key, Span(last, i64::MAX)))?;
-        let end = state.key.clone();
-        let length = state.key.len();
+        let last_key = state.key.clone();
+        let key_len = state.key.len();
         state.store_key(|out| by_key(out, key, Span(first, 0)))?;
         state.scan(|row, value| {
-            if row > &end[..] {
+            if row > &last_key[..] {
                 return Ok(false);
             }
             // Rows of other keys can be sorted into this range, if one key is a prefix of the other.
-            if row.len() == length && row[..length - TIMES] == end[..length - TIMES] {
+            if row.len() == key_len && row[..key_len - TIMES] == last_key[..key_len - TIMES] {
                 let (value, time) = state.decode(value)?;
-                rows.push((span(&row[length - TIMES..]), value, time));
+                rows.push((span(&row[key_len - TIMES..]), value, time));
             }
             Ok(true)
         })?;
@@ -191,15 +194,15 @@ impl<K: Stored, V: Stored> Spans<K, V> {
     ) -> StepResult<Vec<(Span, K, V, i64)>> {
         let state = &mut *task.state(self.state);
         // An interval of 1 means that `in_segments` is not used, so expired rows are left out.
-        let visible = if self.removal_interval == 1 { state.expired(self.retention) + 1 } else { 0 };
-        let found = index_keys(state, first.max(visible).max(0), last)?;
-        let mut rows = Vec::with_capacity(found.len());
-        for row in found {
+        let min_visible_time = if self.removal_interval == 1 { state.expired(self.retention) + 1 } else { 0 };
+        let entries = index_keys(state, first.max(min_visible_time).max(0), last)?;
+        let mut rows = Vec::with_capacity(entries.len());
+        for entry in entries {
             // An entry of the index is the tag `BY_TIME`, the two times, and the key.
-            let span = span(&row[1..]);
-            let key: K = state.key_of(&row[1 + TIMES..])?;
+            let span = span(&entry[1..]);
+            let key: K = state.key_of(&entry[1 + TIMES..])?;
             // The row is looked up by the stored bytes, because the decoded key may now be encoded to other ones.
-            let (times, stored_key) = row[1..].split_at(TIMES);
+            let (times, stored_key) = entry[1..].split_at(TIMES);
             state.set_key(|out| out.extend([&[BY_KEY], stored_key, times].into_iter().flatten()));
             if let Some((value, time)) = state.get()? {
                 rows.push((span, key, value, time));
@@ -231,8 +234,9 @@ fn index_keys(state: &mut LocalState, first: i64, last: i64) -> StepResult<Vec<V
     let mut rows = Vec::new();
     seek_time(state, first);
     state.scan(|row, _| {
-        // `[1..]` skips the tag `BY_TIME`, and `.0` is the first time.
-        let wanted = span(&row[1..]).0 <= last;
+        // `[1..]` skips the tag `BY_TIME`.
+        let Span(time, _) = span(&row[1..]);
+        let wanted = time <= last;
         if wanted {
             rows.push(row.to_owned());
         }

@@ -53,12 +53,12 @@ pub(super) fn set(
     is_logged: bool,
 ) -> Result<(), HandlerError> {
     if let Some(undo) = undo {
-        let start = undo.bytes.len();
-        let end = undo.bytes.len() + key.len();
+        let key_start = undo.bytes.len();
+        let key_end = undo.bytes.len() + key.len();
         undo.bytes.extend_from_slice(key);
         let existed = rows.get(key, &mut undo.bytes)?;
-        let value = existed.then_some(end..undo.bytes.len());
-        undo.rows.push(OldRow { key: start..end, value, is_logged });
+        let value = existed.then_some(key_end..undo.bytes.len());
+        undo.rows.push(OldRow { key: key_start..key_end, value, is_logged });
     }
     if is_logged { rows.set(key, value) } else { rows.set_unlogged(key, value) }
 }

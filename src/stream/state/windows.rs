@@ -101,15 +101,16 @@ fn split(key: &[u8]) -> (i64, &[u8]) {
 
 /// Removes the expired rows.
 fn expire(state: &mut LocalState, retention: i64) -> StepResult {
-    let last = state.expired(retention);
-    if last < 0 {
+    let last_expired_start = state.expired(retention);
+    if last_expired_start < 0 {
         return Ok(());
     }
     let mut expired = Vec::new();
     // With an empty key, the scan begins at the oldest window.
     state.key.clear();
     state.scan(|key, _| {
-        let is_expired = split(key).0 <= last;
+        let (start, _) = split(key);
+        let is_expired = start <= last_expired_start;
         if is_expired {
             expired.push(key.to_owned());
         }

@@ -102,12 +102,15 @@ impl PlannedTopic {
     #[inline]
     pub(super) fn task_key<'k>(&self, key: Option<&'k [u8]>, buffer: &'k mut Vec<u8>) -> Option<&'k [u8]> {
         let mut key = key?;
+        let has_several_tasks = self.tasks.is_some_and(|tasks| tasks > 1);
         if let Some((respell, encode)) = &self.respell
-            && self.tasks > Some(1)
+            && has_several_tasks
         {
             buffer.clear();
             // A key that cannot be decoded makes its record fail in whichever task gets it.
-            if catch_unwind(AssertUnwindSafe(|| respell(key, *encode, buffer))).unwrap_or(false) {
+            let is_normalized =
+                catch_unwind(AssertUnwindSafe(|| respell(key, *encode, buffer))).unwrap_or(false);
+            if is_normalized {
                 key = buffer;
             }
         }
@@ -172,6 +175,7 @@ impl Plan {
         store: &Store,
     ) -> Result<Plan> {
         let mut names = SortedSet::new();
+        // `insert` returns `false` for a name that the set already has.
         if let Some(state) = topology.states.iter().find(|state| !names.insert(&state.name)) {
             let why = format!("two tables have the name {:?}", state.name);
             return Err(ErrorKind::InvalidTopology { app: topology.name.clone(), why }.into());
@@ -245,16 +249,20 @@ impl Plan {
         // Collect the pairs of topics of which the first feeds a table, and the second a stream that looks rows up in
         // it. Two topics that both feed both sides have no order.
         let mut pairs = Vec::new();
-        for (tables, streams) in
-            topology.lookups.iter().map(|(table, stream)| (sources(*table), sources(*stream)))
-        {
-            let all = tables.iter().flat_map(|table| streams.iter().map(move |stream| (*table, *stream)));
-            pairs.extend(all.filter(|(table, stream)| !(streams.contains(table) && tables.contains(stream))));
+        for (table_step, stream_step) in &topology.lookups {
+            let tables = sources(*table_step);
+            let streams = sources(*stream_step);
+            let candidates = tables.iter().flat_map(|table| streams.iter().map(|stream| (*table, *stream)));
+            let both_feed_both =
+                |(table, stream): &(TopicId, TopicId)| streams.contains(table) && tables.contains(stream);
+            pairs.extend(candidates.filter(|pair| !both_feed_both(pair)));
         }
         // The results of one join can be the table of the next one, so the ranks are propagated once for each topic.
         let mut ranks = vec![0; self.topics.len()];
-        for (table, stream) in (0..self.topics.len()).flat_map(|_| &pairs) {
-            ranks[stream.0] = ranks[stream.0].max(ranks[table.0] + 1);
+        for _ in 0..self.topics.len() {
+            for (table, stream) in &pairs {
+                ranks[stream.0] = ranks[stream.0].max(ranks[table.0] + 1);
+            }
         }
         ranks
     }

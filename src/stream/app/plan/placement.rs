@@ -48,7 +48,9 @@ pub(super) fn stored_states(
         let described = description.and_then(|stored| stored.states.iter().find(|state| state.name == *name));
         let changelog = find_topic(store, &changelog_name(&topology.name, name))?;
         let has_rows = changelog.as_ref().map(is_used).transpose()? == Some(true);
-        if described.is_some() || description.is_none() && has_rows {
+        let is_stored = described.is_some() || (description.is_none() && has_rows);
+        if is_stored {
+            // Only tasks with rows or with a processor have to be kept.
             let tasks = match &changelog {
                 Some(changelog) if has_rows || topology.is_of_processor(id) => Some(changelog.partitions()),
                 _ => None,
@@ -86,44 +88,61 @@ pub(super) fn place(
             && (topology.states[id.0].has_new_keys || was_shared(*id))
             && !split.contains(id)
     };
-    // `own` are the states that each task has for itself, and `keyed` the steps that need all records of a key.
-    let own: Vec<StateId>;
-    (part.shared, own) = part.states.iter().copied().partition(is_shared);
+    let (shared, own): (Vec<StateId>, Vec<StateId>) = part.states.iter().copied().partition(is_shared);
+    part.shared = shared;
     part.processors = own.iter().copied().filter(|id| topology.is_of_processor(*id)).collect();
     let joins = topology.joins.iter().copied().filter(|step| part.steps.contains(step));
+    // The steps that need all records of a key: joins, and those with a state that each task has for itself (`own`).
     let keyed = Vec::from_iter(own.iter().map(|id| topology.states[id.0].step).chain(joins));
     let own_stored = || stored.iter().filter(|old| own.contains(&old.id));
 
     let max_partitions = part.inputs.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(0);
     let stored_tasks = stored.iter().filter_map(|old| old.tasks).max();
     // States that were stored by partition stay so while the number of partitions is the same and no key is split.
+    let fits_partitions =
+        |old: &StoredState| old.placement == Placement::Partition && old.tasks == Some(max_partitions);
     let stays_by_partition = stored_tasks == Some(max_partitions)
         && own_stored().any(|old| old.placement == Placement::Partition)
-        && own_stored().all(|old| {
-            !old.has_rows || (old.placement, old.tasks) == (Placement::Partition, Some(max_partitions))
-        })
+        && own_stored().all(|old| !old.has_rows || fits_partitions(old))
         && !keyed.iter().any(|step| splits_keys(topology, topics, *step));
     part.partitions = max_partitions;
     if !part.states.is_empty() && !stays_by_partition {
         place_by_key(topology, part, topics, (&own, &keyed), stored_tasks, stored);
     }
 
+    compare_with_stored(topology, part, topics, stored, split)
+}
+
+/// Compares each stored state of a part with its new placement, and lists those whose rows have to be moved in
+/// `part.moved`. Returns the states whose rows cannot be brought to the tasks of their records. `split` are the states
+/// that have the same row in two tasks.
+fn compare_with_stored(
+    topology: &Graph,
+    part: &mut SubTopology,
+    topics: &[PlannedTopic],
+    stored: &[StoredState],
+    split: &[StateId],
+) -> Vec<StateId> {
     // Whether a key of an input can be encoded in several ways, so that it matters which of them is hashed.
     let has_spellings =
         topology.source_keys.iter().any(|(step, key)| key.respell.is_some() && part.steps.contains(step));
 
-    // Compare each stored state with its new placement: its rows are in place, have to be moved, or cannot be.
     let mut misplaced = Vec::new();
     for old in stored {
         let step = topology.states[old.id.0].step;
         let new = part.placement_of(old.id);
-        let has_same_tasks = old.placement.hash().zip(new.hash()).is_some_and(|(old, new)| old.0 == new.0);
+        let has_same_tasks = match (old.placement, new) {
+            (Placement::Hash(old_tasks, _), Placement::Hash(new_tasks, _)) => old_tasks == new_tasks,
+            _ => false,
+        };
         // The times of a window count for its task only while the part has no aggregation in windows.
         let reads_windows = inputs(topology, step).iter().any(|topic| topology.topics[topic.0].has_windows);
         let has_same_keys = !reads_windows
             || new.hash().is_none_or(|(tasks, _)| tasks == 1)
             || old.had_windows == part.has_windows;
-        let is_in_place = has_same_keys && (old.placement == new || has_same_tasks && !has_spellings);
+        let is_hashed_alike = has_same_tasks && !has_spellings;
+        let is_in_place = has_same_keys && (old.placement == new || is_hashed_alike);
+        // An earlier version of this crate has put such rows into the tasks of their hashes.
         part.learns_partitions |= part.follows_partitions
             && old.has_rows
             && matches!(old.placement, Placement::Hash(_, Spelling::Sender));
@@ -136,7 +155,8 @@ pub(super) fn place(
             let was_split = old.placement == Placement::Partition
                 && splits_keys(topology, topics, step)
                 && (!old.was_aligned || ignores_keys(topology, step));
-            was_split || split.contains(&old.id) || !is_in_place && !part.can_move()
+            let cannot_be_moved = !is_in_place && !part.can_move();
+            was_split || split.contains(&old.id) || cannot_be_moved
         };
         if is_lost {
             misplaced.push(old.id);
@@ -166,20 +186,20 @@ fn place_by_key(
     let processors = || stored.iter().filter(|old| part.processors.contains(&old.id));
     // The rows of a processor cannot be moved by key, so a processor with rows fixes the number of tasks and the
     // encoding.
-    let fixed = processors().filter(|old| old.has_rows).find_map(|old| old.placement.hash());
+    let fixed_hashing = processors().filter(|old| old.has_rows).find_map(|old| old.placement.hash());
     // A processor without rows keeps its tasks too, so that its fields survive a growth of its input.
-    let earlier = fixed.or_else(|| processors().find_map(|old| old.placement.hash()));
+    let earlier_hashing = fixed_hashing.or_else(|| processors().find_map(|old| old.placement.hash()));
     // `keys` are the inputs before the keyed steps, each with the way it reads its keys. Those that ignore their keys
     // are left out.
-    let before = Vec::from_iter(keyed.iter().flat_map(|step| topology.upstream(*step, |_| false)));
+    let upstream_steps = Vec::from_iter(keyed.iter().flat_map(|step| topology.upstream(*step, |_| false)));
     let keys = topology
         .source_keys
         .iter()
-        .filter(|(step, key)| before.contains(step) && key.id != TypeId::of::<()>());
+        .filter(|(step, key)| upstream_steps.contains(step) && key.id != TypeId::of::<()>());
     let keys = Vec::from_iter(keys.filter_map(|(step, key)| Some((topology.source(*step)?, key))));
     let tables = || own.iter().filter(|id| !topology.is_of_processor(**id)).map(|id| &topology.states[id.0]);
     // Choose which encoding of a key is hashed. Without a table, only the codec of a typed topic can encode a key.
-    let spelling = match fixed {
+    let spelling = match fixed_hashing {
         Some((_, spelling)) if keys.iter().any(|(_, key)| key.respell.is_some()) => spelling,
         _ if tables().next().is_none() && keys.iter().any(|(_, key)| key.is_typed) => Spelling::Codec,
         _ => Spelling::State,
@@ -211,25 +231,28 @@ fn place_by_key(
         }
     }
 
-    let read = topology.sources_of(&before);
+    let keyed_inputs = topology.sources_of(&upstream_steps);
     // Keys follow their partitions if there can be several tasks, the processors (if any) can be lent to other tasks, a
     // window or join has a stream time for each task, and no input is passed on in memory.
-    part.follows_partitions = !needs_one_task
-        && (part.processors.is_empty()
-            || spelling == Spelling::State && can_lend_processors(topology, part, topics))
-        && tables().any(|state| state.layout.retention().is_some() && !state.shares_time)
-        && read.iter().all(|topic| !topics[topic.0].is_passed_on);
-    let most = read.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(1);
-    // `lends`: a record can be in another task than the processors of its key. `hashed_tasks` is the number of tasks
-    // among which the hash chooses a processor, and `tasks` the number that get records.
-    let lends = part.follows_partitions && !part.processors.is_empty();
-    let hashed_tasks = match if lends { earlier } else { fixed } {
+    let processors_can_follow = part.processors.is_empty()
+        || (spelling == Spelling::State && can_lend_processors(topology, part, topics));
+    let has_time_for_each_task =
+        tables().any(|state| state.layout.retention().is_some() && !state.shares_time);
+    let has_input_in_memory = keyed_inputs.iter().any(|topic| topics[topic.0].is_passed_on);
+    part.follows_partitions =
+        !needs_one_task && processors_can_follow && has_time_for_each_task && !has_input_in_memory;
+    let max_partitions = keyed_inputs.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(1);
+    // `lends_processors`: a record can be in another task than the processors of its key. `hashed_tasks` is the number
+    // of tasks among which the hash chooses a processor, and `tasks` the number that get records.
+    let lends_processors = part.follows_partitions && !part.processors.is_empty();
+    let kept_hashing = if lends_processors { earlier_hashing } else { fixed_hashing };
+    let hashed_tasks = match kept_hashing {
         _ if needs_one_task => 1,
         Some((tasks, _)) => tasks,
         None => stored_tasks.unwrap_or(part.partitions),
     };
     let tasks = if part.follows_partitions {
-        most.max(stored_tasks.unwrap_or(1)).max(if lends { hashed_tasks } else { 1 })
+        max_partitions.max(stored_tasks.unwrap_or(1)).max(if lends_processors { hashed_tasks } else { 1 })
     } else {
         hashed_tasks
     };
@@ -241,14 +264,15 @@ fn place_by_key(
     let mut timed = timed_inputs(topology, own);
     timed.extend(keys.iter().filter(|(_, key)| key.is_window).map(|(topic, _)| *topic));
     // With one partition, no other one can be ahead in time, so its keys are spread over all tasks by hash.
-    let most_timed = timed.iter().map(|topic| topics[topic.0].partitions).max().filter(|most| *most > 1);
+    let max_timed_partitions =
+        timed.iter().map(|topic| topics[topic.0].partitions).max().filter(|most| *most > 1);
     for id in &part.inputs {
         let topic = &mut topics[id.0];
         topic.tasks = Some(tasks);
-        topic.processor_tasks = (lends && tasks > 1).then_some(hashed_tasks);
-        topic.follows_rows = part.follows_partitions && tasks > 1 && read.contains(id);
+        topic.processor_tasks = (lends_processors && tasks > 1).then_some(hashed_tasks);
+        topic.follows_rows = part.follows_partitions && tasks > 1 && keyed_inputs.contains(id);
         topic.is_timed = timed.contains(id);
-        topic.has_own_tasks = topic.follows_rows && Some(topic.partitions) == most_timed;
+        topic.has_own_tasks = topic.follows_rows && Some(topic.partitions) == max_timed_partitions;
     }
 }
 
@@ -256,9 +280,9 @@ fn place_by_key(
 /// that were held back, and records from other tasks, can have any key.
 fn can_lend_processors(topology: &Graph, part: &SubTopology, topics: &[PlannedTopic]) -> bool {
     let steps = part.processors.iter().map(|id| topology.states[id.0].step);
-    let before = Vec::from_iter(steps.flat_map(|step| topology.upstream(step, |_| false)));
+    let upstream_steps = Vec::from_iter(steps.flat_map(|step| topology.upstream(step, |_| false)));
     part.inputs.iter().all(|topic| !topics[topic.0].is_passed_on)
-        && !topology.states.iter().any(|state| state.shares_time && before.contains(&state.step))
+        && !topology.states.iter().any(|state| state.shares_time && upstream_steps.contains(&state.step))
 }
 
 /// Returns the topics whose records can change one of `states` that is not a plain table.
@@ -301,18 +325,22 @@ fn splits_keys(topology: &Graph, topics: &[PlannedTopic], step: StepId) -> bool 
 pub(super) fn count_partitions(topology: &Graph, topics: &mut [PlannedTopic]) {
     let is_internal = |topic: &TopicId| topology.topics[topic.0].internal;
     let internal = Vec::from_iter((0..topology.topics.len()).map(TopicId).filter(is_internal));
-    let most = |of: &[TopicId], topics: &[PlannedTopic]| of.iter().map(|id| topics[id.0].partitions).max();
+    let max_partitions =
+        |of: &[TopicId], topics: &[PlannedTopic]| of.iter().map(|id| topics[id.0].partitions).max();
     // Each pass decides at least one topic, or repeats the result of the last one.
     for _ in 0..=internal.len() {
         for topic in &internal {
             let sources = Vec::from_iter(topology.sinks(*topic).flat_map(|sink| inputs(topology, sink)));
-            topics[topic.0].partitions = most(&sources, topics).unwrap_or(1);
+            topics[topic.0].partitions = max_partitions(&sources, topics).unwrap_or(1);
         }
         for join in &topology.joins {
-            // `made` are the internal inputs of the join, and `given` the topics of the user, whose numbers are fixed.
-            let (made, given): (Vec<_>, Vec<_>) = inputs(topology, *join).into_iter().partition(is_internal);
-            let count = most(&given, topics).or(most(&made, topics)).unwrap_or(1);
-            for topic in &made {
+            // The numbers of partitions of the user's topics are fixed, so the internal inputs of the join follow them.
+            let (internal_inputs, user_inputs): (Vec<_>, Vec<_>) =
+                inputs(topology, *join).into_iter().partition(is_internal);
+            let count = max_partitions(&user_inputs, topics)
+                .or(max_partitions(&internal_inputs, topics))
+                .unwrap_or(1);
+            for topic in &internal_inputs {
                 topics[topic.0].partitions = count;
             }
         }
