@@ -404,28 +404,27 @@ impl<A> CacheEntry<A> {
     /// and a repeated request replays at most about as many events as were appended after its first attempt.
     fn retain_earlier(&mut self, cached: &CachedAggregate<A>) {
         let version = cached.state.version;
-        let now = self.last.state.version;
-        // `at` is the place of `cached` in the order of versions. `before` is the version of its predecessor there.
-        let at = self.earlier().partition_point(|other| other.state.version <= version);
-        let before = self.earlier()[..at].last().map_or(0, |before| before.state.version);
+        let latest_version = self.last.state.version;
+        let insert_at = self.earlier().partition_point(|other| other.state.version <= version);
+        let predecessor_version = self.earlier()[..insert_at].last().map_or(0, |before| before.state.version);
         // Each retained state costs a clone, so skip one that is cheap to replay from its predecessor.
-        if version < before + EARLIER_STATE_SPACING.max(cached.copy_cost().unwrap_or(0)) {
+        let min_spacing = EARLIER_STATE_SPACING.max(cached.copy_cost().unwrap_or(0));
+        if version < predecessor_version + min_spacing {
             return;
         }
-        let mut all = self.earlier().to_vec();
-        all.insert(at, cached.clone());
-        // Evict each state whose removal leaves a gap that is small for its age. The new state always stays.
-        for at in (1..all.len().saturating_sub(1)).rev() {
-            let before = all[at - 1].state.version;
-            let own = all[at].state.version;
-            let after = all[at + 1].state.version;
-            // The gap, `after - before`, may be up to twice the age. Both count events; the age is the distance from
-            // `after` to the latest state.
-            if own != version && after - before <= 2 * now.saturating_sub(after) {
-                all.remove(at);
+        let mut retained = self.earlier().to_vec();
+        retained.insert(insert_at, cached.clone());
+        // Evict each state whose removal leaves a gap of at most twice its age. Both count events.
+        for index in (1..retained.len().saturating_sub(1)).rev() {
+            let is_new_state = retained[index].state.version == version;
+            let previous_version = retained[index - 1].state.version;
+            let next_version = retained[index + 1].state.version;
+            let age = latest_version.saturating_sub(next_version);
+            if !is_new_state && next_version - previous_version <= 2 * age {
+                retained.remove(index);
             }
         }
-        self.earlier = Some(all.into());
+        self.earlier = Some(retained.into());
     }
 }
 
@@ -564,17 +563,16 @@ impl<A: Aggregate> Aggregates<A> {
         };
         // When an earlier version is requested, a snapshot can be closer to it than the cached state.
         let cached_end = from_cache.as_ref().map_or(0, |cached| cached.next);
+        let wants_current = limit == Limit::NONE;
         let nearer_snapshot =
-            if limit == Limit::NONE { None } else { self.snapshot(scope, limit, cached_end, epoch) };
+            if wants_current { None } else { self.snapshot(scope, limit, cached_end, epoch) };
         for start in [nearer_snapshot, from_cache] {
             if let Some(cached) = catch_up(start)? {
                 return Ok(cached);
             }
         }
         // When the current state is requested, the snapshot is read only if no cached state is usable.
-        if limit == Limit::NONE
-            && let Some(cached) = catch_up(self.snapshot(scope, limit, 0, epoch))?
-        {
+        if wants_current && let Some(cached) = catch_up(self.snapshot(scope, limit, 0, epoch))? {
             return Ok(cached);
         }
         // Replay from the first event. An empty state has no last event to verify, so `catch_up` returns `Some`.
@@ -613,11 +611,13 @@ impl<A: Aggregate> Aggregates<A> {
         let from = cached.next - Offset::from(verifies_last_event);
         let end = limit.end.min(self.events.inner.partition.try_high_watermark()?);
         let selector = Selector::new(&self.events, (*scope.query).clone());
+        // Only for a query with kinds: it finds the events that match after a conversion of their kind.
         let by_kind = selector.filter().map(Selector::ByKind);
         let mut events = self.events.read_with(selector, from..end)?;
         if verifies_last_event {
-            let last = events.next().transpose()?.map(|last| (last.version(), last.position()));
-            if last != Some((cached.state.version, from)) {
+            let last_event =
+                events.next().transpose()?.map(|last_event| (last_event.version(), last_event.position()));
+            if last_event != Some((cached.state.version, from)) {
                 return Ok(None);
             }
         }
@@ -645,26 +645,25 @@ impl<A: Aggregate> Aggregates<A> {
     /// Avoids cloning a large state that readers share, before it is mutated. If the spare state is close enough, it is
     /// caught up to the same version and replaces the state in `cached`. If not, the next mutation clones the state.
     pub(super) fn unshare(&self, scope: &Scope, cached: &mut CachedAggregate<A>) {
-        // `cost` is the number of events whose replay takes as long as a clone. A small state is simply cloned.
-        let Some(cost) = cached.copy_cost() else { return };
+        // `copy_cost` is the number of events whose replay takes as long as a clone. A small state is simply cloned.
+        let Some(copy_cost) = cached.copy_cost() else { return };
         if !cached.is_shared() {
             return;
         }
-        // The spare is the previous cached state of this scope. It must be from the same epoch, at most `cost` events
-        // behind, and not shared itself.
+        // The spare is the previous cached state of this scope. It must be from the same epoch, at most `copy_cost`
+        // events behind, and not shared itself.
         let is_usable = |spare: &mut CachedAggregate<A>| {
             let is_near =
-                spare.next <= cached.next && cached.state.version.abs_diff(spare.state.version) <= cost;
+                spare.next <= cached.next && cached.state.version.abs_diff(spare.state.version) <= copy_cost;
             spare.epoch == cached.epoch && is_near && !spare.is_shared()
         };
         let spare = self.states.lock().get_mut(scope).and_then(|entry| entry.spare.take_if(is_usable));
-        // Use the spare only if it has reached exactly the version of `cached`, and the epoch has not changed
-        // meanwhile. After an error `cached` stays as it is.
-        if let Some(Ok(Some(equal))) = spare.map(|spare| self.catch_up(scope, spare, Limit::end(cached.next)))
-            && equal.state.version == cached.state.version
-            && self.epoch(scope).is_ok_and(|now| now == cached.epoch)
-        {
-            cached.state = equal.state;
+        let Some(spare) = spare else { return };
+        // After an error `cached` stays as it is.
+        let Ok(Some(caught_up)) = self.catch_up(scope, spare, Limit::end(cached.next)) else { return };
+        let has_same_version = caught_up.state.version == cached.state.version;
+        if has_same_version && self.epoch(scope).is_ok_and(|epoch| epoch == cached.epoch) {
+            cached.state = caught_up.state;
         }
     }
 
@@ -689,14 +688,14 @@ impl<A: Aggregate> Aggregates<A> {
         epoch: Option<Epoch>,
     ) -> Option<CachedAggregate<A>> {
         let (snapshots, key) = self.snapshot_key(scope)?;
-        let found = if limit == Limit::NONE {
+        let snapshot = if limit == Limit::NONE {
             snapshots.load(&key)
         } else {
             snapshots.load_earlier(&key, |version, next| limit.allows(version, next))
         };
-        let found = found.filter(|found| found.next > after)?;
-        let Snapshot { version, next, .. } = found;
-        let state = snapshot_form::decode(&*self.codec, &found)?;
+        let snapshot = snapshot.filter(|snapshot| snapshot.next > after)?;
+        let Snapshot { version, next, .. } = snapshot;
+        let state = snapshot_form::decode(&*self.codec, &snapshot)?;
         let state = Loaded { state: Arc::new(state), version };
         Some(CachedAggregate { state, next, snapshot_version: version, epoch, converted: None })
     }
@@ -709,19 +708,22 @@ impl<A: Aggregate> Aggregates<A> {
             return;
         }
         // Do not snapshot a state that is older than the cached one.
-        let last = self.states.lock().get(scope).map(|existing| (existing.last.epoch, existing.last.next));
-        if last.is_none_or(|(epoch, next)| epoch != cached.epoch || next <= cached.next) {
+        let latest_cached =
+            self.states.lock().get(scope).map(|existing| (existing.last.epoch, existing.last.next));
+        let is_superseded =
+            latest_cached.is_some_and(|(epoch, next)| epoch == cached.epoch && next > cached.next);
+        if !is_superseded {
             self.save_snapshot_if_due(scope, &mut cached);
         }
         let mut states = self.states.lock();
         let existing = states.get(scope).filter(|existing| existing.last.epoch == cached.epoch);
         // Another thread may have loaded a newer state.
-        let last = existing
-            .map(|existing| &existing.last)
-            .filter(|last| last.next > cached.next)
-            .unwrap_or(&cached)
-            .clone();
-        // A large state that is superseded now becomes the spare.
+        let last = match existing {
+            Some(existing) if existing.last.next > cached.next => existing.last.clone(),
+            _ => cached.clone(),
+        };
+        // A large state that is superseded now becomes the spare, which a later command catches up instead of cloning
+        // the latest state.
         let spare = existing.and_then(|existing| {
             if existing.last.state.version < last.state.version {
                 let is_large = existing.last.copy_cost().is_some();
@@ -765,7 +767,8 @@ impl<A: Aggregate> Aggregates<A> {
         // `None` means that an erasure is running.
         let Some(writing) = snapshots.begin_writing() else { return };
         // No erasure can begin while `writing` is held, so the epoch stays valid until the snapshot is written.
-        if !self.epoch(scope).is_ok_and(|now| now == cached.epoch) {
+        let is_same_epoch = self.epoch(scope).is_ok_and(|epoch| epoch == cached.epoch);
+        if !is_same_epoch {
             return;
         }
         let snapshot = Snapshot { version: cached.state.version, next: cached.next, state, omitted };

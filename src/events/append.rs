@@ -152,11 +152,11 @@ impl Append {
             );
         }
         // For each stream, the number of events in the parts that were visited so far.
-        let mut added: HashMap<Arc<str>, u64> = HashMap::new();
+        let mut events_by_stream: HashMap<Arc<str>, u64> = HashMap::new();
         for part in self.parts.iter_mut().filter(|part| part.has_stream) {
-            let added = added.entry(Arc::clone(&part.stream)).or_default();
-            part.earlier_events = *added;
-            *added += part.events.len() as u64;
+            let earlier_events = events_by_stream.entry(Arc::clone(&part.stream)).or_default();
+            part.earlier_events = *earlier_events;
+            *earlier_events += part.events.len() as u64;
             part.expected = match part.expected {
                 Expected::Exactly(version) if version < part.earlier_events => {
                     return refuse(

@@ -47,9 +47,11 @@ impl Bookmark {
         let headers =
             record.headers().into_iter().flat_map(|header| [Some(header.key.as_bytes()), header.value]);
         let fields = [record.key(), record.value()].into_iter().chain(headers).map(Option::unwrap_or_default);
-        let sum = fields.fold(crc32c::crc32c(&record.timestamp_ms().to_le_bytes()), |sum, field| {
-            crc32c::crc32c_append(crc32c::crc32c_append(sum, &(field.len() as u64).to_le_bytes()), field)
-        });
+        let mut sum = crc32c::crc32c(&record.timestamp_ms().to_le_bytes());
+        for field in fields {
+            sum = crc32c::crc32c_append(sum, &(field.len() as u64).to_le_bytes());
+            sum = crc32c::crc32c_append(sum, field);
+        }
         Bookmark { position: record.offset(), sum }
     }
 

@@ -291,17 +291,17 @@ impl<'a, A: Aggregate> Command<'a, A> {
             .into());
         }
         // The other streams whose turns this command holds. They are known only after a decision has loaded them.
-        let mut others = SortedSet::new();
+        let mut streams_with_turn = SortedSet::new();
         let mut own_conflicts = 0;
         // `terms` say how this command waits for a turn, and for how long it may keep waiting threads out.
         let mut terms = TurnTerms::first(wait);
-        let mut turns = self.take_turns(&others, terms).await?;
+        let mut turns = self.take_turns(&streams_with_turn, terms).await?;
         loop {
-            self.wait_for_uncommitted(&others, wait).await?;
+            self.wait_for_uncommitted(&streams_with_turn, wait).await?;
             // Read the count of erasures before the state is loaded. The append fails if the count has changed since.
             let removals = events.removals();
             let began = Instant::now();
-            let mut result = self.load_and_decide(&mut decide, &others)?;
+            let mut result = self.load_and_decide(&mut decide, &streams_with_turn)?;
             terms = terms.after(began.elapsed());
             if let DecisionResult::Append(append, _) = &mut result {
                 append.removals = Some(removals);
@@ -310,15 +310,15 @@ impl<'a, A: Aggregate> Command<'a, A> {
             // loaded.
             let loaded_streams = match result {
                 DecisionResult::Done(outcome) => return Ok(outcome),
-                DecisionResult::Repeated(first) => {
+                DecisionResult::Repeated(first_attempt) => {
                     drop(turns);
-                    return Ok(self.outcome_of_first_attempt(&first)?);
+                    return Ok(self.outcome_of_first_attempt(&first_attempt)?);
                 }
                 DecisionResult::Outdated(loaded_streams) => loaded_streams,
                 // Give way to another command's retry: discard this decision, and decide again with the turns of its
                 // streams.
                 DecisionResult::Append(_, decision)
-                    if self.would_overtake_retry(&decision.others, &others) =>
+                    if self.would_overtake_retry(&decision.others, &streams_with_turn) =>
                 {
                     self.cache(decision.cached);
                     decision.others
@@ -346,10 +346,11 @@ impl<'a, A: Aggregate> Command<'a, A> {
             if has_lost_turn {
                 terms = terms.doubled();
             }
-            if has_lost_turn || loaded_streams.difference(&others).next().is_some() {
-                others.extend(loaded_streams);
+            let has_further_streams = loaded_streams.difference(&streams_with_turn).next().is_some();
+            if has_lost_turn || has_further_streams {
+                streams_with_turn.extend(loaded_streams);
                 turns.clear();
-                turns = self.take_turns(&others, terms).await?;
+                turns = self.take_turns(&streams_with_turn, terms).await?;
             }
         }
     }
@@ -369,8 +370,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
         let store = &self.aggregates.events;
         let mut queries = Vec::from_iter(others.iter().map(|stream| Arc::new(Query::stream(stream))));
         // The number of other streams whose names sort before the command's own stream.
-        let before = |own| others.iter().filter(|other| other.as_str() < own).count();
-        queries.insert(self.scope.stream_name().map_or(0, before), Arc::clone(&self.scope.query));
+        let count_before = |own_stream| others.iter().filter(|other| other.as_str() < own_stream).count();
+        queries.insert(self.scope.stream_name().map_or(0, count_before), Arc::clone(&self.scope.query));
         let mut turns = Vec::with_capacity(queries.len());
         for query in queries {
             deciding::check_outside(store, &query)?;
@@ -386,8 +387,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
     async fn wait_for_uncommitted(&self, others: &SortedSet<String>, wait: Wait) -> Result<()> {
         let store = &self.aggregates.events;
         // For a command on a stream, the query of the scope already covers the events with the request's tag.
-        let own = if self.scope.stream_name().is_some() { None } else { self.own_tag() };
-        let tags = own.into_iter().chain(self.across_tag()).map(|tag| Query::tags([tag]));
+        let own_tag = if self.scope.stream_name().is_some() { None } else { self.own_tag() };
+        let tags = own_tag.into_iter().chain(self.across_tag()).map(|tag| Query::tags([tag]));
         let mut end = store.uncommitted_end(&self.scope.query)?;
         for query in tags.chain(others.iter().map(Query::stream)) {
             end = end.max(store.uncommitted_end(&query)?);
@@ -412,10 +413,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
     {
         let store = &self.aggregates.events;
         let cached = self.aggregates.load_up_to(&self.scope, Limit::NONE)?;
-        let first = self.find_first_attempt()?;
-        if !first.is_empty() {
+        let first_attempt = self.find_first_attempt()?;
+        if !first_attempt.is_empty() {
             self.cache(cached);
-            return Ok(DecisionResult::Repeated(first));
+            return Ok(DecisionResult::Repeated(first_attempt));
         }
         self.check_converted(&cached)?;
         let across_tag = self.across_tag();
@@ -429,10 +430,11 @@ impl<'a, A: Aggregate> Command<'a, A> {
         let touched = others.into_touched();
         match decided {
             Ok(events) if !events.is_empty() || touched.has_events() => {
-                let others = touched.loaded_names();
+                let other_streams = touched.loaded_names();
                 let (encoded, next_state) = self.encode(&cached, &events, &touched)?;
                 let append = touched.add_to(self.append(&cached, encoded));
-                Ok(DecisionResult::Append(append, Decision { cached, events, next_state, others, appended }))
+                let decision = Decision { cached, events, next_state, others: other_streams, appended };
+                Ok(DecisionResult::Append(append, decision))
             }
             // `decide` has returned no events, or an error. No append validates what it has read, so do that here.
             decided => {
@@ -469,8 +471,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
             }
         }
         // The own state matters only if another stream was loaded: a single state is consistent by itself.
-        Ok(touched.loaded().next().is_some()
-            && self.has_events_at(&self.scope.query, cached.next..Offset::MAX)?)
+        if touched.loaded().next().is_none() {
+            return Ok(false);
+        }
+        self.has_events_at(&self.scope.query, cached.next..Offset::MAX)
     }
 
     fn has_events_at(&self, query: &Query, positions: Range<Offset>) -> Result<bool> {
@@ -530,10 +534,14 @@ impl<'a, A: Aggregate> Command<'a, A> {
         // Search for the tags that hold the request id: on the command's own events, and on those for other streams.
         let query = match self.scope.stream_name() {
             Some(stream) => {
-                let own = Query::stream(stream).with_tags(self.own_tag());
-                self.across_tag().into_iter().map(with_tag).fold(own, Query::or)
+                let own_events = Query::stream(stream).with_tags(self.own_tag());
+                match self.across_tag() {
+                    Some(tag) => own_events.or(with_tag(tag)),
+                    None => own_events,
+                }
             }
             None => {
+                // The tag contains the hash of the query, which was another one before a kind was renamed.
                 let forms = self.query_forms()?;
                 let prefixes: &[_] = if self.is_across { &[ONCE_OVER, ONCE_ACROSS] } else { &[ONCE_OVER] };
                 let mut items = Vec::new();
@@ -571,8 +579,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
         self.cache(cached);
         // The outcome has only the events of the command's own stream. For a query those are the events without a
         // stream.
-        for event in recorded.iter().filter(|event| event.stream() == self.scope.stream_name().unwrap_or(""))
-        {
+        let own_stream = self.scope.stream_name().unwrap_or("");
+        for event in recorded.iter().filter(|event| event.stream() == own_stream) {
             decode_into::<A>(event, &mut events)?;
         }
         Ok(Outcome { state, events, positions, is_repeated: true })
@@ -608,19 +616,18 @@ impl<'a, A: Aggregate> Command<'a, A> {
             let (mut event, decoded) = A::encode_and_decode(event);
             self.add_metadata(&mut event, tag.as_ref());
             event.subject = self.subject.clone().or(event.subject);
+            // An event that does not match the command's query is stored, but is not part of its state.
+            let belongs_to_state =
+                selector.as_ref().is_none_or(|selector| selector.matches(&event, || &event.data));
             match decoded {
-                // An event that does not match the command's query is stored, but is not part of its state.
-                _ if selector.as_ref().is_some_and(|query| !query.matches(&event, || &event.data)) => {}
+                _ if !belongs_to_state => {}
                 Some(decoded) => next_state.apply_decoded(&decoded),
                 // The decoded value is not known in advance. So decode a preview: the record as a read would return it,
                 // but with a provisional position and timestamp.
                 None => {
-                    let version = stream.map_or(0, |_| next_state.state.version() + 1);
-                    next_state.apply_preview(
-                        store,
-                        &self.scope,
-                        &store.preview(stream.unwrap_or(""), version, &event)?,
-                    )?;
+                    let version = if stream.is_some() { next_state.state.version() + 1 } else { 0 };
+                    let preview = store.preview(stream.unwrap_or(""), version, &event)?;
+                    next_state.apply_preview(store, &self.scope, &preview)?;
                     is_exact = false;
                 }
             }
@@ -654,9 +661,11 @@ impl<'a, A: Aggregate> Command<'a, A> {
             return append.to(stream, cached.state.version(), events);
         }
         // A command over a query: no event from `cached.next` on may match the query or have the tag of this request.
-        let read =
-            self.own_tag().iter().fold((*self.scope.query).clone(), |read, tag| read.or(Query::tags([tag])));
-        append.without_stream(events).unless(read, cached.next - 1)
+        let mut conflicting = (*self.scope.query).clone();
+        if let Some(tag) = self.own_tag() {
+            conflicting = conflicting.or(Query::tags([tag]));
+        }
+        append.without_stream(events).unless(conflicting, cached.next - 1)
     }
 
     /// Returns whether `error` means that the decision is outdated and must be retried. `next` is the position up to
@@ -678,8 +687,9 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// Returns whether the user's decision has directly appended events that change a state which it has loaded.
     fn has_outdated_itself(&self, decision: &Decision<A>) -> Result<bool> {
         for positions in &decision.appended {
-            let read = decision.others.iter().map(Query::stream).fold((*self.scope.query).clone(), Query::or);
-            if self.has_events_at(&read, positions.clone())? {
+            let loaded_events =
+                decision.others.iter().map(Query::stream).fold((*self.scope.query).clone(), Query::or);
+            if self.has_events_at(&loaded_events, positions.clone())? {
                 return Ok(true);
             }
         }
@@ -690,9 +700,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// because a command whose events are committed must not return an error.
     fn outcome(&self, decision: Decision<A>, positions: Range<Offset>) -> Outcome<A> {
         let Decision { cached, events, next_state, .. } = decision;
-        // `state` is returned to the caller. `stored` goes to the cache; it is `None` if reading the events back has
-        // failed.
-        let (state, stored) = match next_state {
+        // `state` is returned to the caller. `to_cache` is `None` if reading the events back has failed.
+        let (state, to_cache) = match next_state {
             NextState::Exact(mut next_state) => {
                 next_state.next = match self.scope.stream_name() {
                     Some(_) if events.is_empty() => cached.next,
@@ -703,13 +712,14 @@ impl<'a, A: Aggregate> Command<'a, A> {
                 (next_state.state.clone(), Some(next_state))
             }
             NextState::Preview(next_state) => {
-                let read =
-                    self.aggregates.catch_up(&self.scope, cached, Limit::end(positions.end)).ok().flatten();
-                (read.as_ref().map_or(next_state.state, |read| read.state.clone()), read)
+                match self.aggregates.catch_up(&self.scope, cached, Limit::end(positions.end)) {
+                    Ok(Some(read_back)) => (read_back.state.clone(), Some(read_back)),
+                    Ok(None) | Err(_) => (next_state.state, None),
+                }
             }
         };
-        if let Some(stored) = stored {
-            self.cache(stored);
+        if let Some(to_cache) = to_cache {
+            self.cache(to_cache);
         }
         Outcome { state, events, positions, is_repeated: false }
     }

@@ -168,9 +168,10 @@ impl Events {
         let partition = &self.inner.partition;
         // Refuses a handle that a forked process has inherited.
         partition.topic().check_process()?;
-        // Add the former names of kinds to each condition. `types` is the number of known types whose conversions they
+        // Add the former names of kinds to each condition, and find the number of known types whose conversions they
         // need.
-        let types = append.conditions.iter_mut().map(|condition| self.widen(&mut condition.query)).max();
+        let type_counts = append.conditions.iter_mut().map(|condition| self.widen(&mut condition.query));
+        let needed_types = type_counts.max().unwrap_or(0);
         for condition in append.conditions.iter().filter(|condition| condition.query.has_kinds()) {
             self.inner.types.now().check_kinds(&condition.query)?;
         }
@@ -183,7 +184,7 @@ impl Events {
                 keys = self.prepare_keys(&append)?;
                 lookups = Lookups::default();
             }
-            match self.try_append(&mut append, types.unwrap_or(0), &keys, &mut lookups)? {
+            match self.try_append(&mut append, needed_types, &keys, &mut lookups)? {
                 AppendAttempt::Retry => {}
                 AppendAttempt::CacheOutdated { generation, end } => {
                     wait.until_committed(partition, end.offset).await?;
@@ -242,19 +243,20 @@ impl Events {
         }
         self.inner.topic.check_process()?;
         let mut query = query.clone();
-        let types = self.widen(&mut query);
+        let needed_types = self.widen(&mut query);
         let locked = self.lock_heads()?;
-        let end = self.log_end()?;
+        let log_end = self.log_end()?;
         let heads = &locked.heads;
+        let cache_can_answer = heads.end == Some(log_end) && heads.types >= needed_types;
         // Find the end of the last written event that matches.
-        let end = match &query.items[..] {
-            // The cache cannot answer, so assume that any uncommitted event matches.
-            _ if heads.end != Some(end) || heads.types < types => Some(end.offset),
+        let match_end = match &query.items[..] {
+            // Assume that any uncommitted event matches.
+            _ if !cache_can_answer => Some(log_end.offset),
             // A query for one stream: its head suffices.
             [QueryItem { stream: Some(stream), .. }] => heads.of(stream).map(|head| head.end),
             _ => heads.last_match(&query, high_watermark).map(|last| last + 1),
         };
-        Ok(end.filter(|end| *end > high_watermark))
+        Ok(match_end.filter(|end| *end > high_watermark))
     }
 
     /// Returns an event as a read would return it if it were appended now. Nothing is written.
@@ -272,21 +274,22 @@ impl Events {
     }
 
     /// Makes one attempt, under the lock of the heads, to check the versions and conditions and to write the events.
-    /// `types` is the result of [`Events::widen`] for the conditions.
+    /// `needed_types` is the number of known event types whose conversions the conditions need.
     fn try_append(
         &self,
         append: &mut Append,
-        types: usize,
+        needed_types: usize,
         keys: &Prepared,
         lookups: &mut Lookups,
     ) -> Result<AppendAttempt> {
         let mut locked = self.lock_heads()?;
         // The cached events lack the conversions of newly known types.
-        if locked.heads.types < types {
-            locked.heads.types = types;
+        if locked.heads.types < needed_types {
+            locked.heads.types = needed_types;
             locked.heads.invalidate();
         }
-        // The conversions are user code, so compute them without the lock, and retry.
+        // The new events need their converted kinds too. The conversions are user code, so compute them without the
+        // lock, and retry.
         if append.types < locked.heads.types {
             drop(locked);
             let types = self.inner.types.now();
@@ -383,13 +386,13 @@ impl Events {
                 lookups.heads.insert(Arc::clone(&part.stream), head.unwrap_or_default());
             }
         }
-        for (condition, checked) in append.conditions.iter().zip(&mut lookups.checked) {
+        for (condition, checked_to) in append.conditions.iter().zip(&mut lookups.checked) {
             let high_watermark = self.inner.partition.try_high_watermark()?;
-            if *checked < high_watermark {
-                if let Some(event) = self.read(&condition.query, *checked..high_watermark)?.next_back() {
+            if *checked_to < high_watermark {
+                if let Some(event) = self.read(&condition.query, *checked_to..high_watermark)?.next_back() {
                     return Err(self.condition_failed(event?.position()));
                 }
-                *checked = high_watermark;
+                *checked_to = high_watermark;
             }
         }
         Ok(())
@@ -415,9 +418,10 @@ impl Events {
             let conflict = ErrorKind::VersionConflict { store, stream, expected, actual: head.version };
             return Some((conflict.into(), head.end));
         }
-        let matched =
+        // The log was searched up to the position `checked` of each condition. The later events are in the cache.
+        let last_match =
             |(condition, checked): (&Condition, &Offset)| heads.last_match(&condition.query, *checked);
-        let position = append.conditions.iter().zip(&lookups.checked).find_map(matched)?;
+        let position = append.conditions.iter().zip(&lookups.checked).find_map(last_match)?;
         Some((self.condition_failed(position), position + 1))
     }
 
@@ -453,14 +457,14 @@ impl Events {
         let partition = &self.inner.partition;
         let Some(end) = locked.heads.end else { return Err(ErrorKind::Closed.into()) };
         // Build the records. Each event gets its version in its stream, as text for the header.
-        let numbered = append.parts.iter().zip(stream_heads).flat_map(|(part, head)| {
+        let versioned_events = append.parts.iter().zip(stream_heads).flat_map(|(part, head)| {
             let version = move |count| part.version_after(head.version, count).to_string();
             part.events.iter().zip(1..).map(move |(event, count)| (part, event, version(count)))
         });
-        let numbered: Vec<(&StreamAppend, &Event, String)> = numbered.collect();
+        let versioned_events: Vec<(&StreamAppend, &Event, String)> = versioned_events.collect();
         let headers: Vec<Vec<Header<'_>>> =
-            numbered.iter().map(|(_, event, version)| event.record_headers(version)).collect();
-        let records = numbered.iter().zip(&headers).map(|((part, event, _), headers)| {
+            versioned_events.iter().map(|(_, event, version)| event.record_headers(version)).collect();
+        let records = versioned_events.iter().zip(&headers).map(|((part, event, _), headers)| {
             let record = Record::to(topic).key(event.key(&part.stream)).value(&event.data).headers(headers);
             event.timestamp_ms.map_or(record, |timestamp| record.timestamp_ms(timestamp))
         });

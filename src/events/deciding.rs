@@ -63,11 +63,9 @@ pub(super) fn run<T>(
     // guard.
     let _pop_on_drop = DECISIONS.try_with(|all| all.borrow_mut().push(decision)).map(|()| PopOnDrop);
     let decided = decide();
-    let take = |own: &mut RunningDecision| std::mem::take(&mut own.appended);
-    (
-        decided,
-        DECISIONS.try_with(|all| all.borrow_mut().last_mut().map(take)).ok().flatten().unwrap_or_default(),
-    )
+    let take_appended = |innermost: &mut RunningDecision| std::mem::take(&mut innermost.appended);
+    let appended = DECISIONS.try_with(|all| all.borrow_mut().last_mut().map(take_appended));
+    (decided, appended.ok().flatten().unwrap_or_default())
 }
 
 /// Records an append in each decision on this event store that is running on this thread.

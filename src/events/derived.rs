@@ -86,11 +86,12 @@ impl Events {
         }
         let append = || keys.use_for(|| to.append(records.clone(), expected_end, acks)).map(Some);
         let appended = append();
-        let Err(ErrorKind::RecordTooLarge { bytes, .. }) = appended.as_ref().map_err(|error| error.kind())
-        else {
-            return appended;
-        };
-        self.inner.store.accept_batches_of(to.topic().name(), *bytes)?;
-        append()
+        if let Err(error) = &appended
+            && let ErrorKind::RecordTooLarge { bytes, .. } = error.kind()
+        {
+            self.inner.store.accept_batches_of(to.topic().name(), *bytes)?;
+            return append();
+        }
+        appended
     }
 }

@@ -220,7 +220,8 @@ impl Events {
         // Count the erasure even if it has failed, because some events may be gone. `calls` invalidates loaded states.
         // `removals` makes running commands decide again, and grows only if events were found.
         self.inner.erasures.calls.fetch_add(1, Ordering::SeqCst);
-        self.inner.erasures.removals.fetch_add((!positions.is_empty()).into(), Ordering::SeqCst);
+        let has_found_events = !positions.is_empty();
+        self.inner.erasures.removals.fetch_add(u64::from(has_found_events), Ordering::SeqCst);
         drop(erasing);
         // Append an empty record, even if the erasure has failed. It moves the log end, which invalidates the cached
         // stream versions of every handle.
@@ -254,9 +255,12 @@ impl Events {
                         return Err(error);
                     };
                     // The record cannot be decrypted. Compare its plaintext key, and restart the search after it.
-                    let found = keys_only.read(offset, 1)?;
-                    let found = found.iter().next().filter(|record| record.key() == Some(stream.as_bytes()));
-                    positions.extend(found.map(|record| record.offset()));
+                    let undecrypted = keys_only.read(offset, 1)?;
+                    if let Some(record) = undecrypted.iter().next()
+                        && record.key() == Some(stream.as_bytes())
+                    {
+                        positions.push(record.offset());
+                    }
                     records = self.inner.partition.of_key(stream, offset + 1..)?;
                 }
             }

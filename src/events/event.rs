@@ -114,8 +114,9 @@ impl Event {
             let why = if is_encrypted { why_without_values } else { why }.clone();
             return Err(ErrorKind::UnencodableEvent { event_type, why }.into());
         }
-        let reserved = self.headers.iter().any(|(name, _)| [KIND, VERSION, TAG].contains(&name.as_str()));
-        let why = if reserved {
+        let has_reserved_header =
+            self.headers.iter().any(|(name, _)| [KIND, VERSION, TAG].contains(&name.as_str()));
+        let why = if has_reserved_header {
             "the header names type, version and tag are reserved in event stores"
         } else if self.kind.is_empty() {
             "an event needs a kind"

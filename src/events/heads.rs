@@ -123,15 +123,17 @@ impl Heads {
         for (stream, head) in heads {
             self.streams.insert(stream, head);
         }
-        if self.streams.evict(|head| head.end > high_watermark) {
+        // A head is pinned while its events are uncommitted, because a lookup in the log would not find them.
+        let has_evicted = self.streams.evict(|head| head.end > high_watermark);
+        if has_evicted {
             self.generation += 1;
         }
         self.recent.extend(events);
         while self.recent.len() > CACHED_EVENTS
-            && let Some(first) =
-                self.recent.front().map(|first| first.position).filter(|at| *at < high_watermark)
+            && let Some(oldest) = self.recent.front()
+            && oldest.position < high_watermark
         {
-            self.recent_from = first + 1;
+            self.recent_from = oldest.position + 1;
             self.recent.pop_front();
         }
     }

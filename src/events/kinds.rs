@@ -84,9 +84,10 @@ impl KnownType {
     fn disputes(&self, other: &KnownType) -> impl Iterator<Item = &'static str> {
         let renamed = self.changes.renamed;
         renamed.iter().map(|(earlier, _)| *earlier).filter(move |kind| {
-            let own = Changes::latest(renamed, kind);
-            let others = Changes::latest(other.changes.renamed, kind);
-            other.reads(kind) && !other.reads(own) && !(others != *kind && self.reads(others))
+            let own_latest = Changes::latest(renamed, kind);
+            let other_latest = Changes::latest(other.changes.renamed, kind);
+            let reads_others_new_kind = other_latest != *kind && self.reads(other_latest);
+            other.reads(kind) && !other.reads(own_latest) && !reads_others_new_kind
         })
     }
 }
@@ -136,17 +137,18 @@ impl Types {
 
     /// Returns the other kinds to which the known types convert an event. This runs user code.
     pub(super) fn later_kinds(&self, kind: &str, data: &[u8]) -> Vec<String> {
-        let mut all = Vec::new();
-        // Skip the types that list the kinds which they convert, unless `kind` is among them.
-        for known in
-            self.0.iter().filter(|known| known.changes.converted.is_none_or(|all| all.contains(&kind)))
-        {
-            for later in known.convert().into_iter().flat_map(|convert| convert(kind, data)) {
+        let mut later_kinds = Vec::new();
+        // A type that does not list the kinds which it converts may convert any.
+        let may_convert =
+            |known: &&Arc<KnownType>| known.changes.converted.is_none_or(|listed| listed.contains(&kind));
+        for known in self.0.iter().filter(may_convert) {
+            let Some(convert) = known.convert() else { continue };
+            for later in convert(kind, data) {
                 known.observed_conversions.lock().insert((kind.to_owned(), later.clone()));
-                all.push(later);
+                later_kinds.push(later);
             }
         }
-        all
+        later_kinds
     }
 
     /// Widens `query` so that it also matches each event that a type may convert to one of its kinds.
@@ -192,7 +194,8 @@ impl Types {
         names
     }
 
-    /// Returns an error if the widened `query` asks for a disputed kind without restricting it to a stream or a prefix.
+    /// Returns an error if the widened `query` asks for a disputed kind, one that two known types read as different
+    /// kinds, without restricting it to a stream or a prefix.
     pub(super) fn check_kinds(&self, query: &Query) -> Result<()> {
         for known in self.0.iter() {
             let is_queried = |kind: &str| {
@@ -326,10 +329,15 @@ impl KindFilter {
     /// Returns whether the event matches by its stored kind, or by a kind to which a known type converts it. `data` is
     /// called only for a conversion.
     fn matches<'d>(&self, event: &impl EventFields, data: impl FnOnce() -> &'d [u8]) -> bool {
-        self.query.matches(event)
-            || self.candidates.as_ref().is_some_and(|candidates| candidates.matches(event))
-                && (self.types.later_kinds(event.kind(), data()).iter())
-                    .any(|kind| self.query.matches(&WithKind(event, kind)))
+        if self.query.matches(event) {
+            return true;
+        }
+        let may_be_converted = self.candidates.as_ref().is_some_and(|candidates| candidates.matches(event));
+        if !may_be_converted {
+            return false;
+        }
+        let later_kinds = self.types.later_kinds(event.kind(), data());
+        later_kinds.iter().any(|kind| self.query.matches(&WithKind(event, kind)))
     }
 
     /// Registers the type as which one of the returned events is being decoded. Returns an error if the reader has

@@ -70,13 +70,13 @@ impl<'c> OtherStreams<'c> {
         let store = self.events;
         let add_metadata = self.add_metadata;
         let scope = Scope::stream(stream);
-        let other = self.entry(aggregates, stream)?;
+        let entry = self.entry(aggregates, stream)?;
         // `None` if the stream has events that this aggregate cannot decode. There is then no state to apply events to.
-        let mut cached = match other.load(aggregates, &scope) {
+        let mut cached = match entry.load(aggregates, &scope) {
             Err(error) if matches!(error.kind(), ErrorKind::UnknownEvent { .. }) => None,
             cached => Some(cached?),
         };
-        let first_version = other.version.unwrap_or(0) + other.events.len() as u64 + 1;
+        let first_version = entry.version.unwrap_or(0) + entry.events.len() as u64 + 1;
         // Encodes an event, and proves that it can be decoded and applied. If the decoded value is not known in
         // advance, a preview of the record is decoded.
         let encode_and_check = |(event, version)| {
@@ -94,7 +94,7 @@ impl<'c> OtherStreams<'c> {
             }
             Ok(event)
         };
-        other.events.extend(
+        entry.events.extend(
             events.into_iter().zip(first_version..).map(encode_and_check).collect::<Result<Vec<_>>>()?,
         );
         Ok(())
@@ -110,12 +110,12 @@ impl<'c> OtherStreams<'c> {
         if self.own == Some(stream) {
             return refuse("the decision gets the state of the command's own stream, and returns its events");
         }
-        let all = &mut self.touched.0;
-        let at = all.iter().position(|other| other.name == stream).unwrap_or_else(|| {
-            all.push(OtherStream { name: stream.to_owned(), version: None, events: Vec::new() });
-            all.len() - 1
+        let streams = &mut self.touched.0;
+        let index = streams.iter().position(|other| other.name == stream).unwrap_or_else(|| {
+            streams.push(OtherStream { name: stream.to_owned(), version: None, events: Vec::new() });
+            streams.len() - 1
         });
-        Ok(&mut all[at])
+        Ok(&mut streams[index])
     }
 }
 

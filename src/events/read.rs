@@ -128,19 +128,24 @@ impl Events {
             return Ok(searches.pop());
         }
         let partition = &self.inner.partition;
-        // The smallest count so far, and the index of its search.
-        let mut best = (usize::MAX, 0);
+        let mut best_index = 0;
+        // Counting stops at `limit`, so the counts decide only if one stays below it. If none does, the limit is
+        // raised.
         for limit in COUNT_LIMITS {
-            best.0 = usize::MAX;
-            for (number, terms) in searches.iter().enumerate() {
+            let mut best_count = usize::MAX;
+            for (index, terms) in searches.iter().enumerate() {
                 let counts = terms.iter().map(|term| partition.count(term, positions.clone(), limit));
-                best = best.min((counts.sum::<Result<usize>>()?, number));
+                let count = counts.sum::<Result<usize>>()?;
+                if count < best_count {
+                    best_count = count;
+                    best_index = index;
+                }
             }
-            if best.0 < limit {
+            if best_count < limit {
                 break;
             }
         }
-        Ok(Some(searches.swap_remove(best.1)))
+        Ok(Some(searches.swap_remove(best_index)))
     }
 
     /// Returns whether the index finds all events of a query.
@@ -208,28 +213,31 @@ impl Events {
     fn position_of(&self, stream: &Query, version: u64) -> Result<Offset> {
         let mut events = self.read(stream, ..)?;
         let last = events.next_back().transpose()?.filter(|last| last.version() >= version);
-        let Some(mut found) = last else { return Ok(Offset::MAX) };
-        if found.version() - version <= NEAR_END {
-            while found.version() > version
+        let Some(mut earliest) = last else { return Ok(Offset::MAX) };
+        if earliest.version() - version <= NEAR_END {
+            while earliest.version() > version
                 && let Some(before) =
                     events.next_back().transpose()?.filter(|event| event.version() >= version)
             {
-                found = before;
+                earliest = before;
             }
-            return Ok(found.position());
+            return Ok(earliest.position());
         }
-        // `found` is the earliest qualifying event so far. An earlier one can only be within `candidates`.
-        let mut candidates = 0..found.position();
-        while found.version() > version && !candidates.is_empty() {
+        // A qualifying event before `earliest` can only be within `candidates`.
+        let mut candidates = 0..earliest.position();
+        while earliest.version() > version && !candidates.is_empty() {
             let middle = candidates.start.midpoint(candidates.end);
             match self.read(stream, middle..candidates.end)?.next().transpose()? {
                 Some(event) if event.version() < version => candidates.start = event.position() + 1,
                 // The first event from `middle` on qualifies, or there is none. Either way, only the lower half is left
                 // to search.
-                event => (found, candidates.end) = (event.unwrap_or(found), middle),
+                event => {
+                    earliest = event.unwrap_or(earliest);
+                    candidates.end = middle;
+                }
             }
         }
-        Ok(found.position())
+        Ok(earliest.position())
     }
 }
 
@@ -328,21 +336,24 @@ impl EventIter {
             // Find the next position of all inputs: the lowest from the front, the highest from the back.
             let mut next: Option<Offset> = None;
             for input in &mut self.inputs {
-                let position = input.peek(end)?;
-                next = match (next, position) {
-                    (Some(a), Some(b)) => Some(if end == End::Front { a.min(b) } else { a.max(b) }),
-                    (a, b) => a.or(b),
-                };
+                let Some(position) = input.peek(end)? else { continue };
+                next = Some(match (next, end) {
+                    (None, _) => position,
+                    (Some(next), End::Front) => next.min(position),
+                    (Some(next), End::Back) => next.max(position),
+                });
             }
             let Some(next) = next else { return Ok(None) };
             // Take the event at that position out of every input that has it.
-            let mut found = None;
+            let mut candidate = None;
             for slot in self.inputs.iter_mut().map(|input| input.slot(end)) {
-                found = slot.take_if(|event| event.position() == next).or(found);
+                if let Some(event) = slot.take_if(|event| event.position() == next) {
+                    candidate = Some(event);
+                }
             }
             // The inputs have only candidates, so match the query here. The event's key may have been deleted since it
             // was read.
-            if let Some(event) = found.and_then(|event| event.chosen(&self.selector))
+            if let Some(event) = candidate.and_then(|event| event.chosen(&self.selector))
                 && event.record.forgotten(&self.keyring)?.is_none()
             {
                 return Ok(Some(event));
@@ -408,15 +419,15 @@ impl FullScan {
     /// time.
     fn next_back(&mut self) -> Result<Option<SharedRecord>> {
         while self.back.is_empty() && !self.unread.is_empty() {
-            let wanted = (self.unread.end - SCAN_POSITIONS).max(self.unread.start)..self.unread.end;
-            let mut next = wanted.start;
-            while next < wanted.end {
+            let chunk = (self.unread.end - SCAN_POSITIONS).max(self.unread.start)..self.unread.end;
+            let mut next = chunk.start;
+            while next < chunk.end {
                 let records = self.partition.read(next, SCAN_BYTES)?;
-                next = records.next_offset().unwrap_or(wanted.end);
-                let is_wanted = |record: &SharedRecord| record.record().offset() < wanted.end;
+                next = records.next_offset().unwrap_or(chunk.end);
+                let is_wanted = |record: &SharedRecord| record.record().offset() < chunk.end;
                 self.back.extend(shared(&records).take_while(is_wanted));
             }
-            self.unread.end = wanted.start;
+            self.unread.end = chunk.start;
         }
         // When nothing is unread, the remaining records are those that were buffered from the other end.
         Ok(self.back.pop_back().or_else(|| self.front.pop_back()))

@@ -92,23 +92,25 @@ impl Form {
 
     /// Deserializes `T` from [`Probe`], and derives the form from what `T` requests.
     fn probe<T: DeserializeOwned>() -> Form {
-        let form = |layout, variants: &[&'static str], has_aliases| Form {
+        let tagged = |layout, variants: &[&'static str]| Form {
             layout,
             variants: variants.to_vec(),
             is_untagged: false,
             catch_all: None,
-            has_aliases,
+            has_aliases: false,
         };
         match T::deserialize(Probe).err() {
-            Some(ProbeResult::Enum { variants, has_aliases, .. }) => form(Layout::Key, variants, has_aliases),
+            Some(ProbeResult::Enum { variants, has_aliases, .. }) => {
+                Form { has_aliases, ..tagged(Layout::Key, variants) }
+            }
             Some(ProbeResult::Adjacent { tag, content, variants }) => {
-                form(Layout::Tag { tag, content: Some(content) }, variants, false)
+                tagged(Layout::Tag { tag, content: Some(content) }, variants)
             }
             // An internally tagged enum misses its tag in the probe's empty map.
             Some(ProbeResult::SerdeError(Some(SerdeError::MissingField(tag)))) => {
-                form(Layout::Tag { tag, content: None }, &[], false)
+                tagged(Layout::Tag { tag, content: None }, &[])
             }
-            Some(ProbeResult::Struct) => form(Layout::TypeName, &[], false),
+            Some(ProbeResult::Struct) => tagged(Layout::TypeName, &[]),
             Some(ProbeResult::SerdeError(_)) | None => Form::probe_untagged::<T>(),
         }
     }
@@ -118,10 +120,10 @@ impl Form {
     fn probe_untagged<T: DeserializeOwned>() -> Form {
         let (catch_all_value, variants, first_error) = Form::probe_with_key::<T>(NO_NAME);
         let (layout, variants) = match first_error {
-            // No variants were listed, and a field is missing: that field is the tag. Probe again with it; `.1` are the
-            // variants.
+            // No variants were listed, and a field is missing: that field is the tag. Probe again with it.
             Some(SerdeError::MissingField(tag)) if variants.is_empty() => {
-                (Layout::Tag { tag, content: None }, Form::probe_with_key::<T>(tag).1)
+                let (_, variants, _) = Form::probe_with_key::<T>(tag);
+                (Layout::Tag { tag, content: None }, variants)
             }
             _ => (Layout::Key, variants),
         };
@@ -152,7 +154,8 @@ impl Form {
             // The first probe of an internally tagged enum reveals only the tag. An unknown value for it makes serde
             // list the variants.
             Layout::Tag { tag, content: None } if form.variants.is_empty() => {
-                Form::probe_with_key::<T>(tag).1
+                let (_, variants, _) = Form::probe_with_key::<T>(tag);
+                variants
             }
             _ => form.variants.clone(),
         }
@@ -201,11 +204,12 @@ impl Form {
         if self.layout != Layout::Key {
             return Ok((kind.to_owned(), Some(json)));
         }
-        Ok(match json {
+        // The JSON is `{kind: data}`, or only the string `kind` for a unit variant.
+        let kind_and_data = match json {
             Value::Object(variant) => variant.into_iter().map(|(kind, data)| (kind, Some(data))).next(),
             json => json.as_str().map(|kind| (kind.to_owned(), None)),
-        }
-        .unwrap_or_default())
+        };
+        Ok(kind_and_data.unwrap_or_default())
     }
 
     /// Deserializes a value from its kind and data, which reverses [`Form::divide`]. A variant that has no stored data
@@ -223,20 +227,24 @@ impl Form {
         };
         // Tries another form of the JSON. The first error is the one that says what is wrong with the stored data.
         let read_instead = |json: Value, first_error| read(&json).or(Err(first_error));
-        let is_empty = data.is_null();
+        let has_no_data = data.is_null();
         let no_fields = || Value::Object(Map::new());
         match self.layout {
             Layout::TypeName if !self.is_untagged && kind != name_of::<T>() => {
                 Err(Fixed::error(format!("the type reads only the kind {:?}", name_of::<T>())))
             }
-            Layout::TypeName if is_empty => read(&data).or_else(|error| read_instead(no_fields(), error)),
+            Layout::TypeName if has_no_data => read(&data).or_else(|error| read_instead(no_fields(), error)),
             Layout::TypeName => read(&data),
             Layout::Key if self.is_untagged && !is_known_variant => self.untagged_value(kind, data),
-            Layout::Key => read(&object(kind, data)).or_else(|error| match (is_known_variant, is_empty) {
-                (true, true) => read_instead(object(kind, no_fields()), error),
-                (true, false) => Err(error),
-                // The variant with `#[serde(other)]` takes no data.
-                (false, _) => read_instead(kind.into(), error),
+            Layout::Key => read(&object(kind, data)).or_else(|error| {
+                if !is_known_variant {
+                    // The variant with `#[serde(other)]` takes no data.
+                    read_instead(kind.into(), error)
+                } else if has_no_data {
+                    read_instead(object(kind, no_fields()), error)
+                } else {
+                    Err(error)
+                }
             }),
             Layout::Tag { tag, content } => read(&data).or_else(|error| {
                 // Only an adjacently tagged enum gets a second attempt: a known variant with an empty content if it has
@@ -265,7 +273,8 @@ impl Form {
         {
             return Ok(value);
         }
-        Ok(T::deserialize(&if data.is_null() { kind.into() } else { object(kind, data) })?)
+        let with_kind = if data.is_null() { kind.into() } else { object(kind, data) };
+        Ok(T::deserialize(&with_kind)?)
     }
 }
 

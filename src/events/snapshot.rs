@@ -105,12 +105,14 @@ impl Snapshots {
         // Snapshots can be rebuilt from the events, so their writes do not wait for a sync.
         let config =
             TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).durability(Durability::PageCache);
-        let (topic, suffix) = if events.is_encrypted() {
+        // In an encrypted event store the record key must be the name of the stream, so that a snapshot is forgotten
+        // with it. There the name of the snapshots is in the topic's name, and not in a suffix of the key.
+        let (topic_name, suffix) = if events.is_encrypted() {
             (TopicRole::Snapshots.name_with(events.name(), &format!(".{name}")), String::new())
         } else {
             (TopicRole::Snapshots.name(events.name()), format!("\0{name}"))
         };
-        let topic = events.open_derived(&topic, config.index_keys(true))?;
+        let topic = events.open_derived(&topic_name, config.index_keys(true))?;
         let partition = topic.partition(0)?;
         let events = events.clone();
         let suffix = suffix.into();
@@ -187,7 +189,10 @@ impl Snapshots {
             return None;
         }
         let version = number(record, VERSION)?;
-        let next = number(record, NEXT).filter(|next| *next >= 0 && fits(version, *next))?;
+        let next: Offset = number(record, NEXT)?;
+        if next < 0 || !fits(version, next) {
+            return None;
+        }
         // A power cut or an erasure can have removed the last event that the snapshot includes.
         if !has_last_event(&self.events, record, next).ok()? {
             return None;
@@ -242,7 +247,7 @@ impl Snapshots {
         let sum = sum.to_string();
         // A checksum of the encryption keys that are lost now, if any. The snapshot is valid only while that set stays
         // the same.
-        let lost = self.events.lost_keys()?;
+        let lost_keys = self.events.lost_keys()?;
         let omitted = saved.omitted.to_string();
         let mut headers = vec![header(VERSION, &version), header(NEXT, &next), header(SUM, &sum)];
         headers.push(header(FORMAT, CURRENT_FORMAT));
@@ -250,7 +255,7 @@ impl Snapshots {
         if saved.omitted != 0 {
             headers.push(header(OMITTED, &omitted));
         }
-        headers.extend(lost.as_ref().map(|lost| header(LOST_KEYS, lost)));
+        headers.extend(lost_keys.as_ref().map(|sum| header(LOST_KEYS, sum)));
         let record = Record::to(&self.topic).key(&key).value(&saved.state).headers(&headers);
         let is_current = || Ok(sum_before(&self.events, saved.next)?.is_some());
         let records = [record].into_iter();

@@ -17,7 +17,7 @@ use super::snapshot::{FORMAT, NEXT, VERSION, has_last_event, number};
 use crate::sorted::SortedSet;
 use crate::sync::Mutex;
 use crate::types::TopicRole;
-use crate::{CleanupPolicy, ErrorKind, Offset, Partition, Result};
+use crate::{CleanupPolicy, ErrorKind, Offset, Partition, Result, Topic};
 
 /// With more distinct key suffixes than this, all snapshots are scanned instead of searching the index for each suffix.
 const SUFFIXES_MAX: usize = 64;
@@ -60,7 +60,6 @@ struct SurveyBlock {
 /// the ascending positions of the events that are about to be erased.
 pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Result<()> {
     let topic_prefix = TopicRole::Snapshots.name(events.name());
-    let surveys = &events.inner.erasures.surveys.0;
     let streams = &streams.iter().map(|stream| stream.as_bytes()).collect();
     for topic in events.inner.store.topics() {
         // The topic is `<event store>.snapshots`, or `<event store>.snapshots.<name>` for an encrypted event store.
@@ -71,28 +70,36 @@ pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Res
         if !has_snapshots || topic.config().get_cleanup_policy() != CleanupPolicy::COMPACT {
             continue;
         }
-        let snapshots = &topic.partition(0)?;
-        commit_written(snapshots)?;
-        let instances = Instances {
-            events: events.inner.partition.opened()?.instance(),
-            snapshots: snapshots.opened()?.instance(),
-        };
-        let mut search = SnapshotSearch { events, snapshots, streams, erased, found: Vec::new() };
-        // A survey summarizes the snapshots that earlier erasures have checked. It is put back only after success.
-        let previous = surveys.lock().remove(topic.name());
-        // Fall back to a full scan if the survey is outdated or the search with it fails. The index can be disabled,
-        // and a search in it stops at a record whose encryption key is lost.
-        let mut survey = previous
-            .filter(|previous| previous.instances == instances && previous.suffixes.len() <= SUFFIXES_MAX)
-            .filter(|previous| search.search_surveyed(previous).is_ok())
-            .unwrap_or_else(|| Survey { instances, ..Survey::default() });
-        // Check each snapshot that the survey does not cover yet.
-        search.scan(survey.next..Offset::MAX, &mut survey)?;
-        search.found.sort_unstable();
-        search.found.dedup();
-        snapshots.erase("Events::erase", &search.found)?;
-        surveys.lock().insert(topic.name().to_owned(), survey);
+        erase_in_topic(events, &topic, streams, erased)?;
     }
+    Ok(())
+}
+
+/// Erases the affected snapshots in one topic, and stores the survey of those that are left.
+fn erase_in_topic(events: &Events, topic: &Topic, streams: &HashSet<&[u8]>, erased: &[Offset]) -> Result<()> {
+    let surveys = &events.inner.erasures.surveys.0;
+    let snapshots = &topic.partition(0)?;
+    commit_written(snapshots)?;
+    let instances = Instances {
+        events: events.inner.partition.opened()?.instance(),
+        snapshots: snapshots.opened()?.instance(),
+    };
+    let mut search = SnapshotSearch { events, snapshots, streams, erased, to_erase: Vec::new() };
+    // A survey summarizes the snapshots that earlier erasures have checked. It is put back only after success.
+    let previous = surveys.lock().remove(topic.name());
+    let is_usable = |survey: &Survey| survey.instances == instances && survey.suffixes.len() <= SUFFIXES_MAX;
+    // Fall back to a full scan if the survey is outdated or the search with it fails. The index can be disabled, and a
+    // search in it stops at a record whose encryption key is lost.
+    let mut survey = match previous {
+        Some(previous) if is_usable(&previous) && search.search_surveyed(&previous).is_ok() => previous,
+        _ => Survey { instances, ..Survey::default() },
+    };
+    // Check each snapshot that the survey does not cover yet.
+    search.scan(survey.next..Offset::MAX, &mut survey)?;
+    search.to_erase.sort_unstable();
+    search.to_erase.dedup();
+    snapshots.erase("Events::erase", &search.to_erase)?;
+    surveys.lock().insert(topic.name().to_owned(), survey);
     Ok(())
 }
 
@@ -149,7 +156,7 @@ struct SnapshotSearch<'s> {
     snapshots: &'s Partition,
     streams: &'s HashSet<&'s [u8]>,
     erased: &'s [Offset],
-    found: Vec<Offset>,
+    to_erase: Vec<Offset>,
 }
 
 impl SnapshotSearch<'_> {
@@ -159,15 +166,16 @@ impl SnapshotSearch<'_> {
         for stream in self.streams {
             for suffix in survey.suffixes.iter() {
                 for record in self.snapshots.of_key(&[stream, &suffix[..]].concat(), ..survey.next)? {
-                    // `true`: the key is that of an erased stream.
-                    self.check(record?.record().offset(), true)?;
+                    let key_matches = true;
+                    self.check(record?.record().offset(), key_matches)?;
                 }
             }
         }
         for SurveyBlock { offsets, positions, .. } in &survey.blocks {
-            // `first` is the first erased position that is not before the block's range.
-            let first = self.erased.get(self.erased.partition_point(|position| *position < positions.start));
-            if first.is_some_and(|first| positions.contains(first)) {
+            let index = self.erased.partition_point(|position| *position < positions.start);
+            let has_erased_position =
+                self.erased.get(index).is_some_and(|position| positions.contains(position));
+            if has_erased_position {
                 // These snapshots are in `survey` already, so the scan fills one that is thrown away.
                 self.scan(offsets.clone(), &mut Survey::default())?;
             }
@@ -186,8 +194,8 @@ impl SnapshotSearch<'_> {
                     return Ok(());
                 }
                 // The key of a query's snapshot begins with a zero byte.
-                let key_matches =
-                    key.first() == Some(&0) || key_splits(key).any(|(name, _)| self.streams.contains(name));
+                let is_of_query = key.first() == Some(&0);
+                let key_matches = is_of_query || key_splits(key).any(|(name, _)| self.streams.contains(name));
                 if let Verdict::Keep(last_event) = self.check(offset, key_matches)? {
                     survey.add(offset, key, last_event);
                 }
@@ -197,7 +205,7 @@ impl SnapshotSearch<'_> {
         Ok(())
     }
 
-    /// Classifies the record at `offset`, and adds it to `found` if it must be erased. A record that cannot be
+    /// Classifies the record at `offset`, and adds it to `to_erase` if it must be erased. A record that cannot be
     /// decrypted is classified by its key alone.
     fn check(&mut self, offset: Offset, key_matches: bool) -> Result<Verdict> {
         let verdict = match self.classify(offset, key_matches) {
@@ -213,7 +221,7 @@ impl SnapshotSearch<'_> {
             verdict => verdict?,
         };
         if matches!(verdict, Verdict::Erase) {
-            self.found.push(offset);
+            self.to_erase.push(offset);
         }
         Ok(verdict)
     }
@@ -221,25 +229,31 @@ impl SnapshotSearch<'_> {
     /// Decides whether the record at `offset` must be erased. `key_matches` means that its key is that of an erased
     /// stream or of a query.
     fn classify(&self, offset: Offset, key_matches: bool) -> Result<Verdict> {
-        let Some(found) = self.snapshots.get(offset)? else { return Ok(Verdict::Keep(None)) };
-        let record = found.record();
+        let Some(stored) = self.snapshots.get(offset)? else { return Ok(Verdict::Keep(None)) };
+        let record = stored.record();
         // Only erase what can be a snapshot, because a topic of the user can have such a name too.
         if key_matches && (record.is_erased() || record.headers().get(NEXT).is_some()) {
             return Ok(Verdict::Erase);
         }
         // A record without a numeric version and a valid `next` position is no snapshot.
-        let [Some(_), Some(next @ 0..)] = [VERSION, NEXT].map(|name| number::<Offset>(&record, name)) else {
+        let version = number::<Offset>(&record, VERSION);
+        let next = number::<Offset>(&record, NEXT);
+        let (Some(_), Some(next @ 0..)) = (version, next) else {
             return Ok(Verdict::Keep(None));
         };
         let loses_last_event = self.erased.binary_search(&(next - 1)).is_ok();
-        if loses_last_event || record.headers().get(FORMAT).is_none() {
+        // A snapshot in the old format can include events that an earlier erasure has removed.
+        let has_old_format = record.headers().get(FORMAT).is_none();
+        if loses_last_event || has_old_format {
             return Ok(Verdict::Erase);
         }
         match has_last_event(self.events, &record, next) {
             // Damage to the events of other streams must not stop an erasure, so erase the snapshot that cannot be
             // verified.
             Err(error) if error.is_corrupt() => Ok(Verdict::Erase),
-            has => Ok(if has? { Verdict::Keep(Some(next - 1)) } else { Verdict::Erase }),
+            Err(error) => Err(error),
+            Ok(true) => Ok(Verdict::Keep(Some(next - 1))),
+            Ok(false) => Ok(Verdict::Erase),
         }
     }
 }

@@ -43,7 +43,7 @@ pub(super) fn decode<A>(codec: &dyn SnapshotCodec<A>, snapshot: &Snapshot) -> Op
     let state = catch_unwind(AssertUnwindSafe(|| codec.load(&snapshot.state))).ok()??;
     // An aggregate that implements `load` but not `save` must validate its snapshots itself.
     let Some((reencoded, omitted)) = encode(codec, &state).ok()? else { return Some(state) };
-    if (reencoded.len(), omitted) != (snapshot.state.len(), snapshot.omitted) {
+    if reencoded.len() != snapshot.state.len() || omitted != snapshot.omitted {
         return None;
     }
     if have_same_byte_counts(&reencoded, &snapshot.state) {

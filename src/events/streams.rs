@@ -46,25 +46,25 @@ impl Events {
         let log = self.inner.partition.opened()?;
         let instance = log.instance();
         let end = log.high_watermark();
-        let before = self.inner.stream_names.lock().end;
+        let last_scan = self.inner.stream_names.lock().end;
         // Continue the last scan, unless the log was opened again since.
-        let from = match before {
+        let from = match last_scan {
             Some((read_instance, read_to)) if read_instance == instance => read_to,
             _ => log.log_start(),
         };
         let keys_only = self.inner.partition.keys_only();
-        let mut new = BTreeSet::<Box<str>>::new();
+        let mut new_names = BTreeSet::<Box<str>>::new();
         for records in keys_only.scan(from) {
             for record in &records? {
                 let name = record.key().and_then(|key| std::str::from_utf8(key).ok());
-                if let Some(name) = name.filter(|name| !name.is_empty() && !new.contains(*name)) {
-                    new.insert(name.into());
+                if let Some(name) = name.filter(|name| !name.is_empty() && !new_names.contains(*name)) {
+                    new_names.insert(name.into());
                 }
             }
         }
-        let mut known = self.inner.stream_names.lock();
-        known.names.extend(new);
-        known.end = Some((instance, end));
+        let mut cached = self.inner.stream_names.lock();
+        cached.names.extend(new_names);
+        cached.end = Some((instance, end));
         Ok(())
     }
 }
@@ -105,6 +105,7 @@ impl Iterator for Streams {
             let name = self.next_name()?;
             self.after = Some(name.clone());
             match self.events.version(&name) {
+                // The stream was erased, or the name is the key of a record that is no event.
                 Ok(0) => {}
                 version => return Some(version.map(|version| (name, version))),
             }

@@ -174,8 +174,12 @@ impl Events {
     /// Returns the errors of [`Group::committed`](crate::Group::committed).
     pub fn subscription_position(&self, name: &str) -> Result<Option<Offset>> {
         let stored = self.inner.store.group(name).committed()?;
-        let next = stored.into_iter().find(|(at, _)| *at.topic == *self.name()).map(|(_, next)| next.offset);
-        Ok(next.filter(|next| *next > 0).map(|next| next - 1))
+        let committed = stored
+            .into_iter()
+            .find(|(at, _)| *at.topic == *self.name())
+            .map(|(_, committed)| committed.offset);
+        // The group stores the offset of the next event to read.
+        Ok(committed.filter(|next| *next > 0).map(|next| next - 1))
     }
 
     /// Makes the next subscription with this name continue after a position, or with `None` at the first event. When
@@ -222,16 +226,17 @@ impl Subscription {
             return Ok(None);
         }
         // The first poll does not block, so that `Progress` is up to date before a later one does.
-        let mut wait = Duration::ZERO;
+        let mut poll_timeout = Duration::ZERO;
         while self.ready.is_empty() {
             self.store_position()?;
-            let records = match self.consumer.poll(wait) {
+            let records = match self.consumer.poll(poll_timeout) {
                 Err(error) if matches!(error.kind(), ErrorKind::Woken) => return Ok(None),
                 records => records?,
             };
             self.buffer_matching(&records)?;
-            wait = deadline.map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()));
-            if records.is_empty() && wait.is_zero() {
+            poll_timeout =
+                deadline.map_or(Duration::MAX, |end| end.saturating_duration_since(Instant::now()));
+            if records.is_empty() && poll_timeout.is_zero() {
                 return Ok(None);
             }
         }
@@ -315,11 +320,11 @@ impl Subscription {
         let count = self.ready.len().min(max.max(1));
         handler(&self.ready.make_contiguous()[..count], &txn)?;
         let member = self.consumer.group_metadata()?;
-        let next = self.ready[count - 1].position() + 1;
+        let next_position = self.ready[count - 1].position() + 1;
         // The position is in doubt from here until `end_transaction`.
         self.must_seek = true;
         self.handled = None;
-        txn.commit_offsets_of(&member, [(self.events.name(), 0, next)])?;
+        txn.commit_offsets_of(&member, [(self.events.name(), 0, next_position)])?;
         Ok((txn, count))
     }
 
@@ -372,8 +377,8 @@ impl Subscription {
         let has_erased = self.watch.has_erased()?;
         match self.ready.front() {
             // Read again from the first buffered event.
-            Some(next) if has_erased || next.record.may_be_forgotten(keyring)? => {
-                let position = next.position();
+            Some(first_buffered) if has_erased || first_buffered.record.may_be_forgotten(keyring)? => {
+                let position = first_buffered.position();
                 // If the seek fails, rewind the watch so that the next call detects the erasure again.
                 self.consumer.seek(self.events.name(), 0, position).inspect_err(|_| self.watch.rewind())?;
                 self.read_to = Some(position);
@@ -405,9 +410,9 @@ impl Subscription {
         self.read_to = read_to;
         let events = shared(records).filter_map(RecordedEvent::new);
         self.ready.extend(events.filter_map(|event| event.chosen(&self.selector)));
-        // Fewer than one in `SPARSE_RATIO` of the polled records have matched.
+        let are_matches_sparse = self.ready.len() * SPARSE_RATIO < records.len();
         if let Some(from) = read_to
-            && self.ready.len() * SPARSE_RATIO < records.len()
+            && are_matches_sparse
         {
             // Ignore an error, and fall back to polling. If it concerns the log and not just the index, a poll returns
             // it at its position.
@@ -425,16 +430,16 @@ impl Subscription {
             return Ok(());
         }
         let query = self.selector.candidates().clone();
-        let found = self.events.read_with(Selector::Plain(query.clone()), from..end)?;
-        let found: Vec<RecordedEvent> = found.take(SEARCHED_EVENTS).collect::<Result<_>>()?;
+        let search = self.events.read_with(Selector::Plain(query.clone()), from..end)?;
+        let candidates: Vec<RecordedEvent> = search.take(SEARCHED_EVENTS).collect::<Result<_>>()?;
         // If the limit was reached, the search has covered only the positions up to its last event.
-        let end = found.get(SEARCHED_EVENTS - 1).map_or(end, |last| last.position() + 1);
+        let end = candidates.get(SEARCHED_EVENTS - 1).map_or(end, |last| last.position() + 1);
         self.selector.begin(&self.events, &(from..end))?;
         // Discard the result if a type was registered meanwhile that widens the query.
         if *self.selector.candidates() == query {
             self.consumer.seek(self.events.name(), 0, end)?;
             self.read_to = Some(end);
-            self.ready.extend(found.into_iter().filter_map(|event| event.chosen(&self.selector)));
+            self.ready.extend(candidates.into_iter().filter_map(|event| event.chosen(&self.selector)));
         }
         Ok(())
     }
@@ -604,13 +609,13 @@ impl AsyncSubscription {
     /// Finishes a commit in flight, and then polls for the next event. Yields after [`EVENTS_PER_YIELD`] consecutive
     /// events.
     fn poll_event(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<RecordedEvent>>> {
-        let committed = ready!(self.poll_commit(cx));
-        if self.consecutive_events == EVENTS_PER_YIELD && committed.is_ok() {
+        let commit_result = ready!(self.poll_commit(cx));
+        if self.consecutive_events == EVENTS_PER_YIELD && commit_result.is_ok() {
             self.consecutive_events = 0;
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        match committed.and_then(|()| self.inner.poll_event(cx)) {
+        match commit_result.and_then(|()| self.inner.poll_event(cx)) {
             // No event yet. The inner call has arranged for the task to be woken.
             Ok(None) => {
                 self.consecutive_events = 0;

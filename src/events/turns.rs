@@ -73,9 +73,11 @@ impl Turns {
     /// only waits.
     pub(super) async fn take(&self, query: Arc<Query>, terms: TurnTerms) -> CommandTurn<'_> {
         let turn = CommandTurn { turns: self, query, ticket: Ticket::default() };
+        if turn.acquire_or_enqueue(terms) {
+            return turn;
+        }
+        // The ticket is signalled when the holder passes the turn on.
         match terms.wait {
-            // The guard of this arm either takes a free turn, or joins the queue for the arms below.
-            _ if turn.acquire_or_enqueue(terms) => {}
             Wait::Task => turn.ticket.receive().await,
             Wait::Thread => {
                 while turn.ticket.receive_until(Instant::now() + FIRST_TURN).is_none()
@@ -114,9 +116,9 @@ impl CommandTurn<'_> {
         let mut queues = self.turns.0.lock();
         // Without a queue there is no holder to wait for.
         let Some(queue) = queues.get_mut(&self.query) else { return true };
-        let first = queue.waiting.iter().find(|(_, terms)| terms.wait == Wait::Thread);
-        let may_take = queue.since.elapsed() >= queue.terms.length
-            && first.is_some_and(|(first, _)| self.has_ticket(first));
+        let first_thread = queue.waiting.iter().find(|(_, terms)| terms.wait == Wait::Thread);
+        let is_overdue = queue.since.elapsed() >= queue.terms.length;
+        let may_take = is_overdue && first_thread.is_some_and(|(ticket, _)| self.has_ticket(ticket));
         if may_take {
             queue.waiting.retain(|(other, _)| !self.has_ticket(other));
             queue.holder = Arc::clone(&self.ticket);

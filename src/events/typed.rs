@@ -226,19 +226,21 @@ fn encode<T: EventType>(value: &T) -> Result<(Event, Option<T>), CodecError> {
     let bytes = data.as_ref().map(serde_json::to_vec).transpose()?.unwrap_or_default();
     // Only the nesting depth can keep the text of a `Value` from parsing back to the same `Value`, so check just that.
     json::check_levels(&bytes)?;
-    let read = match split::<T>(&kind, &bytes).map_err(json::unreadable)? {
+    let decoded = match split::<T>(&kind, &bytes).map_err(json::unreadable)? {
         Some(_) => None,
         None => Some(decode_json(&form, &kind, &bytes, data.unwrap_or_default()).map_err(json::unreadable)?),
     };
-    let compare = |read: &T| {
-        json::compare(value, read)?;
-        if form.is_untagged { json::compare_variants(value, read) } else { Ok(()) }
+    let compare = |decoded: &T| {
+        json::compare(value, decoded)?;
+        if form.is_untagged { json::compare_variants(value, decoded) } else { Ok(()) }
     };
-    if read.as_ref().is_none_or(|read| compare(read).is_err()) {
+    let round_trips = decoded.as_ref().is_some_and(|decoded| compare(decoded).is_ok());
+    if !round_trips {
         // `upgrade` and `split` may change the value on purpose. Check the round trip again without them.
-        compare(&form.value(&kind, parse(&bytes)?).map_err(json::unreadable)?)?;
+        let unconverted = form.value(&kind, parse(&bytes)?).map_err(json::unreadable)?;
+        compare(&unconverted)?;
     }
-    Ok((Event { tags: value.tags(), ..Event::new(kind, bytes) }, read))
+    Ok((Event { tags: value.tags(), ..Event::new(kind, bytes) }, decoded))
 }
 
 fn parse(data: &[u8]) -> Result<Value, CodecError> {
@@ -285,10 +287,13 @@ fn check_listed<T: EventType>(stored: &str, data: &[u8]) -> Result<(), CodecErro
     if T::CONVERTED_KINDS.is_none_or(|listed| listed.contains(&stored)) {
         return Ok(());
     }
-    // Each variant of a partly untagged type also counts as the name of the type, without a conversion.
     let is_converted = |kind: &String| {
-        kind != Changes::latest(T::RENAMED, stored)
-            && !(Form::of::<T>().is_partly_untagged() && kind == name_of::<T>())
+        if kind == Changes::latest(T::RENAMED, stored) {
+            return false;
+        }
+        // Each variant of a partly untagged type also counts as the name of the type, without a conversion.
+        let is_type_name = Form::of::<T>().is_partly_untagged() && kind == name_of::<T>();
+        !is_type_name
     };
     if !later_kinds::<T>(stored, data).iter().any(is_converted) {
         return Ok(());
@@ -312,17 +317,22 @@ fn upgrade<T: EventType>(form: &Form, stored: &str, data: &mut Value) -> String 
     }
     // The kind of a tagged enum is in its data too, and `upgrade` can change either.
     // The tag decides, unless `upgrade` has changed only `kind`.
-    if let Some(tag) = tag_in(data).filter(|tag| kind == stored || Some(tag) != tag_before.as_ref()) {
-        kind = tag;
+    if let Some(tag) = tag_in(data) {
+        let has_changed_only_kind = kind != stored && Some(&tag) == tag_before.as_ref();
+        if !has_changed_only_kind {
+            kind = tag;
+        }
     }
     if !T::RENAMED.is_empty() {
         kind = Changes::latest(T::RENAMED, &kind).to_owned();
     }
     // Write the final kind back to the tag field. An untagged variant has the name of the type as its kind, and gets no
     // tag.
+    let is_untagged_variant = form.is_untagged && kind == name_of::<T>();
+    let can_have_fields = data.is_object() || data.is_null();
     if let Some(tag) = form.tag()
-        && (!form.is_untagged || kind != name_of::<T>())
-        && (data.is_object() || data.is_null())
+        && !is_untagged_variant
+        && can_have_fields
         && data[tag] != kind
     {
         data[tag] = kind.as_str().into();
@@ -371,7 +381,10 @@ fn later_kinds<T: EventType>(stored: &str, data: &[u8]) -> Vec<String> {
 /// it is split, or else its upgraded kind and the kinds that aliases and untagged variants give it.
 fn converted_kinds<T: EventType>(stored: &str, data: &[u8]) -> Result<Vec<String>, CodecError> {
     let form = Form::of::<T>();
-    let kind_of = |value: &T| Ok(form.divide::<T>(serde_json::to_value(value)?)?.0);
+    let kind_of = |value: &T| {
+        let (kind, _) = form.divide::<T>(serde_json::to_value(value)?)?;
+        Ok(kind)
+    };
     if let Some(parts) = T::split(stored, data)? {
         return parts.iter().map(kind_of).collect();
     }

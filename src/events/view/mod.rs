@@ -136,7 +136,7 @@ struct Projector {
     /// [`Events::key_deletions`] before the events and the rows were read.
     deletions: Option<u64>,
     /// The current call stores the position after this many events, even if they have changed no row.
-    positions: Offset,
+    position_interval: Offset,
 }
 
 /// The data that a call must write to the view's topic. Each variant also writes the data of the earlier ones.
@@ -230,11 +230,13 @@ impl Events {
         if is_read_only {
             // Called only for its error if the writer has stored another version.
             stored_position(&topic.partition(0)?, settings.version)?;
-        } else if !Position::can_continue(&topic.partition(0)?, settings.version, self)?
-            || open_version(&topic)?.0 != settings.version
-        {
-            store.delete_topic(topic.name())?;
-            topic = self.view_topic(name)?;
+        } else {
+            let can_continue = Position::can_continue(&topic.partition(0)?, settings.version, self)?;
+            // The second check finds handles that are open with another version and have stored nothing yet.
+            if !can_continue || open_version(&topic)?.0 != settings.version {
+                store.delete_topic(topic.name())?;
+                topic = self.view_topic(name)?;
+            }
         }
         let partition = topic.partition(0)?;
         // The handle keeps this alive, so that a later open can see which version is in use.
@@ -242,11 +244,15 @@ impl Events {
         drop(turn);
         let rows = Rows::new(&partition);
         let selector = Selector::new(self, query);
-        let cursor = None;
-        let no_space = None;
-        let deletions = None;
-        let projector =
-            Projector { apply, selector, cursor, rows, no_space, deletions, positions: POSITIONS };
+        let projector = Projector {
+            apply,
+            selector,
+            cursor: None,
+            rows,
+            no_space: None,
+            deletions: None,
+            position_interval: POSITIONS,
+        };
         let projector = Some(Box::new(projector));
         // In a read-only store there is nothing to apply.
         let seen = if is_read_only { Offset::MAX } else { 0 };
@@ -349,35 +355,8 @@ impl View {
     fn page(&self, range: KeyRange<'_>, count: usize) -> Result<Page> {
         loop {
             let unstored = self.prepare_read()?;
-            let page = self.inner.with_replica(|replica| {
-                // Bring the replica up to date. `end` is the offset of the view's topic that it has reached.
-                let end = replica.follow()?;
-                let mut page = Page::default();
-                let no_changes = Overlay::default();
-                // The in-memory changes are outdated if the topic has grown since, because space was freed and newer
-                // values were stored.
-                let mut is_outdated = unstored.as_ref().is_some_and(|unstored| unstored.end != end);
-                if count > 0 && !is_outdated {
-                    let changes = unstored.as_ref().map_or(&no_changes, |unstored| &unstored.changes);
-                    changes.scan(
-                        range,
-                        |visit| replica.scan(range, &mut is_outdated, visit),
-                        &mut |key, value| {
-                            page.push(key, value);
-                            page.len() < count
-                        },
-                    )?;
-                }
-                if !is_outdated {
-                    return Ok(Some(page));
-                }
-                if unstored.is_none() && replica.follow()? == end {
-                    // The replica refers to a record that is gone, although the topic has no newer records. So it has
-                    // diverged from the topic, and must be rebuilt.
-                    replica.restart()?;
-                }
-                Ok(None)
-            })?;
+            let page =
+                self.inner.with_replica(|replica| read_page(replica, unstored.as_deref(), range, count))?;
             if let Some(page) = page {
                 return Ok(page);
             }
@@ -421,34 +400,10 @@ impl View {
         callback::check_outside("View::update")?;
         let view = &*self.inner;
         let end = view.events.inner.partition.opened()?.high_watermark();
-        // Take the projector, or wait for the thread that has it. That thread may do all the work.
-        let mut projector = {
-            let mut state = view.state.lock();
-            loop {
-                let cursor = state.projector.as_ref().and_then(|projector| projector.cursor);
-                let has_position = cursor.is_some_and(|cursor| cursor.stored >= end);
-                // Whether the topic already has what `storing` asks for. New changes are stored when events are
-                // applied, so they need no check. A read-only store can store nothing.
-                let is_stored = match storing {
-                    Storing::NewChanges => true,
-                    Storing::Changes => state.unstored.is_none(),
-                    Storing::Position => {
-                        state.unstored.is_none() && has_position || view.topic.is_read_only()
-                    }
-                };
-                if state.seen >= end && is_stored {
-                    return Ok(None);
-                }
-                match state.projector.take() {
-                    Some(projector) => break projector,
-                    None => view.progressed.wait(&mut state),
-                }
-            }
-        };
+        let Some(mut projector) = view.take_projector(end, storing) else { return Ok(None) };
         // Another thread may already have published progress beyond the high watermark that was read above.
         let end = end.max(view.state.lock().seen);
-        // The number of events without a changed row after which the position is stored.
-        projector.positions = if storing == Storing::Position { 1 } else { POSITIONS };
+        projector.position_interval = if storing == Storing::Position { 1 } else { POSITIONS };
         // User code, such as a clock or an error's `Display`, can panic. The projector must be put back even then,
         // because other threads wait for it.
         let result = catch_unwind(AssertUnwindSafe(|| {
@@ -475,6 +430,38 @@ impl View {
     }
 }
 
+/// Brings `replica` up to date, and returns its first `count` rows of `range`, overlaid with the `unstored` changes.
+/// Returns `None` if the two are not consistent with the view's topic, so that the caller has to try again.
+fn read_page(
+    replica: &mut Replica,
+    unstored: Option<&Unstored>,
+    range: KeyRange<'_>,
+    count: usize,
+) -> Result<Option<Page>> {
+    let replica_end = replica.follow()?;
+    let mut page = Page::default();
+    let no_changes = Overlay::default();
+    // The in-memory changes are outdated if the topic has grown since, because space was freed and newer values were
+    // stored.
+    let mut is_outdated = unstored.is_some_and(|unstored| unstored.end != replica_end);
+    if count > 0 && !is_outdated {
+        let changes = unstored.map_or(&no_changes, |unstored| &unstored.changes);
+        changes.scan(range, |visit| replica.scan(range, &mut is_outdated, visit), &mut |key, value| {
+            page.push(key, value);
+            page.len() < count
+        })?;
+    }
+    if !is_outdated {
+        return Ok(Some(page));
+    }
+    if unstored.is_none() && replica.follow()? == replica_end {
+        // The replica refers to a record that is gone, although the topic has no newer records. So it has diverged
+        // from the topic, and must be rebuilt.
+        replica.restart()?;
+    }
+    Ok(None)
+}
+
 impl fmt::Debug for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let topic = self.inner.topic.name();
@@ -484,6 +471,30 @@ impl fmt::Debug for View {
 }
 
 impl ViewInner {
+    /// Takes the projector, and waits while another thread has it. Returns `None` if there is nothing left to do: the
+    /// events before `end` are applied, and what `storing` asks for is stored.
+    fn take_projector(&self, end: Offset, storing: Storing) -> Option<Box<Projector>> {
+        let mut state = self.state.lock();
+        loop {
+            let cursor = state.projector.as_ref().and_then(|projector| projector.cursor);
+            let has_position = cursor.is_some_and(|cursor| cursor.stored >= end);
+            // New changes are stored when events are applied, so they need no check. A read-only store can store
+            // nothing.
+            let is_stored = match storing {
+                Storing::NewChanges => true,
+                Storing::Changes => state.unstored.is_none(),
+                Storing::Position => (state.unstored.is_none() && has_position) || self.topic.is_read_only(),
+            };
+            if state.seen >= end && is_stored {
+                return None;
+            }
+            match state.projector.take() {
+                Some(projector) => return Some(projector),
+                None => self.progressed.wait(&mut state),
+            }
+        }
+    }
+
     /// Calls `work` with the sorted replica of the rows, and opens it first if necessary. After an error the replica is
     /// dropped, so the next call opens it again.
     fn with_replica<T>(&self, work: impl FnOnce(&mut Replica) -> Result<T>) -> Result<T> {
@@ -500,10 +511,11 @@ impl ViewInner {
                 Replica::open(&self.events, &self.partition, &self.settings.storage)?
             }
         };
-        let done = work(&mut replica)?;
+        let output = work(&mut replica)?;
         *slot = Some(replica);
+        // Reporting success clears an earlier failure.
         self.replica.report(&Ok(()));
-        Ok(done)
+        Ok(output)
     }
 
     /// Feeds new records to the replica before compaction can remove some, which would force a rebuild. Does nothing if
@@ -614,30 +626,35 @@ impl Projector {
         if self.store(view, end)? == StoreOutcome::Conflict {
             return Ok(StoreOutcome::Conflict);
         }
-        // The store is full: publish the changes from memory.
-        if self.no_space.is_some()
-            && let Some(cursor) = &mut self.cursor
-        {
-            // The changes are based on rows that were read at this cursor, so they are valid only if no other handle
-            // has written since.
-            if view.partition.opened()?.log_end() != cursor.end {
-                return Ok(StoreOutcome::Conflict);
-            }
-            cursor.seen = end;
-            let unstored = if self.rows.changed.is_empty() {
-                None
-            } else {
-                let changes = Overlay(self.rows.changed.clone().into_iter().collect());
-                Some(Arc::new(Unstored { changes, end: cursor.end }))
-            };
-            view.publish_progress(end, unstored);
+        if self.no_space.is_some() {
+            return self.publish_unstored(view, end);
         }
+        Ok(StoreOutcome::Continue)
+    }
+
+    /// Publishes that the events before `seen` are applied, with their changes in memory, because the store is full.
+    fn publish_unstored(&mut self, view: &ViewInner, seen: Offset) -> Result<StoreOutcome> {
+        let Some(cursor) = &mut self.cursor else { return Ok(StoreOutcome::Continue) };
+        // The changes are based on rows that were read at this cursor, so they are valid only if no other handle has
+        // written since.
+        if view.partition.opened()?.log_end() != cursor.end {
+            return Ok(StoreOutcome::Conflict);
+        }
+        cursor.seen = seen;
+        let unstored = if self.rows.changed.is_empty() {
+            None
+        } else {
+            let changes = Overlay(self.rows.changed.clone().into_iter().collect());
+            Some(Arc::new(Unstored { changes, end: cursor.end }))
+        };
+        view.publish_progress(seen, unstored);
         Ok(StoreOutcome::Continue)
     }
 
     /// Calls the user's function for one event. A panic, or an error that is not one of this crate, becomes
     /// [`ErrorKind::ViewFailed`].
     fn apply(&mut self, view: &ViewInner, event: &RecordedEvent) -> Result<()> {
+        // `callback::run` catches a panic, after which `applied` still has this error.
         let mut applied = Err("it panicked".into());
         callback::run(|| applied = (self.apply)(event, &mut self.rows));
         applied.map_err(|why| match why.downcast::<Error>() {
@@ -651,17 +668,16 @@ impl Projector {
     }
 
     /// Appends the changed rows and the position `seen` as one batch, and publishes the progress. Without changed rows,
-    /// the position is written only every `self.positions` events. Stores nothing once `no_space` is set.
+    /// the position is written only every `position_interval` events. Stores nothing once `no_space` is set.
     fn store(&mut self, view: &ViewInner, seen: Offset) -> Result<StoreOutcome> {
-        let needs_write =
-            |cursor: &Cursor| !self.rows.changed.is_empty() || seen - cursor.stored >= self.positions;
         let Some(cursor) = &mut self.cursor else { return Ok(StoreOutcome::Continue) };
-        // Due means that there is progress to publish, or something to write.
-        let is_due = cursor.seen < seen || needs_write(cursor);
+        let needs_write = !self.rows.changed.is_empty() || seen - cursor.stored >= self.position_interval;
+        let has_progress = cursor.seen < seen;
+        let is_due = has_progress || needs_write;
         if !is_due || self.no_space.is_some() {
             return Ok(StoreOutcome::Continue);
         }
-        if needs_write(cursor) {
+        if needs_write {
             let version = view.settings.version;
             let position = Position { seen, last: view.events.sum_before(seen)?, version }.to_string();
             // A value of `None` is a tombstone. For a view with a database, record the offset at which the rows of this
@@ -669,13 +685,14 @@ impl Projector {
             if cursor.deletions_end.is_some() && self.rows.changed.values().any(Option::is_none) {
                 cursor.deletions_end = Some(cursor.end + self.rows.changed.len() as Offset);
             }
-            let texts = [
+            let header_values = [
                 (DELETIONS_END, cursor.deletions_end.map(|offset| offset.to_string())),
                 (VERSION, (version > 0).then(|| version.to_string())),
                 (LOST_KEYS, view.events.lost_keys()?),
             ];
-            let headers =
-                Vec::from_iter(texts.iter().filter_map(|(name, text)| Some(header(name, text.as_ref()?))));
+            let headers = Vec::from_iter(
+                header_values.iter().filter_map(|(name, text)| Some(header(name, text.as_ref()?))),
+            );
             let rows = self.rows.changed.iter().map(|(key, value)| {
                 let record = Record::to(&view.topic).key(key);
                 match value {

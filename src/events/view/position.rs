@@ -39,37 +39,41 @@ impl Position {
         Position::decode(view, view.last_of(POSITION)?)
     }
 
-    /// Parses `found`, the last record of the view with the key [`POSITION`]. Without one, the position is 0.
-    fn decode(view: &Partition, found: Option<SharedRecord>) -> Result<Position> {
-        let Some(found) = found else { return Ok(Position::default()) };
-        if found.record().is_erased() {
+    /// Parses `stored`, the last record of the view with the key [`POSITION`]. Without one, the position is 0.
+    fn decode(view: &Partition, stored: Option<SharedRecord>) -> Result<Position> {
+        let Some(stored) = stored else { return Ok(Position::default()) };
+        if stored.record().is_erased() {
             let why =
                 "the key of its position is lost; open the view in a writable store, which builds it again";
             return Err(ErrorKind::InvalidTopic { topic: view.topic().name().to_owned(), why }.into());
         }
-        // The value is `<seen> <checksum>`, and the checksum can be empty. A missing version header means version 0.
-        let position =
-            std::str::from_utf8(found.record().value().unwrap_or_default()).ok().and_then(|text| {
-                let (seen, last) = text.split_once(' ')?;
-                let last = if last.is_empty() { None } else { Some(last.parse().ok()?) };
-                let version = found.record().headers().get(VERSION).unwrap_or(b"0");
-                let version = std::str::from_utf8(version).ok()?.parse().ok()?;
-                Some(Position { seen: seen.parse().ok().filter(|seen| *seen > 0)?, last, version })
-            });
+        let position = Position::parse(&stored.record());
         let topic = view.topic().name().to_owned();
         let why = "it is not the view of an event store";
         position.ok_or_else(|| ErrorKind::InvalidTopic { topic, why }.into())
     }
 
+    /// Parses the value `<seen> <checksum>`, in which the checksum can be empty. A missing version header means
+    /// version 0.
+    fn parse(record: &RecordRef<'_>) -> Option<Position> {
+        let text = std::str::from_utf8(record.value().unwrap_or_default()).ok()?;
+        let (seen, last) = text.split_once(' ')?;
+        let last = if last.is_empty() { None } else { Some(last.parse().ok()?) };
+        let version = record.headers().get(VERSION).unwrap_or(b"0");
+        let version = std::str::from_utf8(version).ok()?.parse().ok()?;
+        Some(Position { seen: seen.parse().ok().filter(|seen| *seen > 0)?, last, version })
+    }
+
     /// Returns whether a view of this version can continue with the stored rows. If not, it must be rebuilt.
     pub(super) fn can_continue(view: &Partition, version: u32, events: &Events) -> Result<bool> {
-        let found = view.last_of(POSITION)?;
-        if let Some(found) = &found
-            && (found.record().is_erased() || !events.has_same_keys(&found.record())?)
+        let stored = view.last_of(POSITION)?;
+        // Rebuild if the encryption key of the position is gone, or if the set of lost keys has changed since.
+        if let Some(stored) = &stored
+            && (stored.record().is_erased() || !events.has_same_keys(&stored.record())?)
         {
             return Ok(false);
         }
-        let position = Position::decode(view, found)?;
+        let position = Position::decode(view, stored)?;
         Ok(position.has_version(version) && position.is_in_event_store(events)?)
     }
 

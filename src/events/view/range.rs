@@ -196,8 +196,8 @@ impl<K: 'static, V: 'static> RowIter<K, V> {
         // These counters change with each erasure, compaction and deletion of an encryption key.
         let removals = Some(range.view.removals()?);
         if self.returned == ROWS_AT_ONCE || removals != self.removals {
-            let last = self.returned.checked_sub(1).and_then(|index| self.page.get(index));
-            if let (Some((key, _)), Ok(keys)) = (last, &mut range.keys) {
+            let last_returned = self.returned.checked_sub(1).and_then(|index| self.page.get(index));
+            if let (Some((key, _)), Ok(keys)) = (last_returned, &mut range.keys) {
                 keys.cursor = Some(key.to_owned());
             }
             self.page = range.next_page(ROWS_AT_ONCE)?;

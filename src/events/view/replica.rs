@@ -129,21 +129,27 @@ impl Replica {
         if !self.has_same_log()? {
             return Ok(false);
         }
-        let Some(before) = self.erasures else { return Ok(true) };
-        let now = erasures(events)?;
-        if now == before {
+        let Some(known_erasures) = self.erasures else { return Ok(true) };
+        let current_erasures = erasures(events)?;
+        if current_erasures == known_erasures {
             return Ok(true);
         }
-        self.erasures = Some(now);
+        self.erasures = Some(current_erasures);
         let end = self.follow()?;
-        self.rows.renew(end, now)
+        self.rows.renew(end, current_erasures)
     }
 
     /// Returns whether a gap after `next` can have contained the tombstone of a row that the replica has.
     fn may_miss_deletion(&self) -> Result<bool> {
-        Ok(self.exchanges != Some(self.partition.generation()?.exchanges)
-            && (self.next < self.partition.try_log_start_offset()?
-                || deletions_end(&self.partition)?.is_none_or(|end| end > self.next)))
+        let may_be_compacted = self.exchanges != Some(self.partition.generation()?.exchanges);
+        if !may_be_compacted {
+            return Ok(false);
+        }
+        if self.next < self.partition.try_log_start_offset()? {
+            return Ok(true);
+        }
+        // All tombstones are before this offset, if the topic records it.
+        Ok(deletions_end(&self.partition)?.is_none_or(|end| end > self.next))
     }
 
     /// Applies the records of the topic up to its high watermark, and returns that offset. Rebuilds the replica if it
@@ -155,8 +161,8 @@ impl Replica {
         }
         let mut is_rebuilt = self.next == 0;
         let mut cursor = Cursor::at(self.next);
-        while let Some(found) = log.advance(&mut cursor, IsolationLevel::ReadUncommitted)? {
-            let records = match found {
+        while let Some(item) = log.advance(&mut cursor, IsolationLevel::ReadUncommitted)? {
+            let records = match item {
                 CursorItem::Records(records) => records,
                 CursorItem::Damage(_, error) => return Err(error),
                 CursorItem::Gap(_) | CursorItem::Reopened => Records::default(),
@@ -169,29 +175,33 @@ impl Replica {
                 is_rebuilt = true;
                 continue;
             }
-            for record in &records {
-                // A record without a key is skipped like the position.
-                let key = record.key().unwrap_or(POSITION);
-                self.uncommitted_bytes += key.len() + record.value().map_or(0, <[u8]>::len);
-                if key != POSITION {
-                    self.has_uncommitted_deletion |= record.value().is_none();
-                    let offset = record.offset().to_be_bytes();
-                    self.rows.set(
-                        key,
-                        record.value().map(|value| if self.stores_offsets { &offset } else { value }),
-                    )?;
-                }
-            }
+            self.apply(&records)?;
             self.next = cursor.next;
         }
         // Commit a deletion as soon as a segment is closed. A compaction follows then, after which its tombstone could
         // not be read again.
-        let before = std::mem::replace(&mut self.closed_bytes, self.partition.closed_bytes()?);
-        let is_urgent = self.has_uncommitted_deletion && before != self.closed_bytes;
+        let previous_closed_bytes = std::mem::replace(&mut self.closed_bytes, self.partition.closed_bytes()?);
+        let is_urgent = self.has_uncommitted_deletion && previous_closed_bytes != self.closed_bytes;
         if is_rebuilt || is_urgent || self.uncommitted_bytes >= COMMIT_BYTES {
             self.commit()?;
         }
         Ok(self.next)
+    }
+
+    /// Writes the rows and the tombstones among these records of the view's topic to the replica.
+    fn apply(&mut self, records: &Records) -> Result<()> {
+        for record in records {
+            // A record without a key is skipped like the position.
+            let key = record.key().unwrap_or(POSITION);
+            self.uncommitted_bytes += key.len() + record.value().map_or(0, <[u8]>::len);
+            if key != POSITION {
+                self.has_uncommitted_deletion |= record.value().is_none();
+                let offset = record.offset().to_be_bytes();
+                let value = record.value().map(|value| if self.stores_offsets { &offset } else { value });
+                self.rows.set(key, value)?;
+            }
+        }
+        Ok(())
     }
 
     /// Drops all rows, so that the topic is read from its start.
@@ -221,13 +231,13 @@ impl Replica {
         self.rows.scan(range, &mut |key, offset| {
             // For an encrypted topic the replica has the offset of each value. The closure returns `false` to stop the
             // scan.
-            let found = match offset.try_into() {
+            let stored = match offset.try_into() {
                 Ok(bytes) => self.partition.get(Offset::from_be_bytes(bytes)),
                 Err(_) => Ok(None),
             };
-            match found {
+            match stored {
                 // Skip a row whose value is unreadable because its key was deleted.
-                Ok(Some(found)) => return found.record().value().is_none_or(|value| visit(key, value)),
+                Ok(Some(stored)) => return stored.record().value().is_none_or(|value| visit(key, value)),
                 Ok(None) => *is_outdated = true,
                 Err(error) => failure = Err(error),
             }
