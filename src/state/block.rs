@@ -139,16 +139,16 @@ impl Block {
                     return Position { at, shared, shared_with_next: row.shared, exists: false };
                 }
                 Ordering::Equal => {
-                    let rest = self.rest_of_key(row);
-                    let wanted = &key[shared..];
-                    let more = common_prefix_len(rest, wanted);
+                    let row_suffix = self.rest_of_key(row);
+                    let key_suffix = &key[shared..];
+                    let common = common_prefix_len(row_suffix, key_suffix);
                     // Compare the first bytes that differ. A key that ends there is the smaller one, and if both end
                     // they are equal.
-                    match rest[more..].first().cmp(&wanted[more..].first()) {
-                        Ordering::Less => shared += more,
+                    match row_suffix[common..].first().cmp(&key_suffix[common..].first()) {
+                        Ordering::Less => shared += common,
                         order => {
                             let exists = order == Ordering::Equal;
-                            return Position { at, shared, shared_with_next: shared + more, exists };
+                            return Position { at, shared, shared_with_next: shared + common, exists };
                         }
                     }
                 }
@@ -165,18 +165,17 @@ impl Block {
 
     /// Replaces the bytes in `from..to`, and keeps the capacity close to the length.
     fn replace(&mut self, from: usize, to: usize, with: &[u8]) {
-        // The length of the block afterwards.
-        let grown = (self.bytes.len() + with.len()).saturating_sub(to - from);
-        if grown > self.bytes.capacity() {
-            self.bytes.reserve_exact(grown.next_multiple_of(GROWS_BY) - self.bytes.len());
+        let new_len = (self.bytes.len() + with.len()).saturating_sub(to - from);
+        if new_len > self.bytes.capacity() {
+            self.bytes.reserve_exact(new_len.next_multiple_of(GROWS_BY) - self.bytes.len());
         }
-        let before = self.bytes.len();
-        self.bytes.resize(grown.max(before), 0);
-        self.bytes.copy_within(to..before, from + with.len());
+        let old_len = self.bytes.len();
+        self.bytes.resize(new_len.max(old_len), 0);
+        self.bytes.copy_within(to..old_len, from + with.len());
         self.bytes[from..from + with.len()].copy_from_slice(with);
-        self.bytes.truncate(grown);
-        if self.bytes.capacity() > grown + 4 * GROWS_BY {
-            self.bytes.shrink_to(grown.next_multiple_of(GROWS_BY));
+        self.bytes.truncate(new_len);
+        if self.bytes.capacity() > new_len + 4 * GROWS_BY {
+            self.bytes.shrink_to(new_len.next_multiple_of(GROWS_BY));
         }
         // The first row has changed, so the cached beginning of its key is computed again.
         if from == 0 {
@@ -195,40 +194,40 @@ impl Block {
         self.replace(position.at, row.end, &new);
     }
 
-    /// Inserts a row at the position that [`Block::find`] has returned for its key. `new` is a scratch buffer.
-    pub(super) fn insert(&mut self, position: &Position, key: &[u8], value: &[u8], new: &mut Vec<u8>) {
-        new.clear();
-        write_row(position.shared, &key[position.shared..], value, new);
+    /// Inserts a row at the position that [`Block::find`] has returned for its key.
+    pub(super) fn insert(&mut self, position: &Position, key: &[u8], value: &[u8], scratch: &mut Vec<u8>) {
+        scratch.clear();
+        write_row(position.shared, &key[position.shared..], value, scratch);
         let mut end = position.at;
         if position.at < self.bytes.len() {
             let next = self.row(position.at);
             // The next row can share more with this key than with the one before.
-            let more = position.shared_with_next - next.shared;
-            if more > 0 {
-                let rest = &self.rest_of_key(next)[more..];
-                write_row(position.shared_with_next, rest, &self.bytes[next.value_at..next.end], new);
+            let further_shared = position.shared_with_next - next.shared;
+            if further_shared > 0 {
+                let rest = &self.rest_of_key(next)[further_shared..];
+                write_row(position.shared_with_next, rest, &self.bytes[next.value_at..next.end], scratch);
                 end = next.end;
             }
         }
-        self.replace(position.at, end, new);
+        self.replace(position.at, end, scratch);
     }
 
     /// Removes the row at `position`. The next row takes over the bytes of the key that it shared only with the removed
-    /// one. `new` is a scratch buffer.
-    pub(super) fn remove(&mut self, position: &Position, new: &mut Vec<u8>) {
+    /// one.
+    pub(super) fn remove(&mut self, position: &Position, scratch: &mut Vec<u8>) {
         let row = self.row(position.at);
         let mut end = row.end;
-        new.clear();
+        scratch.clear();
         if row.end < self.bytes.len() {
             let next = self.row(row.end);
             if next.shared > row.shared {
-                let lost = &self.rest_of_key(row)[..next.shared - row.shared];
-                let rest = [lost, self.rest_of_key(next)].concat();
-                write_row(row.shared, &rest, &self.bytes[next.value_at..next.end], new);
+                let shared_with_removed = &self.rest_of_key(row)[..next.shared - row.shared];
+                let rest = [shared_with_removed, self.rest_of_key(next)].concat();
+                write_row(row.shared, &rest, &self.bytes[next.value_at..next.end], scratch);
                 end = next.end;
             }
         }
-        self.replace(position.at, end, new);
+        self.replace(position.at, end, scratch);
     }
 
     /// Calls `visit` with the rows from the key `from` on, until it returns `false`. Returns whether it reached the end
@@ -261,16 +260,15 @@ impl Block {
         let mut keys = Vec::new();
         let mut rows = Vec::new();
         let mut at = 0;
-        // Where the previous key begins in `keys`.
-        let mut before = 0;
+        let mut previous_key_start = 0;
         while at < self.bytes.len() {
             let row = self.row(at);
             let start = keys.len();
-            keys.extend_from_within(before..before + row.shared);
+            keys.extend_from_within(previous_key_start..previous_key_start + row.shared);
             keys.extend_from_slice(self.rest_of_key(row));
             rows.push((start..keys.len(), row.value_at..row.end));
             at = row.end;
-            before = start;
+            previous_key_start = start;
         }
         rows.into_iter().rev().all(|(key, value)| visit(&keys[key], &self.bytes[value]))
     }

@@ -132,6 +132,7 @@ impl Database {
     /// Adds the prefix [`CLEAN`] to the stamp in the file, or removes it. Does nothing if there is no stamp, or if it
     /// is marked so already. Writes no rows.
     fn set_clean_mark(&mut self, is_clean: bool) -> Result<()> {
+        // The stamp is taken out, so it is marked or unmarked only once after each write.
         let Some((stamp, _)) = self.stamp.take_if(|(_, is_marked)| *is_marked != is_clean) else {
             return Ok(());
         };
@@ -195,9 +196,9 @@ impl Database {
             // The row is copied, so that a panic of `visit` does not count as damage.
             let is_found = self.guarded(|| {
                 let row = if range.is_backward { rows.next_back() } else { rows.next() };
-                let Some(row) = row.transpose()? else { return Ok(false) };
-                row.0.value().clone_into(&mut key);
-                row.1.value().clone_into(&mut value);
+                let Some((row_key, row_value)) = row.transpose()? else { return Ok(false) };
+                row_key.value().clone_into(&mut key);
+                row_value.value().clone_into(&mut value);
                 Ok(true)
             })?;
             if !is_found || !visit(&key, &value) {
@@ -210,9 +211,16 @@ impl Database {
 impl OrderedStore for Database {
     fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool> {
         match self.changes.0.get(key) {
-            Some(changed) => Ok(changed.as_ref().map(|changed| value.extend_from_slice(changed)).is_some()),
+            Some(Some(changed)) => {
+                value.extend_from_slice(changed);
+                Ok(true)
+            }
+            // The row was removed since the last write.
+            Some(None) => Ok(false),
             None => self.guarded(|| {
-                Ok(self.rows()?.get(key)?.map(|found| value.extend_from_slice(found.value())).is_some())
+                let Some(stored) = self.rows()?.get(key)? else { return Ok(false) };
+                value.extend_from_slice(stored.value());
+                Ok(true)
             }),
         }
     }
@@ -222,7 +230,8 @@ impl OrderedStore for Database {
         let old = self.changes.0.insert(key.to_owned(), value.map(<[u8]>::to_vec));
         // A value that is replaced in the buffer makes the database unclean too: the topic still has it, and is
         // compacted when the database is rebuilt.
-        self.is_clean &= old.as_ref().is_none_or(|old| old.is_none() || old.as_deref() == value);
+        let replaces_other_value = matches!(&old, Some(Some(old)) if Some(&old[..]) != value);
+        self.is_clean &= !replaces_other_value;
         self.changed_bytes = self.changed_bytes + bytes(value) - old.map_or(0, |old| bytes(old.as_deref()));
         // A full buffer is written without a stamp and without a sync.
         if self.changed_bytes > self.half_bytes { self.write(None, Durability::None) } else { Ok(()) }
@@ -249,6 +258,7 @@ impl OrderedStore for Database {
         self.position
     }
 
+    /// Keeps the file only if it is clean: its free pages have no row that was deleted or replaced.
     #[cfg(feature = "events")]
     fn renew(&mut self, position: Offset, generation: u64) -> Result<bool> {
         // Only writing the changes shows whether they replace rows.

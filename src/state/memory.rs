@@ -70,12 +70,12 @@ impl MemoryStore {
         } else {
             block.insert(&position, key, value, &mut self.scratch);
         }
-        if let Some(second) = block.split() {
+        if let Some(second_half) = block.split() {
             let blocks = &mut self.groups[group];
-            blocks.insert(at + 1, second);
+            blocks.insert(at + 1, second_half);
             if blocks.len() > GROUP_MAX {
-                let second = blocks.split_off(GROUP_MAX / 2);
-                self.groups.insert(group + 1, second);
+                let second_half = blocks.split_off(GROUP_MAX / 2);
+                self.groups.insert(group + 1, second_half);
             }
         }
     }
@@ -83,8 +83,8 @@ impl MemoryStore {
     /// Removes a row. An empty block or group is removed too, unless it is the only one.
     fn delete(&mut self, key: &[u8]) {
         self.last.get_mut().found = None;
-        let (group, at) = self.find(key);
-        let block = &mut self.groups[group][at];
+        let (group, block_index) = self.find(key);
+        let block = &mut self.groups[group][block_index];
         let position = block.find(key);
         if !position.exists {
             return;
@@ -92,7 +92,7 @@ impl MemoryStore {
         block.remove(&position, &mut self.scratch);
         if block.is_empty() {
             if self.groups[group].len() > 1 {
-                self.groups[group].remove(at);
+                self.groups[group].remove(block_index);
             } else if self.groups.len() > 1 {
                 self.groups.remove(group);
             }
@@ -112,8 +112,11 @@ impl MemoryStore {
 
     /// Calls `visit` with the rows before the key `to`, in descending order.
     fn scan_backward(&self, to: Option<&[u8]>, visit: &mut Visit<'_>) {
-        let last = self.groups.len() - 1;
-        let (group, block) = to.map_or((last, self.groups[last].len() - 1), |to| self.find(to));
+        let last_group = self.groups.len() - 1;
+        let (group, block) = match to {
+            Some(to) => self.find(to),
+            None => (last_group, self.groups[last_group].len() - 1),
+        };
         let blocks = self.groups[..group].iter().flatten().chain(&self.groups[group][..=block]);
         // Rows from `to` on are skipped, without ending the scan.
         let mut visit = |key: &[u8], value: &[u8]| to.is_some_and(|to| key >= to) || visit(key, value);

@@ -33,19 +33,22 @@ impl Overlay {
         let mut wants_more = true;
         scan_below(&mut |key, value| {
             // First visit the changes up to this row, in the direction of the scan. Removed rows are skipped.
-            let is_reached = |changed: &[u8]| if range.is_backward { changed >= key } else { changed <= key };
+            let is_reached =
+                |changed_key: &[u8]| if range.is_backward { changed_key >= key } else { changed_key <= key };
             let mut is_hidden = false;
-            while wants_more && let Some((changed, new)) = changes.next_if(|(changed, _)| is_reached(changed))
+            while wants_more
+                && let Some((changed_key, new_value)) =
+                    changes.next_if(|(changed_key, _)| is_reached(changed_key))
             {
-                is_hidden = changed == key;
-                wants_more = new.as_ref().is_none_or(|new| visit(changed, new));
+                is_hidden = changed_key == key;
+                wants_more = new_value.as_ref().is_none_or(|new_value| visit(changed_key, new_value));
             }
             wants_more = wants_more && (is_hidden || visit(key, value));
             wants_more
         })?;
         // The changes beyond the last row of the store.
-        while wants_more && let Some((changed, new)) = changes.next() {
-            wants_more = new.as_ref().is_none_or(|new| visit(changed, new));
+        while wants_more && let Some((changed_key, new_value)) = changes.next() {
+            wants_more = new_value.as_ref().is_none_or(|new_value| visit(changed_key, new_value));
         }
         Ok(())
     }

@@ -35,12 +35,12 @@ pub(super) fn write(partition: &Partition, generation: u64, position: Offset) ->
 
 /// Returns the position of a stamp, or `None` if the stamp is malformed or does not match the partition.
 pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Result<Option<Offset>> {
-    // From here on `stamp` is the first line. `before` is the second, with the records just before the last one.
-    let (stamp, before) = match stamp.split_once('\n') {
+    // The first line identifies the last record before the position, and the second the records just before that one.
+    let (first_line, second_line) = match stamp.split_once('\n') {
         Some((first, second)) => (first, Some(second)),
         None => (stamp, None),
     };
-    let mut numbers = stamp.split(' ').map(|number| number.parse::<Offset>().ok());
+    let mut numbers = first_line.split(' ').map(|number| number.parse::<Offset>().ok());
     let Some(position) = numbers.next().flatten() else { return Ok(None) };
     let Some(last) = numbers.next().flatten() else { return Ok(None) };
     if position > partition.try_high_watermark()?
@@ -48,16 +48,15 @@ pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Resu
     {
         return Ok(None);
     }
-    let is_valid = match (describe(partition, generation, position, last)?, before) {
-        (Some(found), _) => found == stamp,
+    let is_valid = match (describe(partition, generation, position, last)?, second_line) {
+        (Some(current_line), _) => current_line == first_line,
         // The last record is gone. The stamp still holds if it has the same owner, a compaction has passed that offset,
         // and each record that is left before it is in the second line.
-        (None, Some(before)) => {
-            stamp.ends_with(&owner(partition, generation))
+        (None, Some(second_line)) => {
+            let is_listed = |record: &String| second_line.split(' ').any(|listed| listed == record);
+            first_line.ends_with(&owner(partition, generation))
                 && last < partition.rewritten_to()?
-                && neighbours(partition, last)?
-                    .iter()
-                    .all(|left| before.split(' ').any(|known| known == left))
+                && neighbours(partition, last)?.iter().all(is_listed)
         }
         (None, None) => false,
     };
@@ -68,15 +67,15 @@ pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Resu
 fn neighbours(partition: &Partition, last: Offset) -> Result<Vec<String>> {
     let partition = partition.clone().isolation_level(IsolationLevel::ReadUncommitted);
     let mut next = (last - NEIGHBOURS).max(partition.try_log_start_offset()?);
-    let mut found = Vec::new();
+    let mut descriptions = Vec::new();
     while next < last {
         // A limit of 1 byte reads as little as possible.
         let records = partition.read(next, 1)?;
         let before = records.iter().take_while(|record| record.offset() < last);
-        found.extend(before.map(|record| format!("{}:{}", record.offset(), checksum(&record))));
+        descriptions.extend(before.map(|record| format!("{}:{}", record.offset(), checksum(&record))));
         next = records.next_offset().unwrap_or(last);
     }
-    Ok(found)
+    Ok(descriptions)
 }
 
 /// Returns the first line of a stamp: `<position> <last> <checksum of that record> <its producer id> <owner>`. `None`
