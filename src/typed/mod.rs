@@ -134,16 +134,17 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
 
     /// Encodes the key and then the value into `bytes`, whose memory is reused.
     fn encode_into(&self, mut bytes: Vec<u8>, key: &K, value: &V) -> Result<EncodedRecord> {
-        let failed = |part: &str, why: CodecError| {
+        let unencodable = |part: &str, why: CodecError| {
             Error::from(ErrorKind::Unencodable {
                 topic: self.name().to_owned(),
                 why: format!("its {part}: {why}"),
             })
         };
         bytes.clear();
-        let has_key = self.keys.write(key, &mut bytes).map_err(|why| failed("key", why))?;
+        let has_key = self.keys.write(key, &mut bytes).map_err(|why| unencodable("key", why))?;
+        // The value follows the key in `bytes`, so the record keeps the length of the key.
         let key = has_key.then_some(bytes.len());
-        let has_value = self.values.write(value, &mut bytes).map_err(|why| failed("value", why))?;
+        let has_value = self.values.write(value, &mut bytes).map_err(|why| unencodable("value", why))?;
         Ok(EncodedRecord { topic: Arc::clone(&self.name), bytes, key, has_value })
     }
 
@@ -153,7 +154,7 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
     /// Returns [`ErrorKind::Undecodable`], with the topic, the partition and the offset of the record, if a codec fails
     /// or if the key or the value is missing.
     pub fn decode<'a>(&self, record: RecordRef<'a>) -> Result<TypedRecord<'a, K, V>> {
-        let failed = |part: &str, why: CodecError, is_encrypted: bool| {
+        let undecodable = |part: &str, why: CodecError, is_encrypted: bool| {
             let why = codec::reason(&*why, is_encrypted);
             let topic = record.topic().to_owned();
             let partition = record.partition();
@@ -165,10 +166,13 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
                 why: format!("its {part}: {why}"),
             })
         };
-        // `false`: keys are never encrypted, so the error may quote one.
-        let key = self.keys.read(record.key()).map_err(|why| failed("key", why, false))?;
-        let value =
-            self.values.read(record.value()).map_err(|why| failed("value", why, record.is_encrypted()))?;
+        // Keys are never encrypted, so the error may quote one.
+        let is_key_encrypted = false;
+        let key = self.keys.read(record.key()).map_err(|why| undecodable("key", why, is_key_encrypted))?;
+        let value = self
+            .values
+            .read(record.value())
+            .map_err(|why| undecodable("value", why, record.is_encrypted()))?;
         Ok(TypedRecord { key, value, record })
     }
 
