@@ -147,17 +147,17 @@ impl<K, V> SortedMap<K, V> {
         if self.chunks.is_empty() {
             self.chunks.insert(0, Vec::new());
         }
-        let count = self.chunks.len();
+        let chunk_count = self.chunks.len();
         let chunk = &mut self.chunks[position.chunk];
         chunk.insert(position.index, entry);
         self.len += 1;
-        if !is_too_long(chunk.len(), count) {
+        if !is_too_long(chunk.len(), chunk_count) {
             return position;
         }
         let half = chunk.len() / 2;
-        let later = chunk.split_off(half);
+        let second_half = chunk.split_off(half);
         shrink_if_sparse(chunk);
-        self.chunks.insert(position.chunk + 1, later);
+        self.chunks.insert(position.chunk + 1, second_half);
         if position.index < half {
             position
         } else {
@@ -212,9 +212,25 @@ impl<K, V> SortedMap<K, V> {
         Err(EntryPosition { chunk, index })
     }
 
-    /// Returns the position of the first entry whose key is at least `key`, or with `is_after` greater than `key`. It
-    /// is normalized for use in a [`Range`].
-    fn seek<Q: Ord + ?Sized>(&self, key: &Q, is_after: bool) -> EntryPosition
+    /// Returns the position of the first entry whose key is at least `key`, in the form that a [`Range`] needs.
+    fn seek_at_least<Q: Ord + ?Sized>(&self, key: &Q) -> EntryPosition
+    where
+        K: Borrow<Q>,
+    {
+        self.seek(key, 0)
+    }
+
+    /// Returns the position of the first entry whose key is greater than `key`, in the form that a `Range` needs.
+    fn seek_after<Q: Ord + ?Sized>(&self, key: &Q) -> EntryPosition
+    where
+        K: Borrow<Q>,
+    {
+        self.seek(key, 1)
+    }
+
+    /// Returns the position `skipped` entries after that of `key`, or the position of the next greater key if the map
+    /// does not have `key`.
+    fn seek<Q: Ord + ?Sized>(&self, key: &Q, skipped: usize) -> EntryPosition
     where
         K: Borrow<Q>,
     {
@@ -222,7 +238,7 @@ impl<K, V> SortedMap<K, V> {
             Err(position) if self.is_empty() => position,
             // `skip(0, ..)` turns a position at the end of a chunk into the start of the next one.
             Err(position) => position.skip(0, self.chunks[position.chunk].len()),
-            Ok(position) => position.skip(is_after.into(), self.chunks[position.chunk].len()),
+            Ok(position) => position.skip(skipped, self.chunks[position.chunk].len()),
         }
     }
 
@@ -264,13 +280,13 @@ impl<K, V> SortedMap<K, V> {
     {
         let mut entries = self.full_range();
         match range.start_bound() {
-            Bound::Included(key) => entries.front = self.seek(key, false),
-            Bound::Excluded(key) => entries.front = self.seek(key, true),
+            Bound::Included(key) => entries.front = self.seek_at_least(key),
+            Bound::Excluded(key) => entries.front = self.seek_after(key),
             Bound::Unbounded => {}
         }
         match range.end_bound() {
-            Bound::Included(key) => entries.back = self.seek(key, true),
-            Bound::Excluded(key) => entries.back = self.seek(key, false),
+            Bound::Included(key) => entries.back = self.seek_after(key),
+            Bound::Excluded(key) => entries.back = self.seek_at_least(key),
             Bound::Unbounded => {}
         }
         entries
@@ -301,10 +317,12 @@ impl<K: Ord, V> SortedMap<K, V> {
 
     /// Removes the entries from a key on, and returns them.
     pub(crate) fn split_off(&mut self, key: &K) -> Self {
-        let EntryPosition { chunk, index } = self.seek(key, false);
+        let EntryPosition { chunk, index } = self.seek_at_least(key);
         // Move the whole chunks first. If the key is inside a chunk, that chunk's tail is put in front of them.
-        let mut chunks = self.chunks.split_off(chunk + usize::from(index > 0));
-        if index > 0 {
+        let is_inside_chunk = index > 0;
+        let first_whole_chunk = if is_inside_chunk { chunk + 1 } else { chunk };
+        let mut chunks = self.chunks.split_off(first_whole_chunk);
+        if is_inside_chunk {
             chunks.insert(0, self.chunks[chunk].split_off(index));
         }
         let len = chunks.iter().map(Vec::len).sum();
