@@ -1,9 +1,10 @@
 //! The commands `create`, `alter`, `delete`, `compact` and `retention`, which change topics.
 
 use logstead::admin::Maintenance;
+use logstead::inbox::Inbox;
 use logstead::inbox::command::Stay;
 use logstead::inspect::TopicRole;
-use logstead::{ErrorKind, TopicConfig, inspect};
+use logstead::{ErrorKind, Topic, TopicConfig, inspect};
 use serde_json::json;
 
 use crate::Common;
@@ -33,14 +34,14 @@ pub(crate) struct Create {
 
 impl Create {
     pub(crate) fn run(&self, common: &Common) -> Done {
-        let mut config = parse(&self.settings)?;
+        let mut config = parse_settings(&self.settings)?;
         if !config.is_set("num.partitions") {
             config = config.partitions(self.partitions);
         }
         // Validate first, so that a refused topic does not leave a newly created store behind.
         inspect::check_new_topic(&self.topic, &config)?;
-        // `true`: create the store if it does not exist.
-        let inbox = common.inbox_with(Maintenance::Manual, Stay::Short, true)?;
+        let may_create_store = true;
+        let inbox = common.inbox_with(Maintenance::Manual, Stay::Short, may_create_store)?;
         inbox.create_topic(&self.topic, config)?;
         inbox.close()?;
         said(common.json, format!("created {}", self.topic), &json!({ "created": self.topic }))
@@ -70,14 +71,14 @@ pub(crate) struct Alter {
 impl Alter {
     /// Applies the settings, the number of partitions and the unset names as one update of the topic.
     pub(crate) fn run(&self, common: &Common) -> Done {
-        let mut config = parse(&self.settings)?;
+        let mut config = parse_settings(&self.settings)?;
         if let Some(partitions) = self.partitions
             && !config.is_set("num.partitions")
         {
             config = config.partitions(partitions);
         }
         for name in &self.unset {
-            if config.is_set(known(name)?) {
+            if config.is_set(check_setting_name(name)?) {
                 return Err(Failure::Usage(format!(
                     "{name} gets a value and is unset; leave out one of the two"
                 )));
@@ -92,7 +93,7 @@ impl Alter {
 }
 
 /// Returns `name` if it is a topic setting, and otherwise an error that lists all settings.
-fn known(name: &str) -> Result<&str, Failure> {
+fn check_setting_name(name: &str) -> Result<&str, Failure> {
     let names = inspect::topic_setting_names();
     if names.contains(&name) {
         Ok(name)
@@ -103,7 +104,7 @@ fn known(name: &str) -> Result<&str, Failure> {
 
 /// Parses arguments of the form `NAME=VALUE` into a configuration with only these settings. The last value of a name
 /// wins.
-fn parse(settings: &[String]) -> Result<TopicConfig, Failure> {
+fn parse_settings(settings: &[String]) -> Result<TopicConfig, Failure> {
     let mut properties = Vec::new();
     for setting in settings {
         let (name, value) = setting.split_once('=').ok_or_else(|| {
@@ -123,7 +124,7 @@ fn parse(settings: &[String]) -> Result<TopicConfig, Failure> {
             )));
         }
         properties.retain(|(earlier, _)| *earlier != name);
-        properties.push((known(name)?, value));
+        properties.push((check_setting_name(name)?, value));
     }
     Ok(inspect::topic_changes(&properties)?)
 }
@@ -150,23 +151,33 @@ pub(crate) struct Delete {
 const KEY_TOPICS: [&str; 2] = [TopicRole::PassphraseKey.text(), TopicRole::SubjectKeys.text()];
 
 impl Delete {
-    /// Deletes the topic, or with `--before` its old records, and then prints the new start of each partition.
+    /// Deletes the topic, or with `--before` its old records.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let inbox = common.inbox()?;
         let topic = inbox.store().topic(&self.topic)?;
-        let Some(before) = self.before else {
-            if !self.force && Settings::of(&topic.config()).is_on(APPEND_ONLY) {
-                let why = "is append-only, so its records are meant to stay; add --force to delete it";
-                return Err(Failure::Usage(format!("{} {why}", self.topic)));
-            }
-            if !self.force && KEY_TOPICS.contains(&self.topic.as_str()) {
-                let why = "has keys without which encrypted records cannot be read; add --force to delete it";
-                return Err(Failure::Usage(format!("{} {why}", self.topic)));
-            }
-            inbox.delete_topic(&self.topic)?;
-            inbox.close()?;
-            return said(common.json, format!("deleted {}", self.topic), &json!({ "deleted": self.topic }));
-        };
+        match self.before {
+            None => self.delete_topic(common, inbox, topic),
+            Some(before) => self.delete_records(common, inbox, topic, before),
+        }
+    }
+
+    /// Deletes the whole topic. An append-only topic, and one with encryption keys, need `--force`.
+    fn delete_topic(&self, common: &Common, inbox: Inbox, topic: Topic) -> Done {
+        if !self.force && Settings::of(&topic.config()).is_on(APPEND_ONLY) {
+            let why = "is append-only, so its records are meant to stay; add --force to delete it";
+            return Err(Failure::Usage(format!("{} {why}", self.topic)));
+        }
+        if !self.force && KEY_TOPICS.contains(&self.topic.as_str()) {
+            let why = "has keys without which encrypted records cannot be read; add --force to delete it";
+            return Err(Failure::Usage(format!("{} {why}", self.topic)));
+        }
+        inbox.delete_topic(&self.topic)?;
+        inbox.close()?;
+        said(common.json, format!("deleted {}", self.topic), &json!({ "deleted": self.topic }))
+    }
+
+    /// Deletes the records before an offset or a time, and prints the new start of each partition.
+    fn delete_records(&self, common: &Common, inbox: Inbox, topic: Topic, before: Point) -> Done {
         let numbers =
             if self.partition.is_empty() { partitions(&topic).collect() } else { self.partition.clone() };
         check_point(before, &topic, &numbers)?;

@@ -49,6 +49,7 @@ impl Verify {
             }
             output::line(if report.is_sound() { "nothing is damaged" } else { REPAIR })?;
         }
+        // `Told` sets the exit code without a further message.
         if report.is_sound() { Ok(()) } else { Err(Failure::Told) }
     }
 }
@@ -96,7 +97,7 @@ impl ToKafka {
         let store = common.open_existing()?;
         let copied = common.waiting(|| store.hand_to_broker(&self.topic, &self.log_dir))?;
         store.close()?;
-        told(
+        print_transfer(
             common,
             &copied,
             format!("{}: {copied} are in {}; start the broker", self.topic, self.log_dir.display()),
@@ -121,10 +122,10 @@ impl FromKafka {
     pub(crate) fn run(&self, common: &Common) -> Done {
         // Read the source first, so that a missing topic is reported before a new store is created.
         let config = open_with_topic(&self.log_dir, &self.topic)?.topic(&self.topic)?.config();
-        let copied = take(common, &self.topic, |store| {
+        let copied = import_topic(common, &self.topic, |store| {
             common.waiting(|| store.take_from_broker(&self.log_dir, &self.topic, config.clone()))
         })?;
-        told(common, &copied, format!("{}: {copied} are in {}", self.topic, common.dir.display()))
+        print_transfer(common, &copied, format!("{}: {copied} are in {}", self.topic, common.dir.display()))
     }
 }
 
@@ -147,7 +148,7 @@ impl RestoreTopic {
         let from = open_with_topic(&self.from, &self.topic)?;
         // Fail if the store does not exist, instead of creating it.
         drop(common.open_read_only()?);
-        take(common, &self.topic, |store| {
+        import_topic(common, &self.topic, |store| {
             store.restore_topic(&self.topic, &from)?;
             restore_positions(store, &self.topic, &from)
         })?;
@@ -170,16 +171,18 @@ fn open_with_topic(dir: &Path, topic: &str) -> Result<Store, Failure> {
 
 /// Opens or creates the store, calls `copy` to import `topic` into it, and closes it. Retention does not run meanwhile,
 /// but a warning is printed if it is going to delete records of the topic.
-fn take<T>(
+fn import_topic<T>(
     common: &Common,
     topic: &str,
     copy: impl FnOnce(&Store) -> logstead::Result<T>,
 ) -> Result<T, Failure> {
-    let store = common.open(true)?;
+    let may_create = true;
+    let store = common.open(may_create)?;
     let copied = copy(&store)?;
-    let expires =
-        |it: &PartitionRetention| it.segments.iter().any(|seg| seg.fate.goes() && seg.end > it.log_start);
-    if store.explain_retention(topic)?.partitions.iter().any(expires) {
+    let deletes_records = |partition: &PartitionRetention| {
+        partition.segments.iter().any(|segment| segment.fate.goes() && segment.end > partition.log_start)
+    };
+    if store.explain_retention(topic)?.partitions.iter().any(deletes_records) {
         warn(expiring(&common.dir, topic));
     }
     store.close()?;
@@ -187,7 +190,7 @@ fn take<T>(
 }
 
 /// Prints the result of a transfer to or from a broker, with a warning if partitions may be missing.
-fn told(common: &Common, copied: &logstead::Transfer, text: String) -> Done {
+fn print_transfer(common: &Common, copied: &logstead::Transfer, text: String) -> Done {
     if copied.may_lack_partitions {
         warn(format_args!(
             "warning: the broker's directory does not tell how many partitions the topic has; if kafka-topics.sh \

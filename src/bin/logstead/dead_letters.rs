@@ -40,20 +40,25 @@ impl DeadLetters {
     /// counted and reported as a problem.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let mut problems = Problems::default();
-        // The number of selected records that have no origin. `is_chosen` counts them.
-        let mut others = 0;
+        let mut without_origin = 0;
         let is_chosen = |letter: &DeadLetter| {
-            let is_taken = self.takes(letter);
-            others += usize::from(is_taken && letter.origin().is_none());
-            is_taken && letter.origin().is_some()
+            if !self.passes_filters(letter) {
+                return false;
+            }
+            let has_origin = letter.origin().is_some();
+            if !has_origin {
+                without_origin += 1;
+            }
+            has_origin
         };
         if self.send_back {
             self.send(common, is_chosen, &mut problems)?;
         } else {
             self.list(common, is_chosen, &mut problems)?;
         }
-        if others > 0 {
-            let why = format!("records of {} that do not say from where they came: {others}", self.topic);
+        if without_origin > 0 {
+            let why =
+                format!("records of {} that do not say from where they came: {without_origin}", self.topic);
             problems.tell(Failure::Data(format!("{why}; is it a dead-letter topic?")));
         }
         problems.end()
@@ -69,15 +74,15 @@ impl DeadLetters {
     }
 
     /// Returns whether a letter passes the filters `--offset` and `--cause`.
-    fn takes(&self, letter: &DeadLetter) -> bool {
-        let has = |text: &String| {
+    fn passes_filters(&self, letter: &DeadLetter) -> bool {
+        let cause_contains = |text: &String| {
             [letter.cause(), letter.detail("exception.stacktrace")]
                 .iter()
                 .flatten()
                 .any(|cause| cause.contains(text))
         };
         (self.offset.is_empty() || self.offset.contains(&letter.record().offset()))
-            && self.cause.as_ref().is_none_or(has)
+            && self.cause.as_ref().is_none_or(cause_contains)
     }
 
     /// Prints the letters that `is_chosen` accepts. Unreadable ones go to `problems`, but a missing key ends the
@@ -94,24 +99,22 @@ impl DeadLetters {
         for letter in self.letters(&common.open_read_only()?)?.list()? {
             let letter = match letter {
                 Err(error) if lacks_key(&error) => return Err(error.into()),
-                letter => problems.ok(letter).filter(&mut is_chosen),
+                letter => problems.ok(letter),
             };
-            let Some((letter, origin)) = letter.as_ref().and_then(|letter| Some((letter, letter.origin()?)))
-            else {
-                continue;
-            };
+            let Some(letter) = letter.filter(&mut is_chosen) else { continue };
+            let Some(origin) = letter.origin() else { continue };
             let record = letter.record();
             let Origin { topic, partition, offset, timestamp_ms, .. } = origin;
             let group = letter.group();
             let cause = letter.cause();
             // `None` if it is not known whether the letter was sent back.
-            let state = letter.is_sent_back();
+            let is_sent_back = letter.is_sent_back();
             if common.json {
                 objects.push(json!({
                     "partition": record.partition(), "offset": record.offset(), "group": group, "cause": cause,
                     "from": { "topic": topic, "partition": partition, "offset": offset, "timestamp": timestamp_ms },
                     "trace": letter.detail("exception.stacktrace"), "omitted": letter.detail("omitted"),
-                    "sent_back": state,
+                    "sent_back": is_sent_back,
                 }));
             } else {
                 rows.push([
@@ -120,7 +123,7 @@ impl DeadLetters {
                     format!("{topic}-{partition} at {offset}"),
                     times.show_seconds(*timestamp_ms),
                     or_dash(group),
-                    state.map_or("maybe", |is_sent| if is_sent { "yes" } else { "no" }).to_owned(),
+                    is_sent_back.map_or("maybe", |is_sent| if is_sent { "yes" } else { "no" }).to_owned(),
                     or_dash(cause.as_deref().map(short)),
                 ]);
             }
@@ -141,11 +144,12 @@ impl DeadLetters {
     ) -> Done {
         let inbox = common.inbox()?;
         let letters = self.letters(inbox.store())?;
-        let is_meant = |partition| self.partition.is_empty() || self.partition.contains(&partition);
+        let is_selected_partition =
+            |partition| self.partition.is_empty() || self.partition.contains(&partition);
         // If another program has the store open, it sends the letters on a request through its inbox.
         let report = if inbox.is_beside() {
             inbox.send_back_if(&self.topic, |letter| {
-                is_meant(letter.record().partition()) && is_chosen(letter)
+                is_selected_partition(letter.record().partition()) && is_chosen(letter)
             })?
         } else {
             letters.send_back_if(is_chosen)?
@@ -160,10 +164,13 @@ impl DeadLetters {
             problems.tell(Failure::Data(format!("{place} is not sent back: {why}")));
         }
         let sent = report.sent;
-        let before = report.sent_before;
-        let earlier =
-            if before > 0 { format!("; {} were sent before", count(before)) } else { String::new() };
+        let sent_before = report.sent_before;
+        let earlier = if sent_before > 0 {
+            format!("; {} were sent before", count(sent_before))
+        } else {
+            String::new()
+        };
         let text = format!("sent back {} records{earlier}", count(sent));
-        output::said(common.json, text, &json!({ "sent": sent, "sent_before": before }))
+        output::said(common.json, text, &json!({ "sent": sent, "sent_before": sent_before }))
     }
 }

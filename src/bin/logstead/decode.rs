@@ -73,6 +73,8 @@ enum Window {
     Session,
 }
 
+/// Parses the value of `--key-as`: a type, which may follow `window:` or `session:`. These two alone mean a key of
+/// text.
 fn key_type(text: &str) -> Result<(Option<Window>, Type), String> {
     let (window, inner) = match text.split_once(':').unwrap_or((text, "text")) {
         ("window", inner) => (Some(Window::Result), inner),
@@ -80,21 +82,22 @@ fn key_type(text: &str) -> Result<(Option<Window>, Type), String> {
         _ => (None, text),
     };
     let why = "write text, json, hex, a number type such as i64, window:TYPE or session:TYPE";
-    Ok((window, Type::from_str(inner, true).map_err(|_| why)?))
+    let ignore_case = true;
+    Ok((window, Type::from_str(inner, ignore_case).map_err(|_| why)?))
 }
 
 impl Window {
     /// Splits a windowed key into the inner key, the start of the window, and its end if that is stored or follows from
     /// the size.
     fn split(self, bytes: &[u8]) -> Option<(&[u8], i64, Option<i64>)> {
-        fn last_time(bytes: &[u8]) -> Option<(&[u8], i64)> {
+        fn split_last_time(bytes: &[u8]) -> Option<(&[u8], i64)> {
             bytes.split_last_chunk().map(|(rest, time)| (rest, i64::from_be_bytes(*time)))
         }
         match self {
-            Window::Result => last_time(bytes).map(|(key, start)| (key, start, None)),
+            Window::Result => split_last_time(bytes).map(|(key, start)| (key, start, None)),
             Window::SessionResult => {
-                let (rest, start) = last_time(bytes)?;
-                last_time(rest).map(|(key, end)| (key, start, Some(end)))
+                let (rest, start) = split_last_time(bytes)?;
+                split_last_time(rest).map(|(key, end)| (key, start, Some(end)))
             }
             Window::Fixed(size) => {
                 let (start, key) = bytes.split_first_chunk()?;
@@ -102,8 +105,8 @@ impl Window {
                 Some((key, start, start.checked_add(size)))
             }
             Window::Sliding(size) => {
-                // The inner call strips the eight zeros, and the outer one takes the start.
-                let (key, start) = last_time(last_time(bytes.strip_prefix(&[0])?)?.0)?;
+                let (key_and_start, _zeros) = split_last_time(bytes.strip_prefix(&[0])?)?;
+                let (key, start) = split_last_time(key_and_start)?;
                 Some((key, start, start.checked_add(size)))
             }
             Window::Session => Window::SessionResult.split(bytes.strip_prefix(&[0])?),
@@ -113,11 +116,11 @@ impl Window {
     /// Parses the window from the description of a table, such as `KSTREAM-AGGREGATE count in windows of 600000 ms
     /// every 600000 ms`.
     fn of(meaning: &str) -> Option<Window> {
-        let size = |before: &str| meaning.split_once(before)?.1.split(' ').next()?.parse().ok();
-        if let Some(size) = size(" in windows of ") {
+        let number_after = |phrase: &str| meaning.split_once(phrase)?.1.split(' ').next()?.parse().ok();
+        if let Some(size) = number_after(" in windows of ") {
             return Some(Window::Fixed(size));
         }
-        if let Some(size) = size(" in sliding windows of ") {
+        if let Some(size) = number_after(" in sliding windows of ") {
             return Some(Window::Sliding(size));
         }
         if meaning.contains(" in sessions ") { Some(Window::Session) } else { None }
@@ -222,12 +225,14 @@ impl Decoder {
         // The description of the table, such as `KSTREAM-AGGREGATE count in windows of ...`. Its second word names the
         // operation.
         let meaning = meaning_of_changelog(store, topic);
-        let counts = meaning.as_ref().is_some_and(|meaning| meaning.split(' ').nth(1) == Some("count"));
-        let own_type = if counts { Some(Type::U64) } else { None };
+        let has_counts = meaning.as_ref().is_some_and(|meaning| meaning.split(' ').nth(1) == Some("count"));
+        let stored_value_type = if has_counts { Some(Type::U64) } else { None };
+        let stored_window = meaning.as_deref().and_then(Window::of);
+        let asked_window = asked.key_as.and_then(|(window, _)| window);
         Decoder {
             asked: asked.clone(),
-            window: meaning.as_deref().and_then(Window::of).or(asked.key_as.and_then(|(window, _)| window)),
-            value_type: asked.value_as.or(own_type),
+            window: stored_window.or(asked_window),
+            value_type: asked.value_as.or(stored_value_type),
             is_changelog: meaning.is_some(),
             times: Times::local(),
             has_warned: Cell::new(false),
@@ -249,6 +254,7 @@ impl Decoder {
         !self.is_changelog && !self.asked().1
     }
 
+    /// Decodes a key as the type of `--key-as`, by default as text. A windowed key is split from its window first.
     pub(crate) fn key<'b>(&'b self, bytes: &'b [u8]) -> Decoded<'b> {
         let kind = self.asked.key_as.map_or(Type::Text, |(_, kind)| kind);
         let decoded = match self.window {
@@ -257,7 +263,7 @@ impl Decoder {
                 Some(Decoded::Windowed { key: Box::new(kind.decode(key)?), start, end, times: &self.times })
             }),
         };
-        decoded.unwrap_or_else(|| self.other_type(bytes))
+        decoded.unwrap_or_else(|| self.undecoded_with_warning(bytes))
     }
 
     /// Returns whether the key `bytes` equals `text`, either raw or as it is printed without its window.
@@ -269,6 +275,7 @@ impl Decoder {
             }
     }
 
+    /// Decodes a value as its known type. Without one, `--readable` tries JSON, and the fallback is the plain bytes.
     pub(crate) fn value<'b>(&self, mut bytes: &'b [u8]) -> Decoded<'b> {
         // Skip the row's time, which is a varint: its last byte is the first one without the highest bit.
         if self.is_changelog
@@ -277,14 +284,14 @@ impl Decoder {
             bytes = &bytes[last + 1..];
         }
         match self.value_type {
-            Some(kind) => kind.decode(bytes).unwrap_or_else(|| self.other_type(bytes)),
+            Some(kind) => kind.decode(bytes).unwrap_or_else(|| self.undecoded_with_warning(bytes)),
             None if self.asked.readable => Type::Json.decode(bytes).unwrap_or(Decoded::Bytes(bytes)),
             None => Decoded::Bytes(bytes),
         }
     }
 
     /// The fallback for bytes that do not have the expected type: returns them undecoded, and warns once.
-    fn other_type<'b>(&self, bytes: &'b [u8]) -> Decoded<'b> {
+    fn undecoded_with_warning<'b>(&self, bytes: &'b [u8]) -> Decoded<'b> {
         if !self.has_warned.replace(true) {
             warn("warning: some keys or values have another type, and are printed as they are stored");
         }

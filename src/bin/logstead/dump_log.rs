@@ -61,7 +61,7 @@ impl Lines {
         writeln!(self.out, "{}", output::json_text(&value.to_string()))
     }
 
-    fn either(&mut self, text: &str, value: &Value) -> io::Result<()> {
+    fn text_or_json(&mut self, text: &str, value: &Value) -> io::Result<()> {
         if self.is_json { self.json(value) } else { self.text(text.as_bytes()) }
     }
 }
@@ -75,12 +75,12 @@ impl DumpLog {
     pub(crate) fn run(&self, common: &Common) -> Done {
         let is_escaped = !self.raw && may_reach_terminal();
         let mut out = Lines { out: output::out(), is_json: common.json, is_escaped };
-        let mut sound = true;
+        let mut is_sound = true;
         for file in &self.files {
-            sound &= self.dump(file, &mut out)?;
+            is_sound &= self.dump(file, &mut out)?;
             out.out.flush()?;
         }
-        if sound { Ok(()) } else { Err(Failure::Told) }
+        if is_sound { Ok(()) } else { Err(Failure::Told) }
     }
 
     /// Prints one `.log`, `.index` or `.timeindex` file, whose name must be its base offset. Returns `false` if it is
@@ -94,27 +94,16 @@ impl DumpLog {
             return Err(unusable("the name of a segment's file is like 00000000000000000000.log".to_owned()));
         };
         let input = File::open(file).map_err(|error| unusable(error.to_string()))?;
-        let start = if kind == "log" { format!("Log starting offset: {base}\n") } else { String::new() };
+        let starting_offset_line =
+            if kind == "log" { format!("Log starting offset: {base}\n") } else { String::new() };
         let described = json!({ "type": "file", "file": file.to_string_lossy(), "base_offset": base });
-        out.either(&format!("Dumping {}\n{start}", file.display()), &described)?;
+        out.text_or_json(&format!("Dumping {}\n{starting_offset_line}", file.display()), &described)?;
         let mut input = BufReader::with_capacity(1 << 16, input);
-        // An index entry stores its offset relative to the segment's base.
-        let offset = |relative| base.saturating_add(u32::from_be_bytes(relative).into());
         match kind {
             "log" => return self.batches(file, &mut input, out),
-            "index" => entries(base, &mut input, out, |[a, b, c, d, p @ ..]: [u8; 8]| {
-                let offset = offset([a, b, c, d]);
-                let position = u32::from_be_bytes(p);
-                let value = json!({ "type": "entry", "offset": offset, "position": position });
-                (offset, format!("offset: {offset} position: {position}\n"), value)
-            }),
-            _ => entries(base, &mut input, out, |[a, b, c, d, e, f, g, h, o @ ..]: [u8; 12]| {
-                let time = i64::from_be_bytes([a, b, c, d, e, f, g, h]);
-                let offset = offset(o);
-                let value = json!({ "type": "entry", "offset": offset, "timestamp": time });
-                (offset, format!("timestamp: {time} offset: {offset}\n"), value)
-            }),
-        }?;
+            "index" => entries(base, &mut input, out, |entry| describe_offset_entry(base, entry))?,
+            _ => entries(base, &mut input, out, |entry| describe_time_entry(base, entry))?,
+        }
         Ok(true)
     }
 
@@ -130,7 +119,7 @@ impl DumpLog {
         let mut position = 0;
         let mut batch = Vec::new();
         let mut lines = Vec::new();
-        let mut sound = true;
+        let mut is_sound = true;
         loop {
             // Read a header, and then the rest of the batch. The loop ends at the first invalid or incomplete one.
             let missing = HEADER_BYTES.saturating_sub(batch.len() as u64);
@@ -145,11 +134,11 @@ impl DumpLog {
             if out.is_json {
                 let mut described = batch_json(&batch, position, detail);
                 described["type"] = "batch".into();
-                sound &= described["valid"] == true;
+                is_sound &= described["valid"] == true;
                 out.json(&described)?;
             } else {
                 lines.clear();
-                sound &= describe_batch(&batch, position, detail, &mut lines);
+                is_sound &= describe_batch(&batch, position, detail, &mut lines);
                 out.text(&lines)?;
             }
             position += size as u64;
@@ -161,14 +150,37 @@ impl DumpLog {
         if left > 0 {
             let name = file.file_name().unwrap_or_default().to_string_lossy();
             let described = json!({ "type": "invalid", "position": position, "bytes": left });
-            out.either(&format!("Found {left} invalid bytes at the end of {name}\n"), &described)?;
+            out.text_or_json(&format!("Found {left} invalid bytes at the end of {name}\n"), &described)?;
         }
-        Ok(sound && left == 0)
+        Ok(is_sound && left == 0)
     }
 }
 
 /// The length of a batch header, which is enough to determine the size of the batch.
 const HEADER_BYTES: u64 = 61;
+
+/// Returns the offset, the line and the JSON of an entry of an `.index`: a relative offset, and a byte position.
+fn describe_offset_entry(base: i64, entry: [u8; 8]) -> (i64, String, Value) {
+    let [r0, r1, r2, r3, position @ ..] = entry;
+    let offset = absolute_offset(base, [r0, r1, r2, r3]);
+    let position = u32::from_be_bytes(position);
+    let value = json!({ "type": "entry", "offset": offset, "position": position });
+    (offset, format!("offset: {offset} position: {position}\n"), value)
+}
+
+/// Returns the offset, the line and the JSON of an entry of a `.timeindex`: a timestamp, and a relative offset.
+fn describe_time_entry(base: i64, entry: [u8; 12]) -> (i64, String, Value) {
+    let [time @ .., r0, r1, r2, r3] = entry;
+    let time = i64::from_be_bytes(time);
+    let offset = absolute_offset(base, [r0, r1, r2, r3]);
+    let value = json!({ "type": "entry", "offset": offset, "timestamp": time });
+    (offset, format!("timestamp: {time} offset: {offset}\n"), value)
+}
+
+/// An index entry stores its offset relative to the segment's base.
+fn absolute_offset(base: i64, relative: [u8; 4]) -> i64 {
+    base.saturating_add(u32::from_be_bytes(relative).into())
+}
 
 /// Prints the entries of an index file, each `N` bytes long. `describe` returns the offset, the line and the JSON of an
 /// entry. The zeros that a broker can leave after the last entry are not printed.
@@ -186,7 +198,7 @@ fn entries<const N: usize>(
         if offset == base && !first {
             break;
         }
-        out.either(&line, &value)?;
+        out.text_or_json(&line, &value)?;
         first = false;
     }
     Ok(())

@@ -64,20 +64,23 @@ impl Events {
             }
         };
         // An error passes the filter, so that it is reported.
-        let takes =
-            |event: &logstead::Result<Recorded>| event.as_ref().map_or(true, |event| self.takes(event));
-        // For `--last`, read backwards to find the position of the first event to print.
+        let is_selected = |event: &logstead::Result<Recorded>| match event {
+            Ok(event) => self.passes_filters(event),
+            Err(_) => true,
+        };
+        // For `--last`, read backwards to find the position of the first event to print. If no event matches, the
+        // position stays at `i64::MAX`, and nothing is printed.
         let from = match self.last {
             None => 0,
             Some(last) => {
-                let mut newest = events.read(&query, ..)?.rev().filter(takes).take(last);
+                let mut newest = events.read(&query, ..)?.rev().filter(is_selected).take(last);
                 newest.try_fold(i64::MAX, |_, event| event.map(|event| event.position()))?
             }
         };
         let decoder = Decoder::new(&store, &self.name, &Decoding::readable());
         let times = Times::local();
         let mut out = output::out();
-        for event in events.read(&query, from..)?.filter(takes).take(self.last.unwrap_or(usize::MAX)) {
+        for event in events.read(&query, from..)?.filter(is_selected).take(self.last.unwrap_or(usize::MAX)) {
             let event = event?;
             let line =
                 if common.json { event_json(&event, &decoder) } else { event_line(&event, &decoder, &times) };
@@ -87,7 +90,7 @@ impl Events {
     }
 
     /// Returns whether an event passes `--kind` and `--tag`. The query for a stream does not include these filters.
-    fn takes(&self, event: &Recorded) -> bool {
+    fn passes_filters(&self, event: &Recorded) -> bool {
         (self.kind.is_empty() || self.kind.iter().any(|kind| kind == event.kind()))
             && self.tag.iter().all(|tag| event.tags().any(|own| own == tag))
     }
@@ -118,6 +121,8 @@ fn event_line(event: &Recorded, decoder: &Decoder, times: &Times) -> String {
     line
 }
 
+/// Formats an event as one JSON object. The fields `data_as` and `value_as` say how the data and each header value are
+/// represented.
 fn event_json(event: &Recorded, decoder: &Decoder) -> String {
     let (data, data_as) = decoder.value(event.data()).json();
     let header = |(name, value)| {
@@ -129,12 +134,12 @@ fn event_json(event: &Recorded, decoder: &Decoder) -> String {
         "position": event.position(), "timestamp": event.timestamp_ms(), "stream": event.stream(),
         "version": event.version(), "kind": event.kind(), "tags": event.tags().collect::<Vec<_>>(), "data_as": data_as,
     });
-    // The data is added as text, so that its numbers keep all their digits.
+    // The data is spliced in as text after the opening brace, so that its numbers keep all their digits.
     output::json_text(&fields.to_string().replacen('{', &format!("{{\"data\":{data},"), 1)).into_owned()
 }
 
 /// The last event of a stream.
-struct Last {
+struct LastEvent {
     version: u64,
     position: i64,
     time_ms: i64,
@@ -152,12 +157,12 @@ fn streams(common: &Common, events: &events::Events) -> Done {
             let time_ms = event.timestamp_ms();
             streams.insert(
                 event.stream().to_owned(),
-                Last { version, position, time_ms, kind: event.kind().to_owned() },
+                LastEvent { version, position, time_ms, kind: event.kind().to_owned() },
             );
         }
     }
     if common.json {
-        let streams = streams.iter().map(|(stream, Last { version, position, time_ms, kind })| {
+        let streams = streams.iter().map(|(stream, LastEvent { version, position, time_ms, kind })| {
             json!({
                 "stream": stream, "version": version, "last_position": position, "last_ms": time_ms, "last_kind": kind,
             })
@@ -165,7 +170,7 @@ fn streams(common: &Common, events: &events::Events) -> Done {
         return output::json(&streams.collect());
     }
     let times = Times::local();
-    let row = |(stream, last): (String, Last)| {
+    let row = |(stream, last): (String, LastEvent)| {
         [stream, last.version.to_string(), times.show_seconds(last.time_ms), last.kind]
     };
     output::table(["STREAM", ">VERSION", "LAST EVENT", "ITS KIND"], streams.into_iter().map(row))

@@ -23,6 +23,7 @@ pub(crate) struct Groups {
 }
 
 impl Groups {
+    /// Deletes the group that `--delete` names, or lists all groups with their topics and their total lag.
     pub(crate) fn run(&self, common: &Common) -> Done {
         if let Some(group) = &self.delete {
             let inbox = common.inbox()?;
@@ -38,7 +39,9 @@ impl Groups {
             for why in lag.iter().flat_map(unavailable) {
                 problems.tell(why);
             }
-            rows.push((name, lag.as_ref().map(topics_of).unwrap_or_default(), lag.as_ref().and_then(total)));
+            let topics = lag.as_ref().map(topics_of).unwrap_or_default();
+            let total_lag = lag.as_ref().and_then(total);
+            rows.push((name, topics, total_lag));
         }
         if common.json {
             let groups =
@@ -81,6 +84,7 @@ pub(crate) struct Lag {
 }
 
 impl Lag {
+    /// Prints the group's lag in each partition, and then reports the partitions that are unavailable.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_read_only()?;
         if !store.group_names()?.contains(&self.group) {
@@ -102,11 +106,11 @@ impl Lag {
 
 pub(crate) fn lag_json(lag: &GroupLag) -> serde_json::Value {
     let partitions = lag.partitions.iter().map(|p| {
-        let known = if p.unavailable.is_none() { Some(p) } else { None };
+        let available = if p.unavailable.is_none() { Some(p) } else { None };
         json!({
             "topic": &*p.partition.topic, "partition": p.partition.partition, "committed": p.committed,
-            "start_offset": known.map(|p| p.log_start_offset), "end_offset": known.map(|p| p.end_offset),
-            "lag": known.map(|p| p.lag),
+            "start_offset": available.map(|p| p.log_start_offset), "end_offset": available.map(|p| p.end_offset),
+            "lag": available.map(|p| p.lag),
         })
     });
     json!({ "total": total(lag), "partitions": partitions.collect::<Vec<_>>() })
@@ -114,8 +118,8 @@ pub(crate) fn lag_json(lag: &GroupLag) -> serde_json::Value {
 
 /// Returns the committed offset, the end and the lag of a partition.
 pub(crate) fn lag_cells(p: &PartitionLag) -> [String; 3] {
-    let known = if p.unavailable.is_none() { Some(p) } else { None };
-    [or_dash(p.committed), or_dash(known.map(|p| p.end_offset)), or_dash(known.map(|p| count(p.lag)))]
+    let available = if p.unavailable.is_none() { Some(p) } else { None };
+    [or_dash(p.committed), or_dash(available.map(|p| p.end_offset)), or_dash(available.map(|p| count(p.lag)))]
 }
 
 fn lag_table(lag: &GroupLag) -> Done {
@@ -162,12 +166,13 @@ impl FromStr for Target {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let shift =
-            text.strip_prefix(['+', '-']).filter(|n| !n.is_empty() && n.bytes().all(|b| b.is_ascii_digit()));
-        Ok(Target(match (text, shift) {
-            ("earliest", _) => ResetTo::Earliest,
-            ("latest", _) => ResetTo::Latest,
-            (_, Some(_)) => ResetTo::Shift(text.parse().map_err(|_| "the number is too large".to_owned())?),
+        let is_number = |digits: &str| !digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit());
+        // A signed number is a shift, but `-2h` is a time.
+        let is_shift = text.strip_prefix(['+', '-']).is_some_and(is_number);
+        Ok(Target(match text {
+            "earliest" => ResetTo::Earliest,
+            "latest" => ResetTo::Latest,
+            _ if is_shift => ResetTo::Shift(text.parse().map_err(|_| "the number is too large".to_owned())?),
             _ => match text.parse()? {
                 Point::Offset(offset) => ResetTo::Offset(offset),
                 Point::Time(ms) => ResetTo::Time(ms),
@@ -194,13 +199,14 @@ impl Reset {
             let group = self.group.clone();
             return Err(logstead::Error::from(ErrorKind::UnknownGroup { group }).into());
         }
+        let Target(target) = self.to;
         // Validate all topics first, so that an error leaves all offsets unchanged.
-        if let ResetTo::Offset(offset) = self.to.0 {
+        if let ResetTo::Offset(offset) = target {
             for topic in &topics {
                 check_point(Point::Offset(offset), &store.topic(topic)?, &self.partition)?;
             }
         }
-        let plans = topics.iter().map(|topic| group.plan_reset(topic, self.to.0));
+        let plans = topics.iter().map(|topic| group.plan_reset(topic, target));
         let plans: Vec<_> = plans.collect::<Result<_, _>>()?;
         let exists =
             |number: i32| plans.iter().flat_map(|plan| &plan.moves).any(|m| m.partition.partition == number);
@@ -209,10 +215,10 @@ impl Reset {
         }
         let mut moves = Vec::new();
         for mut plan in plans {
-            let is_meant = |partition| self.partition.is_empty() || self.partition.contains(&partition);
+            let is_selected = |partition| self.partition.is_empty() || self.partition.contains(&partition);
             // With `--force`, keep a move to the committed offset too, because running members can be ahead of it.
-            let moves_it = |planned: &OffsetMove| self.force || planned.from != Some(planned.to);
-            plan.moves.retain(|planned| is_meant(planned.partition.partition) && moves_it(planned));
+            let is_needed = |planned: &OffsetMove| self.force || planned.from != Some(planned.to);
+            plan.moves.retain(|planned| is_selected(planned.partition.partition) && is_needed(planned));
             moves.extend(plan.moves.iter().cloned());
             if let Some(inbox) = &inbox
                 && !plan.moves.is_empty()
@@ -225,6 +231,11 @@ impl Reset {
             }
         }
         store.close()?;
+        self.print_moves(common, &moves)
+    }
+
+    /// Prints the moves, and whether they were executed.
+    fn print_moves(&self, common: &Common, moves: &[OffsetMove]) -> Done {
         if common.json {
             let moves = moves.iter().map(|m| {
                 let topic = &*m.partition.topic;

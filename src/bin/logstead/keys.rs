@@ -11,31 +11,36 @@ use crate::failure::Failure;
 /// Reads a key file, which has one key of 64 hexadecimal digits on each line.
 pub(crate) fn read(file: &Path) -> Result<Vec<Key>, Failure> {
     let unusable = |why: String| Failure::Usage(format!("{}: {why}", file.display()));
-    let bytes = fs::read(file).map_err(|error| match key(file.to_string_lossy().trim()) {
+    let bytes = fs::read(file).map_err(|error| match parse_key(file.to_string_lossy().trim()) {
         // The user has passed a key instead of a file name. Do not print that secret in the error.
         Some(_) => {
             Failure::Usage("--key-file and LOGSTEAD_KEY_FILE take the name of a file, not a key".to_owned())
         }
         None => unusable(error.to_string()),
     })?;
-    let text = match bytes.as_slice() {
-        // PowerShell writes UTF-16, and some editors begin UTF-8 with a byte order mark.
-        [0xff, 0xfe, text @ ..] => String::from_utf16_lossy(&Vec::from_iter(
-            text.as_chunks().0.iter().copied().map(u16::from_le_bytes),
-        )),
-        [0xef, 0xbb, 0xbf, text @ ..] | text => String::from_utf8_lossy(text).into_owned(),
-    };
-    let lines = text.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty());
-    let key = |(at, line)| {
-        let why = || unusable(format!("line {} is not a key, which has 64 hexadecimal digits", at + 1));
-        key(line).ok_or_else(why)
-    };
-    let keys: Vec<Key> = lines.map(key).collect::<Result<_, _>>()?;
+    let text = decode_text(&bytes);
+    let mut keys = Vec::new();
+    for (index, line) in text.lines().map(str::trim).enumerate().filter(|(_, line)| !line.is_empty()) {
+        let not_a_key =
+            || unusable(format!("line {} is not a key, which has 64 hexadecimal digits", index + 1));
+        keys.push(parse_key(line).ok_or_else(not_a_key)?);
+    }
     if keys.is_empty() { Err(unusable("the file has no keys".to_owned())) } else { Ok(keys) }
 }
 
+/// Decodes a text file by its byte order mark. PowerShell writes UTF-16, and some editors begin UTF-8 with a mark.
+fn decode_text(bytes: &[u8]) -> String {
+    match bytes {
+        [0xff, 0xfe, utf_16 @ ..] => {
+            let (pairs, _odd_byte) = utf_16.as_chunks();
+            String::from_utf16_lossy(&Vec::from_iter(pairs.iter().copied().map(u16::from_le_bytes)))
+        }
+        [0xef, 0xbb, 0xbf, utf_8 @ ..] | utf_8 => String::from_utf8_lossy(utf_8).into_owned(),
+    }
+}
+
 /// Parses a key of 64 hexadecimal digits.
-fn key(line: &str) -> Option<Key> {
+fn parse_key(line: &str) -> Option<Key> {
     let mut secret = [0; 32];
     let digits: Vec<u32> = line.chars().map(|digit| digit.to_digit(16)).collect::<Option<_>>()?;
     if digits.len() != 2 * secret.len() {

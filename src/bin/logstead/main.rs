@@ -195,6 +195,7 @@ impl Common {
             )),
             _ => error.into(),
         })?;
+        // Unless another program has the store open, this command has opened it, and so has run its recovery.
         if !inbox.is_beside() {
             warn_of_recovery(inbox.store());
         }
@@ -205,7 +206,7 @@ impl Common {
 /// Warns of the findings of a recovery that can mean lost data: an unfinished refresh, and a damaged journal.
 fn warn_of_recovery(store: &Store) {
     let events = store.recovery_report().partitions.iter().flat_map(|partition| &partition.events);
-    // Warn now, because after this open `verify` can no longer detect it.
+    // Warn now, because after this open `verify` can no longer detect the unfinished refresh of a backup.
     for event in events {
         if *event == RecoveryEvent::RefreshUnfinished {
             failure::warn(event);

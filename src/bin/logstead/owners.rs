@@ -46,24 +46,34 @@ impl Owners {
     /// Returns the owner of a topic. If its name fits several, the store comes first, then an event store, an
     /// application, and another topic.
     pub(crate) fn owner(&self, topic: &str) -> Owner {
-        // Of the names `shop` and `shop-eu`, the longer one owns `shop-eu-totals-changelog`.
-        let longest = |names: &[String], roles: &[TopicRole]| {
-            let owners = names.iter().filter(|name| roles.iter().any(|role| role.fits_for(topic, name)));
-            owners.max_by_key(|name| name.len()).cloned()
-        };
-        let events = self.event_stores.iter().find(|name| *name == topic).cloned();
-        let events = events.or_else(|| longest(&self.event_stores, &TopicRole::OF_EVENT_STORES));
-        let application = longest(&self.applications, &TopicRole::OF_APPLICATIONS);
+        if OF_THE_STORE.iter().any(|role| role.fits(topic)) {
+            return Owner::Store;
+        }
+        if self.event_stores.iter().any(|name| name == topic) {
+            return Owner::EventStore(topic.to_owned());
+        }
+        if let Some(name) = longest_owner(topic, &self.event_stores, &TopicRole::OF_EVENT_STORES) {
+            return Owner::EventStore(name);
+        }
+        if let Some(name) = longest_owner(topic, &self.applications, &TopicRole::OF_APPLICATIONS) {
+            return Owner::Application(name);
+        }
         // The topic for which this one stores positions, if its name has such a suffix.
         let served = [TopicRole::Position, TopicRole::SentBack].iter().find_map(|role| role.stem(topic));
-        match (events, application, served.filter(|served| self.topics.contains(*served))) {
-            _ if OF_THE_STORE.iter().any(|role| role.fits(topic)) => Owner::Store,
-            (Some(name), ..) => Owner::EventStore(name),
-            (_, Some(name), _) => Owner::Application(name),
-            (.., Some(name)) if self.owner(name) == Owner::User => Owner::Topic(name.to_owned()),
+        match served {
+            Some(name) if self.topics.contains(name) && self.owner(name) == Owner::User => {
+                Owner::Topic(name.to_owned())
+            }
             _ => Owner::User,
         }
     }
+}
+
+/// Returns the longest of `names` for which `topic` has one of `roles`. Of `shop` and `shop-eu`, the longer one owns
+/// `shop-eu-totals-changelog`.
+fn longest_owner(topic: &str, names: &[String], roles: &[TopicRole]) -> Option<String> {
+    let owners = names.iter().filter(|name| roles.iter().any(|role| role.fits_for(topic, name)));
+    owners.max_by_key(|name| name.len()).cloned()
 }
 
 /// If `topic` is the changelog of a table, returns the description of how its rows are computed. Both the application's

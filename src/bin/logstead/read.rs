@@ -80,7 +80,7 @@ pub(crate) struct Read {
 }
 
 /// How often `--follow` checks for new partitions.
-const LOOK_AGAIN: Duration = Duration::from_millis(500);
+const PARTITION_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The offsets of a partition that are read: the first, and one past the last.
 struct Range {
@@ -96,10 +96,11 @@ struct Reader<'r> {
     decoder: &'r Decoder,
     problems: Problems,
     /// The number of partitions that were already considered. `--follow` adds those from this number on.
-    known: i32,
+    partitions_seen: i32,
 }
 
 impl Read {
+    /// Prints the selected records of each partition, or the last ones of all, and then follows the topic if asked to.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_with_vault(self.vault.as_deref())?;
         let topic = store.topic(&self.topic)?;
@@ -108,18 +109,18 @@ impl Read {
         }
         let format = if common.json { Format::Json } else { self.format };
         // Whether records of aborted and open transactions are printed too. JSON does that by default.
-        let shows_all = self.uncommitted || format == Format::Json && !self.committed;
+        let shows_all = self.uncommitted || (format == Format::Json && !self.committed);
         let level = if shows_all { IsolationLevel::ReadUncommitted } else { IsolationLevel::ReadCommitted };
         let decoder = Decoder::new(&store, &self.topic, &self.decoding);
         let problems = Problems::default();
-        let known = partitions(&topic).end;
-        let mut reader = Reader { options: self, level, decoder: &decoder, problems, known };
+        let partitions_seen = partitions(&topic).end;
+        let mut reader = Reader { options: self, level, decoder: &decoder, problems, partitions_seen };
         let ranges = reader.ranges(&topic)?;
         let mut printer = Printer::new(format, &self.show, shows_all, &decoder)?;
         match self.last {
             None => {
                 for Range { partition, from, to } in &ranges {
-                    reader.each(partition, *from, *to, |batch, record| {
+                    reader.scan_matching(partition, *from, *to, |batch, record| {
                         printer.print(partition, batch, record)
                     })?;
                 }
@@ -130,7 +131,7 @@ impl Read {
         if self.follow {
             return reader.follow(&store, ranges, &mut printer);
         }
-        reader.tell_held_back(&ranges);
+        reader.warn_of_open_transactions(&ranges);
         reader.problems.end()
     }
 }
@@ -168,9 +169,11 @@ impl Reader<'_> {
             Some(Point::Offset(offset)) => offset.clamp(start, end),
             // Start at the first record that is late enough. If damage prevents the search, start at the beginning, and
             // the read reports the damage.
-            Some(Point::Time(ms)) => {
-                partition.offset_for_time(ms).map_or(start, |found| found.map_or(end, |(offset, _)| offset))
-            }
+            Some(Point::Time(ms)) => match partition.offset_for_time(ms) {
+                Ok(Some((offset, _))) => offset,
+                Ok(None) => end,
+                Err(_) => start,
+            },
         };
         // A time in `--to` does not limit the offsets, because timestamps need not be in order.
         let to =
@@ -179,16 +182,15 @@ impl Reader<'_> {
     }
 
     /// Warns for each partition in which an open transaction has ended the read before the high watermark.
-    fn tell_held_back(&self, ranges: &[Range]) {
+    fn warn_of_open_transactions(&self, ranges: &[Range]) {
         if self.level != IsolationLevel::ReadCommitted {
             return;
         }
         for Range { partition, to, .. } in ranges {
-            // The end was not asked for with `--to`, records follow it, and it is the last stable offset.
-            if self.options.to != Some(Point::Offset(*to))
-                && partition.try_high_watermark().is_ok_and(|end| end > *to)
-                && partition.last_stable_offset().is_ok_and(|stable| stable == *to)
-            {
+            let is_end_asked_for = self.options.to == Some(Point::Offset(*to));
+            let has_later_records = || partition.try_high_watermark().is_ok_and(|end| end > *to);
+            let ends_at_stable_offset = || partition.last_stable_offset().is_ok_and(|stable| stable == *to);
+            if !is_end_asked_for && has_later_records() && ends_at_stable_offset() {
                 warn(format_args!(
                     "{}-{}: the records from offset {to} on wait for an open transaction; --uncommitted prints them",
                     self.options.topic,
@@ -199,25 +201,29 @@ impl Reader<'_> {
     }
 
     /// Returns whether a record passes the filters for time, key and text.
-    fn takes(&self, record: &RecordRef<'_>) -> bool {
+    fn passes_filters(&self, record: &RecordRef<'_>) -> bool {
         let Read { key, grep, from, to, .. } = self.options;
         let has = |bytes: Option<&[u8]>, text: &str| {
             bytes.is_some_and(|bytes| String::from_utf8_lossy(bytes).contains(text))
         };
-        !matches!(from, Some(Point::Time(ms)) if record.timestamp_ms() < *ms)
-            && !matches!(to, Some(Point::Time(ms)) if record.timestamp_ms() >= *ms)
-            && key.as_ref().is_none_or(|key| record.key().is_some_and(|own| self.decoder.is_key(own, key)))
-            && grep.as_ref().is_none_or(|text| has(record.value(), text) || has(record.key(), text))
+        let is_too_early = matches!(from, Some(Point::Time(ms)) if record.timestamp_ms() < *ms);
+        let is_too_late = matches!(to, Some(Point::Time(ms)) if record.timestamp_ms() >= *ms);
+        let has_key = |key: &String| record.key().is_some_and(|own| self.decoder.is_key(own, key));
+        let has_text = |text: &String| has(record.value(), text) || has(record.key(), text);
+        !is_too_early
+            && !is_too_late
+            && key.as_ref().is_none_or(has_key)
+            && grep.as_ref().is_none_or(has_text)
     }
 
-    /// Calls `see` for each record at the offsets `from..to` that passes the filters. Damage is reported and skipped,
+    /// Calls `visit` for each record at the offsets `from..to` that passes the filters. Damage is reported and skipped,
     /// but a missing key is an error.
-    fn each(
+    fn scan_matching(
         &mut self,
         partition: &Partition,
         from: i64,
         to: i64,
-        mut see: impl FnMut(&BatchRef<'_>, &RecordRef<'_>) -> Done,
+        mut visit: impl FnMut(&BatchRef<'_>, &RecordRef<'_>) -> Done,
     ) -> Done {
         for records in partition.scan(from) {
             let records = match records {
@@ -233,8 +239,8 @@ impl Reader<'_> {
                     return Ok(());
                 }
                 for record in batch.records().filter(|record| (from..to).contains(&record.offset())) {
-                    if self.takes(&record) {
-                        see(&batch, &record)?;
+                    if self.passes_filters(&record) {
+                        visit(&batch, &record)?;
                     }
                 }
             }
@@ -246,45 +252,51 @@ impl Reader<'_> {
     /// their order.
     fn print_last(&mut self, count: usize, ranges: &[Range], printer: &mut Printer<'_>) -> Done {
         // Each candidate has its sort time, the index of its partition in `ranges`, and the record.
-        let mut all: Vec<(i64, usize, SharedRecord)> = Vec::new();
-        for (at, Range { partition, from, to }) in ranges.iter().enumerate() {
-            // With a filter, scan the whole range. Without one, start `count` offsets before the end, and double that
-            // distance while gaps leave too few records.
-            let filtered =
-                self.options.key.is_some() || self.options.grep.is_some() || self.options.to.is_some();
-            let mut back = i64::try_from(count).unwrap_or(i64::MAX);
-            let last = loop {
-                let begin = if filtered { *from } else { to.saturating_sub(back).max(*from) };
-                let mut last = VecDeque::new();
-                self.each(partition, begin, *to, |_, record| {
-                    last.push_back(record.share());
-                    if last.len() > count {
-                        last.pop_front();
-                    }
-                    Ok(())
-                })?;
-                if last.len() >= count || begin == *from {
-                    break last;
-                }
-                back = back.saturating_mul(2);
-            };
+        let mut candidates: Vec<(i64, usize, SharedRecord)> = Vec::new();
+        for (range_index, range) in ranges.iter().enumerate() {
+            let last = self.last_records(count, range)?;
             // Sort by the running maximum of the timestamps, which preserves the order within a partition.
             let mut newest = i64::MIN;
-            all.extend(last.into_iter().map(|record| {
+            candidates.extend(last.into_iter().map(|record| {
                 newest = newest.max(record.record().timestamp_ms());
-                (newest, at, record)
+                (newest, range_index, record)
             }));
         }
-        all.sort_by_key(|(time, at, record)| (*time, *at, record.record().offset()));
-        for (_, at, record) in all.iter().skip(all.len().saturating_sub(count)) {
-            let Some(Range { partition, .. }) = ranges.get(*at) else { continue };
+        candidates.sort_by_key(|(time, range_index, record)| (*time, *range_index, record.record().offset()));
+        for (_, range_index, record) in candidates.iter().skip(candidates.len().saturating_sub(count)) {
+            let Some(Range { partition, .. }) = ranges.get(*range_index) else { continue };
             let offset = record.record().offset();
             // The record is read again with its batch, because some formats print fields of the batch.
-            self.each(partition, offset, offset + 1, |batch, record| {
+            self.scan_matching(partition, offset, offset + 1, |batch, record| {
                 printer.print(partition, batch, record)
             })?;
         }
         Ok(())
+    }
+
+    /// Returns the last `count` records of a range that pass the filters.
+    fn last_records(&mut self, count: usize, range: &Range) -> Result<VecDeque<SharedRecord>, Failure> {
+        let Range { partition, from, to } = range;
+        // With a filter, scan the whole range. Without one, start `count` offsets before the end, and double that
+        // distance while gaps leave too few records.
+        let has_filter =
+            self.options.key.is_some() || self.options.grep.is_some() || self.options.to.is_some();
+        let mut distance = i64::try_from(count).unwrap_or(i64::MAX);
+        loop {
+            let begin = if has_filter { *from } else { to.saturating_sub(distance).max(*from) };
+            let mut last = VecDeque::new();
+            self.scan_matching(partition, begin, *to, |_, record| {
+                last.push_back(record.share());
+                if last.len() > count {
+                    last.pop_front();
+                }
+                Ok(())
+            })?;
+            if last.len() >= count || begin == *from {
+                return Ok(last);
+            }
+            distance = distance.saturating_mul(2);
+        }
     }
 
     /// Prints new records from the end of `ranges` on, until an error occurs. Also follows partitions that are added
@@ -294,59 +306,59 @@ impl Reader<'_> {
         let mut consumer = store.consumer_with(ConsumerConfig::default().isolation_level(self.level))?;
         let mut followed: Vec<Partition> = Vec::new();
         // The partitions that are not assigned yet, each with the offset at which to begin.
-        let mut new: Vec<(Partition, i64)> =
+        let mut unassigned: Vec<(Partition, i64)> =
             ranges.into_iter().map(|range| (range.partition, range.to)).collect();
-        let mut looked = Instant::now();
+        let mut checked_at = Instant::now();
         loop {
-            if !new.is_empty() {
-                followed.extend(new.iter().map(|(partition, _)| partition.clone()));
+            if !unassigned.is_empty() {
+                followed.extend(unassigned.iter().map(|(partition, _)| partition.clone()));
                 consumer.assign(followed.iter().map(|partition| (name, partition.number())))?;
-                for (partition, from) in new.drain(..) {
+                for (partition, from) in unassigned.drain(..) {
                     consumer.seek(name, partition.number(), from)?;
                 }
             }
-            match consumer.poll(LOOK_AGAIN) {
+            match consumer.poll(PARTITION_CHECK_INTERVAL) {
                 Ok(records) => {
                     for batch in records.batches().filter(|batch| !batch.is_control()) {
-                        for record in batch.records().filter(|record| self.takes(record)) {
-                            if let Some(from) =
-                                followed.iter().find(|from| from.number() == record.partition())
+                        for record in batch.records().filter(|record| self.passes_filters(record)) {
+                            if let Some(partition) =
+                                followed.iter().find(|partition| partition.number() == record.partition())
                             {
-                                printer.print(from, &batch, &record)?;
+                                printer.print(partition, &batch, &record)?;
                             }
                         }
                     }
                     printer.flush()?;
                 }
-                Err(error) => self.go_past(error, &mut consumer)?,
+                Err(error) => self.seek_past_damage(error, &mut consumer)?,
             }
             for gap in consumer.take_gaps() {
                 let partition = &gap.partition;
                 let offsets = &gap.offsets;
                 warn(format_args!("{partition}: offsets {offsets:?} were deleted before they were read"));
             }
-            // Check for new partitions, at most once in `LOOK_AGAIN`.
-            if looked.elapsed() < LOOK_AGAIN {
+            // Check for new partitions, at most once in `PARTITION_CHECK_INTERVAL`.
+            if checked_at.elapsed() < PARTITION_CHECK_INTERVAL {
                 continue;
             }
-            looked = Instant::now();
+            checked_at = Instant::now();
             // Looking the topic up again picks up the partitions that the writer has added.
-            let now = store.topic(name)?;
-            for number in self.known..partitions(&now).end {
+            let topic = store.topic(name)?;
+            for number in self.partitions_seen..partitions(&topic).end {
                 if self.options.partition.is_empty()
                     && followed.iter().all(|partition| partition.number() != number)
-                    && let Some(partition) = self.problems.ok(open_partition(&now, number)).flatten()
+                    && let Some(partition) = self.problems.ok(open_partition(&topic, number)).flatten()
                 {
                     let start = partition.try_log_start_offset()?;
-                    new.push((partition, start));
+                    unassigned.push((partition, start));
                 }
-                self.known = number + 1;
+                self.partitions_seen = number + 1;
             }
         }
     }
 
     /// Reports damage and seeks the consumer past it. Returns any other error.
-    fn go_past(&mut self, error: logstead::Error, consumer: &mut Consumer) -> Done {
+    fn seek_past_damage(&mut self, error: logstead::Error, consumer: &mut Consumer) -> Done {
         let Some((at, offset)) = error.resume_at() else { return Err(error.into()) };
         self.problems.tell(error);
         Ok(consumer.seek(&at.topic, at.partition, offset)?)

@@ -67,6 +67,7 @@ pub(crate) struct Printer<'d> {
 }
 
 impl<'d> Printer<'d> {
+    /// Checks that the options fit the format, and prints the header line for CSV.
     pub(crate) fn new(
         format: Format,
         show: &[Field],
@@ -109,14 +110,16 @@ impl<'d> Printer<'d> {
         Ok(self.out.flush()?)
     }
 
+    /// Prints a record in the chosen format. If uncommitted records are printed too, all formats but the raw one show
+    /// its transactional state.
     pub(crate) fn print(
         &mut self,
         partition: &Partition,
         batch: &BatchRef<'_>,
         record: &RecordRef<'_>,
     ) -> Done {
-        let is_marked = self.shows_all && self.format != Format::Raw;
-        let state = if is_marked { Some(self.state(partition, batch, record.offset())?) } else { None };
+        let shows_state = self.shows_all && self.format != Format::Raw;
+        let state = if shows_state { Some(self.state(partition, batch, record.offset())?) } else { None };
         match self.format {
             Format::Text => self.text(record, state),
             Format::Json => self.json(batch, record, state.is_none_or(|state| state == State::Committed)),
@@ -177,11 +180,11 @@ impl<'d> Printer<'d> {
         for (i, (name, value)) in record.headers().iter_bytes().enumerate() {
             let text = String::from_utf8_lossy(name);
             let _ = write!(line, "{}[{},", if i == 0 { "" } else { "," }, quoted(&text));
-            encode(line, value);
+            push_base64_or_null(line, value);
             if text.as_bytes() != name {
                 // The name is not valid UTF-8, so its bytes are added.
                 line.push(',');
-                encode(line, Some(name));
+                push_base64_or_null(line, Some(name));
             }
             line.push(']');
         }
@@ -193,19 +196,21 @@ impl<'d> Printer<'d> {
 
     /// Returns whether the record at `offset` is committed, aborted, or held back by an open transaction.
     fn state(&mut self, partition: &Partition, batch: &BatchRef<'_>, offset: i64) -> Result<State, Failure> {
+        // Keep the lookup of committed records while the partition stays the same.
         let committed = match &mut self.committed {
             Some(committed) if committed.partition.number() == partition.number() => committed,
             other => other.insert(Committed::new(partition, offset)?),
         };
-        if committed.has(offset, batch.is_transactional())? {
+        if committed.is_committed(offset, batch.is_transactional())? {
             Ok(State::Committed)
-        } else if offset < committed.stable {
+        } else if offset < committed.last_stable_offset {
             Ok(State::Aborted)
         } else {
             Ok(State::Waiting)
         }
     }
 
+    /// Prints a record as one CSV row. Its transactional state, if given, is the last column.
     fn csv(&mut self, record: &RecordRef<'_>, state: Option<State>) -> Done {
         let cell =
             |decoded: Option<Decoded<'_>>| decoded.map(|decoded| cell(&decoded.bytes())).unwrap_or_default();
@@ -227,10 +232,10 @@ impl<'d> Printer<'d> {
 /// Converts bytes to the text of a CSV cell. Tabs and line ends are kept, and other control characters are escaped.
 fn cell(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
-    for piece in bytes.split_inclusive(|byte| matches!(byte, b'\n' | b'\t')) {
+    for part in bytes.split_inclusive(|byte| matches!(byte, b'\n' | b'\t')) {
         let end =
-            ["\r\n", "\n", "\t"].into_iter().find(|end| piece.ends_with(end.as_bytes())).unwrap_or_default();
-        text += &output::text(&piece[..piece.len() - end.len()]);
+            ["\r\n", "\n", "\t"].into_iter().find(|end| part.ends_with(end.as_bytes())).unwrap_or_default();
+        text += &output::text(&part[..part.len() - end.len()]);
         text += end;
     }
     for_spreadsheets(text)
@@ -264,7 +269,7 @@ fn push_field<'b>(
     decode: impl FnOnce(&'b [u8]) -> Option<Decoded<'b>>,
 ) {
     match bytes.and_then(decode) {
-        None => encode(line, bytes),
+        None => push_base64_or_null(line, bytes),
         Some(decoded) => {
             let (json, kind) = decoded.json();
             let _ = write!(line, r#"{json},"{name}_as":"{kind}""#);
@@ -272,7 +277,7 @@ fn push_field<'b>(
     }
 }
 
-fn encode(line: &mut String, bytes: Option<&[u8]>) {
+fn push_base64_or_null(line: &mut String, bytes: Option<&[u8]>) {
     match bytes {
         None => line.push_str("null"),
         Some(bytes) => {
@@ -288,10 +293,10 @@ fn encode(line: &mut String, bytes: Option<&[u8]>) {
 struct Committed {
     partition: Partition,
     /// The last stable offset, as last seen.
-    stable: i64,
-    /// The offsets of the committed records that were read last, up to `next`.
+    last_stable_offset: i64,
+    /// The offsets of the committed records that were read last, up to `next_read_offset`.
     offsets: Vec<i64>,
-    next: i64,
+    next_read_offset: i64,
 }
 
 const READ_BYTES: usize = 1 << 20;
@@ -299,30 +304,33 @@ const READ_BYTES: usize = 1 << 20;
 impl Committed {
     fn new(partition: &Partition, from: i64) -> Result<Committed, Failure> {
         let partition = partition.clone().isolation_level(IsolationLevel::ReadCommitted);
-        Ok(Committed { stable: partition.last_stable_offset()?, partition, offsets: Vec::new(), next: from })
+        let last_stable_offset = partition.last_stable_offset()?;
+        Ok(Committed { last_stable_offset, partition, offsets: Vec::new(), next_read_offset: from })
     }
 
     /// Returns whether the record at `offset` is committed. A transactional record is committed if a `ReadCommitted`
     /// read returns it.
-    fn has(&mut self, offset: i64, transactional: bool) -> Result<bool, Failure> {
-        if offset >= self.stable {
-            self.stable = self.partition.last_stable_offset()?;
+    fn is_committed(&mut self, offset: i64, transactional: bool) -> Result<bool, Failure> {
+        if offset >= self.last_stable_offset {
+            self.last_stable_offset = self.partition.last_stable_offset()?;
         }
-        // At or after the last stable offset nothing counts as committed. Before it, every record outside a transaction
-        // does.
-        if offset >= self.stable || !transactional {
-            return Ok(offset < self.stable);
+        // At or after the last stable offset nothing counts as committed.
+        if offset >= self.last_stable_offset {
+            return Ok(false);
+        }
+        if !transactional {
+            return Ok(true);
         }
         // The offset is beyond what was read. Read on from there, and drop the earlier offsets.
-        if offset >= self.next {
-            self.next = offset;
+        if offset >= self.next_read_offset {
+            self.next_read_offset = offset;
             self.offsets.clear();
         }
-        while offset >= self.next {
-            let records = self.partition.read(self.next, READ_BYTES)?;
-            let Some(next) = records.next_offset() else { return Ok(false) };
+        while offset >= self.next_read_offset {
+            let records = self.partition.read(self.next_read_offset, READ_BYTES)?;
+            let Some(next_read_offset) = records.next_offset() else { return Ok(false) };
             self.offsets.extend(records.iter().map(|record| record.offset()));
-            self.next = next;
+            self.next_read_offset = next_read_offset;
         }
         Ok(self.offsets.binary_search(&offset).is_ok())
     }

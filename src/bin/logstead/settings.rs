@@ -68,16 +68,19 @@ impl Limits {
         const ENVELOPE_BYTES: usize = 128;
         let settings = Settings::of(config);
         // Pairs a limit with the name of its setting, so that the smaller one can be named in an error.
-        let size = |name| (settings.text(name).parse().unwrap_or(usize::MAX), name);
-        let batch = size("max.message.bytes").min(size("segment.bytes"));
+        let limit_with_name = |name| (settings.text(name).parse().unwrap_or(usize::MAX), name);
+        let batch = limit_with_name("max.message.bytes").min(limit_with_name("segment.bytes"));
+        let (batch_bytes_max, _) = batch;
         let is_compressed = match settings.text("compression.type") {
             "producer" => compression != Compression::None,
             codec => codec != "uncompressed",
         };
+        let encryption_growth = if settings.is_on(ENCRYPTED) { ENVELOPE_BYTES } else { 0 };
+        // Data that cannot be compressed grows by the framing of the codec.
+        let compression_growth = if is_compressed { batch_bytes_max / 128 + 64 } else { 0 };
         Limits {
             batch,
-            growth: usize::from(settings.is_on(ENCRYPTED)) * ENVELOPE_BYTES
-                + usize::from(is_compressed) * (batch.0 / 128 + 64),
+            growth: encryption_growth + compression_growth,
             needs_key: settings.text("cleanup.policy").contains("compact"),
             before_ms: settings.limit("message.timestamp.before.max.ms"),
             after_ms: settings.limit("message.timestamp.after.max.ms"),
@@ -130,14 +133,17 @@ impl Limits {
 fn batch_bytes(row: &Row<'_>) -> usize {
     const BATCH_HEADER_BYTES: usize = 61;
     // The size of a length as a zigzag varint.
-    let digits = |length: usize| (2 * length).max(1).ilog2() as usize / 7 + 1;
-    let field = |bytes: Option<&[u8]>| bytes.map_or(1, |bytes| digits(bytes.len()) + bytes.len());
+    let varint_bytes = |length: usize| (2 * length).max(1).ilog2() as usize / 7 + 1;
+    let field_bytes = |bytes: Option<&[u8]>| bytes.map_or(1, |bytes| varint_bytes(bytes.len()) + bytes.len());
     // A null field, and a count of no headers, take one byte.
     let headers = row.headers.and_then(decode_headers).map_or(1, |headers| {
-        digits(headers.len())
-            + headers.iter_bytes().map(|(name, value)| field(Some(name)) + field(value)).sum::<usize>()
+        varint_bytes(headers.len())
+            + headers
+                .iter_bytes()
+                .map(|(name, value)| field_bytes(Some(name)) + field_bytes(value))
+                .sum::<usize>()
     });
     // The attributes and the two deltas take one byte each.
-    let record = 3 + field(row.key) + field(row.value) + headers;
-    BATCH_HEADER_BYTES + digits(record) + record
+    let record = 3 + field_bytes(row.key) + field_bytes(row.value) + headers;
+    BATCH_HEADER_BYTES + varint_bytes(record) + record
 }

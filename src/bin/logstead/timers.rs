@@ -42,6 +42,7 @@ pub(crate) struct TimersArguments {
 }
 
 impl TimersArguments {
+    /// Without a name, prints an overview of all names. With one, cancels a timer of that name or lists its timers.
     fn run(&self, common: &Common) -> Done {
         let store = common.open_read_only()?;
         let Some(name) = &self.name else { return overview(&store, common) };

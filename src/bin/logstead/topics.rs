@@ -29,38 +29,37 @@ pub(crate) struct Topics {
 }
 
 /// Up to this many partitions are opened without the option `--sizes`.
-const OPENED: u32 = 1_000;
+const OPENED_PARTITIONS_MAX: u32 = 1_000;
 
 impl Topics {
     /// Lists the topics. Offsets and sizes are shown only for topics whose partitions could all be opened.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_read_only()?;
-        let rows = store.topics();
-        let sized = self.sizes || rows.iter().map(Topic::partitions).sum::<u32>() <= OPENED;
+        let all_topics = store.topics();
+        let shows_sizes =
+            self.sizes || all_topics.iter().map(Topic::partitions).sum::<u32>() <= OPENED_PARTITIONS_MAX;
         let mut problems = Problems::default();
         // Open all partitions of a topic, because the statistics are complete only for open ones.
-        let is_whole = |topic: &&Topic| {
-            let all = present_partitions(topic).map(|partition| check_start(partition?)).collect::<Vec<_>>();
-            let count = all.len();
-            all.into_iter().filter_map(|partition| problems.ok(partition)).count() == count
+        let opens_completely = |topic: &&Topic| open_all_partitions(topic, &mut problems);
+        let complete_topics: Vec<&str> = if shows_sizes {
+            all_topics.iter().filter(opens_completely).map(Topic::name).collect()
+        } else {
+            Vec::new()
         };
-        // The topics whose figures are complete.
-        let known: Vec<&str> =
-            if sized { rows.iter().filter(is_whole).map(Topic::name).collect() } else { Vec::new() };
-        if !sized {
+        if !shows_sizes {
             tell_missing(&store, &mut problems);
         }
         // Skip the statistics if no sizes are shown, because they need a listing of each partition's directory.
-        let stats = if sized { Some(store.stats()) } else { None };
+        let stats = if shows_sizes { Some(store.stats()) } else { None };
         let total = |name: &str| {
-            if !known.contains(&name) {
+            if !complete_topics.contains(&name) {
                 return None;
             }
             Some(stats.as_ref()?.topic(name)?.total())
         };
         let defaults = TopicConfig::default().properties();
         if common.json {
-            let topics = rows.iter().map(|topic| {
+            let topics = all_topics.iter().map(|topic| {
                 let total = total(topic.name());
                 json!({
                     "topic": topic.name(), "partitions": topic.partitions(), "records": total.as_ref().map(|t| t.records),
@@ -71,7 +70,7 @@ impl Topics {
         } else {
             output::table(
                 ["TOPIC", ">PARTITIONS", ">OFFSETS", ">SIZE", "SETTINGS"],
-                rows.iter().map(|topic| {
+                all_topics.iter().map(|topic| {
                     let total = total(topic.name());
                     [
                         topic.name().to_owned(),
@@ -83,7 +82,7 @@ impl Topics {
                 }),
             )?;
         }
-        if rows.is_empty() && !common.json {
+        if all_topics.is_empty() && !common.json {
             // The user may have named the wrong directory.
             warn(format_args!(
                 "there are no topics in {}; --dir names another directory",
@@ -92,6 +91,14 @@ impl Topics {
         }
         problems.end()
     }
+}
+
+/// Opens all partitions of a topic, and reports those that fail. Returns whether none has failed.
+fn open_all_partitions(topic: &Topic, problems: &mut Problems) -> bool {
+    let results: Vec<_> = present_partitions(topic).map(|partition| check_start(partition?)).collect();
+    let partition_count = results.len();
+    let opened_count = results.into_iter().filter_map(|result| problems.ok(result)).count();
+    opened_count == partition_count
 }
 
 /// Reports the partitions that the open of the store has found damaged, without opening any.
@@ -129,33 +136,34 @@ impl Describe {
         let topic = store.topic(&self.topic)?;
         let mut problems = Problems::default();
         // By partition: its oldest and newest timestamp, or why it could not be read.
-        let mut ages = BTreeMap::new();
+        let mut time_ranges = BTreeMap::new();
         let mut failures = BTreeMap::new();
         for number in partitions(&topic) {
-            let age = open_partition(&topic, number).and_then(|partition| {
+            let time_range = open_partition(&topic, number).and_then(|partition| {
                 let Some(partition) = partition else { return Ok(None) };
                 let partition = check_start(partition)?;
                 if self.no_times { Ok(None) } else { oldest_and_newest(partition) }
             });
-            if let Err(error) = &age {
+            if let Err(error) = &time_range {
                 failures.insert(number, error.to_string());
             }
-            if let Some(Some(age)) = problems.ok(age) {
-                ages.insert(number, age);
+            if let Some(Some(time_range)) = problems.ok(time_range) {
+                time_ranges.insert(number, time_range);
             }
         }
         let compaction = problems.ok(compaction_rule(&topic)).flatten();
         let stats = store.stats();
         let partitions =
             stats.topic(&self.topic).map(|topic| topic.partitions.as_slice()).unwrap_or_default();
-        let age = |p: &PartitionStats| ages.get(&p.partition).copied().unzip();
+        let time_range = |p: &PartitionStats| time_ranges.get(&p.partition).copied().unzip();
         if common.json {
             let partitions = partitions.iter().map(|p| {
-let (oldest, newest) = age(p); let known = if p.opened { Some(p) } else { None };
+let (oldest, newest) = time_range(p);
+                let opened = if p.opened { Some(p) } else { None };
                 json!({
-                    "partition": p.partition, "start_offset": known.map(|p| p.log_start),
-                    "end_offset": known.map(|p| p.high_watermark), "records": known.map(|p| p.figures.records),
-                    "bytes": known.map(|p| p.figures.bytes), "segments": known.map(|p| p.figures.segments),
+                    "partition": p.partition, "start_offset": opened.map(|p| p.log_start),
+                    "end_offset": opened.map(|p| p.high_watermark), "records": opened.map(|p| p.figures.records),
+                    "bytes": opened.map(|p| p.figures.bytes), "segments": opened.map(|p| p.figures.segments),
                     "oldest_ms": oldest, "newest_ms": newest, "failure": failures.get(&p.partition),
                 })
             });
@@ -177,15 +185,15 @@ let (oldest, newest) = age(p); let known = if p.opened { Some(p) } else { None }
             output::table(
                 [">PARTITION", ">START", ">END", ">OFFSETS", ">SIZE", ">SEGMENTS", "OLDEST", "NEWEST"],
                 partitions.iter().map(|p| {
-                    let (oldest, newest) = age(p);
-                    let known = if p.opened { Some(p) } else { None };
+                    let (oldest, newest) = time_range(p);
+                    let opened = if p.opened { Some(p) } else { None };
                     [
                         p.partition.to_string(),
-                        or_dash(known.map(|p| p.log_start)),
-                        or_dash(known.map(|p| p.high_watermark)),
-                        or_dash(known.map(|p| count(p.figures.records))),
-                        or_dash(known.map(|p| size(p.figures.bytes))),
-                        or_dash(known.map(|p| p.figures.segments)),
+                        or_dash(opened.map(|p| p.log_start)),
+                        or_dash(opened.map(|p| p.high_watermark)),
+                        or_dash(opened.map(|p| count(p.figures.records))),
+                        or_dash(opened.map(|p| size(p.figures.bytes))),
+                        or_dash(opened.map(|p| p.figures.segments)),
                         time(oldest),
                         time(newest),
                     ]
@@ -249,6 +257,8 @@ pub(crate) struct Stats {
 }
 
 impl Stats {
+    /// Explains the retention of one topic segment by segment, or of all topics with one row for each. Only the error
+    /// of a named topic ends the command.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_read_only()?;
         let names = self.topic.clone().map_or_else(|| store.topic_names(), |topic| vec![topic]);
@@ -279,7 +289,7 @@ fn topics_table(reports: &[RetentionReport]) -> Done {
     let total = reports.iter().map(bytes_of).sum();
     let rows = reports.iter().map(|report| {
         let segments = || report.partitions.iter().flat_map(|partition| &partition.segments);
-        let next = segments().filter_map(|segment| segment.until_ms).min();
+        let next_deletion_ms = segments().filter_map(|segment| segment.until_ms).min();
         // The oldest segment of a partition determines the reason, because later segments stay at least as
         // long.
         let mut reasons: Vec<_> = report
@@ -294,7 +304,7 @@ fn topics_table(reports: &[RetentionReport]) -> Done {
             report.topic.clone(),
             size(bytes_of(report)),
             segments().count().to_string(),
-            or_dash(next.map(|ms| times.show_seconds(ms))),
+            or_dash(next_deletion_ms.map(|ms| times.show_seconds(ms))),
             reasons.join("; "),
         ]
     });

@@ -23,6 +23,7 @@ pub(crate) struct Transactions {
 }
 
 impl Transactions {
+    /// Lists the open transactions, or aborts the one that `--abort` names.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_read_only()?;
         let open = store.transactions()?;
@@ -44,17 +45,17 @@ impl Transactions {
 /// Aborts the transaction with this transactional id or producer id. `before` are the open transactions that a
 /// read-only store has listed.
 fn abort(common: &Common, id: &str, before: &[TransactionDescription]) -> Done {
-    let is_it =
+    let has_id =
         |open: &&TransactionDescription| open.transactional_id == id || open.producer_id.to_string() == id;
-    let found = before.iter().find(is_it).ok_or_else(|| {
+    let transaction = before.iter().find(has_id).ok_or_else(|| {
         Failure::Usage(format!("there is no open transaction {id:?}; \"logstead transactions\" lists them"))
     })?;
     let inbox = common.inbox()?;
-    let is_aborted = inbox.abort_transaction(&found.transactional_id)?;
-    // Check that it has ended, unless another program has confirmed the abort: the read-only store sees that only a
+    let is_aborted = inbox.abort_transaction(&transaction.transactional_id)?;
+    // If the program that has the store open confirms the abort, do not check it: the read-only store sees it only a
     // moment later, and the id may be in use again.
-    let is_open =
-        !(is_aborted && inbox.is_beside()) && inbox.store().transactions()?.iter().any(|open| is_it(&open));
+    let is_confirmed_by_owner = is_aborted && inbox.is_beside();
+    let is_open = !is_confirmed_by_owner && inbox.store().transactions()?.iter().any(|open| has_id(&open));
     inbox.close()?;
     if is_open {
         return Err(Failure::Data(format!("{id} is committed, so it cannot be aborted")));

@@ -81,6 +81,7 @@ impl KeyPart {
 }
 
 impl Views {
+    /// Lists the views of all event stores, of one store, or one view. With a key, prints that row of the view.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_with_vault(self.vault.as_deref())?;
         let Some(name) = &self.name else {
@@ -127,7 +128,7 @@ impl Views {
     fn row(&self, common: &Common, store: &Store, events: &Events, name: &str) -> Done {
         let status = events.view_status(name)?;
         let config = ViewConfig::<Vec<u8>, Vec<u8>>::with_keys(Plain, Plain).version(status.version);
-        // A read-only store never calls the function.
+        // The last argument applies events to the view. A read-only store never calls it.
         let view = events.view_with(name, Query::all(), config, |_, _| Ok(()))?;
         let Some(value) = view.get(self.key_bytes()?)? else {
             let key = self.key.join(" ");

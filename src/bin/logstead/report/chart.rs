@@ -30,9 +30,9 @@ impl Sample {
     pub(super) fn of(partitions: &[Partition], size: i64) -> logstead::Result<Sample> {
         let range = |p: &Partition| Ok(p.try_log_start_offset()?..p.try_high_watermark()?);
         let ranges = partitions.iter().map(range).collect::<logstead::Result<Vec<_>>>()?;
-        let all: i64 = ranges.iter().map(|range| range.end - range.start).sum();
+        let offset_count: i64 = ranges.iter().map(|range| range.end - range.start).sum();
         // Make the step odd. With an even step, transactions of one record could yield only their markers.
-        let step = ((all - 1) / size + 1) | 1;
+        let step = ((offset_count - 1) / size + 1) | 1;
         let mut sample = Sample { times: Vec::new(), weight: step.unsigned_abs(), outside: 0 };
         // The offsets to skip at the start of the next partition, so that the step continues across partitions.
         let mut skipped = 0;
@@ -40,20 +40,21 @@ impl Sample {
         for (partition, range) in partitions.iter().zip(ranges) {
             let first = range.start + skipped;
             // Rounds an offset up to the next sampled one.
-            let behind = |offset: i64| offset + (first - offset).rem_euclid(step);
+            let next_sampled = |offset: i64| offset + (first - offset).rem_euclid(step);
             let mut next = first;
             while next < range.end {
                 // A limit of one byte reads a single batch.
                 let records = partition.read(next, 1)?;
-                for record in records.iter().filter(|record| behind(record.offset()) == record.offset()) {
+                for record in records.iter().filter(|record| next_sampled(record.offset()) == record.offset())
+                {
                     match record.timestamp_ms() {
                         time if (0..=now).contains(&time) => sample.times.push(time),
                         _ => sample.outside += 1,
                     }
                 }
-                next = behind(records.next_offset().unwrap_or(range.end));
+                next = next_sampled(records.next_offset().unwrap_or(range.end));
             }
-            skipped = behind(range.end) - range.end;
+            skipped = next_sampled(range.end) - range.end;
         }
         Ok(sample)
     }
@@ -89,11 +90,14 @@ impl Axis {
         let oldest = times.clone().min()?;
         let newest = times.max()?;
         // The least width of a column in milliseconds. It is rounded up to a width in `ROUND`, or to whole days.
-        let needed = (newest - oldest) / (COLUMNS - 1) + 1;
-        let column_ms = ROUND.into_iter().find(|ms| *ms >= needed).unwrap_or((needed + DAY - 1) / DAY * DAY);
+        let min_column_ms = (newest - oldest) / (COLUMNS - 1) + 1;
+        let column_ms = ROUND
+            .into_iter()
+            .find(|ms| *ms >= min_column_ms)
+            .unwrap_or((min_column_ms + DAY - 1) / DAY * DAY);
         // Distribute the spare columns to both sides, so that no record is at the very edge.
-        let spare = (COLUMNS - 1 - (newest / column_ms - oldest / column_ms)) / 2;
-        Some(Axis { start: (oldest / column_ms - spare) * column_ms, column_ms })
+        let margin_columns = (COLUMNS - 1 - (newest / column_ms - oldest / column_ms)) / 2;
+        Some(Axis { start: (oldest / column_ms - margin_columns) * column_ms, column_ms })
     }
 
     /// Returns the estimated number of records in each column.
@@ -120,27 +124,27 @@ impl Axis {
 
     /// Returns up to four ticks at round times, each as its position on the axis in percent and its label.
     fn ticks(&self, times: &Times) -> Option<Vec<(f64, String)>> {
-        let length = self.column_ms * COLUMNS;
+        let length_ms = self.column_ms * COLUMNS;
         let start = times.zone().to_datetime(Timestamp::from_millisecond(self.start).ok()?);
-        let day = DateTime::from(start.date());
+        let start_of_day = DateTime::from(start.date());
         // Steps of months and years count from the start of a year that is a multiple of 20, so that their ticks are
         // round.
-        let year = DateTime::from(Date::new(start.year() / 20 * 20, 1, 1).ok()?);
+        let round_year = DateTime::from(Date::new(start.year() / 20 * 20, 1, 1).ok()?);
         // Each candidate step has its nominal length in milliseconds, its calendar span, its origin, and the format of
         // its labels.
-        let seconds = [15, 30].map(|n| (n * SECOND, Span::new().seconds(n), day, "%H:%M:%S"));
-        let minutes =
-            [1, 2, 5, 15, 30, 60, 120, 240].map(|n| (n * MINUTE, Span::new().minutes(n), day, "%H:%M"));
-        let hours = [6, 12].map(|n| (n * HOUR, Span::new().hours(n), day, "%a %H:%M"));
-        let days = [1, 2, 4, 7, 14].map(|n| (n * DAY, Span::new().days(n), day, "%b %-d"));
-        let months = [1, 2, 3, 6].map(|n| (n * 30 * DAY, Span::new().months(n), year, "%b %Y"));
-        let years = [1, 2, 5, 10, 20].map(|n| (n * 365 * DAY, Span::new().years(n), year, "%Y"));
+        let seconds = [15, 30].map(|n| (n * SECOND, Span::new().seconds(n), start_of_day, "%H:%M:%S"));
+        let minutes = [1, 2, 5, 15, 30, 60, 120, 240]
+            .map(|n| (n * MINUTE, Span::new().minutes(n), start_of_day, "%H:%M"));
+        let hours = [6, 12].map(|n| (n * HOUR, Span::new().hours(n), start_of_day, "%a %H:%M"));
+        let days = [1, 2, 4, 7, 14].map(|n| (n * DAY, Span::new().days(n), start_of_day, "%b %-d"));
+        let months = [1, 2, 3, 6].map(|n| (n * 30 * DAY, Span::new().months(n), round_year, "%b %Y"));
+        let years = [1, 2, 5, 10, 20].map(|n| (n * 365 * DAY, Span::new().years(n), round_year, "%Y"));
         let mut steps = [&seconds[..], &minutes, &hours, &days, &months, &years].concat().into_iter();
         // Take the shortest step for which four ticks cover 90% of the axis.
-        let (_, step, first, format) = steps.find(|(ms, ..)| length * 9 / 10 <= 4 * ms)?;
-        let ticks = first.series(step).filter_map(|time| {
+        let (_, step, origin, format) = steps.find(|(ms, ..)| length_ms * 9 / 10 <= 4 * ms)?;
+        let ticks = origin.series(step).filter_map(|time| {
             let ms = times.zone().to_timestamp(time).ok()?.as_millisecond();
-            Some(((ms - self.start) as f64 / length as f64 * 100.0, time))
+            Some(((ms - self.start) as f64 / length_ms as f64 * 100.0, time))
         });
         // A label at the edge would reach beyond the chart.
         let inside =

@@ -77,15 +77,15 @@ impl ArchiveView {
     fn new(store: &Store, archive: &Archive) -> logstead::Result<ArchiveView> {
         let round = archive.latest()?;
         let mut lacks = 0;
-        let mut ends = BTreeMap::new();
+        let mut archived_ends = BTreeMap::new();
         for archived in archive.partitions(round.number)? {
-            ends.insert((archived.topic, archived.partition), archived.offsets.end);
+            archived_ends.insert((archived.topic, archived.partition), archived.offsets.end);
         }
         for partition in store.topics().iter().flat_map(present_partitions) {
             let partition = partition?;
-            let archived = ends.get(&(partition.topic().name().to_owned(), partition.number()));
-            let from = partition.try_log_start_offset()?.max(archived.copied().unwrap_or(0));
-            lacks += u64::try_from(partition.try_high_watermark()? - from).unwrap_or(0);
+            let archived = archived_ends.get(&(partition.topic().name().to_owned(), partition.number()));
+            let first_unarchived = partition.try_log_start_offset()?.max(archived.copied().unwrap_or(0));
+            lacks += u64::try_from(partition.try_high_watermark()? - first_unarchived).unwrap_or(0);
         }
         let age_ms = now_ms().saturating_sub(round.time_ms);
         Ok(ArchiveView { location: archive.location().to_owned(), round, age_ms, lacks })
@@ -103,11 +103,11 @@ struct TopicView {
     /// The number of records and the segments, or `None` if a partition cannot be opened.
     content: Option<(u64, RetentionReport)>,
     sample: Sample,
-    newest: Vec<Shown>,
+    newest: Vec<ShownRecord>,
 }
 
 /// A record, as text.
-struct Shown {
+struct ShownRecord {
     time_ms: i64,
     partition: i32,
     offset: i64,
@@ -134,9 +134,11 @@ impl Facts {
         result.ok()
     }
 
+    /// Returns the facts as JSON. A topic with a partition that cannot be opened is left out.
     fn json(&self) -> Value {
         let topics = self.topics.iter().filter_map(|view| {
-            let mut topic = segments_json(&view.content.as_ref()?.1);
+            let (_, retention) = view.content.as_ref()?;
+            let mut topic = segments_json(retention);
             topic["owner"] = match &view.owner {
                 Owner::User => Value::Null,
                 Owner::Topic(name) => json!({ "type": "topic", "name": name }),
@@ -157,6 +159,8 @@ impl Facts {
 }
 
 impl Report {
+    /// Collects the facts, and prints them as HTML or JSON. `facts.ok` records an error as a problem of the report, and
+    /// any problem makes the exit code 1.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let store = common.open_read_only()?;
         let mut facts = Facts::default();
@@ -224,7 +228,7 @@ impl Report {
 
 /// Returns the newest committed records of a topic, as text. Only the last [`NEWEST`] records of each partition are
 /// considered.
-fn newest(store: &Store, topic: &Topic, partitions: Vec<Partition>) -> logstead::Result<Vec<Shown>> {
+fn newest(store: &Store, topic: &Topic, partitions: Vec<Partition>) -> logstead::Result<Vec<ShownRecord>> {
     let decoder = Decoder::new(store, topic.name(), &Decoding::default());
     let settings = Settings::of(&topic.config());
     let mut shown = Vec::new();
@@ -241,7 +245,7 @@ fn newest(store: &Store, topic: &Topic, partitions: Vec<Partition>) -> logstead:
             let time_ms = record.timestamp_ms();
             let partition = record.partition();
             let offset = record.offset();
-            shown.push(Shown { time_ms, partition, offset, key, value });
+            shown.push(ShownRecord { time_ms, partition, offset, key, value });
         }
         shown.sort_by_key(|record| std::cmp::Reverse((record.time_ms, record.offset)));
         shown.truncate(NEWEST);

@@ -21,7 +21,7 @@ use crate::when::{Times, now_ms};
 const BARS: usize = 60;
 
 /// Explains the colours of the segments.
-const KEY: &str = "<div class=\"key\"><span><i class=\"time\"></i>kept by retention.ms</span>\
+const LEGEND: &str = "<div class=\"key\"><span><i class=\"time\"></i>kept by retention.ms</span>\
     <span><i class=\"size\"></i>kept by retention.bytes</span><span><i class=\"held\"></i>kept for a group</span>\
     <span><i class=\"goes\"></i>goes next</span><span><i></i>kept without a limit</span></div>";
 
@@ -182,7 +182,9 @@ impl<'f> Page<'f> {
             return;
         }
         // Put the topic of the events before its views and snapshots.
-        views.sort_by_key(|view| !matches!(owner, Owner::EventStore(name) if name == view.topic.name()));
+        let is_event_topic =
+            |view: &TopicView| matches!(owner, Owner::EventStore(name) if name == view.topic.name());
+        views.sort_by_key(|view| !is_event_topic(view));
         let labels = self.scale.as_ref().map(|(axis, _)| axis.labels(&self.times)).unwrap_or_default();
         let _ = writeln!(
             self.html,
@@ -190,19 +192,19 @@ impl<'f> Page<'f> {
              <span class=\"number\">Size</span><div class=\"over\">{labels}</div>\
              <span class=\"why\">Why its oldest records are kept</span></div>"
         );
-        let (listed, others) = views.split_at(views.len().min(LISTED));
+        let (listed, collapsed) = views.split_at(views.len().min(LISTED));
         for view in listed {
             self.topic(view);
         }
-        if !others.is_empty() {
-            let (records, bytes) = sums(others.iter().copied());
+        if !collapsed.is_empty() {
+            let (records, bytes) = sums(collapsed.iter().copied());
             let _ = writeln!(
                 self.html,
                 "<details><summary class=\"row\"><b>{} smaller topics</b><span class=\"number\">{records}</span>\
                  <span class=\"number\">{bytes}</span></summary>",
-                count(others.len())
+                count(collapsed.len())
             );
-            for view in others {
+            for view in collapsed {
                 self.topic(view);
             }
             self.html += "</details>\n";
@@ -214,12 +216,7 @@ impl<'f> Page<'f> {
     /// it owns follow.
     fn topic(&mut self, view: &TopicView) {
         let partitions = view.content.as_ref().map(|(_, retention)| retention.partitions.as_slice());
-        // Why the oldest records are kept: the fate of the first segment that is not empty.
-        let why = partitions.map_or("a partition is damaged".to_owned(), |partitions| {
-            let segments = || partitions.iter().flat_map(|partition| &partition.segments);
-            let oldest = segments().find(|segment| segment.bytes > 0).or_else(|| segments().next());
-            oldest.map(|segment| segment.fate.to_string()).unwrap_or_default()
-        });
+        let why = partitions.map_or("a partition is damaged".to_owned(), why_oldest_is_kept);
         let chart = self.scale.as_ref().map(|(axis, highest)| svg(&axis.columns(&view.sample), *highest));
         let settings = Some(settings(&view.topic.config())).filter(|settings| !settings.is_empty());
         let _ = write!(
@@ -243,7 +240,7 @@ impl<'f> Page<'f> {
             for partition in partitions {
                 self.segments(partition, largest);
             }
-            self.html += KEY;
+            self.html += LEGEND;
         }
         self.html += "</div></details>\n";
         for owned in self.owned_by(&Owner::Topic(view.topic.name().to_owned())) {
@@ -344,6 +341,13 @@ impl<'f> Page<'f> {
         }
         self.html += "</div>\n";
     }
+}
+
+/// Returns the reason for which retention keeps the first segment that is not empty, or else the first of all.
+fn why_oldest_is_kept(partitions: &[PartitionRetention]) -> String {
+    let segments = || partitions.iter().flat_map(|partition| &partition.segments);
+    let oldest = segments().find(|segment| segment.bytes > 0).or_else(|| segments().next());
+    oldest.map(|segment| segment.fate.to_string()).unwrap_or_default()
 }
 
 /// Returns the records and the size of the topics for which they are known.

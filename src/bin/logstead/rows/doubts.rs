@@ -15,57 +15,63 @@ pub(crate) struct Doubts {
     /// The line of the latest row, if it looks like totals.
     totals: Option<u64>,
     /// The first row and its line, if it has only text. It is kept for comparison with the second row.
-    first: Option<(u64, String)>,
+    first_text_row: Option<(u64, String)>,
     has_rows: bool,
     /// Whether the first field of a row was empty.
     has_unnamed_rows: bool,
 }
 
 impl Doubts {
-    /// Checks the next row, which is standard CSV. `may_be_units` is set if the table's first row is directly below a
+    /// Checks the next row, which is standard CSV. `has_header` is set if the table's first row is directly below a
     /// header.
     #[inline]
-    pub(super) fn see(&mut self, line: u64, row: &[u8], may_be_units: bool) {
+    pub(super) fn see(&mut self, line: u64, row: &[u8], has_header: bool) {
         self.totals = None;
         // The fast path: a row of totals begins with a comma or with the first letter of a word in `TOTALS`.
         let may_be_totals =
             matches!(row.first().map(u8::to_ascii_lowercase), Some(b',' | b't' | b's' | b'g'));
-        if may_be_totals || !self.has_rows || self.first.is_some() {
-            self.examine(line, str::from_utf8(row).unwrap_or_default(), may_be_units);
+        if may_be_totals || !self.has_rows || self.first_text_row.is_some() {
+            self.examine(line, str::from_utf8(row).unwrap_or_default(), has_header);
         }
     }
 
-    /// Checks the first row for dashes, and the first two for units: text above a number. Also checks whether the row
-    /// looks like totals: it is named so, or is the first one that has numbers but no name.
-    fn examine(&mut self, line: u64, row: &str, may_be_units: bool) {
+    /// Checks the first row for dashes, and the first two for units: text above a number. Then checks the row for
+    /// totals.
+    fn examine(&mut self, line: u64, row: &str, has_header: bool) {
         if !self.has_rows {
             self.has_rows = true;
             self.has_unnamed_rows = row.starts_with(',');
-            if may_be_units && is_dashes(row) {
+            if has_header && is_dashes(row) {
                 self.below_header = Some((line, "a row of dashes"));
                 return;
             }
-            let is_all_text = may_be_units && !row.split(',').any(is_figure);
-            self.first = if is_all_text { Some((line, row.to_owned())) } else { None };
+            let is_all_text = has_header && !row.split(',').any(is_figure);
+            self.first_text_row = if is_all_text { Some((line, row.to_owned())) } else { None };
             // The first row below a header is not checked for totals.
-            if may_be_units {
+            if has_header {
                 return;
             }
-        } else if let Some((line, first)) = self.first.take() {
+        } else if let Some((first_line, first)) = self.first_text_row.take() {
+            // This is the second row, and the first one had only text.
             let is_unit = |field: &str| !MISSING.iter().any(|missing| field.eq_ignore_ascii_case(missing));
             let has_units =
                 first.split(',').zip(row.split(',')).any(|(above, below)| is_unit(above) && is_figure(below));
-            self.below_header = if has_units { Some((line, "the units of the columns")) } else { None };
+            self.below_header = has_units.then_some((first_line, "the units of the columns"));
         }
+        self.check_for_totals(line, row);
+    }
+
+    /// Remembers the line if the row looks like totals: it is named so, or is the first one with numbers but no name.
+    fn check_for_totals(&mut self, line: u64, row: &str) {
         let mut fields = row.split(',').filter(|field| !field.is_empty());
-        let name = fields.next().unwrap_or_default().trim_end_matches(':');
+        let first_filled = fields.next().unwrap_or_default().trim_end_matches(':');
         let is_first_unnamed = row.starts_with(',') && !self.has_unnamed_rows;
         if is_first_unnamed {
             self.has_unnamed_rows = true;
         }
-        let is_totals = TOTALS.iter().any(|word| name.eq_ignore_ascii_case(word))
-            || is_first_unnamed && is_number(name) && fields.all(is_number);
-        self.totals = if is_totals { Some(line) } else { None };
+        let is_named_totals = TOTALS.iter().any(|word| first_filled.eq_ignore_ascii_case(word));
+        let is_unnamed_totals = is_first_unnamed && is_number(first_filled) && fields.all(is_number);
+        self.totals = (is_named_totals || is_unnamed_totals).then_some(line);
     }
 
     /// Returns the warning for the row below the header, once.

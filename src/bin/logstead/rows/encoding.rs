@@ -16,8 +16,8 @@ fn utf_8(input: impl Read + 'static) -> Result<Box<dyn BufRead>, Refused> {
     let mut input = BufReader::with_capacity(1 << 16, input);
     let little = u16::from_le_bytes as fn([u8; 2]) -> u16;
     let big = u16::from_be_bytes as fn([u8; 2]) -> u16;
-    // `mark` is the length of the byte-order mark. `unit` decodes a UTF-16 code unit, and is `None` for UTF-8.
-    let (mark, unit) = match *input.fill_buf()? {
+    // `decode_unit` decodes a UTF-16 code unit, and is `None` for UTF-8.
+    let (mark_bytes, decode_unit) = match *input.fill_buf()? {
         [0xef, 0xbb, 0xbf, ..] => (3, None),
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
             return Err(refused(0, "it is UTF-32: save it as UTF-8"));
@@ -29,12 +29,15 @@ fn utf_8(input: impl Read + 'static) -> Result<Box<dyn BufRead>, Refused> {
         [0, a, 0, b, ..] if a != 0 && b != 0 => (0, Some(big)),
         _ => (0, None),
     };
-    input.consume(mark);
-    Ok(match unit {
+    input.consume(mark_bytes);
+    Ok(match decode_unit {
         None => Box::new(input),
-        Some(unit) => {
-            Box::new(BufReader::new(Utf16 { input, unit, bytes: Vec::new(), text: Cursor::default() }))
-        }
+        Some(decode_unit) => Box::new(BufReader::new(Utf16 {
+            input,
+            decode_unit,
+            undecoded: Vec::new(),
+            text: Cursor::default(),
+        })),
     })
 }
 
@@ -61,9 +64,9 @@ impl<R: Read> Read for OldMac<R> {
 /// Converts UTF-16 into UTF-8, as it arrives.
 struct Utf16<R> {
     input: R,
-    unit: fn([u8; 2]) -> u16,
+    decode_unit: fn([u8; 2]) -> u16,
     /// The bytes of an incomplete character, whose rest has not arrived yet.
-    bytes: Vec<u8>,
+    undecoded: Vec<u8>,
     text: Cursor<Vec<u8>>,
 }
 
@@ -79,16 +82,16 @@ impl<R: BufRead> Read for Utf16<R> {
             }
             let more = self.input.fill_buf()?;
             if more.is_empty() {
-                return if self.bytes.is_empty() { Ok(0) } else { Err(invalid()) };
+                return if self.undecoded.is_empty() { Ok(0) } else { Err(invalid()) };
             }
             let taken = more.len();
-            self.bytes.extend_from_slice(more);
+            self.undecoded.extend_from_slice(more);
             self.input.consume(taken);
             let mut units: Vec<u16> =
-                self.bytes.as_chunks().0.iter().map(|pair| (self.unit)(*pair)).collect();
+                self.undecoded.as_chunks().0.iter().map(|pair| (self.decode_unit)(*pair)).collect();
             // Keep the first half of a surrogate pair until the second has arrived.
             units.pop_if(|last| (0xd800..0xdc00).contains(last));
-            self.bytes.drain(..2 * units.len());
+            self.undecoded.drain(..2 * units.len());
             self.text = Cursor::new(String::from_utf16(&units).map_err(|_| invalid())?.into_bytes());
         }
     }

@@ -62,15 +62,15 @@ impl Export {
         ];
         let [key, value, headers, time, partition, committed, erased, key_as, value_as] =
             fields(line, names)?;
-        if key_as.or(value_as).is_some() {
+        if key_as.is_some() || value_as.is_some() {
             return Err("its key or value is decoded; export it without --readable, --key-as and --value-as"
                 .to_owned());
         }
         // A missing field must not be taken for null, which would be a tombstone.
         let value = value
             .ok_or("it has no field \"value\"; --format records takes what \"read --format json\" prints")?;
-        self.key = bytes("key", parse("key", key, "base64 or null")?)?;
-        self.value = bytes("value", parse("value", Some(value), "base64 or null")?)?;
+        self.key = decode_base64("key", parse("key", key, "base64 or null")?)?;
+        self.value = decode_base64("value", parse("value", Some(value), "base64 or null")?)?;
         self.headers = encoded(parse("headers", headers, "a list of up to 1,000 names and values")?)?;
         self.time_ms = parse("timestamp", time, "a number of milliseconds")?;
         // -1 is valid: it means that the record has no timestamp.
@@ -93,7 +93,7 @@ fn parse<'t, T: Deserialize<'t>>(name: &str, json: Option<&'t str>, what: &str) 
     serde_json::from_str(json.unwrap_or("null")).map_err(|_| format!("its field {name:?} is not {what}"))
 }
 
-fn bytes(name: &str, base64: Option<String>) -> Result<Option<Vec<u8>>, String> {
+fn decode_base64(name: &str, base64: Option<String>) -> Result<Option<Vec<u8>>, String> {
     base64.map(|text| STANDARD.decode(text)).transpose().map_err(|_| format!("its {name} is not base64"))
 }
 
@@ -118,17 +118,19 @@ fn partition_of(json: Option<&str>) -> Result<Option<i32>, String> {
 /// Converts the exported headers to the form of `encode_headers`. Each is a list of its name, its value in base64, and
 /// the name in base64 if that is not UTF-8.
 fn encoded(list: Option<AtMost<AtMost<Option<String>, 3>, HEADERS_MAX>>) -> Result<Option<Vec<u8>>, String> {
-    let header = |AtMost(parts): AtMost<Option<String>, 3>| {
-        let mut parts = parts.into_iter();
-        let (Some(Some(name)), Some(value)) = (parts.next(), parts.next()) else {
-            return Err("a header is not a name and a value".to_owned());
-        };
-        let name = bytes("header name", parts.next().flatten())?.unwrap_or(name.into_bytes());
-        Ok((name, bytes("header value", value)?))
-    };
     let headers: Vec<_> =
-        list.into_iter().flat_map(|list| list.0).map(header).collect::<Result<_, String>>()?;
+        list.into_iter().flat_map(|AtMost(list)| list).map(decode_header).collect::<Result<_, String>>()?;
     Ok(if headers.is_empty() { None } else { Some(encode_headers(&headers)) })
+}
+
+/// Returns the name and the value of one exported header. A third part, the name in base64, replaces the first.
+fn decode_header(AtMost(parts): AtMost<Option<String>, 3>) -> Result<(Vec<u8>, Option<Vec<u8>>), String> {
+    let mut parts = parts.into_iter();
+    let (Some(Some(name)), Some(value)) = (parts.next(), parts.next()) else {
+        return Err("a header is not a name and a value".to_owned());
+    };
+    let name = decode_base64("header name", parts.next().flatten())?.unwrap_or(name.into_bytes());
+    Ok((name, decode_base64("header value", value)?))
 }
 
 /// A list that is refused as soon as it has more than `N` items.

@@ -58,22 +58,25 @@ impl Fields {
             }
             let is_quoted = self.is_in_quotes;
             while self.is_in_quotes {
-                let (inside, behind) = split(rest, b'"');
+                let (inside, after_quote) = split(rest, b'"');
                 self.text.extend_from_slice(inside);
-                match behind {
+                match after_quote {
                     None => return Ok(false),
                     // A doubled quote stands for one quote.
-                    Some([b'"', behind @ ..]) => {
+                    Some([b'"', after_quote @ ..]) => {
                         self.text.push(b'"');
-                        rest = behind;
+                        rest = after_quote;
                     }
-                    Some(behind) => (rest, self.is_in_quotes) = (behind, false),
+                    Some(after_quote) => {
+                        rest = after_quote;
+                        self.is_in_quotes = false;
+                    }
                 }
             }
-            let (field, behind) = split(rest, self.separator);
+            let (field, after_separator) = split(rest, self.separator);
             self.end_field(field.trim_ascii_end(), is_quoted)?;
-            let Some(behind) = behind else { return Ok(true) };
-            rest = behind;
+            let Some(after_separator) = after_separator else { return Ok(true) };
+            rest = after_separator;
         }
     }
 

@@ -28,7 +28,7 @@ pub(crate) struct Dialect {
 }
 
 /// A non-empty row among the first lines.
-struct Seen {
+struct HeadRow {
     /// Its first line, and the one after its last.
     line: u64,
     end: u64,
@@ -38,7 +38,7 @@ struct Seen {
     is_below_empty_row: bool,
 }
 
-impl Seen {
+impl HeadRow {
     /// The number of fields, without the empty ones at the end.
     fn filled(&self) -> usize {
         self.fields.iter().rposition(|field| !field.is_empty()).map_or(0, |last| last + 1)
@@ -50,6 +50,11 @@ impl Seen {
         let plain = |name: &str| name.trim().to_lowercase().replace([' ', '-'], "_");
         let exact = self.fields.iter().position(|field| field == name);
         exact.or_else(|| self.fields.iter().position(|field| plain(field) == plain(name)))
+    }
+
+    /// Returns how many of `names` are columns of this row.
+    fn count_columns(&self, names: &[&str]) -> usize {
+        names.iter().filter(|name| self.column(name).is_some()).count()
     }
 
     fn shown(&self) -> String {
@@ -66,9 +71,9 @@ pub(super) fn is_figure(field: &str) -> bool {
 /// The first lines, parsed with one candidate separator.
 struct Split {
     separator: u8,
-    rows: Vec<Seen>,
+    rows: Vec<HeadRow>,
     /// The first line of a row at the end whose quotes are not closed.
-    open: Option<u64>,
+    open_row_line: Option<u64>,
 }
 
 impl Split {
@@ -76,28 +81,31 @@ impl Split {
     fn new(lines: &Lines, from: usize, separator: u8, dialect: &Dialect) -> Split {
         let mut fields = Fields::new(separator, !dialect.no_quotes);
         let mut rows = Vec::new();
-        let mut open = None;
+        let mut open_row_line = None;
         let mut is_below_empty_row = false;
         for (number, text) in (lines.number() + 1..).zip(lines.ahead()).skip(from) {
-            // `open` is the first line of the current row, which continues over several lines while a quote is open.
-            let line = *open.get_or_insert(number);
+            // A row continues over several lines while a quote is open. `line` is its first one.
+            let line = *open_row_line.get_or_insert(number);
             let fault = match fields.add_line(text) {
+                // A quoted field continues in the next line.
                 Ok(false) => continue,
-                added => added.err(),
+                Ok(true) => None,
+                Err(why) => Some(why),
             };
             let name = |field: &[u8]| {
                 String::from_utf8_lossy(&field[..field.len().min(NAME_BYTES)]).trim().to_owned()
             };
             let names = if fault.is_none() { fields.iter().map(name).collect() } else { Vec::new() };
-            let row = Seen { line, end: number + 1, fields: names, fault, is_below_empty_row };
-            is_below_empty_row = row.fault.is_none() && row.filled() == 0;
-            if !is_below_empty_row {
+            let row = HeadRow { line, end: number + 1, fields: names, fault, is_below_empty_row };
+            let is_empty = row.fault.is_none() && row.filled() == 0;
+            is_below_empty_row = is_empty;
+            if !is_empty {
                 rows.push(row);
             }
             fields.clear();
-            open = None;
+            open_row_line = None;
         }
-        Split { separator, rows, open }
+        Split { separator, rows, open_row_line }
     }
 }
 
@@ -105,18 +113,18 @@ impl Split {
 #[derive(Clone, Copy)]
 struct Start<'s> {
     separator: u8,
-    above: &'s [Seen],
-    row: &'s Seen,
-    below: &'s [Seen],
+    above: &'s [HeadRow],
+    row: &'s HeadRow,
+    below: &'s [HeadRow],
     width: usize,
 }
 
 impl<'s> Start<'s> {
-    /// Returns the first row that `is_it` accepts, among those that can be the start of the table.
-    fn first(split: &'s Split, reading: &Reading, is_it: impl Fn(&Seen) -> bool) -> Option<Start<'s>> {
+    /// Returns the first row for which `accepts` is true, among those that can be the start of the table.
+    fn first(split: &'s Split, reading: &Reading, accepts: impl Fn(&HeadRow) -> bool) -> Option<Start<'s>> {
         let has_header = reading.dialect.has_header != Some(false);
-        let within = if has_header && reading.skip_lines.is_none() { HEADER_WITHIN } else { 1 };
-        let (above, rest) = split.rows.split_at(split.rows.iter().take(within).position(is_it)?);
+        let row_limit = if has_header && reading.skip_lines.is_none() { HEADER_WITHIN } else { 1 };
+        let (above, rest) = split.rows.split_at(split.rows.iter().take(row_limit).position(accepts)?);
         let (row, below) = rest.split_first()?;
         let width = if has_header { row.filled() } else { row.fields.len() };
         Some(Start { separator: split.separator, above, row, below, width })
@@ -159,25 +167,24 @@ pub(super) fn read(
     is_stream: bool,
     notes: &mut Notes,
 ) -> Result<Layout, Refused> {
-    // `end` is the line of the first data row.
-    let (layout, end) = loop {
-        let is_more = lines.look_ahead()?;
+    let (layout, first_data_line) = loop {
+        let has_read_line = lines.look_ahead()?;
         let count = lines.ahead().len();
         let bytes = lines.ahead().iter().map(Vec::len).sum::<usize>();
-        if !is_more || count >= HEAD_LINES || bytes >= HEAD_BYTES {
+        if !has_read_line || count >= HEAD_LINES || bytes >= HEAD_BYTES {
             break find(lines, reading)?;
         }
         // Decide early if reading on would block, provided that a data row has already arrived.
         if is_stream
             && lines.may_wait()
-            && let Ok(found @ (_, end)) = &find(lines, reading)
-            && *end <= lines.number() + count as u64
+            && let Ok(found @ (_, first_data_line)) = &find(lines, reading)
+            && *first_data_line <= lines.number() + count as u64
         {
             break found.clone();
         }
     };
     // Consume the lines before the first data row. Those above the header are the title.
-    while lines.number() + 1 < end && lines.advance()? {
+    while lines.number() + 1 < first_data_line && lines.advance()? {
         if lines.number() < layout.line {
             notes.add_title(lines.number(), lines.raw());
         }
@@ -189,12 +196,14 @@ pub(super) fn read(
 fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
     let dialect = &reading.dialect;
     // Spreadsheets accept a first line that names the separator.
-    let named = match lines.ahead().front().map(|line| line.trim_ascii_end()) {
+    let declared_separator = match lines.ahead().front().map(|line| line.trim_ascii_end()) {
         Some([b's', b'e', b'p', b'=', separator]) if separator.is_ascii_punctuation() => Some(*separator),
         _ => None,
     };
-    let separators = dialect.separator.or(named).map_or(SEPARATORS.to_vec(), |separator| vec![separator]);
-    let split = |separator| Split::new(lines, usize::from(named.is_some()), separator, dialect);
+    let separators =
+        dialect.separator.or(declared_separator).map_or(SEPARATORS.to_vec(), |separator| vec![separator]);
+    // A line that declares the separator is no part of the table, so it is skipped.
+    let split = |separator| Split::new(lines, usize::from(declared_separator.is_some()), separator, dialect);
     let splits: Vec<Split> = separators.into_iter().map(split).collect();
     // The names of the columns that `--key` and `--time` ask for.
     let wanted: Vec<&str> = reading.key.iter().chain(&reading.time).map(String::as_str).collect();
@@ -205,7 +214,8 @@ fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
         by_shape(&splits, reading)?
     };
     let Start { separator, row, width, .. } = start;
-    // Nothing says that this row is a header, and it has a number or a date, so refuse to guess.
+    // Neither `--header` nor a column name says that this row is a header. If it has a number or a date, refuse to
+    // guess.
     if dialect.has_header.is_none()
         && wanted.is_empty()
         && let Some(figure) = row.fields.iter().find(|field| is_figure(field))
@@ -217,16 +227,10 @@ fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
         );
         return Err(refused(row.line, why));
     }
-    // Resolves `--key` or `--time` to the index of a column: by its name, or without a header by its number from 1.
-    let column = |name: &Option<String>| match (name, has_header) {
-        (None, _) => Ok(None),
-        (Some(name), true) => Ok(row.column(name)),
-        (Some(name), false) => match name.parse::<usize>() {
-            Ok(number) if (1..=width).contains(&number) => Ok(Some(number - 1)),
-            _ => {
-                Err(refused(row.line, format!("without a header the columns are 1 to {width}, not {name:?}")))
-            }
-        },
+    let column = |name: &Option<String>| match name {
+        None => Ok(None),
+        Some(name) if has_header => Ok(row.column(name)),
+        Some(number) => column_by_number(number, &start).map(Some),
     };
     let key = column(&reading.key)?;
     let time = column(&reading.time)?;
@@ -235,31 +239,40 @@ fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
     Ok((Layout { separator, width, key, time, line: row.line, names }, first_line))
 }
 
+/// Resolves `--key` or `--time` in a table without a header, where `name` is a column number from 1, to an index.
+fn column_by_number(name: &str, start: &Start<'_>) -> Result<usize, Refused> {
+    let Start { row, width, .. } = *start;
+    match name.parse::<usize>() {
+        Ok(number) if (1..=width).contains(&number) => Ok(number - 1),
+        _ => Err(refused(row.line, format!("without a header the columns are 1 to {width}, not {name:?}"))),
+    }
+}
+
 /// Finds the header as the first row that has all `wanted` column names. A row with at least two columns is preferred.
 fn by_names<'s>(splits: &'s [Split], reading: &Reading, wanted: &[&str]) -> Result<Start<'s>, Refused> {
-    let found = |row: &Seen| wanted.iter().filter(|name| row.column(name).is_some()).count();
-    let starts = |columns: usize| {
-        let is_it = |row: &Seen| found(row) == wanted.len() && row.filled() >= columns;
-        splits.iter().filter_map(|split| Start::first(split, reading, is_it)).collect::<Vec<_>>()
+    let starts = |min_columns: usize| {
+        let accepts =
+            |row: &HeadRow| row.count_columns(wanted) == wanted.len() && row.filled() >= min_columns;
+        splits.iter().filter_map(|split| Start::first(split, reading, accepts)).collect::<Vec<_>>()
     };
-    // If no row has all names, the error lists the columns of the row that comes closest.
     let start = match choose(&starts(2), reading)? {
         Some(start) => start,
-        None => *starts(1).first().ok_or_else(|| {
-            let rows = splits.iter().flat_map(|split| split.rows.iter().take(HEADER_WITHIN));
-            let nearest = rows.max_by_key(|row| (found(row), row.filled() > 1, std::cmp::Reverse(row.line)));
-            let Some(row) = nearest.filter(|row| row.fault.is_none()) else { return no_row(splits) };
-            let wanted: Vec<String> = wanted.iter().map(|name| format!("{name:?}")).collect();
-            let wanted = wanted.join(" and ");
-            let names = row.shown();
-            refused(
-                row.line,
-                format!("the first rows have no header with {wanted}; the columns are: {names}"),
-            )
-        })?,
+        None => *starts(1).first().ok_or_else(|| no_header_with(wanted, splits))?,
     };
     // If a row above is just as wide, this one may be a data row that happens to contain the names.
     if start.above.iter().any(|row| row.filled() >= start.width) { Err(start.unsure("")) } else { Ok(start) }
+}
+
+/// Returns the error for input in which no row has all `wanted` names. It lists the columns of the closest row.
+fn no_header_with(wanted: &[&str], splits: &[Split]) -> Refused {
+    let rows = splits.iter().flat_map(|split| split.rows.iter().take(HEADER_WITHIN));
+    let nearest =
+        rows.max_by_key(|row| (row.count_columns(wanted), row.filled() > 1, std::cmp::Reverse(row.line)));
+    let Some(row) = nearest.filter(|row| row.fault.is_none()) else { return no_row(splits) };
+    let wanted: Vec<String> = wanted.iter().map(|name| format!("{name:?}")).collect();
+    let wanted = wanted.join(" and ");
+    let names = row.shown();
+    refused(row.line, format!("the first rows have no header with {wanted}; the columns are: {names}"))
 }
 
 /// Finds the first row of a table from the numbers of fields, when no column names are given. It tries the first row
@@ -271,33 +284,48 @@ fn by_shape<'s>(splits: &'s [Split], reading: &Reading) -> Result<Start<'s>, Ref
     if let Some(start) = choose(&wide, reading)? {
         return Ok(start);
     }
-    // The first row has one field for every separator. Look for a wider row below it, which may be a header below a
-    // title.
-    let lower = splits.iter().filter_map(|split| Start::first(split, reading, |row| row.filled() > 1));
-    let lower: Vec<Start<'_>> = lower.collect();
+    match header_below_title(splits, reading)? {
+        Some(start) => Ok(start),
+        None => single_column(splits, &firsts),
+    }
+}
+
+/// Searches for a header with several fields below a first row that has only one. Returns `None` if there is no such
+/// row, and an error if it is not certain that the lines above it are a title.
+fn header_below_title<'s>(splits: &'s [Split], reading: &Reading) -> Result<Option<Start<'s>>, Refused> {
+    let wide = splits.iter().filter_map(|split| Start::first(split, reading, |row| row.filled() > 1));
+    let candidates: Vec<Start<'_>> = wide.collect();
     // Lines that this separator cannot parse are no title if another separator makes a table of them.
     let is_in_table = |start: &Start<'_>| {
         let has_row =
             |other: &Start<'_>| other.below.first().is_some_and(|row| row.fields.len() >= other.width);
         start.above.iter().any(|row| row.fault.is_some())
-            && lower.iter().any(|other| other.row.end < start.row.line && has_row(other))
+            && candidates.iter().any(|other| other.row.end < start.row.line && has_row(other))
     };
-    let certain =
-        Vec::from_iter(lower.iter().copied().filter(|start| start.is_below_title() && !is_in_table(start)));
+    let certain = Vec::from_iter(
+        candidates.iter().copied().filter(|start| start.is_below_title() && !is_in_table(start)),
+    );
     if let Some(start) = choose(&certain, reading)? {
-        return Ok(start);
+        return Ok(Some(start));
     }
-    if let Some(start) = lower.iter().min_by_key(|start| (is_in_table(start), !start.fits(), start.row.line))
+    if let Some(start) =
+        candidates.iter().min_by_key(|start| (is_in_table(start), !start.fits(), start.row.line))
     {
         return Err(
             start.unsure(", or --separator with a character that no row has, if the table has one column")
         );
     }
-    // The table has one column. Its rows may end with a separator.
+    Ok(None)
+}
+
+/// Returns the start of a table with one column, from `firsts`, the first row for each separator.
+fn single_column<'s>(splits: &[Split], firsts: &[Start<'s>]) -> Result<Start<'s>, Refused> {
+    // The rows may end with a separator, so prefer the one that yields most fields, and of equal ones the first.
     let start =
         firsts.iter().rev().max_by_key(|start| start.row.fields.len()).ok_or_else(|| no_row(splits))?;
-    // If the separator was not given, a later row with several fields contradicts that.
-    match splits.iter().flat_map(|split| &split.rows).find(|row| splits.len() > 1 && row.filled() > 1) {
+    // If the separator was not given, a later row with several fields contradicts the single column.
+    let is_separator_guessed = splits.len() > 1;
+    match splits.iter().flat_map(|split| &split.rows).find(|row| is_separator_guessed && row.filled() > 1) {
         None => Ok(*start),
         Some(row) => {
             let why = format!(
@@ -318,21 +346,25 @@ fn choose<'s>(starts: &[Start<'s>], reading: &Reading) -> Result<Option<Start<'s
         |start: &Start<'_>| start.below.iter().all(|row| row.fields.len() == start.row.fields.len());
     let fitting: Vec<Start<'_>> =
         starts.iter().copied().filter(|start| start.fits() || is_even(start)).collect();
-    match (starts, fitting.as_slice(), likely) {
-        ([], ..) => Ok(None),
-        ([start], ..) | (_, [start], _) | (.., Some(start)) => Ok(Some(*start)),
-        ([first, ..], ..) => {
-            let names: Vec<String> =
-                starts.iter().map(|start| format!("{:?}", char::from(start.separator))).collect();
-            let why = format!("the separator can be {}; name it with --separator", names.join(" or "));
-            Err(refused(first.row.line, why))
-        }
+    let [first, ..] = starts else { return Ok(None) };
+    if starts.len() == 1 {
+        return Ok(Some(*first));
     }
+    if let [only] = fitting.as_slice() {
+        return Ok(Some(*only));
+    }
+    if let Some(likely) = likely {
+        return Ok(Some(*likely));
+    }
+    let names: Vec<String> =
+        starts.iter().map(|start| format!("{:?}", char::from(start.separator))).collect();
+    let why = format!("the separator can be {}; name it with --separator", names.join(" or "));
+    Err(refused(first.row.line, why))
 }
 
 /// Returns the error for input whose first row cannot be read.
 fn no_row(splits: &[Split]) -> Refused {
-    let fault = |split: &Split| match (split.rows.first(), split.open) {
+    let fault = |split: &Split| match (split.rows.first(), split.open_row_line) {
         (Some(row), _) => Some(refused(row.line, row.fault.clone()?)),
         (None, line) => Some(Refused::OpenQuote { line: line? }),
     };

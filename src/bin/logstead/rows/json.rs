@@ -55,10 +55,11 @@ fn text_of(json: &str) -> Result<String, String> {
     if json.starts_with('"') {
         return serde_json::from_str(json).map_err(|error| format!("not a JSON string: {error}"));
     }
-    // Each run of digits is an upper bound for the digits of a number.
+    // No number in the text is longer than the run of digits and points that contains it.
     let mut numbers = json.split(|c: char| !c.is_ascii_digit() && c != '.');
-    let is_exact = json.len() < DECODED_BYTES_MAX && numbers.all(|number| number.len() <= EXACT_DIGITS);
-    if !is_exact {
+    let can_decode_exactly =
+        json.len() < DECODED_BYTES_MAX && numbers.all(|number| number.len() <= EXACT_DIGITS);
+    if !can_decode_exactly {
         return Ok(compact(json));
     }
     // Normalize by decoding, so that equal values such as 1.10 and 1.1 get the same text. This is safe because no
@@ -74,12 +75,17 @@ fn text_of(json: &str) -> Result<String, String> {
 pub(crate) fn compact(json: &str) -> String {
     let mut is_in_string = false;
     let mut is_escaped = false;
-    let keeps = |c: &char| {
-        is_in_string ^= *c == '"' && !is_escaped;
-        is_escaped = *c == '\\' && !is_escaped;
-        is_in_string || !c.is_ascii_whitespace()
-    };
-    json.chars().filter(keeps).collect()
+    let mut compacted = String::new();
+    for c in json.chars() {
+        if c == '"' && !is_escaped {
+            is_in_string = !is_in_string;
+        }
+        is_escaped = c == '\\' && !is_escaped;
+        if is_in_string || !c.is_ascii_whitespace() {
+            compacted.push(c);
+        }
+    }
+    compacted
 }
 
 /// Checks that `text` is a JSON object, and returns the JSON text of the fields with these names.

@@ -166,6 +166,7 @@ impl Rows {
         Ok(Rows { has_header, ..Rows::with(lines, reading, notes) })
     }
 
+    /// Chooses the parser: that for tables if a layout was detected, and else the one of the format.
     fn with(lines: Lines, reading: &Reading, notes: Notes) -> Rows {
         let parser = match (&notes.layout, reading.format) {
             (Some(layout), _) => Parser::Table(Box::new(table::Table::new(layout.clone(), reading))),
@@ -176,7 +177,8 @@ impl Rows {
         Rows { lines, parser, notes, doubts: Doubts::default(), has_header: false }
     }
 
-    /// Returns the next row, and the number of its first line.
+    /// Returns the next row, and the number of its first line. A row of a table is also checked for signs that it holds
+    /// units or totals instead of data.
     pub(crate) fn next(&mut self) -> Result<Option<(u64, Row<'_>)>, Refused> {
         let Rows { lines, parser, notes, doubts, has_header } = self;
         match parser {

@@ -32,6 +32,7 @@ impl Table {
                 return Ok(Some((line, self.standard_row(lines.text()?).map_err(|why| refused(line, why))?)));
             }
             self.fields.clear();
+            // `add_line` returns `false` while a quoted field continues in the next line.
             while !self.fields.add_line(lines.raw()).map_err(|why| refused(line, why))? {
                 if !lines.advance()? {
                     return Err(Refused::OpenQuote { line });
@@ -40,7 +41,8 @@ impl Table {
             if !self.fields.iter().all(is_blank) {
                 // Count the rows that span several lines, and remember the line of the first.
                 if lines.number() > line {
-                    notes.joined.get_or_insert((0, line)).0 += 1;
+                    let (joined_rows, _first_line) = notes.joined.get_or_insert((0, line));
+                    *joined_rows += 1;
                 }
                 return Ok(Some((line, self.row().map_err(|why| refused(line, why))?)));
             }
@@ -110,20 +112,19 @@ fn commas(line: &[u8]) -> usize {
 /// Returns the field `column` of a line that has `width` fields and no quotes. The search begins at the nearer end of
 /// the line.
 fn plain_field(line: &str, width: usize, column: usize) -> Option<&str> {
-    // The number of fields after this one.
-    let behind = width.checked_sub(column + 1)?;
-    if column < behind {
+    let fields_after = width.checked_sub(column + 1)?;
+    if column < fields_after {
         return line.split(',').nth(column);
     }
-    // Search from the end. `left` is the number of fields that are still to be skipped.
-    let mut left = behind;
+    // Search from the end.
+    let mut fields_to_skip = fields_after;
     let mut end = line.len();
     for (at, byte) in line.bytes().enumerate().rev() {
         if byte == b',' {
-            if left == 0 {
+            if fields_to_skip == 0 {
                 return line.get(at + 1..end);
             }
-            left -= 1;
+            fields_to_skip -= 1;
             end = at;
         }
     }

@@ -13,22 +13,24 @@ const FUTURE_MS: i64 = 13_569_465_600_000;
 pub(super) struct TimeColumn {
     name: String,
     /// A direct-mapped cache of recently parsed texts and their times. In most files many rows have the same time.
-    last: [(String, i64); 16],
+    cache: [(String, i64); 16],
 }
 
 impl TimeColumn {
     pub(super) fn new(name: String) -> TimeColumn {
-        TimeColumn { name, last: Default::default() }
+        TimeColumn { name, cache: Default::default() }
     }
 
+    /// Returns the time in `field`, in milliseconds since 1970, or `None` if the table has no time column.
     pub(super) fn read(&mut self, field: Option<&str>) -> Result<Option<i64>, String> {
         let Some(text) = field else { return Ok(None) };
-        let place = text.bytes().fold(0_u8, u8::wrapping_add) % 16;
-        let Some((last, time_ms)) = self.last.get_mut(usize::from(place)) else { return Ok(None) };
+        // The hash of a text is the sum of its bytes.
+        let slot = text.bytes().fold(0_u8, u8::wrapping_add) % 16;
+        let Some((cached_text, time_ms)) = self.cache.get_mut(usize::from(slot)) else { return Ok(None) };
         // An empty text would match an unused slot, so it is always parsed.
-        if last.as_str() != text || text.is_empty() {
+        if cached_text.as_str() != text || text.is_empty() {
             *time_ms = time_of(&self.name, text)?;
-            text.clone_into(last);
+            text.clone_into(cached_text);
         }
         Ok(Some(*time_ms))
     }

@@ -34,7 +34,7 @@ const PIPE_IS_TOO_LARGE: &str = "the rows of this pipe need more than 192 MiB, s
                                  as standard input, which is stored as it arrives, or save them in a file";
 
 /// After sending about this many bytes, the command checks whether another process wants the store.
-const LOOK_BYTES: usize = 1 << 20;
+const HANDOVER_CHECK_BYTES: usize = 1 << 20;
 
 /// The progress of this run. For a handover it closes the store, and then continues through the inbox of the program
 /// that has taken it.
@@ -68,7 +68,7 @@ struct Input<'a> {
     path: &'a Path,
     file: File,
     /// The size at the start, so that both passes read the same bytes of a file that grows. `None` for a pipe.
-    bytes: Option<u64>,
+    initial_len: Option<u64>,
 }
 
 /// The result of the first pass over a file.
@@ -86,7 +86,8 @@ struct Checked {
     doubts: Doubts,
 }
 
-/// Validates the file, and then stores its rows. After each handover the store is opened again to continue.
+/// Validates the file, and then stores its rows. If another process wants the store meanwhile, the command closes it (a
+/// handover), and opens it or that process's inbox again to continue.
 pub(super) fn write(
     command: &Write,
     common: &Common,
@@ -97,9 +98,10 @@ pub(super) fn write(
     let file = File::open(path).map_err(unusable)?;
     let metadata = file.metadata().map_err(unusable)?;
     // The files in /proc have content, although their size is 0.
-    let bytes = Some(metadata.len()).filter(|bytes| metadata.is_file() && *bytes > 0);
-    let input = Input { command, reading, path, file, bytes };
-    let (settings, limits) = command.look(common)?;
+    let initial_len = (metadata.is_file() && metadata.len() > 0).then_some(metadata.len());
+    let input = Input { command, reading, path, file, initial_len };
+    let (settings, limits) = command.topic_rules(common)?;
+    // Each record gets a header with its row number, except exported ones.
     let limits = limits.with_header(if reading.format == Format::Records { 0 } else { ROW_HEADER_BYTES });
     let checked = input.check(&limits);
     let mut checked =
@@ -114,6 +116,7 @@ pub(super) fn write(
     let partitions = checked.last_partition.map_or(1, |last| last.unsigned_abs() + 1);
     let mut run = Run { can_hand_over: can_hand_over(&settings), ..Run::default() };
     let stored = loop {
+        // Only the first open may create the topic.
         let partitions = if run.stop.is_none() { Some(partitions) } else { None };
         command.with_topic(common, partitions, Stay::Short, |inbox, topic| {
             input.store(inbox, topic, &checked, &mut run)
@@ -127,20 +130,20 @@ pub(super) fn write(
 }
 
 impl Input<'_> {
-    /// Reads the file from its start with a progress bar labelled `doing`, and calls `see` with each row and its line.
-    /// Returns the hash of the rows, the notes and the warnings.
+    /// Reads the file from its start with a progress bar labelled `doing`, and calls `visit` with each row and its
+    /// line. Returns the hash of the rows, the notes and the warnings.
     fn pass<E: From<Refused>>(
         &self,
         doing: &'static str,
-        mut see: impl FnMut(u64, &Row<'_>) -> Result<(), E>,
+        mut visit: impl FnMut(u64, &Row<'_>) -> Result<(), E>,
     ) -> Result<(u128, Notes, Doubts), E> {
         let mut file = self.file.try_clone().map_err(Refused::Io)?;
-        if self.bytes.is_some() {
+        if self.initial_len.is_some() {
             file.rewind().map_err(Refused::Io)?;
         }
-        let bar = progress(self.bytes.unwrap_or(0), doing);
-        let input: Box<dyn io::Read> = match self.bytes {
-            Some(bytes) => Box::new(file.take(bytes)),
+        let bar = progress(self.initial_len.unwrap_or(0), doing);
+        let input: Box<dyn io::Read> = match self.initial_len {
+            Some(initial_len) => Box::new(file.take(initial_len)),
             None => Box::new(Pipe(file.take(PIPE_BYTES as u64 + 1))),
         };
         let mut rows = Rows::of_file(bar.wrap_read(input), self.reading)?;
@@ -158,7 +161,7 @@ impl Input<'_> {
                 hasher.write(row.value.unwrap_or_default());
                 hasher.write_u8(0xff);
             }
-            see(line, &row)?;
+            visit(line, &row)?;
         }
         Ok((hasher.finish128().as_u128(), rows.notes().clone(), rows.doubts))
     }
@@ -166,29 +169,38 @@ impl Input<'_> {
     /// The first pass: validates all rows against `limits` without storing them, and buffers them if they fit into
     /// memory.
     fn check(&self, limits: &Limits) -> Result<Checked, Refused> {
-        let kept = Some(Kept::new(if self.bytes.is_some() { KEPT_BYTES } else { PIPE_BYTES }));
+        let kept = Some(Kept::new(if self.initial_len.is_some() { KEPT_BYTES } else { PIPE_BYTES }));
         let mut checked = Checked { kept, ..Checked::default() };
         let (hash, notes, doubts) = self.pass("checking", |line, row| {
             limits.check(row).map_err(|why| refused(line, why))?;
             // Buffer the row. If it does not fit, drop the whole buffer: the second pass then reads the file again.
-            checked.kept.take_if(|kept| !kept.add(row));
-            if checked.kept.is_none() && self.bytes.is_none() {
+            if let Some(kept) = &mut checked.kept
+                && !kept.add(row)
+            {
+                checked.kept = None;
+            }
+            let is_pipe = self.initial_len.is_none();
+            if checked.kept.is_none() && is_pipe {
                 return Err(refused(line, PIPE_IS_TOO_LARGE));
             }
             checked.rows += 1;
             checked.has_keys |= row.key.is_some();
-            checked.oldest_ms = checked.oldest_ms.into_iter().chain(row.time_ms.filter(|ms| *ms >= 0)).min();
+            if let Some(ms @ 0..) = row.time_ms {
+                checked.oldest_ms = Some(checked.oldest_ms.map_or(ms, |oldest| oldest.min(ms)));
+            }
             checked.last_partition = checked.last_partition.max(row.partition);
             Ok(())
         })?;
         Ok(Checked { hash, notes, doubts, ..checked })
     }
 
-    /// Stores the rows that no earlier run has stored. If a handover interrupts that, `run.stop` is set.
+    /// Stores the rows that no earlier run has stored. If another process wants the store meanwhile, `run.stop` is set,
+    /// and the next call continues from there.
     fn store(&self, inbox: &Inbox, topic: &Topic, checked: &Checked, run: &mut Run) -> Done {
         let compression = self.command.compression;
         let stop = run.stop.take();
-        if stop.as_ref().is_some_and(|stop| stop.topic_id != topic.id()) {
+        let is_topic_recreated = stop.as_ref().is_some_and(|stop| stop.topic_id != topic.id());
+        if is_topic_recreated {
             return Err(Failure::Store(ErrorKind::TopicDeleted { topic: topic.name().to_owned() }.into()));
         }
         // Exported records get no header with their row number, so their progress is saved in a position topic.
@@ -197,15 +209,17 @@ impl Input<'_> {
             self.send(inbox, checked, &mut position.sender, run)?;
             return if run.stop.is_some() { Ok(()) } else { position.finish(inbox) };
         }
-        let name = format!("write-{:032x}", checked.hash);
-        let producer = Outlet::open(inbox, topic, Some(&name), compression)?;
-        let mut sender = Sender::numbering(producer, topic, &stop.map(|stop| stop.done).unwrap_or_default())?;
+        // The producer is named after the content, so a repeated command finds the progress of an interrupted one.
+        let producer_name = format!("write-{:032x}", checked.hash);
+        let producer = Outlet::open(inbox, topic, Some(&producer_name), compression)?;
+        let stored_up_to = stop.map(|stop| stop.done).unwrap_or_default();
+        let mut sender = Sender::numbering(producer, topic, &stored_up_to)?;
         if !checked.has_keys && checked.last_partition.is_none() {
             sender.spread_if_short(checked.rows);
         }
         self.send(inbox, checked, &mut sender, run)?;
         if run.stop.is_none() {
-            inbox.forget_producer(&name)?;
+            inbox.forget_producer(&producer_name)?;
         }
         Ok(())
     }
@@ -214,20 +228,21 @@ impl Input<'_> {
     /// stops early and records the progress in `run.stop`.
     fn send(&self, inbox: &Inbox, checked: &Checked, sender: &mut Sender, run: &mut Run) -> Done {
         // The bytes that were sent since the last check whether another process wants the store.
-        let mut bytes = 0;
-        let mut is_wanted = false;
+        let mut unchecked_bytes = 0;
+        let mut is_store_wanted = false;
         let mut send = |row: &Row<'_>| {
             sender.send(row)?;
-            bytes += ROW_HEADER_BYTES + row.value.map_or(0, <[u8]>::len);
-            // Do not count skipped rows, so that a handover happens only after real progress.
+            unchecked_bytes += ROW_HEADER_BYTES + row.value.map_or(0, <[u8]>::len);
+            // Do not count the rows that are skipped because an earlier run has stored them, so that a handover happens
+            // only after real progress.
             if sender.sent == 0 {
-                bytes = 0;
-            } else if bytes >= LOOK_BYTES {
-                bytes = 0;
-                is_wanted = run.can_hand_over && inbox.is_wanted();
+                unchecked_bytes = 0;
+            } else if unchecked_bytes >= HANDOVER_CHECK_BYTES {
+                unchecked_bytes = 0;
+                is_store_wanted = run.can_hand_over && inbox.is_wanted();
             }
             // This error only aborts the pass, and is discarded below.
-            if is_wanted { Err(Failure::Told) } else { Ok(()) }
+            if is_store_wanted { Err(Failure::Told) } else { Ok(()) }
         };
         let sent = match &checked.kept {
             Some(kept) => send_kept(kept, checked.rows, send),
@@ -239,7 +254,7 @@ impl Input<'_> {
                 passed => passed.map(drop),
             },
         };
-        let sent = if is_wanted { Ok(()) } else { sent };
+        let sent = if is_store_wanted { Ok(()) } else { sent };
         let flushed = sender.producer.flush();
         sent.and(flushed.map_err(Failure::from)).map_err(|failure| {
             let next = "fix the cause and repeat the command, which continues where it stopped";
@@ -249,8 +264,11 @@ impl Input<'_> {
         // For each partition, the first row that is not stored: the next row of this pass, or a later one if an earlier
         // run got further.
         let done = sender.done.iter().map(|next| sender.number.max(*next));
-        run.stop =
-            if is_wanted { Some(Stop { topic_id: sender.topic.id(), done: done.collect() }) } else { None };
+        run.stop = if is_store_wanted {
+            Some(Stop { topic_id: sender.topic.id(), done: done.collect() })
+        } else {
+            None
+        };
         Ok(())
     }
 }

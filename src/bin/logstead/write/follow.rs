@@ -36,7 +36,7 @@ struct State {
     /// Whether the file of `place` has been rotated and read to its end.
     is_rotated: bool,
     /// Rotated files that were last modified up to this time are completely read.
-    after: i64,
+    read_through_ns: i64,
     /// Whether the position is inside a line that is being skipped because it is too long.
     is_skipping: bool,
     /// The header of the last table.
@@ -47,7 +47,7 @@ impl State {
     fn json(&self) -> Value {
         let file = self.place.as_ref().map(FilePosition::json);
         json!({
-            "file": file, "rotated": self.is_rotated, "after": self.after, "skipping": self.is_skipping,
+            "file": file, "rotated": self.is_rotated, "after": self.read_through_ns, "skipping": self.is_skipping,
             "header": self.header,
         })
     }
@@ -60,7 +60,7 @@ impl State {
                 Some(FilePosition::from_json(&value["file"])?)
             },
             is_rotated: value["rotated"].as_bool()?,
-            after: value["after"].as_i64()?,
+            read_through_ns: value["after"].as_i64()?,
             is_skipping: value["skipping"].as_bool()?,
             header: value["header"].as_str().map(str::to_owned),
         })
@@ -76,13 +76,35 @@ enum ReadOutcome {
     Replaced,
 }
 
+/// Whether more text can follow the current end of a file.
+#[derive(Clone, Copy, PartialEq)]
+enum FileEnd {
+    MayGrow,
+    Final,
+}
+
+/// How much of a chunk is stored or skipped.
+struct Consumed {
+    /// The number of the last consumed line in the file.
+    last_line: u64,
+    /// The bytes of the chunk up to its end.
+    bytes: usize,
+}
+
+impl Consumed {
+    fn of(rows: &Rows) -> Consumed {
+        let (last_line, bytes) = rows.read_so_far();
+        Consumed { last_line, bytes }
+    }
+}
+
 struct Follower<'a> {
     command: &'a Write,
     common: &'a Common,
     reading: &'a Reading,
     limits: Limits,
     /// The settings of the topic, until the command has warned of its retention.
-    retention: Option<Settings>,
+    settings_until_warned: Option<Settings>,
     /// The warnings about the rows of the current file.
     doubts: Doubts,
     log: Log,
@@ -98,39 +120,42 @@ struct Follower<'a> {
 
 /// Follows the file until an error occurs. After each handover it opens the store again and continues.
 pub(super) fn write(command: &Write, common: &Common, path: &Path, reading: &Reading) -> Done {
-    follow(command, common, path, reading, true)?;
+    let mut is_first_open = true;
     loop {
+        follow(command, common, path, reading, is_first_open)?;
+        is_first_open = false;
         std::thread::sleep(HANDOVER_TIME);
-        follow(command, common, path, reading, false)?;
     }
 }
 
-/// Opens the store, restores the saved position, and follows the file until another process wants the store. `is_first`
-/// is `false` after a handover.
-fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_first: bool) -> Done {
+/// Opens the store, restores the saved position, and follows the file until another process wants the store.
+/// `is_first_open` is `false` after a handover.
+fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_first_open: bool) -> Done {
     let unusable = |why: &dyn std::fmt::Display| Failure::Usage(format!("{}: {why}", path.display()));
     let log = Log::new(path).map_err(|error| unusable(&error))?;
-    let found = fs::metadata(&log.path);
-    if found.as_ref().is_ok_and(|found| !found.is_file()) {
+    let metadata = fs::metadata(&log.path);
+    if metadata.as_ref().is_ok_and(|metadata| !metadata.is_file()) {
         return Err(unusable(&"--follow needs a regular file; pass a pipe as standard input"));
     }
     // A missing file is normal during a rotation. Only if there are no rotated files either is its name probably
     // misspelt.
-    let after = log.last_rotation().map_err(|error| unusable(&error))?;
-    if let Err(error) = found
-        && after == i64::MIN
+    let read_through_ns = log.last_rotation().map_err(|error| unusable(&error))?;
+    let has_rotated_files = read_through_ns != i64::MIN;
+    if let Err(error) = metadata
+        && !has_rotated_files
     {
         return Err(unusable(&error));
     }
-    let (settings, _) = command.look(common)?;
+    let (settings, _) = command.topic_rules(common)?;
     let stay = if !can_hand_over(&settings) {
         Stay::Long
-    } else if is_first {
+    } else if is_first_open {
         Stay::UntilWantedIfFree
     } else {
         Stay::UntilWanted
     };
-    let partitions = if is_first { Some(1) } else { None };
+    // Only the first open may create the topic, with one partition by default.
+    let partitions = if is_first_open { Some(1) } else { None };
     command.with_topic(common, partitions, stay, |inbox, topic| {
         let limits = Limits::of(&topic.config(), command.compression);
         // The topic and the path identify the input, and so name its position topic.
@@ -142,27 +167,26 @@ fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_f
         let options = format!("--format {:?}", reading.format).to_lowercase() + &key;
         let position = Position::open(inbox, topic, hasher.finish(), options, command.compression)?;
         let state = match &position.place {
-            Value::Null => State { place: None, is_rotated: false, after, is_skipping: false, header: None },
+            Value::Null => {
+                State { place: None, is_rotated: false, read_through_ns, is_skipping: false, header: None }
+            }
             saved => State::from_json(saved).ok_or_else(|| unknown_format(position.name()))?,
         };
-        let file = None;
-        let layout = None;
-        let previous = None;
-        let has_caught_up = false;
+        // There is no current file until `run` has found the one of the saved position.
         let mut follower = Follower {
             command,
             common,
             reading,
             limits,
-            retention: Some(Settings::of(&topic.config())),
+            settings_until_warned: Some(Settings::of(&topic.config())),
             doubts: Doubts::default(),
             log,
             position,
             state,
-            file,
-            layout,
-            previous,
-            has_caught_up,
+            file: None,
+            layout: None,
+            previous: None,
+            has_caught_up: false,
         };
         follower.run(inbox).map_err(|failure| match failure {
             Failure::Data(why) => Failure::Data(format!("{}: {why}", path.display())),
@@ -178,7 +202,7 @@ fn unreadable(error: io::Error) -> Failure {
 impl Follower<'_> {
     /// Prints where it starts, and then stores new lines until another process wants the store.
     fn run(&mut self, inbox: &Inbox) -> Done {
-        self.find()?;
+        self.open_saved_position()?;
         let lines = self.state.place.as_ref().map_or(0, |place| place.lines);
         let path = self.log.path.display();
         let topic = &self.command.topic;
@@ -192,11 +216,15 @@ impl Follower<'_> {
             ))?;
         }
         while !inbox.is_wanted() {
-            match self.step(false)? {
+            match self.store_chunk(FileEnd::MayGrow)? {
                 ReadOutcome::Advanced => {}
-                ReadOutcome::Replaced => self.find()?,
-                ReadOutcome::AtEnd if self.move_on()? => {}
-                ReadOutcome::AtEnd => std::thread::sleep(POLL),
+                ReadOutcome::Replaced => self.open_saved_position()?,
+                ReadOutcome::AtEnd => {
+                    let has_more = self.switch_if_rotated()?;
+                    if !has_more {
+                        std::thread::sleep(POLL);
+                    }
+                }
             }
         }
         Ok(())
@@ -209,15 +237,17 @@ impl Follower<'_> {
 
     /// Opens the file that has the rest of the lines after the saved position, even if it was renamed or copied. If
     /// there is none, continues without a current file.
-    fn find(&mut self) -> Done {
-        let State { place: Some(place), is_rotated, after, .. } = &mut self.state else { return self.save() };
-        match self.log.find(place, *is_rotated, *after).map_err(unreadable)? {
+    fn open_saved_position(&mut self) -> Done {
+        let State { place: Some(place), is_rotated, read_through_ns, .. } = &mut self.state else {
+            return self.save();
+        };
+        match self.log.find(place, *is_rotated, *read_through_ns).map_err(unreadable)? {
             FileSearch::In(file) => {
                 self.file = Some(file);
                 return self.save();
             }
             // The copy has nothing unread, so continue with the files that were modified after it.
-            FileSearch::ShorterCopy(modified) => *after = modified,
+            FileSearch::ShorterCopy(modified) => *read_through_ns = modified,
             FileSearch::Nowhere if *is_rotated => {}
             FileSearch::Nowhere => {
                 let why = format!(
@@ -228,7 +258,7 @@ impl Follower<'_> {
                 self.accept_gap(&why)?;
             }
         }
-        self.begin(None)
+        self.switch_to(None)
     }
 
     /// Handles lines that may be missing. Once the command has caught up it is at most a moment behind, so this only
@@ -250,18 +280,18 @@ impl Follower<'_> {
                 "warning: {path} leads to another file now; if it has led to others meanwhile, they are not read"
             ));
         }
-        match self.log.check_counters(inode, self.state.after).map_err(unreadable)? {
+        match self.log.check_counters(inode, self.state.read_through_ns).map_err(unreadable)? {
             Some(why) => self.accept_gap(&why),
             None => Ok(()),
         }
     }
 
     /// Switches to the file `next`, or to none, and saves that position before any of its rows is sent.
-    fn begin(&mut self, next: Option<(File, FilePosition)>) -> Done {
+    fn switch_to(&mut self, next: Option<(File, FilePosition)>) -> Done {
         let (file, place) = next.unzip();
-        let left = std::mem::replace(&mut self.file, file);
-        // Keep a rotated file open with its read offset, so that `move_on` can warn if it still grows.
-        self.previous = match (left, &self.state.place) {
+        let old_file = std::mem::replace(&mut self.file, file);
+        // Keep a rotated file open with its read offset, so that `switch_if_rotated` can warn if it still grows.
+        self.previous = match (old_file, &self.state.place) {
             (Some(file), Some(place)) if self.state.is_rotated => Some((file, place.offset)),
             _ => None,
         };
@@ -269,22 +299,16 @@ impl Follower<'_> {
         self.layout = None;
         self.state.is_rotated = false;
         self.state.is_skipping = false;
-        // The rows that an interrupted run has stored were those of the previous file, so none of the new one is
-        // skipped.
+        // `done` counts the rows that an interrupted run has stored and that must be skipped. They were those of the
+        // previous file, so no row of the new one is skipped.
         self.position.sender.done.fill(0);
         self.position.save(self.state.json())
     }
 
     /// At the end of the current file: switches to the next one if this one was rotated. Returns `false` if there is
     /// nothing to read yet.
-    fn move_on(&mut self) -> Result<bool, Failure> {
-        if self.previous.take_if(|(file, read)| file.metadata().is_ok_and(|now| now.len() > *read)).is_some()
-        {
-            let path = self.log.path.display();
-            warn(format_args!(
-                "warning: {path}: lines were added to the rotated file too late, and are not stored"
-            ));
-        }
+    fn switch_if_rotated(&mut self) -> Result<bool, Failure> {
+        self.warn_if_previous_has_grown();
         let current = self.file.as_ref().map(info_of).transpose().map_err(unreadable)?;
         if let (Some(current), Some(place)) = (&current, &mut self.state.place) {
             // The file still has the name of the log, so it was not rotated.
@@ -292,7 +316,8 @@ impl Follower<'_> {
                 self.has_caught_up = true;
                 return Ok(false);
             }
-            // An editor or a copy tool has replaced the file with a longer version.
+            // The open file was deleted without a rotation. If the file with the log's name has the same bytes, an
+            // editor or a copy tool has replaced it with a longer version, so continue there.
             if current.links == 0
                 && !self.state.is_rotated
                 && let Some(named) = self.log.open().map_err(unreadable)?
@@ -305,37 +330,55 @@ impl Follower<'_> {
             if !is_quiet(current) {
                 return Ok(false);
             }
-            // `id.1` is the inode.
             if !self.state.is_rotated {
-                self.check_rotation(current.id.1)?;
+                let (_, inode) = current.id;
+                self.check_rotation(inode)?;
             }
             self.state.is_rotated = true;
-            self.state.after = modified(current);
+            self.state.read_through_ns = modified(current);
             self.save()?;
         }
-        match self.log.next(current.map(|file| file.id.1), self.state.after).map_err(unreadable)? {
+        let current_inode = current.map(|file| file.id).map(|(_device, inode)| inode);
+        match self.log.next(current_inode, self.state.read_through_ns).map_err(unreadable)? {
             Next::NotYet => {
                 self.has_caught_up = true;
                 return Ok(false);
             }
             Next::Compressed(entry) => {
                 self.accept_gap(&format!("the rotated file {} is compressed", entry.name))?;
-                // Before each switch, store the rest of the current file, including a last line without a line end.
-                while self.step(true)? == ReadOutcome::Advanced {}
-                self.state.after = entry.modified;
-                self.begin(None)?;
+                self.store_rest_of_file()?;
+                self.state.read_through_ns = entry.modified;
+                self.switch_to(None)?;
             }
             Next::File(file, start) => {
-                while self.step(true)? == ReadOutcome::Advanced {}
-                self.begin(Some((file, start)))?;
+                self.store_rest_of_file()?;
+                self.switch_to(Some((file, start)))?;
             }
         }
         Ok(true)
     }
 
+    /// Warns once if lines were added to the previous file after the command had left it.
+    fn warn_if_previous_has_grown(&mut self) {
+        let Some((file, read_bytes)) = &self.previous else { return };
+        if file.metadata().is_ok_and(|metadata| metadata.len() > *read_bytes) {
+            self.previous = None;
+            let path = self.log.path.display();
+            warn(format_args!(
+                "warning: {path}: lines were added to the rotated file too late, and are not stored"
+            ));
+        }
+    }
+
+    /// Stores the rest of the current file, including a last line without a line end.
+    fn store_rest_of_file(&mut self) -> Done {
+        while self.store_chunk(FileEnd::Final)? == ReadOutcome::Advanced {}
+        Ok(())
+    }
+
     /// Reads the next chunk, stores its rows, and saves the position. A line without a line end waits for its rest,
-    /// unless the file `is_complete`.
-    fn step(&mut self, is_complete: bool) -> Result<ReadOutcome, Failure> {
+    /// unless the end of the file is final.
+    fn store_chunk(&mut self, file_end: FileEnd) -> Result<ReadOutcome, Failure> {
         let Some(mut place) = self.state.place.clone() else { return Ok(ReadOutcome::AtEnd) };
         // If a normal chunk has no complete row, retry with the size of the largest row.
         for size in [PART_BYTES, ROW_BYTES_MAX] {
@@ -344,65 +387,61 @@ impl Follower<'_> {
                 return Ok(ReadOutcome::Replaced);
             };
             let bytes = part.bytes();
-            let is_all = part.bytes().len() < size;
-            // A truncated file begins with zeros if its program does not append, but keeps writing at its old offset.
-            let padding = match place.lines {
-                0 if bytes.starts_with(BYTE_ORDER_MARK) => BYTE_ORDER_MARK.len(),
-                0 => bytes.iter().take_while(|byte| **byte == 0).count(),
-                _ => 0,
-            };
-            let is_end = is_complete && is_all;
+            let reaches_end = bytes.len() < size;
+            let padding = if place.lines == 0 { padding_at_start(bytes) } else { 0 };
+            let is_end = file_end == FileEnd::Final && reaches_end;
             let text = if is_end { bytes } else { whole_lines(bytes) };
-            // The number of the last consumed line, and the bytes of this chunk that are consumed.
-            let mut read = (place.lines, padding);
-            let mut stopped = Ok(());
+            let mut consumed = Consumed { last_line: place.lines, bytes: padding };
+            let mut sent = Ok(());
             // The rest of a line that is too long is consumed without being sent. Padding is consumed in a step of its
             // own.
             if self.state.is_skipping {
                 let line = bytes.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
                 self.state.is_skipping = !line.ends_with(b"\n");
-                read = (place.lines + u64::from(!self.state.is_skipping), line.len());
+                consumed = Consumed {
+                    last_line: place.lines + u64::from(!self.state.is_skipping),
+                    bytes: line.len(),
+                };
             } else if padding == 0 && !text.is_empty() {
-                stopped = self.send(text, is_end, &place, &mut read);
+                sent = self.parse_and_send(text, is_end, &place, &mut consumed);
             }
             // Not even a chunk of the largest size has a complete row.
-            if read.1 == 0 && stopped.is_ok() && size == ROW_BYTES_MAX && !is_all {
+            if consumed.bytes == 0 && sent.is_ok() && size == ROW_BYTES_MAX && !reaches_end {
                 let line = place.lines + 1;
                 self.leave_out(&refused(line, "it is longer than 32 MiB, the limit of a row"), line)?;
                 self.state.is_skipping = true;
                 return Ok(ReadOutcome::Advanced);
             }
-            if read.1 > 0 {
-                place.advance(&part, read.1, read.0);
+            if consumed.bytes > 0 {
+                place.advance(&part, consumed.bytes, consumed.last_line);
                 self.state.place = Some(place);
                 // After an error of the store a row may not be stored, so the saved position must not advance.
-                if !matches!(stopped, Err(Failure::Store(_))) {
+                if !matches!(sent, Err(Failure::Store(_))) {
                     self.save()?;
                 }
-                return stopped.map(|()| ReadOutcome::Advanced);
+                return sent.map(|()| ReadOutcome::Advanced);
             }
-            stopped?;
-            if is_all {
+            sent?;
+            if reaches_end {
                 break;
             }
         }
         Ok(ReadOutcome::AtEnd)
     }
 
-    /// Parses and sends the rows of `text`, which begins at `place`. Sets `read` to the last consumed line and the
-    /// bytes up to its end. `is_end` means that no more text follows in the file.
-    fn send(&mut self, text: &[u8], is_end: bool, place: &FilePosition, read: &mut (u64, usize)) -> Done {
+    /// Parses and sends the rows of `text`, which begins at `place`, and records the progress in `consumed`. `is_end`
+    /// means that no more text follows in the file.
+    fn parse_and_send(
+        &mut self,
+        text: &[u8],
+        is_end: bool,
+        place: &FilePosition,
+        consumed: &mut Consumed,
+    ) -> Done {
         // At the start of a file, the title and the header are detected first.
         let mut rows = match place.lines {
             0 => {
-                // Wait for a row below the header, which is needed to distinguish the header from a title.
-                let needed = self.reading.skip_lines.unwrap_or(0) + 1;
-                let needed =
-                    needed + u64::from(self.reading.format == Format::Csv && !self.command.no_header);
-                let lines = text.iter().filter(|byte| **byte == b'\n').count() as u64;
-                if lines < needed && !is_end
-                    || self.reading.format == Format::Csv && text.trim_ascii().is_empty()
-                {
+                if !self.can_detect_layout(text, is_end) {
                     return Ok(());
                 }
                 let rows = Rows::of_first_part(text.to_vec(), self.reading)?;
@@ -415,7 +454,7 @@ impl Follower<'_> {
         if place.lines > 0 {
             rows.doubts = std::mem::take(&mut self.doubts);
         }
-        let sent = self.send_rows(&mut rows, is_end, read);
+        let sent = self.send_rows(&mut rows, is_end, consumed);
         for doubt in rows.doubts.take_all() {
             warn(doubt);
         }
@@ -427,20 +466,27 @@ impl Follower<'_> {
         sent
     }
 
-    /// Sends the valid rows, and updates `read` after each. A row whose quote is still open waits for more text, unless
-    /// `is_end`.
-    fn send_rows(&mut self, rows: &mut Rows, is_end: bool, read: &mut (u64, usize)) -> Done {
+    /// Returns whether `text`, the start of a file, is long enough. A row below the header is needed to distinguish the
+    /// header from a title, unless no more text follows.
+    fn can_detect_layout(&self, text: &[u8], is_end: bool) -> bool {
+        let is_table = self.reading.format == Format::Csv;
+        let header_lines = u64::from(is_table && !self.command.no_header);
+        let needed_lines = self.reading.skip_lines.unwrap_or(0) + 1 + header_lines;
+        let lines = text.iter().filter(|byte| **byte == b'\n').count() as u64;
+        let is_blank_table = is_table && text.trim_ascii().is_empty();
+        (lines >= needed_lines || is_end) && !is_blank_table
+    }
+
+    /// Sends the valid rows, and updates `consumed` after each. A row whose quote is still open waits for more text,
+    /// unless `is_end`.
+    fn send_rows(&mut self, rows: &mut Rows, is_end: bool, consumed: &mut Consumed) -> Done {
         loop {
-            *read = rows.read_so_far();
+            *consumed = Consumed::of(rows);
             let why = match rows.next() {
                 Ok(None) => break,
                 Ok(Some((line, row))) => match self.limits.check(&row) {
                     Ok(()) => {
-                        let is_old =
-                            |topic: &mut Settings| row.time_ms.is_some_and(|ms| topic.has_expired(ms));
-                        if self.retention.take_if(is_old).is_some() {
-                            self.command.warn_of_retention();
-                        }
+                        self.warn_once_if_expired(row.time_ms);
                         self.position.sender.send(&row)?;
                         continue;
                     }
@@ -449,10 +495,20 @@ impl Follower<'_> {
                 Err(Refused::OpenQuote { .. }) if !is_end => return Ok(()),
                 Err(why) => why,
             };
-            self.leave_out(&why, rows.read_so_far().0)?;
+            self.leave_out(&why, Consumed::of(rows).last_line)?;
         }
-        *read = rows.read_so_far();
+        *consumed = Consumed::of(rows);
         Ok(())
+    }
+
+    /// Warns of the first row whose time is older than the retention of the topic.
+    fn warn_once_if_expired(&mut self, time_ms: Option<i64>) {
+        if let Some(settings) = &self.settings_until_warned
+            && time_ms.is_some_and(|ms| settings.has_expired(ms))
+        {
+            self.settings_until_warned = None;
+            self.command.warn_of_retention();
+        }
     }
 
     /// Handles an invalid row that ends in the line `last`: warns with `--skip-invalid`, and otherwise returns an
@@ -499,14 +555,24 @@ impl Follower<'_> {
             && self.reading.format == Format::Csv
             && let Some(file) = &self.file
         {
+            // Read from the start of the file up to the position, but at most the size of two of the largest rows.
             let size = usize::try_from(place.offset).unwrap_or(usize::MAX).min(2 * ROW_BYTES_MAX);
             let part = place.rewound().read(file, size).map_err(unreadable)?;
             let bytes = part.as_ref().map(|part| part.bytes()).unwrap_or_default();
-            let zeros = bytes.iter().take_while(|byte| **byte == 0).count();
-            let text = whole_lines(bytes.strip_prefix(BYTE_ORDER_MARK).unwrap_or(&bytes[zeros..]));
+            let text = whole_lines(&bytes[padding_at_start(bytes)..]);
             self.layout.clone_from(&Rows::of_first_part(text.to_vec(), self.reading)?.notes().layout);
         }
         Ok(self.layout.clone())
+    }
+}
+
+/// Returns how many bytes at the start of a file are no text: a byte order mark, or zeros. A truncated file begins
+/// with zeros if its program does not append, but keeps writing at its old offset.
+fn padding_at_start(bytes: &[u8]) -> usize {
+    if bytes.starts_with(BYTE_ORDER_MARK) {
+        BYTE_ORDER_MARK.len()
+    } else {
+        bytes.iter().take_while(|byte| **byte == 0).count()
     }
 }
 

@@ -9,12 +9,12 @@ const BLOCK_BYTES: usize = 1 << 20;
 pub(super) struct Kept {
     blocks: Vec<Vec<u8>>,
     /// The remaining capacity in bytes.
-    room: usize,
+    free_bytes: usize,
 }
 
 impl Kept {
-    pub(super) fn new(room: usize) -> Kept {
-        Kept { blocks: Vec::new(), room }
+    pub(super) fn new(free_bytes: usize) -> Kept {
+        Kept { blocks: Vec::new(), free_bytes }
     }
 
     /// Appends a row. Returns `false` and adds nothing if it exceeds the remaining capacity.
@@ -29,8 +29,8 @@ impl Kept {
             partition.as_ref().map(|p| &p[..]),
         ];
         let bytes = 1 + parts.iter().flatten().map(|part| size_of::<u32>() + part.len()).sum::<usize>();
-        let Some(room) = self.room.checked_sub(bytes) else { return false };
-        self.room = room;
+        let Some(free_bytes) = self.free_bytes.checked_sub(bytes) else { return false };
+        self.free_bytes = free_bytes;
         if self.blocks.last().is_none_or(|block| block.capacity() - block.len() < bytes) {
             if let Some(full) = self.blocks.last_mut() {
                 full.shrink_to_fit();
@@ -38,7 +38,7 @@ impl Kept {
             self.blocks.push(Vec::with_capacity(bytes.max(BLOCK_BYTES)));
         }
         let Some(block) = self.blocks.last_mut() else { return false };
-        // Bit 0 stands for the first of `parts`.
+        // The first byte has a bit for each part that is present. Bit 0 stands for the first of `parts`.
         block.push(parts.iter().rev().fold(0, |present, part| present << 1 | u8::from(part.is_some())));
         for part in parts.into_iter().flatten() {
             block.extend_from_slice(&(part.len() as u32).to_le_bytes());
@@ -55,15 +55,16 @@ impl Kept {
     }
 }
 
-/// Decodes the row at the start of `rest`, and advances `rest` past it.
+/// Decodes the row at the start of `rest`, and advances `rest` past it. A row is one byte with a bit for each part that
+/// is present, followed by these parts, each with its length.
 fn take_row<'b>(rest: &mut &'b [u8]) -> Option<Row<'b>> {
     let present = *rest.split_off_first()?;
     let mut part = |bit: u8| {
         if present >> bit & 1 == 0 {
             return None;
         }
-        let (length, behind) = rest.split_first_chunk()?;
-        *rest = behind;
+        let (length, after_length) = rest.split_first_chunk()?;
+        *rest = after_length;
         rest.split_off(..u32::from_le_bytes(*length) as usize)
     };
     let key = part(0);

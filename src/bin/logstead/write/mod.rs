@@ -146,6 +146,7 @@ fn can_hand_over(settings: &Settings) -> bool {
 impl Write {
     /// Stores the input by the method for its kind, and prints a summary.
     pub(crate) fn run(&self, common: &Common) -> Done {
+        // The name `-` means standard input.
         let file = self.file.as_deref().filter(|file| *file != Path::new("-"));
         let reading = self.reading(file)?;
         let Written { stored, stored_before, notes } = match (file, self.follow) {
@@ -212,7 +213,7 @@ impl Write {
 
     /// Returns the settings and limits of the topic, or those that `--create` would give it. Opens the store read-only,
     /// so nothing is changed.
-    fn look(&self, common: &Common) -> Result<(Settings, Limits), Failure> {
+    fn topic_rules(&self, common: &Common) -> Result<(Settings, Limits), Failure> {
         let existing =
             common.options()?.open_read_only(&common.dir).and_then(|store| store.topic(&self.topic));
         let config = match (existing, self.create) {
@@ -231,9 +232,9 @@ impl Write {
             let why = "there is no --key-file";
             return Err(Error::from(ErrorKind::NoKeyring { topic, why }).into());
         }
-        if settings.text("message.timestamp.type") == "LogAppendTime"
-            && (self.time.is_some() || self.format == Some(Format::Records))
-        {
+        let replaces_times = settings.text("message.timestamp.type") == "LogAppendTime";
+        let rows_have_times = self.time.is_some() || self.format == Some(Format::Records);
+        if replaces_times && rows_have_times {
             warn(format_args!(
                 "warning: {} replaces the times of the rows (message.timestamp.type)",
                 self.topic
@@ -250,15 +251,20 @@ impl Write {
     }
 
     /// Opens the store and the topic, and with `--create` creates them. `partitions` is the default for a new topic. It
-    /// is `None` after a handover, so that a topic that was deleted meanwhile is not created again.
+    /// is `None` when the command opens the store again after handing it over to another process, so that a topic that
+    /// was deleted meanwhile is not created again.
     fn open(&self, common: &Common, partitions: Option<u32>, stay: Stay) -> Result<(Inbox, Topic), Failure> {
-        let new = self.create.and(partitions).map(|partitions| self.new_config(common, partitions));
+        let new_config = match partitions {
+            Some(partitions) if self.create.is_some() => Some(self.new_config(common, partitions)),
+            _ => None,
+        };
         // Validate first, so that a refused topic does not leave a newly created store behind.
-        if let Some(config) = &new {
+        if let Some(config) = &new_config {
             inspect::check_new_topic(&self.topic, config)?;
         }
-        let inbox = common.inbox_with(Maintenance::Threads, stay, new.is_some())?;
-        if let Some(config) = new
+        let may_create_store = new_config.is_some();
+        let inbox = common.inbox_with(Maintenance::Threads, stay, may_create_store)?;
+        if let Some(config) = new_config
             && inbox.store().topic(&self.topic).is_err_and(|error| is_missing(&error))
         {
             match inbox.create_topic(&self.topic, config) {

@@ -19,6 +19,8 @@ pub(super) fn lock<T>(shared: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl Outlet {
+    /// Opens a producer, or a feed to the inbox if another program has the store open. `name` makes it a named
+    /// producer.
     pub(super) fn open(
         inbox: &Inbox,
         topic: &Topic,
@@ -28,8 +30,10 @@ impl Outlet {
         if inbox.is_beside() {
             return Ok(Outlet::Beside(Box::new(Mutex::new(inbox.feed(topic, name, compression)?))));
         }
-        let config =
-            name.into_iter().fold(producer_config(compression), |config, name| config.producer_name(name));
+        let mut config = producer_config(compression);
+        if let Some(name) = name {
+            config = config.producer_name(name);
+        }
         inbox.store().producer_with(config).map(Outlet::Own)
     }
 
@@ -80,8 +84,8 @@ impl Outlet {
         Ok((feed.last(partition).map_or(0, |(offset, _)| offset + 1), Some(feed.next_sequence(partition))))
     }
 
-    /// Returns how many records an earlier run has stored in a partition after its [`Outlet::mark`], even if they were
-    /// deleted since.
+    /// Returns how many records an earlier run has stored in a partition, even if they were deleted since. The count
+    /// begins at the offset `end` and the `sequence` number that [`Outlet::mark`] had returned to that run.
     pub(super) fn stored_since(
         &self,
         store: &Store,
@@ -89,19 +93,26 @@ impl Outlet {
         partition: i32,
         (end, sequence): (i64, Option<i32>),
     ) -> Result<u64> {
-        let Some(last) = self.last_offset(topic, partition)?.filter(|last| *last >= end) else {
+        let Some(last_offset) = self.last_offset(topic, partition)?.filter(|last_offset| *last_offset >= end)
+        else {
             return Ok(0);
         };
         // Without a sequence number the command had the store to itself, so all offsets from `end` on are its own.
-        let Some(first) = sequence else { return Ok(last.abs_diff(end) + 1) };
-        let last = match self {
+        let Some(first_sequence) = sequence else { return Ok(last_offset.abs_diff(end) + 1) };
+        // Other records can lie in between, so count by sequence numbers.
+        let last_sequence = match self {
             Outlet::Own(_) => {
                 let producers = store.describe_producers(topic.name(), partition)?;
-                producers.iter().find(|one| one.last_offset == last).map(|one| one.last_sequence)
+                producers
+                    .iter()
+                    .find(|state| state.last_offset == last_offset)
+                    .map(|state| state.last_sequence)
             }
             Outlet::Beside(feed) => lock(feed).last(partition).map(|(_, sequence)| sequence),
         };
+        let Some(last_sequence) = last_sequence else { return Ok(0) };
         // Sequence numbers wrap around after `i32::MAX`.
-        Ok(last.map_or(0, |last| u64::from((last.wrapping_sub(first) & i32::MAX).unsigned_abs()) + 1))
+        let distance = last_sequence.wrapping_sub(first_sequence) & i32::MAX;
+        Ok(u64::from(distance.unsigned_abs()) + 1)
     }
 }

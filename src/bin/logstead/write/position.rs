@@ -58,15 +58,7 @@ impl Position {
     ) -> Result<Position, Failure> {
         let stem = format!("{:.NAME_BYTES_MAX$}", topic.name());
         let name = TopicRole::Position.name_with(&stem, &format!("{input:016x}"));
-        let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT);
-        let config = if Settings::of(&topic.config()).is_on(ENCRYPTED) { config.encrypted() } else { config };
-        let store = inbox.store();
-        if store.topic(&name).is_err() {
-            // Fail before creating the position topic if the topic accepts no rows through an inbox.
-            Outlet::open(inbox, topic, None, compression)?;
-            inbox.create_topic(&name, config)?;
-        }
-        let saved_in = store.topic(&name)?.partition(0)?;
+        let saved_in = open_position_topic(inbox, topic, &name, compression)?;
         let mut saved = Saved::read(&saved_in)?.unwrap_or_else(|| Saved::new(topic));
 
         // A named producer keeps the partition count with which it began, so the count is part of the name.
@@ -76,18 +68,13 @@ impl Position {
         let mut producer = open(&producer_name)?;
         // Read the position again: through an inbox, an earlier run could still save until its producer was fenced.
         saved = Saved::read(&saved_in)?.unwrap_or(saved);
-        if !saved.is_of(topic, &producer, &name)? {
+        // If the topic was deleted and created again, begin with the first row.
+        if !saved.applies_to(topic, &producer, &name)? {
             saved = Saved::new(topic);
             producer_name = name_for(saved.partitions.len());
             producer = open(&producer_name)?;
         }
-        // The rows to skip in each partition: those that were still to be skipped at the last save, and those stored
-        // since.
-        let done = (0..).zip(&saved.partitions).map(|(partition, (end, done))| {
-            let sequence = saved.sequences.as_ref().and_then(|all| all.get(partition as usize).copied());
-            Ok(done + producer.stored_since(store, topic, partition, (*end, sequence))?)
-        });
-        let mut done: Vec<u64> = done.collect::<logstead::Result<_>>()?;
+        let mut done = saved.rows_to_skip(inbox.store(), topic, &producer)?;
         let is_interrupted = done.iter().any(|rows| *rows > 0);
         if is_interrupted && saved.options != options {
             let why = format!(
@@ -114,6 +101,8 @@ impl Position {
     pub(super) fn save(&mut self, place: Value) -> Done {
         let Sender { producer, topic, done, number, .. } = &self.sender;
         producer.flush()?;
+        // A mark is the end offset of a partition and, if the rows go through an inbox, the producer's next sequence
+        // number. `done` has, for each partition, the rows that are still to be skipped.
         let marks = (0..).zip(done).map(|(partition, _)| producer.mark(topic, partition));
         let marks: Vec<_> = marks.collect::<logstead::Result<_>>()?;
         let partitions: Vec<(i64, u64)> =
@@ -146,6 +135,24 @@ impl Position {
     }
 }
 
+/// Returns the partition of the position topic `name` for `topic`, and creates that topic if necessary.
+fn open_position_topic(
+    inbox: &Inbox,
+    topic: &Topic,
+    name: &str,
+    compression: Compression,
+) -> Result<Partition, Failure> {
+    let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT);
+    let config = if Settings::of(&topic.config()).is_on(ENCRYPTED) { config.encrypted() } else { config };
+    let store = inbox.store();
+    if store.topic(name).is_err() {
+        // Fail before creating the position topic if the topic accepts no rows through an inbox.
+        Outlet::open(inbox, topic, None, compression)?;
+        inbox.create_topic(name, config)?;
+    }
+    Ok(store.topic(name)?.partition(0)?)
+}
+
 impl Saved {
     /// Returns the position before the first row.
     fn new(topic: &Topic) -> Saved {
@@ -166,17 +173,26 @@ impl Saved {
         last_value(saved_in)?.map(parse).transpose()
     }
 
+    /// Returns the rows to skip in each partition: those that were still to be skipped at this save, and those that
+    /// `producer` has stored since.
+    fn rows_to_skip(&self, store: &Store, topic: &Topic, producer: &Outlet) -> logstead::Result<Vec<u64>> {
+        let mut rows = Vec::new();
+        for (partition, (end, unskipped)) in (0..).zip(&self.partitions) {
+            let sequence = self.sequences.as_ref().and_then(|all| all.get(partition as usize).copied());
+            rows.push(unskipped + producer.stored_since(store, topic, partition, (*end, sequence))?);
+        }
+        Ok(rows)
+    }
+
     /// Returns whether this position applies to `topic`. It does not if the topic was deleted and created again, and so
     /// has none of the rows. Returns an error if the topic was restored and it is unknown which rows it has. `name` is
     /// the name of the position topic.
-    fn is_of(&self, topic: &Topic, producer: &Outlet, name: &str) -> Result<bool, Failure> {
+    fn applies_to(&self, topic: &Topic, producer: &Outlet, name: &str) -> Result<bool, Failure> {
         if self.topic_id == json!(topic.id()) {
             return Ok(true);
         }
-        // Whether the topic has state of the producer, whether that reaches the saved offsets in all partitions, and
-        // whether all partitions end where they did at the save.
-        let mut is_known = false;
-        let mut has_all = true;
+        let mut has_producer_state = false;
+        let mut reaches_saved_offsets = true;
         let mut has_same_ends = true;
         for (number, (end, _)) in (0..).zip(&self.partitions) {
             // The end -1 marks a partition that the topic lacks.
@@ -185,16 +201,20 @@ impl Saved {
             } else {
                 (None, -1)
             };
-            let saved = self.last.as_ref().and_then(|last| last.get(number as usize).copied());
-            is_known |= last.is_some();
-            // A position without `last` expects the producer's last record just before the saved end.
-            has_all &= end_now >= 0 && last >= saved.unwrap_or(Some(end - 1).filter(|last| *last >= 0));
+            let saved_last = match self.last.as_ref().and_then(|last| last.get(number as usize)) {
+                Some(saved_last) => *saved_last,
+                // A position without `last` expects the producer's last record just before the saved end.
+                None => Some(end - 1).filter(|last| *last >= 0),
+            };
+            has_producer_state |= last.is_some();
+            reaches_saved_offsets &= end_now >= 0 && last >= saved_last;
             has_same_ends &= end_now == *end;
         }
         // A topic that was restored into another store has no state of the producer, so only its ends can be compared.
-        match (is_known, self.restored_id == json!(topic.id())) {
+        let is_restored = self.restored_id == json!(topic.id());
+        match (has_producer_state, is_restored) {
             (false, false) => Ok(false),
-            (true, _) if has_all => Ok(true),
+            (true, _) if reaches_saved_offsets => Ok(true),
             (false, true) if has_same_ends => Ok(true),
             _ => Err(Failure::Data(format!(
                 "{} was restored, and the position in {name} is of another time; restore the topic again with \
@@ -204,6 +224,7 @@ impl Saved {
         }
     }
 
+    /// Parses the JSON of a saved position. Returns `None` if it has an unknown format.
     fn of(mut value: Value) -> Option<Saved> {
         Some(Saved {
             partitions: serde_json::from_value(value["partitions"].take()).ok()?,

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use crate::when::now_ms;
 
 /// A file is identified by up to this many bytes of its first line, and by this many bytes before the read position.
-const MARK_BYTES: usize = 1_024;
+const FINGERPRINT_BYTES: usize = 1_024;
 /// A rotated file counts as complete if it has not changed for this long.
 const QUIET: Duration = Duration::from_secs(1);
 /// A copy-and-truncate rotation is assumed to truncate the log within this time after the copy.
@@ -22,21 +22,21 @@ const COMPRESSED: [&str; 5] = [".gz", ".zst", ".xz", ".bz2", ".zip"];
 
 /// The length and the checksum of some bytes of a file.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct Mark {
+struct Fingerprint {
     len: usize,
     sum: u32,
 }
 
-fn mark(bytes: &[u8]) -> Mark {
-    Mark { len: bytes.len(), sum: crc32c::crc32c(bytes) }
+fn fingerprint(bytes: &[u8]) -> Fingerprint {
+    Fingerprint { len: bytes.len(), sum: crc32c::crc32c(bytes) }
 }
 
 /// A read position in a file, with the fingerprints that identify the file after a rename or a copy.
 #[derive(Clone, Debug)]
 pub(super) struct FilePosition {
     inode: u64,
-    head: Mark,
-    tail: Mark,
+    head: Fingerprint,
+    tail: Fingerprint,
     pub(super) offset: u64,
     pub(super) lines: u64,
 }
@@ -44,19 +44,14 @@ pub(super) struct FilePosition {
 impl FilePosition {
     /// Returns the position at the start of a file, or `None` if the file is empty and so has no fingerprint.
     fn start_of(file: &File) -> io::Result<Option<FilePosition>> {
-        let bytes = read_at(file, 0, MARK_BYTES)?;
+        let bytes = read_at(file, 0, FINGERPRINT_BYTES)?;
         let Some(line) = bytes.split_inclusive(|byte| *byte == b'\n').next() else { return Ok(None) };
-        Ok(Some(FilePosition {
-            inode: info_of(file)?.id.1,
-            head: mark(line),
-            tail: mark(&[]),
-            offset: 0,
-            lines: 0,
-        }))
+        let (_, inode) = info_of(file)?.id;
+        Ok(Some(FilePosition { inode, head: fingerprint(line), tail: fingerprint(&[]), offset: 0, lines: 0 }))
     }
 
     fn is_beginning_of(&self, file: &File) -> io::Result<bool> {
-        Ok(mark(&read_at(file, 0, self.head.len)?) == self.head)
+        Ok(fingerprint(&read_at(file, 0, self.head.len)?) == self.head)
     }
 
     /// Reads up to `bytes` from this position. Returns `None` if the fingerprints do not match, so the file's content
@@ -64,30 +59,30 @@ impl FilePosition {
     pub(super) fn read(&self, file: &File, bytes: usize) -> io::Result<Option<FileChunk>> {
         let bytes = read_at(file, self.offset.saturating_sub(self.tail.len as u64), self.tail.len + bytes)?;
         let is_same =
-            bytes.get(..self.tail.len).map(mark) == Some(self.tail) && self.is_beginning_of(file)?;
+            bytes.get(..self.tail.len).map(fingerprint) == Some(self.tail) && self.is_beginning_of(file)?;
         Ok(if is_same { Some(FileChunk { bytes, start: self.tail.len }) } else { None })
     }
 
     /// Advances past the first `bytes` of a `part` that was read at this position. `lines` is the new line count.
     pub(super) fn advance(&mut self, part: &FileChunk, bytes: usize, lines: u64) {
         let end = part.start + bytes;
-        self.tail = mark(&part.bytes[end.saturating_sub(MARK_BYTES)..end]);
+        self.tail = fingerprint(&part.bytes[end.saturating_sub(FINGERPRINT_BYTES)..end]);
         self.offset += bytes as u64;
         self.lines = lines;
     }
 
     /// Returns the position at the start of the same file.
     pub(super) fn rewound(&self) -> FilePosition {
-        FilePosition { tail: mark(&[]), offset: 0, lines: 0, ..*self }
+        FilePosition { tail: fingerprint(&[]), offset: 0, lines: 0, ..*self }
     }
 
     /// Returns whether `file` matches the fingerprints. If so, this position refers to that file from now on.
     pub(super) fn move_to(&mut self, file: &File) -> io::Result<bool> {
-        let is_there = self.read(file, 0)?.is_some();
-        if is_there {
+        let is_match = self.read(file, 0)?.is_some();
+        if is_match {
             self.inode = info_of(file)?.id.1;
         }
-        Ok(is_there)
+        Ok(is_match)
     }
 
     pub(super) fn json(&self) -> Value {
@@ -97,15 +92,15 @@ impl FilePosition {
     }
 
     pub(super) fn from_json(value: &Value) -> Option<FilePosition> {
-        let mark = |name| {
+        let fingerprint = |name| {
             let (len, sum) = serde_json::from_value::<(usize, u32)>(value.get(name)?.clone()).ok()?;
-            if len <= MARK_BYTES { Some(Mark { len, sum }) } else { None }
+            if len <= FINGERPRINT_BYTES { Some(Fingerprint { len, sum }) } else { None }
         };
         let number = |name| value.get(name)?.as_u64();
         let inode = number("inode")?;
         let offset = number("offset")?;
         let lines = number("lines")?;
-        Some(FilePosition { inode, head: mark("head")?, tail: mark("tail")?, offset, lines })
+        Some(FilePosition { inode, head: fingerprint("head")?, tail: fingerprint("tail")?, offset, lines })
     }
 }
 
@@ -132,8 +127,8 @@ fn read_at(file: &File, offset: u64, limit: usize) -> io::Result<Vec<u8>> {
 
 /// Returns true if `file` has the last bytes of `copy`, at the same offset.
 fn continues(file: &File, copy: &File) -> io::Result<bool> {
-    let offset = copy.metadata()?.len().saturating_sub(MARK_BYTES as u64);
-    let end = read_at(copy, offset, MARK_BYTES)?;
+    let offset = copy.metadata()?.len().saturating_sub(FINGERPRINT_BYTES as u64);
+    let end = read_at(copy, offset, FINGERPRINT_BYTES)?;
     Ok(read_at(file, offset, end.len())? == end)
 }
 
@@ -151,16 +146,16 @@ pub(super) fn is_quiet(file: &FileInfo) -> bool {
 }
 
 /// Returns whether a rotated file is safe to read. It is not while it may be an unfinished copy, or while the log
-/// (`named`) still has the same lines because it is not truncated yet.
-fn is_settled(rotated: &File, named: Option<&File>) -> io::Result<bool> {
+/// (`log_file`) still has the same lines because it is not truncated yet.
+fn is_safe_to_read(rotated: &File, log_file: Option<&File>) -> io::Result<bool> {
     let info = info_of(rotated)?;
     // Two different files can have the same lines too, so wait for the truncation only for a limited time.
-    let is_new = (now_ms() / 1_000).abs_diff(info.changed_s) < TRUNCATED_WITHIN.as_secs();
+    let is_recent = (now_ms() / 1_000).abs_diff(info.changed_s) < TRUNCATED_WITHIN.as_secs();
     if !is_quiet(&info) {
         return Ok(false);
     }
-    match named {
-        Some(named) if is_new => Ok(!continues(named, rotated)?),
+    match log_file {
+        Some(log_file) if is_recent => Ok(!continues(log_file, rotated)?),
         _ => Ok(true),
     }
 }
@@ -189,7 +184,7 @@ impl Entry {
 
     /// Returns the counter or the date that a rotation has inserted between `start` and `end` of the name, or `None` if
     /// the name has another form.
-    fn number(&self, (start, end): (&str, &str)) -> Option<String> {
+    fn rotation_suffix(&self, (start, end): (&str, &str)) -> Option<String> {
         let name = COMPRESSED.iter().find_map(|end| self.name.strip_suffix(end)).unwrap_or(&self.name);
         let number = name.strip_prefix(start)?.strip_suffix(end)?.strip_prefix(['.', '-', '_'])?;
         let is_number =
@@ -247,29 +242,9 @@ impl Log {
     /// Lists the files whose names begin with the log's stem, and the one with this inode. A rotation renames several
     /// files, so the listing is repeated until two in a row agree.
     fn list(&self, inode: Option<u64>) -> io::Result<Vec<Entry>> {
-        let once = || {
-            let mut entries = Vec::new();
-            for entry in fs::read_dir(&self.dir)? {
-                let entry = entry?;
-                let Some(file) = if_found(info_of_entry(&entry))?.filter(|file| file.is_file) else {
-                    continue;
-                };
-                let name = entry.file_name().to_string_lossy().into_owned();
-                if name.starts_with(self.stem().0) || Some(file.id.1) == inode {
-                    entries.push(Entry {
-                        name,
-                        modified: modified(&file),
-                        inode: file.id.1,
-                        bytes: file.len,
-                    });
-                }
-            }
-            entries.sort_by(|a, b| a.name.cmp(&b.name));
-            io::Result::Ok(entries)
-        };
-        let mut last = once()?;
+        let mut last = self.list_once(inode)?;
         loop {
-            let entries = once()?;
+            let entries = self.list_once(inode)?;
             if entries.iter().map(|e| (&e.name, e.inode)).eq(last.iter().map(|e| (&e.name, e.inode))) {
                 return Ok(entries);
             }
@@ -277,15 +252,38 @@ impl Log {
         }
     }
 
+    /// Reads the directory once for `list`, and returns the entries in the order of their names.
+    fn list_once(&self, inode: Option<u64>) -> io::Result<Vec<Entry>> {
+        let (stem, _extension) = self.stem();
+        let mut entries = Vec::new();
+        for entry in fs::read_dir(&self.dir)? {
+            let entry = entry?;
+            let Some(file) = if_found(info_of_entry(&entry))?.filter(|file| file.is_file) else { continue };
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let (_, file_inode) = file.id;
+            if name.starts_with(stem) || Some(file_inode) == inode {
+                entries.push(Entry { name, modified: modified(&file), inode: file_inode, bytes: file.len });
+            }
+        }
+        entries.sort_by(|a, b| a.name.cmp(&b.name));
+        Ok(entries)
+    }
+
+    /// Returns the counter or the date in the name of a rotated file, in either form: `app.log.1` or `app-1.log`.
+    fn suffix_of(&self, entry: &Entry) -> Option<String> {
+        entry.rotation_suffix((&self.name, "")).or_else(|| entry.rotation_suffix(self.stem()))
+    }
+
     /// Returns the rotated files, the oldest first: `app.log.1`, `app.log-20260102`. Names like `app-1.log` can belong
     /// to another log, so they count only if the file with this inode has got such a name.
     fn rotated(&self, inode: Option<u64>) -> io::Result<Vec<Entry>> {
         let entries = self.list(inode)?;
         // Whether the rotation puts its number before the extension, as in `app-1.log`.
-        let is_inside = entries.iter().any(|e| Some(e.inode) == inode && e.number(self.stem()).is_some());
+        let is_inside =
+            entries.iter().any(|e| Some(e.inode) == inode && e.rotation_suffix(self.stem()).is_some());
         let form = if is_inside { self.stem() } else { (self.name.as_str(), "") };
         let mut rotated: Vec<_> =
-            entries.into_iter().filter_map(|entry| Some((entry.number(form)?, entry))).collect();
+            entries.into_iter().filter_map(|entry| Some((entry.rotation_suffix(form)?, entry))).collect();
         // If the times are equal, a higher counter is older, and a later date is newer.
         let counter = |number: &str| std::cmp::Reverse(number.parse::<u16>().ok());
         rotated.sort_by_key(|(number, entry)| (entry.modified, counter(number), number.clone()));
@@ -293,42 +291,43 @@ impl Log {
     }
 
     /// Checks for a gap in the rotation counters after the rotated file with this inode. Returns a message if the file
-    /// with the next lower counter is missing, or would be skipped unread because of its modification time. `after` is
-    /// the modification time of the file that was read before.
-    pub(super) fn check_counters(&self, inode: u64, after: i64) -> io::Result<Option<String>> {
-        let check = || -> io::Result<Option<String>> {
-            let rotated = self.rotated(Some(inode))?;
-            let counter = |entry: &Entry| {
-                entry.number((&self.name, "")).or(entry.number(self.stem()))?.parse::<u16>().ok()
-            };
-            let mut all = rotated.iter().enumerate();
-            let Some((at, current)) = all.clone().find(|(_, entry)| entry.inode == inode) else {
-                return Ok(None);
-            };
-            let Some(lower) = counter(current).filter(|counter| *counter > 1).map(|counter| counter - 1)
-            else {
-                return Ok(None);
-            };
-            let name = &current.name;
-            Ok(match all.find(|(_, entry)| counter(entry) == Some(lower)) {
-                None => Some(format!("there is {name}, but no rotated file with the number {lower}")),
-                // The file with the lower counter sorts before this one, although it has content and is newer than what
-                // was read.
-                Some((other, entry)) if other < at && entry.modified > after && entry.bytes > 0 => {
-                    Some(format!(
-                        "{name} was changed later than {}, which was not read; if that one comes next, touch it",
-                        entry.name
-                    ))
-                }
-                Some(_) => None,
-            })
-        };
-        if check()?.is_none() {
+    /// with the next lower counter is missing, or would be skipped unread because of its modification time.
+    /// `read_through_ns` is the modification time of the file that was read before.
+    pub(super) fn check_counters(&self, inode: u64, read_through_ns: i64) -> io::Result<Option<String>> {
+        if self.find_counter_gap(inode, read_through_ns)?.is_none() {
             return Ok(None);
         }
         // A rotation in progress renames one file after the other, so wait and check again.
         std::thread::sleep(QUIET);
-        check()
+        self.find_counter_gap(inode, read_through_ns)
+    }
+
+    /// Makes one check for `check_counters`. After the file `app.log.3`, the next newer one must be `app.log.2`.
+    fn find_counter_gap(&self, inode: u64, read_through_ns: i64) -> io::Result<Option<String>> {
+        let rotated = self.rotated(Some(inode))?;
+        let counter = |entry: &Entry| self.suffix_of(entry)?.parse::<u16>().ok();
+        let Some(current_index) = rotated.iter().position(|entry| entry.inode == inode) else {
+            return Ok(None);
+        };
+        let current = &rotated[current_index];
+        let lower = match counter(current) {
+            Some(counter) if counter > 1 => counter - 1,
+            _ => return Ok(None),
+        };
+        let name = &current.name;
+        let Some(lower_index) = rotated.iter().position(|entry| counter(entry) == Some(lower)) else {
+            return Ok(Some(format!("there is {name}, but no rotated file with the number {lower}")));
+        };
+        // Files are read in the order of their times, so one that sorts before the current file would be skipped.
+        let entry = &rotated[lower_index];
+        let has_unread_lines = entry.modified > read_through_ns && entry.bytes > 0;
+        if lower_index < current_index && has_unread_lines {
+            return Ok(Some(format!(
+                "{name} was changed later than {}, which was not read; if that one comes next, touch it",
+                entry.name
+            )));
+        }
+        Ok(None)
     }
 
     /// Returns when the newest rotated file was changed.
@@ -337,20 +336,27 @@ impl Log {
     }
 
     /// Finds the file that contains `place`: the renamed file, a copy of it, or the log itself. `is_rotated` means that
-    /// it is known not to be the log any more. `after` is the modification time of the file that was read before it.
+    /// it is known not to be the log any more. `read_through_ns` is the modification time of the file that was read
+    /// before it.
     pub(super) fn find(
         &self,
         place: &mut FilePosition,
         is_rotated: bool,
-        after: i64,
+        read_through_ns: i64,
     ) -> io::Result<FileSearch> {
-        let named = if is_rotated { None } else { self.open()? };
-        let mut shorter = None;
-        for (entry, file) in self.candidates(place.inode, after)? {
-            // Skip a copy while the log still has all of its content, because it is not truncated yet. Also skip copies
-            // if the file is known to be rotated, because other files can begin with the same lines.
+        let log_file = if is_rotated { None } else { self.open()? };
+        let mut shorter_copy_time = None;
+        for (entry, file) in self.candidates(place.inode, read_through_ns)? {
             let is_copy = entry.inode != place.inode;
-            if is_copy && (is_rotated || named.as_ref().map_or(Ok(false), |named| continues(named, &file))?) {
+            // Skip copies if the file is known to be rotated, because other files can begin with the same lines.
+            if is_copy && is_rotated {
+                continue;
+            }
+            // Skip a copy while the log still has all of its content, because it is not truncated yet.
+            if is_copy
+                && let Some(log_file) = &log_file
+                && continues(log_file, &file)?
+            {
                 continue;
             }
             if place.move_to(&file)? {
@@ -358,23 +364,23 @@ impl Log {
             }
             // A copy that begins like the file, but ends before the position.
             if is_copy && entry.bytes < place.offset && place.is_beginning_of(&file)? {
-                shorter = shorter.or(Some(entry.modified));
+                shorter_copy_time = shorter_copy_time.or(Some(entry.modified));
             }
         }
-        match named {
-            Some(named) if place.move_to(&named)? => Ok(FileSearch::In(named)),
-            _ => Ok(shorter.map_or(FileSearch::Nowhere, FileSearch::ShorterCopy)),
+        match log_file {
+            Some(log_file) if place.move_to(&log_file)? => Ok(FileSearch::In(log_file)),
+            _ => Ok(shorter_copy_time.map_or(FileSearch::Nowhere, FileSearch::ShorterCopy)),
         }
     }
 
     /// Opens the candidates for [`Log::find`]: the file with this inode if it was renamed, and then the rotated files
-    /// that were modified later than `after`. Starts again if a file is renamed meanwhile.
-    fn candidates(&self, inode: u64, after: i64) -> io::Result<Vec<(Entry, File)>> {
+    /// that were modified later than `read_through_ns`. Starts again if a file is renamed meanwhile.
+    fn candidates(&self, inode: u64, read_through_ns: i64) -> io::Result<Vec<(Entry, File)>> {
         loop {
             let mut entries = self.list(Some(inode))?;
-            let is_rotated =
-                |entry: &Entry| entry.number((&self.name, "")).or(entry.number(self.stem())).is_some();
-            entries.retain(|entry| entry.inode == inode || entry.modified > after && is_rotated(entry));
+            let is_unread_rotated =
+                |entry: &Entry| entry.modified > read_through_ns && self.suffix_of(entry).is_some();
+            entries.retain(|entry| entry.inode == inode || is_unread_rotated(entry));
             entries.retain(|entry| entry.name != self.name && !entry.is_compressed());
             entries.sort_by_key(|entry| (entry.inode != inode, entry.modified));
             entries.truncate(CANDIDATES_MAX);
@@ -393,33 +399,38 @@ impl Log {
         Ok(if inode == entry.inode { Some(file) } else { None })
     }
 
-    /// Returns the file to read after the one with this inode, whose modification time is `after`: the oldest newer
-    /// rotated file that is not empty, or else the log itself.
-    pub(super) fn next(&self, inode: Option<u64>, after: i64) -> io::Result<Next> {
+    /// Returns the file to read after the one with this inode, whose modification time is `read_through_ns`: the oldest
+    /// newer rotated file that is not empty, or else the log itself.
+    pub(super) fn next(&self, inode: Option<u64>, read_through_ns: i64) -> io::Result<Next> {
         // Open the log before listing the directory, so that a rotation in between shows in the listing.
-        let named = self.open()?;
-        let start = named.as_ref().map(FilePosition::start_of).transpose()?.flatten();
+        let log_file = self.open()?;
+        let start = log_file.as_ref().map(FilePosition::start_of).transpose()?.flatten();
         let rotated = self.rotated(inode)?;
         // The index of the current file among the rotated ones. If it is not there, the modification times decide.
-        let behind = rotated.iter().position(|entry| Some(entry.inode) == inode && entry.modified >= after);
-        let is_newer =
-            |(at, entry): &(usize, &Entry)| behind.map_or(entry.modified > after, |behind| *at > behind);
-        let newer =
-            rotated.iter().enumerate().filter(is_newer).map(|(_, entry)| entry).find(|entry| entry.bytes > 0);
+        let current_index =
+            rotated.iter().position(|entry| Some(entry.inode) == inode && entry.modified >= read_through_ns);
+        let newer = match current_index {
+            Some(index) => rotated[index + 1..].iter().find(|entry| entry.bytes > 0),
+            None => rotated.iter().find(|entry| entry.modified > read_through_ns && entry.bytes > 0),
+        };
         let (file, start) = match newer {
             Some(entry) if entry.is_compressed() => return Ok(Next::Compressed(entry.clone())),
             // The inodes are equal if the log was rotated after it was opened above. The next arm then uses that open
             // file.
             Some(entry) if start.as_ref().is_none_or(|start| start.inode != entry.inode) => {
                 let file = match self.open_entry(entry)? {
-                    Some(file) if is_settled(&file, named.as_ref())? => Some(file),
+                    Some(file) if is_safe_to_read(&file, log_file.as_ref())? => Some(file),
                     _ => None,
                 };
                 let start = file.as_ref().map(FilePosition::start_of).transpose()?.flatten();
                 (file, start)
             }
-            _ => (named, start),
+            _ => (log_file, start),
         };
-        Ok(file.zip(start).map_or(Next::NotYet, |(file, start)| Next::File(file, start)))
+        Ok(match (file, start) {
+            (Some(file), Some(start)) => Next::File(file, start),
+            // The file is missing, empty, or not safe to read yet.
+            _ => Next::NotYet,
+        })
     }
 }

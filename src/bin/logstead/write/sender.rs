@@ -20,7 +20,7 @@ const ROW: &str = "row";
 pub(super) const ROW_HEADER_BYTES: usize = 32;
 
 /// This many consecutive rows without a key go to the same partition, so that they fill a batch.
-const RUN: u64 = 1_000;
+const KEYLESS_RUN_ROWS: u64 = 1_000;
 
 pub(crate) fn record<'r>(topic: &'r Topic, row: &Row<'r>) -> Record<'r> {
     let mut record = Record::to(topic);
@@ -40,28 +40,39 @@ pub(super) struct Sender {
     /// The number of the next row.
     pub(super) number: u64,
     /// The buffer for the value of the header [`ROW`]. `None` if the records do not get it.
-    digits: Option<String>,
-    /// The number of the current run of [`RUN`] rows, and the partition for its rows without a key.
-    keyless: Option<(u64, i32)>,
+    row_header: Option<String>,
+    /// The number of the current run of [`KEYLESS_RUN_ROWS`] rows, and the partition for its rows without a key.
+    keyless_partition: Option<(u64, i32)>,
     pub(super) sent: u64,
 }
 
 impl Sender {
     pub(super) fn new(producer: Outlet, topic: &Topic, done: Vec<u64>, number: u64) -> Sender {
-        Sender { producer, topic: topic.clone(), done, number, digits: None, keyless: None, sent: 0 }
+        Sender {
+            producer,
+            topic: topic.clone(),
+            done,
+            number,
+            row_header: None,
+            keyless_partition: None,
+            sent: 0,
+        }
     }
 
     /// Returns a sender that adds the row number to each record as a header, and resumes after the producer's last
-    /// record in each partition. If retention has deleted that record, it falls back to `known`, the progress of this
-    /// run before a handover.
-    pub(super) fn numbering(producer: Outlet, topic: &Topic, known: &[u64]) -> Result<Sender, Failure> {
-        let next = |partition: i32| {
+    /// record in each partition. If retention has deleted that record, it falls back to `progress_before_handover`,
+    /// which this run has recorded before it handed the store over to another process.
+    pub(super) fn numbering(
+        producer: Outlet,
+        topic: &Topic,
+        progress_before_handover: &[u64],
+    ) -> Result<Sender, Failure> {
+        let first_missing_row = |partition: i32| {
             let Some(last) = producer.last_offset(topic, partition)? else { return Ok(0) };
-            let stored = topic.partition(partition)?;
-            let record = if last < stored.try_log_start_offset()? { None } else { stored.get(last)? };
-            let row = record.as_ref().and_then(|record| record.record().headers().get(ROW));
-            let row = row.and_then(|row| str::from_utf8(row).ok()?.parse::<u64>().ok());
-            row.map(|row| row + 1).or(known.get(partition as usize).copied()).ok_or_else(|| {
+            if let Some(row) = row_number_at(&topic.partition(partition)?, last)? {
+                return Ok(row + 1);
+            }
+            progress_before_handover.get(partition as usize).copied().ok_or_else(|| {
                 Failure::Data(format!(
                     "an earlier run of this command was interrupted, and it is unknown how far it came, because \
                      record {last} of {}-{partition} was deleted since; to store all rows again, pass the file as \
@@ -70,56 +81,69 @@ impl Sender {
                 ))
             })
         };
-        let done = partitions(topic).map(next).collect::<Result<_, _>>()?;
-        Ok(Sender { digits: Some(String::new()), ..Sender::new(producer, topic, done, 0) })
+        let done = partitions(topic).map(first_missing_row).collect::<Result<_, _>>()?;
+        Ok(Sender { row_header: Some(String::new()), ..Sender::new(producer, topic, done, 0) })
     }
 
     /// Sends a short file without keys to a random partition, because all such files would otherwise go to the same
     /// one. Its rows stay together, so a later run continues in the partition that already has some.
     pub(super) fn spread_if_short(&mut self, rows: u64) {
-        if rows > RUN {
+        if rows > KEYLESS_RUN_ROWS {
             return;
         }
         let partition = match self.done.iter().position(|next| *next > 0) {
             Some(begun) => begun as i32,
             None => any_partition(&self.topic),
         };
-        self.keyless = Some((0, partition));
+        self.keyless_partition = Some((0, partition));
     }
 
     /// Chooses the partition of the next row, and sends the row unless an earlier run has stored it there.
     pub(super) fn send(&mut self, row: &Row<'_>) -> logstead::Result<()> {
         let number = self.number;
-        let run = self.number / RUN;
+        let run = self.number / KEYLESS_RUN_ROWS;
         let partition_of = |key: &[u8]| self.producer.partition_for_key(&self.topic, key);
-        let partition = match (row.partition, row.key, self.keyless) {
+        let partition = match (row.partition, row.key, self.keyless_partition) {
             (Some(partition), ..) => Some(partition),
             // With nothing to skip, let the producer partition by key. It chooses the same partitions, and is faster.
-            (None, Some(_), _) if self.digits.is_some() && self.done.iter().all(|next| *next == 0) => None,
+            (None, Some(_), _) if self.row_header.is_some() && self.done.iter().all(|next| *next == 0) => {
+                None
+            }
             (None, Some(key), _) => Some(partition_of(key)?),
-            (None, None, Some((known, partition))) if known == run => Some(partition),
+            (None, None, Some((known_run, partition))) if known_run == run => Some(partition),
             // The first row without a key in a run: choose a partition by the hash of the run's number, and remember
             // it.
-            (None, None, _) => Some(self.keyless.insert((run, partition_of(&run.to_be_bytes())?)).1),
+            (None, None, _) => {
+                let partition = partition_of(&run.to_be_bytes())?;
+                self.keyless_partition = Some((run, partition));
+                Some(partition)
+            }
         };
         self.number += 1;
         // Skip a row that is stored already. With row numbers, `done` has the first missing row. Without them, it has a
         // count of rows to skip.
-        match (partition.and_then(|partition| self.done.get_mut(partition as usize)), &self.digits) {
-            (Some(next), Some(_)) if number < *next => return Ok(()),
-            (Some(left @ 1..), None) => {
-                *left -= 1;
+        match (partition.and_then(|partition| self.done.get_mut(partition as usize)), &self.row_header) {
+            (Some(first_missing), Some(_)) if number < *first_missing => return Ok(()),
+            (Some(rows_to_skip @ 1..), None) => {
+                *rows_to_skip -= 1;
                 return Ok(());
             }
             _ => {}
         }
-        let numbered = self.digits.as_mut().map(|digits| {
-            digits.clear();
-            let _ = write!(digits, "{number}");
-            header(ROW, &*digits)
+        let numbered = self.row_header.as_mut().map(|row_header| {
+            row_header.clear();
+            let _ = write!(row_header, "{number}");
+            header(ROW, &*row_header)
         });
         self.producer.send(record(&self.topic, &Row { partition, ..*row }).headers(numbered.as_slice()))?;
         self.sent += 1;
         Ok(())
     }
+}
+
+/// Returns the row number in the header of the record at `offset`, or `None` if that record or its header is gone.
+fn row_number_at(partition: &logstead::Partition, offset: i64) -> logstead::Result<Option<u64>> {
+    let record = if offset < partition.try_log_start_offset()? { None } else { partition.get(offset)? };
+    let digits = record.as_ref().and_then(|record| record.record().headers().get(ROW));
+    Ok(digits.and_then(|digits| str::from_utf8(digits).ok()?.parse().ok()))
 }

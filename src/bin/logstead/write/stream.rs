@@ -52,7 +52,8 @@ struct Stream<'a> {
 /// Stores the rows of standard input until it ends, while a second thread calls [`Stream::tick`]. An error says how
 /// many rows were stored.
 pub(super) fn write(command: &Write, common: &Common, reading: &Reading) -> Result<Written, Failure> {
-    let (settings, limits) = command.look(common)?;
+    let (settings, limits) = command.topic_rules(common)?;
+    // If it can, the command closes the store whenever another process wants it.
     let stay = if can_hand_over(&settings) { Stay::UntilWanted } else { Stay::Long };
     let mut stream =
         Stream { command, common, stay, session: None, closed_at: None, delivered: Arc::default(), sent: 0 };
@@ -147,8 +148,9 @@ impl Stream<'_> {
             Some(session) => session,
             None => self.session.insert(self.open()?),
         };
-        // Add partitions for an exported record. It has passed the limits only if the topic was just created without a
-        // partition count.
+        // An exported record can name a partition that the topic lacks, if `--create` has just created it without a
+        // partition count. Add partitions up to that one. In other cases the check of the limits has refused the
+        // record.
         if let Some(partition) = row.partition.map(i32::unsigned_abs).filter(|p| *p >= topic.partitions()) {
             inbox.update_topic(topic.name(), TopicConfig::default().partitions(partition + 1))?;
             // Look the topic up again, so that a read-only store notices the new partitions.
