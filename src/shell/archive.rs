@@ -18,7 +18,7 @@ use crate::shell::output::{self, count, size};
 use crate::shell::when::{self, Point, Times};
 
 /// How often `archive --follow` polls the archiver's statistics.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns the objects of an archive whose name is no directory, such as `s3://bucket`.
 pub type Remote = fn(&str) -> Result<Arc<dyn Objects>, String>;
@@ -127,19 +127,14 @@ impl AddRounds {
     fn run(&self, context: &Context<'_>) -> Done {
         let is_ended = Arc::new(AtomicBool::new(false));
         if self.follow {
-            for signal in [SIGTERM, SIGINT] {
-                // A second signal ends the program at once.
-                signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(&is_ended))
-                    .and_then(|_| signal_hook::flag::register(signal, Arc::clone(&is_ended)))
-                    .map_err(|error| Failure::Usage(format!("signals cannot be handled: {error}")))?;
-            }
+            set_on_termination(&is_ended)?;
         }
         let store = context.options.clone().open_read_only(context.dir)?;
         if !is_store(context.dir) && store.topics().is_empty() {
             return Err(Failure::Usage(not_a_store(context.dir, "it is empty; is its volume mounted?")));
         }
-        let (bar, moved) = progress("archiving");
-        let config = ArchiveConfig::default().take_over(self.take_over).progress(moved);
+        let (bar, on_progress) = progress("archiving");
+        let config = ArchiveConfig::default().take_over(self.take_over).progress(on_progress);
         let config = match self.keep {
             Some(keep) => config.keep(keep),
             None => config,
@@ -154,6 +149,7 @@ impl AddRounds {
         } else if self.follow {
             None
         } else {
+            // `prune` makes a round, and then deletes the expired ones.
             Some(archiver.prune())
         };
         let stats = archiver.stats();
@@ -166,14 +162,15 @@ impl AddRounds {
             _ => return follow(context, archiver, &bar, &is_ended),
         };
         bar.finish_and_clear();
-        let mut text = format!(
-            "{} is up to date: {}, {}",
-            self.archive.display(),
-            round_text(&round),
-            size(round.bytes)
-        );
+        self.print_round(context, &round, stats)
+    }
+
+    /// Prints the new round, and how many old ones were removed.
+    fn print_round(&self, context: &Context<'_>, round: &Round, stats: ArchiveStats) -> Done {
+        let mut text =
+            format!("{} is up to date: {}, {}", self.archive.display(), round_text(round), size(round.bytes));
         text.extend(removed(&stats).map(|removed| format!("; {removed}")));
-        let mut object = round_json(&round);
+        let mut object = round_json(round);
         object["rounds_removed"] = stats.rounds_removed.into();
         object["oldest_ms"] = stats.oldest_ms.into();
         output::said(context.json, text, &object)?;
@@ -183,6 +180,16 @@ impl AddRounds {
             None => Ok(()),
         }
     }
+}
+
+/// Makes SIGTERM and SIGINT set `is_ended`. A second signal ends the program at once, with the exit code 1.
+fn set_on_termination(is_ended: &Arc<AtomicBool>) -> Done {
+    for signal in [SIGTERM, SIGINT] {
+        signal_hook::flag::register_conditional_shutdown(signal, 1, Arc::clone(is_ended))
+            .and_then(|_| signal_hook::flag::register(signal, Arc::clone(is_ended)))
+            .map_err(|error| Failure::Usage(format!("signals cannot be handled: {error}")))?;
+    }
+    Ok(())
 }
 
 /// Returns a message about the rounds that an archiver has pruned, if there are any.
@@ -210,26 +217,26 @@ fn follow(context: &Context<'_>, archiver: Archiver, bar: &ProgressBar, is_ended
     let say = |text: String, object: Value| {
         let _ = if context.json { output::json_line(&object) } else { output::line(text) };
     };
-    // The last round that was printed, the number of pruned rounds that was reported, and the kind of the current
-    // error.
-    let mut printed = None;
-    let mut pruned = 0;
-    let mut told = None;
+    let mut printed_round = None;
+    let mut reported_removals = 0;
+    let mut warned_kind = None;
     loop {
-        let last = if is_ended.load(Ordering::Relaxed) { Some(archiver.clone().stop()) } else { None };
+        let final_round = if is_ended.load(Ordering::Relaxed) { Some(archiver.clone().stop()) } else { None };
         let mut stats = archiver.stats();
         if let Some(number) = stats.round
-            && stats.round != printed
+            && stats.round != printed_round
         {
             bar.finish_and_clear();
             say(format!("round {number}"), json!({ "round": number }));
         }
         // Report only the rounds that were pruned since the last iteration.
-        stats.rounds_removed -= std::mem::replace(&mut pruned, stats.rounds_removed);
+        let all_removals = stats.rounds_removed;
+        stats.rounds_removed -= reported_removals;
+        reported_removals = all_removals;
         // Use standard error, because standard output has only the rounds.
         warn_of_removed(&stats);
-        if let Some(last) = last {
-            return Ok(last.map(drop)?);
+        if let Some(final_round) = final_round {
+            return Ok(final_round.map(drop)?);
         }
         let kind = stats.failure.as_ref().map(|error| std::mem::discriminant(error.kind()));
         match stats.failure {
@@ -237,15 +244,17 @@ fn follow(context: &Context<'_>, archiver: Archiver, bar: &ProgressBar, is_ended
                 ErrorKind::ArchiveTaken { .. } | ErrorKind::ArchiveDiverged { .. } => {
                     return Err(error.into());
                 }
-                _ if kind != told => warn(format_args!("{} (this command goes on)", Failure::from(error))),
+                _ if kind != warned_kind => {
+                    warn(format_args!("{} (this command goes on)", Failure::from(error)))
+                }
                 _ => {}
             },
-            None if told.is_some() => warn("the archive is up to date again"),
+            None if warned_kind.is_some() => warn("the archive is up to date again"),
             None => {}
         }
-        printed = stats.round;
-        told = kind;
-        std::thread::sleep(LOOK);
+        printed_round = stats.round;
+        warned_kind = kind;
+        std::thread::sleep(POLL_INTERVAL);
     }
 }
 
@@ -274,8 +283,12 @@ impl History {
         }
         let history = archive.history()?;
         let times = Times::local();
-        // `.1` is the callback that moves the progress bar.
-        let damaged = if self.verify { archive.verify(progress("verifying").1)? } else { history.damaged };
+        let damaged = if self.verify {
+            let (_, on_progress) = progress("verifying");
+            archive.verify(on_progress)?
+        } else {
+            history.damaged
+        };
         if context.json {
             output::json(&history.rounds.iter().map(round_json).collect())?;
         } else {
@@ -356,17 +369,18 @@ fn time(text: &str) -> Result<i64, String> {
 impl Restore {
     /// Restores the store, warns about lost and expiring records, and prints a summary.
     fn run(&self, context: &Context<'_>) -> Done {
-        let mut what = match (self.to, self.round) {
+        let mut request = match (self.to, self.round) {
             (Some(ms), _) => archive::Restore::at_ms(ms),
             (None, Some(number)) => archive::Restore::round(number),
             (None, None) => archive::Restore::latest(),
         };
         for name in &self.topic {
-            what = what.topic(name);
+            request = request.topic(name);
         }
-        let what = what.keep_all(self.keep_all).accept_loss(self.accept_loss);
-        let what = what.options(context.options.clone()).progress(progress("restoring").1);
-        let restored = context.archive(&self.archive)?.restore(context.dir, what).map_err(|error| {
+        let request = request.keep_all(self.keep_all).accept_loss(self.accept_loss);
+        let (_, on_progress) = progress("restoring");
+        let request = request.options(context.options.clone()).progress(on_progress);
+        let restored = context.archive(&self.archive)?.restore(context.dir, request).map_err(|error| {
             if matches!(error.kind(), ErrorKind::ArchiveDamaged { .. }) && !self.accept_loss {
                 Failure::Data(format!("{error}; --accept-loss restores what can be read"))
             } else {
@@ -428,10 +442,9 @@ impl Repair {
             Some(place) => archive::Repair::from_archive(&context.archive(place)?),
             None => archive::Repair::default(),
         };
-        let repair = repair
-            .accept_loss(self.accept_loss)
-            .options(context.options.clone())
-            .progress(progress("reading").1);
+        let (_, on_progress) = progress("reading");
+        let repair =
+            repair.accept_loss(self.accept_loss).options(context.options.clone()).progress(on_progress);
         let report = if self.execute { repair.execute(context.dir) } else { repair.plan(context.dir) }?;
         // This drops the progress callback, and so clears the bar before the report is printed.
         drop(repair);
@@ -473,11 +486,15 @@ impl Repair {
                 "name a backup that has the lost records with --from, or give them up with --accept-loss",
             )?;
         }
-        match (self.execute, report.repaired.is_empty()) {
-            (_, true) if is_mended => output::line("nothing is damaged"),
-            (true, false) if is_mended => output::line("nothing is damaged any more"),
-            (false, false) => output::line("nothing was changed; add --execute to do this"),
-            _ => Ok(()),
+        let has_repairs = !report.repaired.is_empty();
+        if has_repairs && !self.execute {
+            output::line("nothing was changed; add --execute to do this")
+        } else if !is_mended {
+            Ok(())
+        } else if has_repairs {
+            output::line("nothing is damaged any more")
+        } else {
+            output::line("nothing is damaged")
         }
     }
 }

@@ -84,8 +84,8 @@ impl Problems {
 /// What to do about damage in a store.
 pub const REPAIR: &str = "\"logstead repair --from BACKUP\" shows what an archive or a backup can put back";
 
-const DATA: u8 = 1;
-const USAGE: u8 = 2;
+const EXIT_DATA: u8 = 1;
+const EXIT_USAGE: u8 = 2;
 
 impl Failure {
     /// Prints the error to standard error and returns the exit code. If the reader of the output has closed
@@ -93,10 +93,13 @@ impl Failure {
     pub fn tell(&self) -> ExitCode {
         let code = match self {
             Failure::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => return ExitCode::SUCCESS,
-            Failure::Told => return ExitCode::from(DATA),
-            Failure::Output(_) | Failure::Data(_) => DATA,
-            Failure::Usage(_) => USAGE,
-            Failure::Store(error) => explain(error).1,
+            Failure::Told => return ExitCode::from(EXIT_DATA),
+            Failure::Output(_) | Failure::Data(_) => EXIT_DATA,
+            Failure::Usage(_) => EXIT_USAGE,
+            Failure::Store(error) => {
+                let (_, code) = explain(error);
+                code
+            }
         };
         warn(self);
         ExitCode::from(code)
@@ -106,7 +109,7 @@ impl Failure {
 /// Returns the text of a library error for a shell user, and the exit code. The text says what to type next
 /// instead of which function to call.
 fn explain(error: &Error) -> (String, u8) {
-    // An arm that yields a text has the exit code `USAGE`. Those for problems of the data return early.
+    // An arm that yields a text has the exit code `EXIT_USAGE`. Those for problems of the data return early.
     let text = match error.kind() {
         ErrorKind::UnknownTopic { topic } => {
             format!("there is no topic {topic:?}; \"logstead topics\" lists the existing topics")
@@ -148,21 +151,21 @@ fn explain(error: &Error) -> (String, u8) {
             path.display()
         ),
         ErrorKind::Damaged { topic, partition, why } => {
-            return (format!("{topic}-{partition} is damaged: {why}; {REPAIR}"), DATA);
+            return (format!("{topic}-{partition} is damaged: {why}; {REPAIR}"), EXIT_DATA);
         }
         ErrorKind::ArchiveDiverged { archive, why } => {
             let next =
                 "use a new archive or --take-over, or run \"logstead repair\" if the store has lost records";
-            return (format!("the store does not continue the archive {archive}: {why}; {next}"), DATA);
+            return (format!("the store does not continue the archive {archive}: {why}; {next}"), EXIT_DATA);
         }
-        ErrorKind::TopicDeleted { topic } => return (format!("topic {topic:?} was deleted"), DATA),
+        ErrorKind::TopicDeleted { topic } => return (format!("topic {topic:?} was deleted"), EXIT_DATA),
         ErrorKind::ProducerFenced { .. } => {
-            return ("another run of this command has taken over the same input".to_owned(), DATA);
+            return ("another run of this command has taken over the same input".to_owned(), EXIT_DATA);
         }
-        ErrorKind::ProducerStopped { why, .. } => return (why.clone(), DATA),
-        _ => return (error.to_string(), DATA),
+        ErrorKind::ProducerStopped { why, .. } => return (why.clone(), EXIT_DATA),
+        _ => return (error.to_string(), EXIT_DATA),
     };
-    (text, USAGE)
+    (text, EXIT_USAGE)
 }
 
 /// Pairs of advice in the library's error messages and its replacement for a shell user.

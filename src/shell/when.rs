@@ -48,6 +48,8 @@ impl Point {
 /// seconds or a smaller unit.
 fn as_time(number: i64) -> Option<String> {
     let digits = number.to_string();
+    // A Unix time in seconds, milliseconds, microseconds or nanoseconds has this many digits, and the first ten are the
+    // seconds. If the digits are also a date, that reading wins.
     if let 10 | 13 | 16 | 19 = digits.len()
         && let Ok(seconds @ 1_000_000_001..2_100_000_000) = digits[..10].parse()
         && as_date(&digits).is_none()
@@ -59,16 +61,26 @@ fn as_time(number: i64) -> Option<String> {
 
 /// Parses digits of the form `YYYY[MM[DD[hh[mm[ss]]]]]`, with a year from 1970 to 2099. Further digits are ignored.
 fn as_date(digits: &str) -> Option<DateTime> {
-    let part = |at: usize, default: i8| match digits.get(at..at + 2) {
-        Some(part) => part.parse().ok(),
+    let two_digits = |at: usize, default: i8| match digits.get(at..at + 2) {
+        Some(two_digits) => two_digits.parse().ok(),
         None => Some(default),
     };
     let year = digits.get(..4)?.parse().ok().filter(|year| (1970..2100).contains(year))?;
-    let is_whole = digits.len() > 14 || digits.len().is_multiple_of(2);
-    if !is_whole {
+    // Each field has two digits, except for a fraction after the seconds.
+    let has_whole_fields = digits.len() > 14 || digits.len().is_multiple_of(2);
+    if !has_whole_fields {
         return None;
     }
-    DateTime::new(year, part(4, 1)?, part(6, 1)?, part(8, 0)?, part(10, 0)?, part(12, 0)?, 0).ok()
+    DateTime::new(
+        year,
+        two_digits(4, 1)?,
+        two_digits(6, 1)?,
+        two_digits(8, 0)?,
+        two_digits(10, 0)?,
+        two_digits(12, 0)?,
+        0,
+    )
+    .ok()
 }
 
 /// Returns the user's time zone, or `None` if `TZ` names one that is not known.

@@ -6,11 +6,14 @@ use std::fmt::Write as _;
 /// Returns true if all bytes are printable ASCII. Most text is, and needs no escapes then.
 pub fn is_plain(bytes: &[u8]) -> bool {
     // There is no branch for each byte, so the compiler can compare the bytes of a chunk at once.
-    let are = |bytes: &[u8]| bytes.iter().fold(true, |plain, byte| plain & (byte.wrapping_sub(b' ') < 95));
+    let are_printable =
+        |bytes: &[u8]| bytes.iter().fold(true, |plain, byte| plain & (byte.wrapping_sub(b' ') < 95));
     match bytes.last_chunk::<16>() {
         // The last chunk overlaps the previous one, and covers the remainder.
-        Some(last) => bytes.as_chunks::<16>().0.iter().all(|chunk| are(chunk)) && are(last),
-        None => are(bytes),
+        Some(last) => {
+            bytes.as_chunks::<16>().0.iter().all(|chunk| are_printable(chunk)) && are_printable(last)
+        }
+        None => are_printable(bytes),
     }
 }
 
