@@ -120,7 +120,8 @@ impl Store {
             threads: Mutex::default(),
         });
         let archiver = Archiver { store: self.clone(), shared };
-        // Start the threads, and wait for their first check of the archive. Later rounds retry after a temporary error.
+        // Start the threads, and wait until they have checked that the store continues the archive. After a temporary
+        // error the archiver is returned nevertheless, because later rounds retry.
         let checked = archiver.start(Writer::new(archive, store, context));
         match checked.and_then(|checked| receive(&checked, Duration::MAX).unwrap_or(Ok(()))) {
             Err(error) if is_permanent(&error) => {
@@ -337,6 +338,7 @@ impl Archiver {
         // This lock stays held until both threads are registered, so a concurrent `join` misses neither.
         let mut threads = self.shared.threads.lock_unordered();
         store.add(Arc::clone(&self.shared) as Arc<dyn StoreArchiver>)?;
+        // Starts a thread that runs `run`, and adds it to `threads`.
         let mut spawn = |name: &str, run: Box<ThreadBody>| {
             let shared = Arc::clone(&self.shared);
             let store = store.clone();
@@ -344,9 +346,9 @@ impl Archiver {
                 callback::belong_to_store();
                 run(&shared, &store);
             });
-            thread
-                .map(|thread| threads.push(thread))
-                .map_err(|error| Error::io(name.as_ref(), "start thread", &error))
+            let thread = thread.map_err(|error| Error::io(name.as_ref(), "start thread", &error))?;
+            threads.push(thread);
+            Ok::<(), Error>(())
         };
         let check_result = Arc::clone(&checked);
         let mut started = Ok(());
@@ -393,6 +395,15 @@ fn complete_waiters(waiting: &mut Vec<Arc<RoundOutcome>>, outcome: &Result<Heade
 }
 
 impl Control {
+    /// Returns whether the archiver is stopping, and its final round has not been made yet.
+    fn needs_final_round(&self) -> bool {
+        self.stopping.is_some() && self.final_outcome.is_none()
+    }
+
+    fn is_ordinary_round_wanted(&self) -> bool {
+        !self.waiting.ordinary.is_empty() || self.needs_final_round()
+    }
+
     fn failure(&self, now: Duration) -> Option<Error> {
         let loss = self.loss.as_ref().filter(|(_, found)| now.saturating_sub(*found) < LOSS_REPORT_DURATION);
         self.round_failure.as_ref().or(self.prune_failure.as_ref()).or(loss.map(|(error, _)| error)).cloned()
@@ -441,7 +452,7 @@ impl Shared {
             self.control.lock().loss = writer.loss.take().map(|loss| (loss, now));
             outcome
         });
-        // Unpin the segments of the cut that the check has taken.
+        // The check has taken a cut, a consistent snapshot of the store, which pins its segments. Unpin them.
         self.context.held.release(store.env());
         let has_failed_permanently = outcome.as_ref().is_err_and(is_permanent);
         self.control.lock().round_failure = outcome.clone().err();
@@ -461,47 +472,43 @@ impl Shared {
     fn serve(&self, store: &ArchivedStore, writer: &mut Writer) {
         let interval = self.context.config.interval;
         // When the next periodic round is due. `None` if there are no periodic rounds.
-        let mut due = interval.is_some().then(Instant::now);
+        let mut next_due = interval.is_some().then(Instant::now);
         // The waiters for a round that may be full, and the strongest kind that they have requested.
         let mut for_full = Vec::new();
         let mut wanted = RoundKind::Any;
         loop {
             let mut control = self.control.lock();
-            // The archiver is stopping, and its final round has not been made yet.
-            let is_last = |control: &Control| control.stopping.is_some() && control.final_outcome.is_none();
             let is_due = |due: Option<Instant>| due.is_some_and(|due| due <= Instant::now());
-            let is_ordinary_wanted =
-                |control: &Control| !control.waiting.ordinary.is_empty() || is_last(control);
             // Sleep until a round is requested or due.
             while for_full.is_empty()
                 && control.waiting.for_full.is_empty()
-                && !is_ordinary_wanted(&control)
-                && !is_due(due)
+                && !control.is_ordinary_round_wanted()
+                && !is_due(next_due)
             {
                 if control.final_outcome.is_some() && !control.is_pruning {
                     return;
                 }
-                self.changed.wait_until(&mut control, due);
+                self.changed.wait_until(&mut control, next_due);
             }
             let mut waiting = std::mem::take(&mut control.waiting);
-            let is_last = is_last(&control);
+            let is_final = control.needs_final_round();
             drop(control);
             if waiting.needs_audit {
                 writer.request_audit();
             }
             // First the ordinary round.
-            if is_last || is_due(due) || !waiting.ordinary.is_empty() {
-                due = match interval {
-                    Some(interval) if due.is_some() && !is_last => Instant::now().checked_add(interval),
+            if is_final || is_due(next_due) || !waiting.ordinary.is_empty() {
+                next_due = match interval {
+                    Some(interval) if next_due.is_some() && !is_final => Instant::now().checked_add(interval),
                     _ => None,
                 };
-                if !is_last && waiting.ordinary.is_empty() {
+                if !is_final && waiting.ordinary.is_empty() {
                     writer.expect_no_caller();
                 }
-                let outcome = self.round(store, writer, RoundKind::Any, &|| Pace::Steady);
+                let outcome = self.make_round(store, writer, RoundKind::Any, &|| Pace::Steady);
                 // `None` would mean an interruption, which `Pace::Steady` never asks for.
                 let outcome = outcome.unwrap_or_else(|| Err(ErrorKind::Closed.into()));
-                if is_last {
+                if is_final {
                     self.control.lock().final_outcome = Some(outcome.clone());
                 }
                 complete_waiters(&mut waiting.ordinary, &outcome);
@@ -514,19 +521,19 @@ impl Shared {
             let pace = || {
                 let control = self.control.lock();
                 match control.stopping {
-                    _ if is_ordinary_wanted(&control) || is_due(due) => Pace::Interrupt,
+                    _ if control.is_ordinary_round_wanted() || is_due(next_due) => Pace::Interrupt,
                     Some(since) if since.elapsed() >= self.context.config.close_timeout / 4 => Pace::Hurry,
                     _ => Pace::Steady,
                 }
             };
             if !for_full.is_empty()
-                && let Some(outcome) = self.round(store, writer, wanted, &pace)
+                && let Some(outcome) = self.make_round(store, writer, wanted, &pace)
             {
-                // `take` resets `wanted` for the next waiters. After a successful full round, lost objects are no
-                // longer reported.
-                if std::mem::take(&mut wanted) >= RoundKind::Full && outcome.is_ok() {
+                // After a successful full round, lost objects are no longer reported.
+                if wanted >= RoundKind::Full && outcome.is_ok() {
                     self.control.lock().loss = None;
                 }
+                wanted = RoundKind::Any;
                 complete_waiters(&mut for_full, &outcome);
             }
         }
@@ -534,19 +541,19 @@ impl Shared {
 
     /// Fails the remaining waiters with [`ErrorKind::Closed`], and ends the pruner thread.
     fn shut_down(&self) {
-        let mut late = {
+        let mut remaining = {
             let mut control = self.control.lock();
             control.is_round_thread_done = true;
             self.changed.notify_all();
             std::mem::take(&mut control.waiting)
         };
-        late.ordinary.append(&mut late.for_full);
-        complete_waiters(&mut late.ordinary, &Err(ErrorKind::Closed.into()));
+        remaining.ordinary.append(&mut remaining.for_full);
+        complete_waiters(&mut remaining.ordinary, &Err(ErrorKind::Closed.into()));
     }
 
     /// Makes one round, records its outcome for the statistics, and wakes the pruner if pruning is due. Returns `None`
     /// if `pace` has interrupted the round.
-    fn round(
+    fn make_round(
         &self,
         store: &ArchivedStore,
         writer: &mut Writer,
@@ -558,13 +565,18 @@ impl Shared {
             began = store.env().clock.monotonic();
             writer.round(wanted, pace)
         });
-        // Release the segments of the cut, which a panic would have left pinned.
+        // Unpin the segments that the round has read. A panic would have left them pinned.
         self.context.held.release(store.env());
         let mut control = self.control.lock();
-        control.loss = writer.loss.take().map(|loss| (loss, began)).or(control.loss.take());
+        if let Some(loss) = writer.loss.take() {
+            control.loss = Some((loss, began));
+        }
+        // `Ok(None)` means that the round was interrupted.
         let outcome = outcome.transpose()?;
         control.basis = writer.basis.clone();
-        control.latest = outcome.as_ref().ok().map(|header| (*header, began)).or(control.latest);
+        if let Ok(header) = &outcome {
+            control.latest = Some((*header, began));
+        }
         // The outcome of a round after the final one is not reported.
         if control.final_outcome.is_none() {
             control.round_failure = outcome.as_ref().err().cloned();
@@ -572,7 +584,8 @@ impl Shared {
         self.report(&control, began);
         // Prune only after a success or when the archive is full. While rounds fail for other reasons, the history may
         // be the only good copy of the store.
-        let may_prune = self.context.config.interval.is_some() && outcome.as_ref().err().is_none_or(is_full);
+        let has_pruner_thread = self.context.config.interval.is_some();
+        let may_prune = has_pruner_thread && outcome.as_ref().err().is_none_or(is_full);
         let is_due =
             |last: Duration| control.stopping.is_none() && began.saturating_sub(last) >= CHECK_INTERVAL;
         if may_prune && !control.is_pruning && control.pruning_began.is_none_or(is_due) {
@@ -583,8 +596,8 @@ impl Shared {
         Some(outcome)
     }
 
-    /// The body of the pruner thread. It prunes each time [`Shared::round`] sets `is_pruning`, and ends with the thread
-    /// that makes rounds.
+    /// The body of the pruner thread. It prunes each time [`Shared::make_round`] sets `is_pruning`, and ends with the
+    /// thread that makes rounds.
     fn run_pruner(&self, store: &ArchivedStore) {
         loop {
             {
@@ -611,7 +624,8 @@ impl Shared {
     /// deleted.
     fn round_and_prune(&self, store: &ArchivedStore, mut wanted: RoundKind) -> Result<Header> {
         // The number below which all rounds are deleted, whatever their age. 0 adds none to the expired ones.
-        let before = |wanted, header: &Header| if wanted == RoundKind::Full { header.number } else { 0 };
+        let delete_below =
+            |wanted, header: &Header| if wanted == RoundKind::Full { header.number } else { 0 };
         // Unfinished objects can contain old records too. List them before the round: after it, this archiver is
         // writing none of them any more, so they can be deleted.
         let unfinished =
@@ -620,7 +634,7 @@ impl Shared {
         // If the archive is full, prune first and retry.
         if outcome.as_ref().is_err_and(is_full) {
             self.with_pruner(store, |pruner, now, basis| {
-                pruner.prune(now, basis, before(wanted, &basis.last.header), Urgency::ArchiveFull)
+                pruner.prune(now, basis, delete_below(wanted, &basis.last.header), Urgency::ArchiveFull)
             })?;
             outcome = self.wait(wanted, Duration::MAX);
         }
@@ -634,11 +648,12 @@ impl Shared {
             outcome = self.wait(wanted, Duration::MAX);
         }
         let mut header = outcome?;
-        let before = before(wanted, &header);
+        let delete_below = delete_below(wanted, &header);
         for _ in 0..PRUNE_ATTEMPTS {
-            if self
-                .with_pruner(store, |pruner, now, basis| pruner.prune(now, basis, before, Urgency::Routine))?
-            {
+            let has_pruned = self.with_pruner(store, |pruner, now, basis| {
+                pruner.prune(now, basis, delete_below, Urgency::Routine)
+            })?;
+            if has_pruned {
                 return self.pruner.lock_unordered().delete(&unfinished).map(|()| header);
             }
             // Objects of the last round are lost, or another archiver has pruned them. Make the writer check them, and
@@ -653,14 +668,15 @@ impl Shared {
         Err(error)
     }
 
-    /// Calls `work` with the pruner and the last round, and records the result for the statistics. Returns `false`
-    /// without calling it if the store is not known to continue the last round.
+    /// Calls `work` with the pruner, the current time and the basis, which is the last round that the store is known to
+    /// continue. Returns its result, and records it for the statistics. Without a basis, returns `false` and does not
+    /// call it.
     fn with_pruner(
         &self,
         store: &ArchivedStore,
         work: impl FnOnce(&mut Pruner, CheckedTime, &Basis) -> Result<bool>,
     ) -> Result<bool> {
-        let mut stats = None;
+        let mut pruner_counts = None;
         let done = without_panic(|| {
             let now = store.env().checked_now();
             let basis = self.control.lock().basis.clone();
@@ -669,12 +685,12 @@ impl Shared {
                 Some(basis) => work(&mut pruner, now, &basis),
                 None => Ok(false),
             };
-            stats = Some((pruner.rounds_removed, pruner.oldest_ms));
+            pruner_counts = Some((pruner.rounds_removed, pruner.oldest_ms));
             done
         });
         let mut control = self.control.lock();
         // Another thread may have recorded newer counts since the pruner was unlocked.
-        if let Some((removed, oldest_ms)) = stats
+        if let Some((removed, oldest_ms)) = pruner_counts
             && removed >= control.rounds_removed
         {
             control.rounds_removed = removed;
@@ -705,17 +721,22 @@ impl StoreArchiver for Shared {
         self.context.held.release(env)
     }
 
+    /// Tells both threads to stop, and sets the deadlines for their remaining requests. It does not wait for them.
     fn begin_stop(&self) {
         let has_pruned = {
             let mut control = self.control.lock();
             control.stopping.get_or_insert_with(Instant::now);
             control.has_pruned
         };
-        let time = self.context.config.close_timeout;
-        self.round_requests.stop_after(time);
+        let close_timeout = self.context.config.close_timeout;
+        self.round_requests.stop_after(close_timeout);
         // Let the first pruning finish, so that a short-lived program prunes too. The last quarter of the time is kept
         // for writing the index.
-        self.prune_requests.stop_after(if has_pruned { Duration::ZERO } else { time - time / 4 });
+        self.prune_requests.stop_after(if has_pruned {
+            Duration::ZERO
+        } else {
+            close_timeout - close_timeout / 4
+        });
         self.changed.notify_all();
     }
 

@@ -86,8 +86,8 @@ impl CapturedSegment {
 }
 
 impl Capture {
-    /// Takes a cut of the store. Producer snapshots that `archived` already has are not read again. A partition that
-    /// cannot be captured is listed in `failed`.
+    /// Takes a cut of the store: a snapshot of all partitions at one instant. Producer snapshots that `archived`, the
+    /// last round, already has are not read again. A partition that cannot be captured is listed in `failed`.
     pub(super) fn take(
         store: &ArchivedStore,
         busy: &mut ChangingPartitions,
@@ -95,8 +95,13 @@ impl Capture {
     ) -> Result<Capture> {
         let env = store.env();
         let Cut { topics, catalog, .. } = store.cut(busy)?;
-        let (files, partitions, failed, held) = Default::default();
-        let mut capture = Capture { time_ms: env.clock.now_ms(), files, partitions, failed, held };
+        let mut capture = Capture {
+            time_ms: env.clock.now_ms(),
+            files: Files::new(),
+            partitions: SortedMap::new(),
+            failed: Vec::new(),
+            held: Vec::new(),
+        };
         for (topic, snapshots) in topics {
             // The topic's entry in the catalog. `None` for a topic that a broker has created.
             let entry = catalog.get(&topic.name).filter(|entry| entry.state == TopicState::Ready);
@@ -104,17 +109,20 @@ impl Capture {
                 let id = PartitionId { topic: topic.name.clone(), number };
                 // The partition's small files in the last round. They are reused only if the topic has not changed
                 // between being a broker's and being ours.
-                let archived = archived.partitions.get(&id).map(|archived| &archived.summary);
-                let archived = archived
-                    .filter(|archived| archived.is_ours == entry.is_some())
-                    .map(|archived| &archived.files);
+                let archived_files = match archived.partitions.get(&id) {
+                    Some(archived) if archived.summary.is_ours == entry.is_some() => {
+                        Some(&archived.summary.files)
+                    }
+                    _ => None,
+                };
                 let has_settings = catalog.contains_key(&topic.name);
                 let topic_id = entry.map(|entry| entry.id);
-                match snapshot
-                    .and_then(|snapshot| capture_partition(&snapshot, topic_id, archived, &mut capture.held))
-                {
+                let captured = snapshot.and_then(|snapshot| {
+                    capture_partition(&snapshot, topic_id, archived_files, &mut capture.held)
+                });
+                match captured {
                     Ok(partition) => {
-                        drop(capture.partitions.insert(id, CapturedPartition { has_settings, ..partition }))
+                        capture.partitions.insert(id, CapturedPartition { has_settings, ..partition });
                     }
                     // This is a broker's topic, and the directory contains only some of its partitions.
                     Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => {}
@@ -123,11 +131,11 @@ impl Capture {
             }
         }
         // The files of the store itself: its ids, the catalog as of the cut, and the names of producers.
-        let mut saved = Catalog::empty(&env.root);
-        saved.topics = catalog;
+        let mut catalog_at_cut = Catalog::empty(&env.root);
+        catalog_at_cut.topics = catalog;
         let files = [
             (origin::FILE_NAME, read_small(env.storage.as_ref(), &env.root.join(origin::FILE_NAME))?),
-            (catalog::FILE_NAME, Some(with_sum(saved.text()))),
+            (catalog::FILE_NAME, Some(with_sum(catalog_at_cut.text()))),
             // Read after the cut, so that each named producer has at least the epoch of its records in the cut.
             (names::FILE_NAME, env.producers.names.text().map(with_sum)),
         ];
@@ -175,6 +183,25 @@ fn capture_partition(
     archived_files: Option<&Files>,
     held: &mut Vec<Arc<Segment>>,
 ) -> Result<CapturedPartition> {
+    let segments = capture_segments(snapshot, held)?;
+    let start = snapshot.log_start;
+    let first_base = snapshot.sealed.first().unwrap_or(&snapshot.last).base();
+    if id.is_some() && start < first_base {
+        return Err(snapshot.damaged(format!("the offsets {start}..{first_base} are missing")));
+    }
+    let files = capture_small_files(snapshot, id, archived_files, &segments, first_base)?;
+    Ok(CapturedPartition {
+        has_settings: id.is_some(),
+        summary: Summary { is_ours: id.is_some(), start, end: snapshot.end, files },
+        segments,
+    })
+}
+
+/// Describes each segment of a partition by its version, length and offsets, and pins it by adding it to `held`.
+fn capture_segments(
+    snapshot: &LogSnapshot,
+    held: &mut Vec<Arc<Segment>>,
+) -> Result<SortedMap<Offset, CapturedSegment>> {
     let mut segments = SortedMap::new();
     let all = || snapshot.sealed.iter().chain([&snapshot.last]);
     // Pair each segment with its end offset: the base of the next one, or the end of the log.
@@ -192,13 +219,21 @@ fn capture_partition(
         let segment = Arc::downgrade(segment);
         segments.insert(base, CapturedSegment { segment, base, reaches_end, version, len, end });
     }
+    Ok(segments)
+}
+
+/// Collects the small files of a partition. Those that can change after the cut are encoded from `snapshot` instead
+/// of being read. `archived_files` are those in the last round, and `first_base` is the base of the first segment.
+fn capture_small_files(
+    snapshot: &LogSnapshot,
+    id: Option<TopicId>,
+    archived_files: Option<&Files>,
+    segments: &SortedMap<Offset, CapturedSegment>,
+    first_base: Offset,
+) -> Result<Files> {
     let start = snapshot.log_start;
-    let first = all().next().map_or(0, |first| first.base());
-    if id.is_some() && start < first {
-        return Err(snapshot.damaged(format!("the offsets {start}..{first} are missing")));
-    }
-    // Then the small files. An exchange of segments that is under way (`swap`) is not archived.
     let read = |name: &str| read_small(snapshot.storage(), &snapshot.dir().join(name));
+    // An exchange of compacted segments that is under way (`swap`) is not archived.
     let cleaned = Cleaned { swap: None, ..snapshot.cleaned };
     let metadata = match id {
         Some(id) => Some(id.metadata().into_bytes()),
@@ -229,21 +264,17 @@ fn capture_partition(
         }
     }
     // The producer snapshots at the first and the last segment.
-    for base in [first, snapshot.last.base()].into_iter().filter(|base| *base > 0) {
+    for base in [first_base, snapshot.last.base()].into_iter().filter(|base| *base > 0) {
         let name = name::snapshot(base);
         let bytes = match archived_files.and_then(|archived_files| archived_files.get(&name)) {
             Some(bytes) => Some(Arc::clone(bytes)),
             None => read(&name)?.filter(|bytes| snapshot::decode(bytes, base).is_ok()).map(Arc::from),
         };
-        if bytes.is_none() && base == first && !snapshot.is_still_in_log() {
+        if bytes.is_none() && base == first_base && !snapshot.is_still_in_log() {
             // Retention may have deleted the snapshot after the cut. `Closed` makes the writer take a new cut.
             return Err(ErrorKind::Closed.into());
         }
         files.extend(bytes.map(|bytes| (name, bytes)));
     }
-    Ok(CapturedPartition {
-        has_settings: id.is_some(),
-        summary: Summary { is_ours: id.is_some(), start, end: snapshot.end, files },
-        segments,
-    })
+    Ok(files)
 }

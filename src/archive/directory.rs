@@ -92,11 +92,7 @@ impl Inner {
         let mut leftovers = storage.list(&unfinished)?;
         leftovers.retain(|entry| entry.kind == EntryKind::File && is_random_id(&entry.name));
         if !leftovers.is_empty() {
-            // Read the current time from a new file, because a file server has its own clock.
-            let probe = self.new_unfinished()?;
-            let now_ms = storage.open(&probe, Open::New).and_then(|file| file.modified_ms());
-            let _ = storage.remove_file(&probe);
-            let now_ms = now_ms?;
+            let now_ms = self.file_system_time_ms()?;
             for entry in
                 leftovers.iter().filter(|entry| now_ms.saturating_sub(entry.modified_ms) >= ABANDONED_MS)
             {
@@ -110,6 +106,14 @@ impl Inner {
             }
         }
         sync_above(storage, &unfinished)
+    }
+
+    /// Reads the current time from a new temporary file, because a file server has its own clock.
+    fn file_system_time_ms(&self) -> Result<i64> {
+        let probe = self.new_unfinished()?;
+        let now_ms = self.storage.open(&probe, Open::New).and_then(|file| file.modified_ms());
+        let _ = self.storage.remove_file(&probe);
+        now_ms
     }
 
     fn new_unfinished(&self) -> Result<PathBuf> {
@@ -143,11 +147,11 @@ impl Inner {
 
     /// Gives the temporary `file` the name `path`, atomically. Fails if `path` exists.
     fn publish(&self, file: &Path, path: &Path) -> Result<()> {
-        // `false` means that the file system has no hard links. A rename would replace `path`, so check for it under
-        // locks.
-        if self.storage.hard_link(file, path)? {
+        let is_linked = self.storage.hard_link(file, path)?;
+        if is_linked {
             return Ok(());
         }
+        // The file system has no hard links. A rename would replace `path`, so check for it under locks.
         let _one_thread = self.renaming.lock_unordered();
         let _one_process = self.storage.lock(&self.root.join(LOCK_FILE))?;
         match self.storage.open(path, Open::Read) {

@@ -48,6 +48,7 @@ impl ArchiveHead {
         numbers: &[u64],
         cache: &Mutex<RoundCache>,
     ) -> Result<(ArchiveHead, Option<Error>)> {
+        // Forget the cached rounds that were pruned.
         cache.lock().retain(|number| numbers.binary_search(&number).is_ok());
         let newest = cache.lock().last();
         // Drop the cache if its newest round is not in the archive. After a loss of rounds, their numbers can have been
@@ -57,17 +58,16 @@ impl ArchiveHead {
         {
             cache.lock().retain(|_| false);
         }
-        // `end` is the head that is being built.
-        let mut end = ArchiveHead::default();
+        let mut head = ArchiveHead::default();
         let mut damage = None;
         // Find the newest round with a readable header, and replay its chain.
         for number in numbers.iter().rev() {
             let cached = cache.lock().header(*number);
-            let found = match cached {
+            let read_header = match cached {
                 Some(header) => Ok(header),
                 None => archive.header(*number),
             };
-            let header = match catch_damage(found)? {
+            let header = match catch_damage(read_header)? {
                 Ok(header) => header,
                 Err(error) => {
                     damage.get_or_insert(error);
@@ -78,34 +78,37 @@ impl ArchiveHead {
             // The closure is called for each round of the chain, oldest first, with its list of changes and its
             // resulting state.
             let replayed = archive.replay(&header, cache, |header, list, state| {
-                end.add(*header, state.clone());
+                head.add(*header, state.clone());
                 lists.push((*header, list));
             });
-            damage = damage.or(catch_damage(replayed)?.err());
+            if let Err(error) = catch_damage(replayed)? {
+                damage.get_or_insert(error);
+            }
             if damage.is_some() {
                 // With nothing to build on, the next round is full and sends everything again.
-                end.last_by_level.clear();
+                head.last_by_level.clear();
             }
             for (header, list) in lists {
-                cache.lock().add_last(header, list, end.chain());
+                cache.lock().add_last(header, list, head.chain());
             }
-            end.store = Some(header.store);
+            head.store = Some(header.store);
             break;
         }
-        end.number = numbers.last().copied().unwrap_or(0);
-        Ok((end, damage))
+        head.number = numbers.last().copied().unwrap_or(0);
+        Ok((head, damage))
     }
 
-    /// Makes the round of `header` the last one, for its level and all lower levels.
+    /// Makes the round of `header` the last one, for its level and all lower levels. The next round of a level builds
+    /// on the last round of that level or a higher one.
     pub(super) fn add(&mut self, header: Header, state: RoundState) {
         // The new chain is the current one up to the parent, followed by this round.
         let is_before = |number: &u64| header.parent.is_some_and(|parent| *number <= parent.number);
         let chain = self.chain().iter().copied().filter(is_before).chain([header.number]).collect();
-        let link = ResolvedRound { header, state: Arc::new(state), chain };
+        let round = ResolvedRound { header, state: Arc::new(state), chain };
         // This only has an effect while the vector is empty: the first round then stands for all levels.
-        self.last_by_level.resize(usize::from(FULL) + 1, link.clone());
-        for older in self.last_by_level.iter_mut().take(usize::from(header.level) + 1) {
-            *older = link.clone();
+        self.last_by_level.resize(usize::from(FULL) + 1, round.clone());
+        for last in self.last_by_level.iter_mut().take(usize::from(header.level) + 1) {
+            *last = round.clone();
         }
         self.number = header.number;
         self.store = Some(header.store);
@@ -131,11 +134,11 @@ impl Archive {
     /// object is also requested.
     pub(super) fn missing(
         &self,
-        link: &ResolvedRound,
+        round: &ResolvedRound,
         listed: &SortedSet<ObjectName>,
     ) -> Result<SortedSet<ObjectName>> {
         let mut missing = SortedSet::new();
-        for name in link.unlisted(listed) {
+        for name in round.unlisted(listed) {
             if !self.has(name)? {
                 missing.insert(name);
             }

@@ -31,6 +31,13 @@ use crate::types::{Offset, TopicName};
 const MAGIC: [u8; 8] = *b"lsarchiv";
 const VERSION: u32 = 1;
 
+const SET_FILE: u8 = 1;
+const REMOVE_FILE: u8 = 2;
+const SET_PARTITION: u8 = 3;
+const REMOVE_PARTITION: u8 = 4;
+const SET_SEGMENT: u8 = 5;
+const REMOVE_SEGMENT: u8 = 6;
+
 /// The level of a round without a parent.
 pub(super) const FULL: u8 = 3;
 
@@ -109,6 +116,8 @@ impl Header {
         [self.fields(), self.sum().to_be_bytes().to_vec()].concat()
     }
 
+    /// Decodes the header at the start of a round's object. Its last four bytes are the checksum of the fields before
+    /// them.
     pub(super) fn decode(bytes: &[u8]) -> Result<Header, BadHeader> {
         let whole = bytes.get(..Self::BYTES).and_then(<[u8]>::split_last_chunk);
         let (fields, sum) = whole.ok_or(BadHeader::Damaged("it is cut off"))?;
@@ -123,11 +132,10 @@ impl Header {
     }
 }
 
-/// Encodes the list of a round. Each change begins with a tag: 1 and 2 set and remove a file, 3 and 4 a partition, 5
-/// and 6 a segment.
+/// Encodes the list of a round: its changes since the parent round. Each change begins with a tag of one byte.
 pub(super) fn encode_list(changes: &[Change]) -> Vec<u8> {
     let mut out = Vec::new();
-    let text = |out: &mut Vec<u8>, tag: u8, text: &str| {
+    let push_tag_and_name = |out: &mut Vec<u8>, tag: u8, text: &str| {
         // Topics and files have names of at most 249 bytes.
         out.extend([tag, text.len() as u8]);
         out.extend(text.as_bytes());
@@ -135,25 +143,29 @@ pub(super) fn encode_list(changes: &[Change]) -> Vec<u8> {
     for change in changes {
         match change {
             Change::File(name, bytes) => {
-                text(&mut out, if bytes.is_some() { 1 } else { 2 }, name);
+                push_tag_and_name(&mut out, if bytes.is_some() { SET_FILE } else { REMOVE_FILE }, name);
                 if let Some(bytes) = bytes {
                     out.extend((bytes.len() as u32).to_be_bytes());
                     out.extend_from_slice(bytes);
                 }
             }
-            Change::Partition(id, ends) => {
-                text(&mut out, if ends.is_some() { 3 } else { 4 }, id.topic.as_str());
+            Change::Partition(id, summary) => {
+                push_tag_and_name(
+                    &mut out,
+                    if summary.is_some() { SET_PARTITION } else { REMOVE_PARTITION },
+                    id.topic.as_str(),
+                );
                 out.extend(id.number.to_be_bytes());
-                if let Some((is_ours, start, end)) = *ends {
+                if let Some((is_ours, start, end)) = *summary {
                     out.push(is_ours.into());
                     out.extend([start, end].map(Offset::to_be_bytes).as_flattened());
                 }
             }
             Change::Segment(base, added) => {
-                out.push(if added.is_some() { 5 } else { 6 });
+                out.push(if added.is_some() { SET_SEGMENT } else { REMOVE_SEGMENT });
                 out.extend(base.to_be_bytes());
-                if let Some((kept, added)) = added {
-                    encode_segment(&mut out, *kept, added);
+                if let Some((kept_extents, added)) = added {
+                    encode_segment(&mut out, *kept_extents, added);
                 }
             }
         }
@@ -163,14 +175,14 @@ pub(super) fn encode_list(changes: &[Change]) -> Vec<u8> {
 
 /// Encodes the change of a segment: its version, the number of the parent's extents that are kept, and the added
 /// extents.
-fn encode_segment(out: &mut Vec<u8>, kept: u32, added: &ArchivedSegment) {
+fn encode_segment(out: &mut Vec<u8>, kept_extents: u32, added: &ArchivedSegment) {
     let (version, digest) = match added.version {
         Version::Contiguous => (0, 0),
         Version::Sparse => (1, 0),
         Version::Compacted(digest) => (2, digest),
     };
     out.push(version);
-    out.extend([digest, kept, added.extents.len() as u32].map(u32::to_be_bytes).as_flattened());
+    out.extend([digest, kept_extents, added.extents.len() as u32].map(u32::to_be_bytes).as_flattened());
     for Extent { object, position, len, sum, last } in &added.extents {
         out.push(object.kind as u8);
         out.extend([object.round, object.id].map(u64::to_be_bytes).as_flattened());
@@ -221,19 +233,21 @@ fn decode_header(input: &mut Input<'_>) -> Option<Header> {
     Some(header)
 }
 
-/// Decodes one change. See [`encode_list`] for the tags.
+/// Decodes one change of a round's list. `None` inside a change means that the item is removed.
 fn decode_change(input: &mut Input<'_>) -> Option<Change> {
     Some(match input.number::<u8>()? {
-        1 => Change::File(file_name(input)?, Some(input.counted::<u32>()?.into())),
-        2 => Change::File(file_name(input)?, None),
-        3 => {
+        SET_FILE => Change::File(file_name(input)?, Some(input.counted::<u32>()?.into())),
+        REMOVE_FILE => Change::File(file_name(input)?, None),
+        SET_PARTITION => {
             let id = partition(input)?;
             let is_ours = input.number::<u8>().filter(|flag| *flag < 2)? == 1;
-            Change::Partition(id, Some((is_ours, offset(input)?, offset(input)?)))
+            let start = offset(input)?;
+            let end = offset(input)?;
+            Change::Partition(id, Some((is_ours, start, end)))
         }
-        4 => Change::Partition(partition(input)?, None),
-        5 => Change::Segment(offset(input)?, Some(segment(input)?)),
-        6 => Change::Segment(offset(input)?, None),
+        REMOVE_PARTITION => Change::Partition(partition(input)?, None),
+        SET_SEGMENT => Change::Segment(offset(input)?, Some(segment(input)?)),
+        REMOVE_SEGMENT => Change::Segment(offset(input)?, None),
         _ => return None,
     })
 }
@@ -251,7 +265,8 @@ fn partition(input: &mut Input<'_>) -> Option<PartitionId> {
     })
 }
 
-/// Decodes what [`encode_segment`] has written.
+/// Decodes the change of a segment: its version, the number of the parent's extents that are kept, and the added
+/// extents.
 fn segment(input: &mut Input<'_>) -> Option<(u32, ArchivedSegment)> {
     let version = match (input.number::<u8>()?, input.number::<u32>()?) {
         (0, 0) => Version::Contiguous,
@@ -259,11 +274,11 @@ fn segment(input: &mut Input<'_>) -> Option<(u32, ArchivedSegment)> {
         (2, digest) => Version::Compacted(digest),
         _ => return None,
     };
-    let kept = input.number::<u32>()?;
+    let kept_extents = input.number::<u32>()?;
     let count = input.number::<u32>()?;
     // The count is untrusted input, so no capacity is allocated for it in advance.
     let extents = (0..count).map(|_| extent(input)).collect::<Option<_>>()?;
-    Some((kept, ArchivedSegment { version, extents }))
+    Some((kept_extents, ArchivedSegment { version, extents }))
 }
 
 /// Decodes an extent. Returns `None` if it exceeds the largest segment, or cannot contain its last batch.

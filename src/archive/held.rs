@@ -63,8 +63,8 @@ impl HeldSegments {
             let len = env.storage.open(&segment.path(), Open::Read).and_then(|file| file.len());
             len.map_or_else(|error| error.is_not_found(), |len| len < segment.written())
         };
-        let gone: u64 = segments.iter().filter(is_gone).map(|segment| segment.written()).sum();
-        if gone > ARCHIVE_OBJECT_BYTES as u64 {
+        let gone_bytes: u64 = segments.iter().filter(is_gone).map(|segment| segment.written()).sum();
+        if gone_bytes > ARCHIVE_OBJECT_BYTES as u64 {
             self.release(env);
         }
     }

@@ -57,13 +57,14 @@ impl Indexer<'_> {
         for (index, log) in logs.iter().enumerate() {
             // Continue with the producer snapshot at the segment's base. If it is missing, write it from the computed
             // state; the first segment has none to write.
-            match read_snapshot(self.storage, self.dir, log.base) {
-                None if index > 0 => self.put_snapshot(log.base, producers.as_ref())?,
-                None => {}
-                found => producers = found,
+            if let Some(from_snapshot) = read_snapshot(self.storage, self.dir, log.base) {
+                producers = Some(from_snapshot);
+            } else if index > 0 {
+                self.put_snapshot(log.base, producers.as_ref())?;
             }
             match log.len {
                 Some(len) => self.index_segment(log, len, producers.as_mut())?,
+                // The segment is damaged.
                 None => producers = None,
             }
             // Record that this segment has no gaps, although it is in the range in which gaps are allowed.
@@ -101,8 +102,9 @@ impl Indexer<'_> {
         let mut index = IndexDraft::new(base, self.segment_config(log));
         let mut aborted = Vec::new();
         let mut scan = Scan::new(file.as_ref(), 0, len).of_broker(base);
+        let verifies_crc = false;
         loop {
-            let (position, header) = match scan.next(false)? {
+            let (position, header) = match scan.next(verifies_crc)? {
                 ScanStep::Batch { position, header } => (position, header),
                 ScanStep::Bad { position, why } => {
                     return Err(
@@ -120,6 +122,7 @@ impl Indexer<'_> {
             }
             if let Some(producers) = &mut producers {
                 aborted.extend(producers.apply(&header, marker_in(&header, batch).as_ref(), true));
+                // Limit the size of the state by forgetting producers that can no longer write.
                 if producers.has_too_many() {
                     producers.forget_closed(|id| self.names.may_write(id));
                 }

@@ -52,9 +52,9 @@ impl Keep {
             }
             (Some(configured), _) => configured,
         };
-        let next = numbers.last().map_or(1, |last| last.saturating_add(1));
+        let next_number = numbers.last().map_or(1, |last| last.saturating_add(1));
         let text = FILE.encode(&format!("keep.ms={}\n", configured.as_millis()));
-        match archive.put(name(next), &text) {
+        match archive.put(name(next_number), &text) {
             // The archive is full. A later call stores the setting, after pruning has freed space.
             Err(error) if is_full(&error) => return Ok(configured),
             // `put` is `false` if another archiver has taken this number. A later call then tries again.

@@ -83,12 +83,10 @@ impl RoundCache {
     pub(super) fn index(&self) -> Option<(u64, Vec<u8>)> {
         // 12 bytes precede each list: its round number and its length. Another 12 begin the index: the magic and the
         // number of headers.
-        let lists: usize = self.lists.values().map(|list| 12 + list.len()).sum();
-        let len = 12 + self.headers.len() * Header::BYTES + lists;
-        if self.headers.len() < INDEXED_ROUNDS_MIN
-            || self.added < UNINDEXED_ROUNDS
-            || len as u64 > INDEX_BYTES_MAX
-        {
+        let list_bytes: usize = self.lists.values().map(|list| 12 + list.len()).sum();
+        let len = 12 + self.headers.len() * Header::BYTES + list_bytes;
+        let is_worth_writing = self.headers.len() >= INDEXED_ROUNDS_MIN && self.added >= UNINDEXED_ROUNDS;
+        if !is_worth_writing || len as u64 > INDEX_BYTES_MAX {
             return None;
         }
         let mut out = Vec::with_capacity(len);
@@ -107,26 +105,28 @@ impl RoundCache {
 
     /// Decodes an index object. Returns `None` if it is damaged.
     pub(super) fn of_index(index: &[u8]) -> Option<RoundCache> {
-        let mut rest = Input(index.strip_prefix(&MAGIC)?);
-        let mut known = RoundCache::default();
-        for _ in 0..rest.number::<u32>()? {
-            let header = Header::decode(rest.bytes(Header::BYTES)?).ok()?;
-            known.headers.insert(header.number, header);
+        let mut input = Input(index.strip_prefix(&MAGIC)?);
+        let mut cache = RoundCache::default();
+        for _ in 0..input.number::<u32>()? {
+            let header = Header::decode(input.bytes(Header::BYTES)?).ok()?;
+            cache.headers.insert(header.number, header);
         }
         // The rest are lists, each after the number of its round, which must have a header.
-        while !rest.0.is_empty() {
-            known.lists.insert(known.header(rest.number()?)?.number, rest.counted::<u32>()?.into());
+        while !input.0.is_empty() {
+            let header = cache.header(input.number()?)?;
+            let list = input.counted::<u32>()?;
+            cache.lists.insert(header.number, list.into());
         }
-        Some(known)
+        Some(cache)
     }
 }
 
 /// Fuzz target: parses `data` as an index without its magic. Panics if the result is larger than the input.
 #[cfg(feature = "testing")]
 pub(crate) fn check_index(data: &[u8]) {
-    let Some(known) = RoundCache::of_index(&[&MAGIC, data].concat()) else { return };
-    let lists: usize = known.lists.values().map(|list| list.len()).sum();
-    assert!(known.headers.len() * Header::BYTES + lists < data.len());
+    let Some(cache) = RoundCache::of_index(&[&MAGIC, data].concat()) else { return };
+    let lists: usize = cache.lists.values().map(|list| list.len()).sum();
+    assert!(cache.headers.len() * Header::BYTES + lists < data.len());
 }
 
 #[cfg(test)]

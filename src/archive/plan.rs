@@ -31,27 +31,30 @@ pub(super) fn compare(capture: Capture, last: &RoundState, was_compared: bool) -
     let mut reusable = RoundState::default();
     let mut difference = None;
     for (id, captured) in &capture.partitions {
-        let is_same_topic = |archived: &&Arc<Partition>| {
-            // A topic that was restored and imported again keeps its id, but counts as a broker's topic.
-            let is_reimported =
-                archived.summary.is_ours && !captured.summary.is_ours && captured.has_settings;
-            !is_reimported && archived.summary.files.get(METADATA) == captured.summary.files.get(METADATA)
-        };
         // A partition that is new, or belongs to a recreated topic, has nothing to reuse and cannot diverge.
-        let Some(archived) = last.partitions.get(id).filter(is_same_topic) else {
+        let Some(archived) = last.partitions.get(id).filter(|archived| is_same_topic(captured, archived))
+        else {
             is_changed = true;
             continue;
         };
         let is_same = is_archived(captured, archived);
         is_changed |= !is_same;
-        let why = if is_same && was_compared { None } else { find_divergence(id, captured, archived)? };
-        if why.is_none() {
+        let divergence =
+            if is_same && was_compared { None } else { find_divergence(id, captured, archived)? };
+        if divergence.is_none() {
             reusable.partitions.insert(id.clone(), Arc::clone(archived));
         } else if difference.is_none() {
-            difference = why;
+            difference = divergence;
         }
     }
     Ok(ComparedCut { capture, reusable, is_changed, difference })
+}
+
+/// Returns whether two partitions belong to the same topic, and not merely to topics of the same name.
+fn is_same_topic(captured: &CapturedPartition, archived: &Partition) -> bool {
+    // A topic that was restored and imported again keeps its id, but counts as a broker's topic.
+    let is_reimported = archived.summary.is_ours && !captured.summary.is_ours && captured.has_settings;
+    !is_reimported && archived.summary.files.get(METADATA) == captured.summary.files.get(METADATA)
 }
 
 /// Plans a round from the data that the archive already has.
@@ -74,8 +77,9 @@ impl Planner<'_> {
             let reusable = self.reusable.partitions.get(id);
             let parent = self.parent.partitions.get(id);
             // The partition is the same in the store, in the last round and in the parent, so it is shared as it is.
-            if let Some(reusable) =
-                reusable.filter(|reusable| parent == Some(reusable) && is_archived(captured, reusable))
+            if let Some(reusable) = reusable
+                && parent == Some(reusable)
+                && is_archived(captured, reusable)
             {
                 state.partitions.insert(id.clone(), Arc::clone(reusable));
                 continue;
@@ -88,10 +92,10 @@ impl Planner<'_> {
                 // Nothing needs uploading if the job keeps all archived extents, these have all batches of the segment,
                 // and no records are missing at its end.
                 let is_done = |reusable: &&Arc<ArchivedSegment>| {
-                    let next = reusable.last().map_or(*base, |last| last.next_offset);
+                    let next_offset = reusable.last().map_or(*base, |last| last.next_offset);
                     job.kept == reusable.extents.len()
                         && captured.is_in(reusable)
-                        && !captured.lacks_end(next)
+                        && !captured.lacks_end(next_offset)
                 };
                 match job.reusable.as_ref().filter(is_done) {
                     Some(reusable) => {
@@ -105,9 +109,10 @@ impl Planner<'_> {
         Ok((state, jobs))
     }
 
-    /// Decides which extents of a segment the round keeps, so that only the rest is uploaded. The candidates are the
-    /// segment in the last round (`archived`) and what interrupted attempts have uploaded. `parent` is the segment in
-    /// the parent round.
+    /// Decides which extents of a segment the round keeps, so that only the rest is uploaded. An archived segment is a
+    /// run of pieces, which are objects of their own, and then a tail in objects that it shares with other segments.
+    /// The candidates are the segment in the last round (`archived`) and what interrupted attempts have uploaded.
+    /// `parent` is the segment in the parent round.
     fn job<'c>(
         &self,
         id: SegmentId,
@@ -118,40 +123,50 @@ impl Planner<'_> {
         let archived = if_prefix(captured, archived, Provenance::SameTopic)?;
         // The pieces that interrupted attempts have uploaded. They are used only if they have more than the pieces of
         // `archived`. A round that resends everything accepts only pieces that reuse no older object.
-        let pieces = self.sent.pieces.get(&id).filter(|pieces| pieces.are_new || !self.resends);
+        let sent_pieces = self.sent.pieces.get(&id).filter(|pieces| pieces.are_new || !self.resends);
         let adds_pieces = |sent: &&Arc<ArchivedSegment>| {
             archived.is_none_or(|archived| archived.piece_bytes() < sent.len())
         };
         let sent = if_prefix(
             captured,
-            pieces.map(|pieces| &pieces.segment).filter(adds_pieces),
+            sent_pieces.map(|pieces| &pieces.segment).filter(adds_pieces),
             Provenance::Unverified,
         )?;
         // Whether all extents of the result will be in newly uploaded objects.
-        let are_new = match pieces {
-            Some(pieces) if sent.is_some() => pieces.are_new,
+        let are_new = match sent_pieces {
+            Some(sent_pieces) if sent.is_some() => sent_pieces.are_new,
             _ => archived.is_none(),
         };
         // A full round puts the tail of a segment into a piece too, unless an earlier attempt has already done so.
-        let ends_in_piece = self.level == FULL && !pieces.is_some_and(|pieces| pieces.has_end);
+        let ends_in_piece = self.level == FULL && !sent_pieces.is_some_and(|pieces| pieces.has_end);
         // The segment as an interrupted attempt has uploaded it, with its tail packed into extra objects.
         let packed = if_prefix(captured, self.sent.packed.get(&id), Provenance::Unverified)?;
+        let packed = packed.filter(|packed| !fills_piece(captured, packed));
         // `kept` is the number of leading extents of `reusable` that stay. The bytes after them are uploaded.
-        let (reusable, kept) =
-            match (packed.filter(|packed| !fills_piece(captured, packed)), sent.or(archived)) {
-                (Some(packed), _) => (Some(packed), packed.extents.len()),
-                (None, None) => (None, 0),
-                // Keep the pieces. Also keep the extents that the parent round has, unless the bytes after the pieces
-                // now fill a new piece.
-                (None, Some(reusable)) => {
-                    let is_kept = !fills_piece(captured, reusable);
-                    let parent =
-                        parent.filter(|parent| is_kept && reusable.extents.starts_with(&parent.extents));
-                    (Some(reusable), parent.map_or(0, |parent| parent.extents.len()).max(reusable.pieces()))
-                }
-            };
+        let (reusable, kept) = if let Some(packed) = packed {
+            (Some(packed), packed.extents.len())
+        } else if let Some(reusable) = sent.or(archived) {
+            (Some(reusable), extents_to_keep(captured, reusable, parent))
+        } else {
+            (None, 0)
+        };
         let ends_in_piece = ends_in_piece && reusable.is_none_or(|reusable| kept == reusable.pieces());
         Ok(UploadJob { id, captured, reusable: reusable.cloned(), kept, are_new, ends_in_piece })
+    }
+}
+
+/// Returns how many leading extents of `reusable` stay. Its pieces always do. So do the extents that the `parent`
+/// round has, unless the bytes after the pieces now fill a new piece.
+fn extents_to_keep(
+    captured: &CapturedSegment,
+    reusable: &ArchivedSegment,
+    parent: Option<&Arc<ArchivedSegment>>,
+) -> usize {
+    match parent {
+        Some(parent) if !fills_piece(captured, reusable) && reusable.extents.starts_with(&parent.extents) => {
+            parent.extents.len().max(reusable.pieces())
+        }
+        _ => reusable.pieces(),
     }
 }
 
@@ -185,12 +200,15 @@ fn find_divergence(
     // their extents is reused.
     for (base, archived) in archived.segments.iter().rev().filter(|(_, segment)| !segment.extents.is_empty())
     {
+        // Take the store's segment that has the offset `base`.
         let is_same = match captured.segments.range(..=base).next_back() {
-            Some((found, captured)) if found == base && captured.version == archived.version => {
+            Some((captured_base, captured))
+                if captured_base == base && captured.version == archived.version =>
+            {
                 captured.continues(archived)?
             }
             // A segment that was never rewritten covers this base, but is not the archived one: the histories differ.
-            Some((_, other)) if other.version == Version::Contiguous => false,
+            Some((_, covering)) if covering.version == Version::Contiguous => false,
             _ => continue,
         };
         if is_same {

@@ -114,63 +114,87 @@ impl Pruner {
         // Consider only the rounds up to the writer's last one. The listing may have omitted that one.
         numbers.retain(|number| *number < last_header.number);
         numbers.push(last_header.number);
-        let is_listed = |number| number > last_header.number || numbers.binary_search(&number).is_ok();
-        self.context.cache.lock().retain(|number| is_listed(number) || basis.last.chain.contains(&number));
+        let is_listed_or_newer =
+            |number| number > last_header.number || numbers.binary_search(&number).is_ok();
+        self.context
+            .cache
+            .lock()
+            .retain(|number| is_listed_or_newer(number) || basis.last.chain.contains(&number));
         let headers = archive.headers(&numbers, &self.context.cache)?;
         let mut rounds: Rounds = headers.into_iter().map(|(number, header)| (number, header.ok())).collect();
         // The archive's round with this number is not the one that the writer has made.
         if rounds.get(&last_header.number) != Some(&Some(last_header)) {
             return Ok(false);
         }
-        // Choose the rounds to delete. `keep` is how long the history is kept.
-        let keep = self.context.keep.store_and_resolve(archive)?;
-        let mut expired = self.expired(&rounds, now, keep, drop_before);
-        let is_first = !self.has_pruned;
-        self.has_pruned = true;
-        // Limit the first pruning, unless the archive is full or a round has been expired for more than
-        // `FIRST_PRUNING_DELAY`.
-        if is_first
-            && !is_urgent
-            && keep > FIRST_PRUNING_DELAY
-            && self.expired(&rounds, now, keep.saturating_add(FIRST_PRUNING_DELAY), drop_before).is_empty()
-        {
-            expired.truncate(FIRST_PRUNING_ROUNDS);
-        }
+        let expired = self.rounds_to_delete(&rounds, now, drop_before, urgency)?;
         // Fence the other writers before any round number becomes free.
         if !expired.is_empty() || is_urgent {
             archive.delete_all(other_writers(archive, basis.writer.as_deref())?)?;
         }
-        // Delete the rounds. An error is returned only after the cache and the statistics reflect those that are gone.
+        self.delete_rounds(&expired, &mut rounds, last_header.number)?;
+        self.collect_extras(&listed, &expired, &rounds, last_header.number)?;
+        self.collect_indexes(&rounds, drop_before)?;
+        self.collect_pieces(&rounds, basis, &listed).map(|()| true)
+    }
+
+    /// Returns the numbers of the rounds that this pruning deletes, newest first. The first pruning of an archiver
+    /// deletes only a few, unless the archive is full or a round has been expired for more than `FIRST_PRUNING_DELAY`.
+    fn rounds_to_delete(
+        &mut self,
+        rounds: &Rounds,
+        now: CheckedTime,
+        drop_before: u64,
+        urgency: Urgency,
+    ) -> Result<Vec<u64>> {
+        let keep_for = self.context.keep.store_and_resolve(&self.archive)?;
+        let mut expired = self.expired(rounds, now, keep_for, drop_before);
+        let is_first = !self.has_pruned;
+        self.has_pruned = true;
+        if is_first && urgency == Urgency::Routine && keep_for > FIRST_PRUNING_DELAY {
+            let overdue =
+                self.expired(rounds, now, keep_for.saturating_add(FIRST_PRUNING_DELAY), drop_before);
+            if overdue.is_empty() {
+                expired.truncate(FIRST_PRUNING_ROUNDS);
+            }
+        }
+        Ok(expired)
+    }
+
+    /// Deletes the `expired` rounds from the archive and from `rounds`, up to the first error. That is returned only
+    /// after the cache and the statistics reflect the rounds that are gone.
+    fn delete_rounds(&mut self, expired: &[u64], rounds: &mut Rounds, last_number: u64) -> Result<()> {
         let mut deleted = Ok(());
-        for number in &expired {
-            deleted = archive.delete(ObjectName::round(*number));
+        for number in expired {
+            deleted = self.archive.delete(ObjectName::round(*number));
             if deleted.is_err() {
                 break;
             }
             rounds.remove(number);
             self.rounds_removed += 1;
         }
-        self.context
-            .cache
-            .lock()
-            .retain(|number| number > last_header.number || rounds.contains_key(&number));
+        self.context.cache.lock().retain(|number| number > last_number || rounds.contains_key(&number));
         self.oldest_ms = rounds.values().flatten().next().map(|oldest| oldest.time_ms);
-        deleted?;
-        // Delete the extra objects whose round no longer exists.
-        for name in
-            listed.iter().filter(|name| name.kind == ObjectKind::Extra && name.round <= last_header.number)
-        {
-            // `expired` is in descending order, so the comparison is reversed.
-            let is_deleted = expired.binary_search_by(|number| name.round.cmp(number)).is_ok();
+        deleted
+    }
+
+    /// Deletes the extra objects in `listed` whose round no longer exists. They hold the bytes that did not fit into
+    /// the object of their round. `deleted_rounds` is in descending order, and `rounds` are those that remain.
+    fn collect_extras(
+        &self,
+        listed: &SortedSet<ObjectName>,
+        deleted_rounds: &[u64],
+        rounds: &Rounds,
+        last_number: u64,
+    ) -> Result<()> {
+        for name in listed.iter().filter(|name| name.kind == ObjectKind::Extra && name.round <= last_number) {
+            let is_deleted = deleted_rounds.binary_search_by(|number| name.round.cmp(number)).is_ok();
+            let is_unlisted = !rounds.contains_key(&name.round);
             // A round that is merely unlisted is requested once more, because a listing can be incomplete.
-            if is_deleted
-                || !rounds.contains_key(&name.round) && !archive.has(ObjectName::round(name.round))?
-            {
-                archive.delete(name)?;
+            if is_deleted || (is_unlisted && !self.archive.has(ObjectName::round(name.round))?) {
+                self.archive.delete(name)?;
             }
         }
-        self.collect_indexes(&rounds, drop_before)?;
-        self.collect_pieces(&rounds, basis, &listed).map(|()| true)
+        Ok(())
     }
 
     /// The last resort for an archive that is still full after pruning: deletes the objects with records that only the
@@ -186,8 +210,9 @@ impl Pruner {
             now.age_ms(header.time_ms).and_then(|age| u128::try_from(age).ok()) >= Some(keep.as_millis())
         };
         let headers = archive.headers(&archive.numbers()?, &self.context.cache)?;
-        let is_last = headers.keys().next_back() == Some(&last_header.number);
-        if !is_last || !drops_history && !headers.values().flatten().all(has_expired) {
+        let is_writer_at_end = headers.keys().next_back() == Some(&last_header.number);
+        let may_lose_history = drops_history || headers.values().flatten().all(has_expired);
+        if !is_writer_at_end || !may_lose_history {
             return Ok(false);
         }
         // Collect the objects of all rounds in the chain, less those that the last round needs.
@@ -211,17 +236,13 @@ impl Pruner {
         self.archive.delete_all(names)
     }
 
-    /// Returns the numbers of the rounds to delete, newest first. The rules are at the top of this file.
+    /// Returns the numbers of the rounds to delete, newest first. A round represents the store until the next one, so
+    /// it counts as old when that next round is older than `keep`, or when a round of a higher level has its changes
+    /// and it may expire early. Rounds below `drop_before` are old too. The last round stays, and so does each round
+    /// that a kept one builds on.
     fn expired(&self, rounds: &Rounds, now: CheckedTime, keep: Duration, drop_before: u64) -> Vec<u64> {
         let last = rounds.keys().next_back().copied().unwrap_or(0);
-        // Clamp the ages so that no round is older than an earlier one, even if the clock has jumped. An implausible
-        // time gives `None`.
-        let ages = rounds.values().scan(i64::MAX, |youngest, header| {
-            let age = header.and_then(|header| now.age_ms(header.time_ms));
-            *youngest = age.map_or(*youngest, |age| age.min(*youngest));
-            Some(age.map(|_| Duration::from_millis(u64::try_from(*youngest).unwrap_or(0))))
-        });
-        let ages: Vec<Option<Duration>> = ages.collect();
+        let ages = clamped_ages(rounds, now);
         let mut expired = Vec::new();
         // Walk from the newest round to the oldest. `needed` has the parents of the kept rounds. `next_age` and
         // `next_ms` are the age and the time of the nearest later round that has a plausible time.
@@ -245,8 +266,10 @@ impl Pruner {
             } else {
                 needed.extend(header.and_then(|header| header.parent).map(|parent| parent.number));
             }
-            next_age = own_age.or(next_age);
-            next_ms = own_age.and(*header).map(|header| header.time_ms).or(next_ms);
+            if let (Some(header), Some(_)) = (header, own_age) {
+                next_age = own_age;
+                next_ms = Some(header.time_ms);
+            }
         }
         expired
     }
@@ -261,8 +284,9 @@ impl Pruner {
     /// Deletes the index objects that are older than the oldest round, because they contain names and settings of
     /// topics.
     fn collect_indexes(&self, rounds: &Rounds, drop_before: u64) -> Result<()> {
-        let known = self.context.cache.lock().indexes.clone();
-        let mut indexes = if drop_before > 0 { self.archive.names(ObjectKind::Index)? } else { known };
+        let cached = self.context.cache.lock().indexes.clone();
+        // When the history is dropped, list the archive, which can have indexes that the cache does not know.
+        let mut indexes = if drop_before > 0 { self.archive.names(ObjectKind::Index)? } else { cached };
         let oldest = rounds.keys().next().copied().unwrap_or(0);
         indexes.retain(|name| name.round < oldest);
         self.archive.delete_all(&indexes)?;
@@ -281,8 +305,11 @@ impl Pruner {
         // A damaged or missing round may refer to any piece, and the user may restore it. So no piece is deleted.
         let has_parent =
             |header: &Header| header.parent.is_none_or(|parent| rounds.contains_key(&parent.number));
-        let headers: Option<Vec<Header>> = rounds.values().map(|header| header.filter(has_parent)).collect();
-        let headers = headers.unwrap_or_default();
+        let Some(headers) =
+            rounds.values().map(|header| header.filter(has_parent)).collect::<Option<Vec<Header>>>()
+        else {
+            return Ok(());
+        };
         // Skip the work if the oldest round is the same as at the last collection.
         let Some(&oldest) = headers.first().filter(|oldest| Some(**oldest) != self.collected_up_to) else {
             return Ok(());
@@ -292,8 +319,9 @@ impl Pruner {
         for name in basis.last.state.objects() {
             unused.remove(&name);
         }
-        // Keep the pieces that the oldest full rounds reference, up to the first one on which another round builds. See
-        // `FULL_ROUNDS_READ`.
+        // Keep the pieces that the oldest full rounds reference, up to the first one on which another round builds. A
+        // full round without a child may be a delayed put that has reused the number of a pruned round, and then it
+        // does not show which pieces the later rounds need.
         for full in headers.iter().filter(|header| header.level == FULL).take(FULL_ROUNDS_READ) {
             if unused.is_empty() {
                 break;
@@ -315,4 +343,20 @@ impl Pruner {
         self.collected_up_to = Some(oldest);
         Ok(())
     }
+}
+
+/// Returns the age of each round, oldest first, or `None` if its header is damaged or its time is implausible. The
+/// ages are clamped so that no round is older than an earlier one, even if the clock has jumped.
+fn clamped_ages(rounds: &Rounds, now: CheckedTime) -> Vec<Option<Duration>> {
+    let mut ages = Vec::new();
+    let mut youngest_ms = i64::MAX;
+    for header in rounds.values() {
+        let Some(age_ms) = header.and_then(|header| now.age_ms(header.time_ms)) else {
+            ages.push(None);
+            continue;
+        };
+        youngest_ms = youngest_ms.min(age_ms);
+        ages.push(Some(Duration::from_millis(u64::try_from(youngest_ms).unwrap_or(0))));
+    }
+    ages
 }

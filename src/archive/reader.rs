@@ -120,8 +120,11 @@ impl Archive {
                 // The parent is not usable. If it exists, as a damaged round or with the expected checksum, it is
                 // damaged; otherwise it is missing or was replaced.
                 Ok((header, Some(parent))) if !usable.contains(&parent) => {
-                    let parent_exists = headers.get(&parent.number).is_some_and(|found| {
-                        found.as_ref().ok().is_none_or(|found| found.sum() == parent.sum)
+                    let parent_exists = headers.get(&parent.number).is_some_and(|parent_header| {
+                        parent_header
+                            .as_ref()
+                            .ok()
+                            .is_none_or(|parent_header| parent_header.sum() == parent.sum)
                     });
                     history.damaged.push(if parent_exists {
                         self.damaged(ObjectName::round(header.number), "it builds on a damaged round")
@@ -225,17 +228,18 @@ impl Archive {
         numbers: &[u64],
         cache: &Mutex<RoundCache>,
     ) -> Result<SortedMap<u64, Result<Header>>> {
-        let found = Mutex::new(SortedMap::new());
+        let results = Mutex::new(SortedMap::new());
         let failure: Mutex<Option<Error>> = Mutex::new(None);
         let mut pending = numbers.to_vec();
         let mut requested = SortedSet::new();
-        // Each pass reads the pending headers. Their parents that were not requested yet are the next pass.
+        // Each pass reads the pending headers. The parents that they name, and that were not requested yet, are pending
+        // for the next pass.
         while !pending.is_empty() {
             requested.extend(pending.iter().copied());
             // Take the headers that are cached. Only the others stay in `pending`.
             pending.retain(|number| {
                 let Some(header) = cache.lock().header(*number) else { return true };
-                found.lock().insert(*number, Ok(header));
+                results.lock().insert(*number, Ok(header));
                 false
             });
             in_parallel(HEADER_THREADS, &pending, |number| {
@@ -251,14 +255,14 @@ impl Archive {
                 } else if !self.has(ObjectName::round(*number)).inspect_err(note_failure)? {
                     return Ok(());
                 }
-                found.lock().insert(*number, header);
+                results.lock().insert(*number, header);
                 Ok(())
             })?;
             let parents: SortedSet<u64> =
-                found.lock().values().flatten().filter_map(|header| Some(header.parent?.number)).collect();
+                results.lock().values().flatten().filter_map(|header| Some(header.parent?.number)).collect();
             pending = parents.difference(&requested).copied().collect();
         }
-        Ok(std::mem::take(&mut *found.lock()))
+        Ok(std::mem::take(&mut *results.lock()))
     }
 
     pub(super) fn changes(&self, header: &Header) -> Result<Vec<Change>> {
@@ -281,16 +285,17 @@ impl Archive {
         decode_list(list).ok_or_else(|| self.damaged(ObjectName::round(header.number), "its list is invalid"))
     }
 
-    /// Computes the state of the round `last` by applying the lists of its chain, oldest first. Calls `each` with the
+    /// Computes the state of the round `last` by applying the lists of its chain, oldest first. Calls `visit` with the
     /// header, the list and the resulting state of each round in the chain. Headers and lists in `cache` are not
     /// requested.
     pub(super) fn replay(
         &self,
         last: &Header,
         cache: &Mutex<RoundCache>,
-        mut each: impl FnMut(&Header, Arc<[u8]>, &RoundState),
+        mut visit: impl FnMut(&Header, Arc<[u8]>, &RoundState),
     ) -> Result<RoundState> {
-        // Follow the parents back to the full round. A child has its parent's checksum, which detects a reused number.
+        // Follow the parents back to the full round, which has none. A child has its parent's checksum, which detects a
+        // reused number.
         let mut chain = vec![*last];
         while let Some(&Header { number, parent: Some(RoundId { number: parent, sum }), .. }) = chain.last() {
             if chain.len() == ARCHIVE_CHAIN_MAX {
@@ -317,7 +322,7 @@ impl Archive {
             // Only the final state is checked for consistency.
             let checked = applied.and_then(|()| if header == last { state.check() } else { Ok(()) });
             checked.map_err(|why| self.damaged(ObjectName::round(header.number), why))?;
-            each(header, list, &state);
+            visit(header, list, &state);
         }
         Ok(state)
     }
@@ -326,12 +331,12 @@ impl Archive {
         self.replay(header, &Mutex::default(), |_, _, _| ())
     }
 
-    /// Reads extents of one object with a single request, and verifies their checksums. Calls `each` with the index and
-    /// the bytes of each extent.
+    /// Reads extents of one object with a single request, and verifies their checksums. Calls `visit` with the index
+    /// and the bytes of each extent.
     pub(super) fn fetch<'e>(
         &self,
         extents: impl Iterator<Item = &'e Extent> + Clone,
-        mut each: impl FnMut(usize, &[u8]) -> Result<()>,
+        mut visit: impl FnMut(usize, &[u8]) -> Result<()>,
     ) -> Result<()> {
         let Some(first) = extents.clone().min_by_key(|extent| extent.position) else { return Ok(()) };
         let end = extents.clone().map(|extent| extent.position + extent.len).max().unwrap_or_default();
@@ -339,7 +344,7 @@ impl Archive {
         for (index, extent) in extents.enumerate() {
             let at = (extent.position - first.position) as usize;
             match fetched.get(at..at + extent.len as usize) {
-                Some(bytes) if crc32fast::hash(bytes) == extent.sum => each(index, bytes)?,
+                Some(bytes) if crc32fast::hash(bytes) == extent.sum => visit(index, bytes)?,
                 _ => {
                     let why = format!("the checksum of its bytes from {} on is wrong", extent.position);
                     return Err(self.damaged(first.object, why));
@@ -420,14 +425,14 @@ impl Archive {
                 Err(error) => error,
             };
             let why = format!("could not {verb} {name} ({error})");
+            let is_timeout = error.get_ref().is_some_and(|inner| inner.is::<GivenUp>());
             match (error.kind(), pauses.next()) {
                 (InvalidInput | NotADirectory | PermissionDenied | Unsupported, _) => {
                     return Err(self.refused(format!("{why}; check its name and the permissions")));
                 }
                 (StorageFull | QuotaExceeded, _) => return Err(self.unavailable(why + IS_FULL)),
-                // A pause is left, and the error is no timeout (`GivenUp`).
-                (_, Some(ms)) if !error.get_ref().is_some_and(|inner| inner.is::<GivenUp>()) => {
-                    std::thread::sleep(Duration::from_millis(if self.pauses { ms } else { 0 }));
+                (_, Some(pause_ms)) if !is_timeout => {
+                    std::thread::sleep(Duration::from_millis(if self.pauses { pause_ms } else { 0 }));
                 }
                 _ => return Err(self.unavailable(why)),
             }

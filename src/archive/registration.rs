@@ -37,8 +37,8 @@ impl Registration {
         archive.put(self.name.insert(format!("{FOLDER}/{:016x}", random_id()?)), b"1").map(drop)
     }
 
-    /// Puts the registration again, and returns an error if the storage allows that overwrite. The registration must
-    /// exist.
+    /// Checks once that the storage refuses to overwrite objects, by putting the writer's registration object again.
+    /// That object must exist, so a `put` that returns `true` has overwritten it.
     pub(super) fn test(&mut self, archive: &Archive) -> Result<()> {
         if !self.is_tested
             && let Some(name) = &self.name

@@ -181,20 +181,35 @@ impl Archive {
         // The repair and the open below take the directory's lock themselves.
         drop(lock);
         // With `accept_loss`: drop the batches that have damaged bytes.
-        let mut lost = Vec::new();
-        if !restorer.damaged.lock().is_empty() {
-            let report =
-                Repair::default().accept_loss(true).options(what.options.clone()).execute(&target.root)?;
-            if let Some(finding) = report.remaining.first() {
-                let why =
-                    format!("the restored store is still damaged after its losses were given up ({finding})");
-                return Err(self.damaged(ObjectName::round(header.number), why));
-            }
-            lost = report.lost;
-        }
+        let has_damaged_bytes = !restorer.damaged.lock().is_empty();
+        let lost = if has_damaged_bytes {
+            self.give_up_damage(&header, &what.options, &target.root)?
+        } else {
+            Vec::new()
+        };
         // Open the store once, and check its offsets against the round.
         let store = target.open()?;
-        let mut expiring = Vec::new();
+        self.check_offsets(&store, &header, &state)?;
+        let expiring = expiring_topics(&store)?;
+        store.close()?;
+        let round = Round::of(&header);
+        let partitions = state.partitions.len() as u64;
+        Ok(RestoreReport { round, partitions, bytes: state.bytes(), expiring, lost, skipped_rounds })
+    }
+
+    /// Repairs the restored store in `root` by dropping its damaged batches, and returns the records that are lost.
+    fn give_up_damage(&self, header: &Header, options: &StoreOptions, root: &Path) -> Result<Vec<Loss>> {
+        let report = Repair::default().accept_loss(true).options(options.clone()).execute(root)?;
+        if let Some(finding) = report.remaining.first() {
+            let why =
+                format!("the restored store is still damaged after its losses were given up ({finding})");
+            return Err(self.damaged(ObjectName::round(header.number), why));
+        }
+        Ok(report.lost)
+    }
+
+    /// Checks that each partition of the restored `store` has the offsets that the round's `state` lists for it.
+    fn check_offsets(&self, store: &crate::Store, header: &Header, state: &RoundState) -> Result<()> {
         for (id, archived) in &state.partitions {
             let partition = store.topic(id.topic.as_str())?.partition(id.number)?;
             let start = partition.try_log_start_offset()?;
@@ -206,23 +221,7 @@ impl Archive {
                 return Err(self.damaged(ObjectName::round(header.number), why));
             }
         }
-        // List the topics in which retention would delete a segment that still has visible records.
-        for topic in store.topics() {
-            let report = store.explain_retention(topic.name())?;
-            let is_expiring = |partition: &PartitionRetention| {
-                partition
-                    .segments
-                    .iter()
-                    .any(|segment| segment.fate.goes() && segment.end > partition.log_start)
-            };
-            if report.partitions.iter().any(is_expiring) {
-                expiring.push(report.topic);
-            }
-        }
-        store.close()?;
-        let round = Round::of(&header);
-        let partitions = state.partitions.len() as u64;
-        Ok(RestoreReport { round, partitions, bytes: state.bytes(), expiring, lost, skipped_rounds })
+        Ok(())
     }
 
     /// Returns the round to restore and its state. With `accept_loss`, a damaged round is replaced by the latest
@@ -274,14 +273,14 @@ impl Archive {
     fn header_at(&self, time_ms: i64) -> Result<Header> {
         let headers = self.needed_headers(&Mutex::default())?;
         let earlier = headers.values().flatten().filter(|header| header.time_ms <= time_ms);
-        let found = earlier.max_by_key(|header| (header.time_ms, header.number));
+        let latest = earlier.max_by_key(|header| (header.time_ms, header.number));
         // If the next round is damaged, it may have been the right one.
-        let next = headers.iter().find(|(number, _)| found.is_none_or(|found| **number > found.number));
+        let next = headers.iter().find(|(number, _)| latest.is_none_or(|latest| **number > latest.number));
         if let Some((_, Err(damage))) = next {
             return Err(damage.clone());
         }
         let why = "all its rounds are later than this time; \"logstead history\" lists them";
-        found.copied().ok_or_else(|| self.refused(why))
+        latest.copied().ok_or_else(|| self.refused(why))
     }
 
     /// Returns the state and the catalog of the new store: those of the round, reduced to the selected topics, and
@@ -296,8 +295,8 @@ impl Archive {
         let mut catalog = self.catalog_in(&state.files, root)?;
         // The catalog is written separately, after the changes below.
         state.files.remove(catalog::FILE_NAME);
-        let has = |name: &&String| state.partitions.keys().any(|id| id.topic.as_str() == *name);
-        if let Some(name) = what.topics.iter().find(|name| !has(name)) {
+        let has_topic = |name: &&String| state.partitions.keys().any(|id| id.topic.as_str() == *name);
+        if let Some(name) = what.topics.iter().find(|name| !has_topic(name)) {
             let why = format!("round {} has no topic {name:?}; choose another time or round", header.number);
             return Err(self.refused(why));
         }
@@ -309,7 +308,7 @@ impl Archive {
         let is_wanted = |name: &str| {
             what.topics.is_empty()
                 || name == STATE_TOPIC
-                || needs_key && name == TopicConfig::PASSPHRASE_TOPIC
+                || (needs_key && name == TopicConfig::PASSPHRASE_TOPIC)
                 || is_chosen(name)
         };
         state.partitions.retain(|id, _| is_wanted(id.topic.as_str()));
@@ -329,6 +328,21 @@ impl Archive {
             || self.refused("its topics have settings that this version does not know; use a newer one");
         parse_catalog(files, root).ok_or_else(unknown)
     }
+}
+
+/// Returns the topics in which retention would delete a segment that still has visible records.
+fn expiring_topics(store: &crate::Store) -> Result<Vec<String>> {
+    let is_expiring = |partition: &PartitionRetention| {
+        partition.segments.iter().any(|segment| segment.fate.goes() && segment.end > partition.log_start)
+    };
+    let mut expiring = Vec::new();
+    for topic in store.topics() {
+        let report = store.explain_retention(topic.name())?;
+        if report.partitions.iter().any(is_expiring) {
+            expiring.push(report.topic);
+        }
+    }
+    Ok(expiring)
 }
 
 struct Restorer<'r> {
@@ -381,10 +395,16 @@ impl Restorer<'_> {
     /// Writes all files of the new store: the segments, the small files, the derived files, the catalog and the offset
     /// checkpoints.
     fn fill(&self, mut catalog: Catalog, progress: &Progress) -> Result<()> {
+        self.write_segments(progress)?;
+        self.write_small_and_derived_files(&catalog)?;
+        catalog.write(self.target.storage.as_ref())?;
+        self.write_checkpoints()
+    }
+
+    /// Creates the directories and the segment files, and fills these from the archive's objects.
+    fn write_segments(&self, progress: &Progress) -> Result<()> {
         let storage = self.target.storage.as_ref();
-        let root = &self.target.root;
-        // Create the directories and the segment files. A file from an interrupted restore is kept, with its final
-        // length.
+        // A file from an interrupted restore is kept, with its final length.
         let mut logs = Vec::new();
         for (id, partition) in &self.state.partitions {
             storage.create_dir(&self.dir(id))?;
@@ -412,21 +432,31 @@ impl Restorer<'_> {
         }
         let objects = Vec::from_iter(objects.into_values());
         let progress = progress.counter(self.state.bytes());
-        until_error(&objects, |destinations| self.fetch(destinations, &progress))?;
-        // Then the small files of the root, and the small and derived files of each partition.
+        until_error(&objects, |destinations| self.fetch(destinations, &progress))
+    }
+
+    /// Writes the small files of the root, and the small files and indexes of each partition.
+    fn write_small_and_derived_files(&self, catalog: &Catalog) -> Result<()> {
+        let storage = self.target.storage.as_ref();
+        let root = &self.target.root;
         self.write_files(root, &self.state.files)?;
         let names = ProducerNames::default();
         names.read(storage, root)?;
         let partitions = Vec::from_iter(&self.state.partitions);
-        let of_broker = TopicConfig::default();
+        let default_config = TopicConfig::default();
         until_error(&partitions, |(id, partition)| {
-            let config = catalog.topics.get(&id.topic).map_or(&of_broker, |entry| &entry.config);
+            let config = catalog.topics.get(&id.topic).map_or(&default_config, |entry| &entry.config);
             let dir = &self.dir(id);
             let is_ours = partition.summary.is_ours;
             self.finish(&Indexer { storage, dir, config, is_ours, names: &names }, partition)
-        })?;
-        // Last, the catalog and the offset checkpoints.
-        catalog.write(storage)?;
+        })
+    }
+
+    /// Writes the offset checkpoint files, and then marks the restore as finished.
+    fn write_checkpoints(&self) -> Result<()> {
+        let storage = self.target.storage.as_ref();
+        let root = &self.target.root;
+        let partitions = &self.state.partitions;
         let summaries = || partitions.iter().map(|(id, partition)| (id.key(), &partition.summary));
         let ends: Offsets = summaries().map(|(key, summary)| (key, summary.end)).collect();
         let starts =
@@ -499,9 +529,12 @@ impl Restorer<'_> {
     /// segment as damaged and writes the filler in place of the missing bytes.
     fn salvage(&self, destination: &Destination<'_>) -> Result<()> {
         let &Destination { log, base, version, position, extent } = destination;
-        let from = u64::from(extent.position);
+        let object_position = u64::from(extent.position);
         let len = u64::from(extent.len);
-        let mut bytes = self.archive.get_if_exists(extent.object, from..from + len)?.unwrap_or_default();
+        let mut bytes = self
+            .archive
+            .get_if_exists(extent.object, object_position..object_position + len)?
+            .unwrap_or_default();
         bytes.truncate(extent.len as usize);
         self.write(destination, &bytes)?;
         if bytes.len() as u64 == len && crc32fast::hash(&bytes) == extent.sum {
@@ -514,9 +547,11 @@ impl Restorer<'_> {
             // If all batches are valid despite the wrong checksum, an offset may be damaged. In a segment with gaps
             // there is no telling which, so the whole extent is given up.
             let mut scan = Scan::new(file.as_ref(), position, position + len).of_broker(base);
+            let verifies_crc = true;
             loop {
-                match scan.next(true)? {
+                match scan.next(verifies_crc)? {
                     ScanStep::Batch { .. } => {}
+                    // The repair that follows finds this damage too.
                     ScanStep::Bad { .. } => break,
                     ScanStep::End => break fill_as_lost(file.as_ref(), position..position + len)?,
                 }

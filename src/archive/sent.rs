@@ -36,7 +36,7 @@ pub(super) struct SentObjects {
     /// Whether the whole store is being sent again.
     pub(super) is_resending: bool,
     /// The last full round.
-    full: RoundId,
+    last_full: RoundId,
     /// The number of the round that is being attempted.
     number: u64,
     /// The level of that round.
@@ -44,13 +44,13 @@ pub(super) struct SentObjects {
 }
 
 impl SentObjects {
-    /// Begins an attempt at the round `number`, and forgets the uploads that it must not reuse. `full` is the last full
-    /// round.
-    pub(super) fn begin(&mut self, full: RoundId, number: u64, level: u8) {
+    /// Begins an attempt at the round `number`, and forgets the uploads that it must not reuse. `last_full` is the last
+    /// full round.
+    pub(super) fn begin(&mut self, last_full: RoundId, number: u64, level: u8) {
         // Pruning can delete unreferenced pieces from before the last full round, so a new full round invalidates all
         // uploads.
-        if self.full != full {
-            self.full = full;
+        if self.last_full != last_full {
+            self.last_full = last_full;
             self.forget(|_| true);
         }
         if self.number != number || self.level != level {

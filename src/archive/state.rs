@@ -238,21 +238,21 @@ impl RoundState {
 
     /// Returns the changes that turn `parent` into this state. [`RoundState::apply`] is the inverse.
     pub(super) fn changes_since(&self, parent: &RoundState) -> Vec<Change> {
-        let file =
+        let file_change =
             |(name, _, now): (&String, _, Option<&Arc<[u8]>>)| Change::File(name.clone(), now.cloned());
-        let mut changes: Vec<Change> = differences(&parent.files, &self.files).map(file).collect();
+        let mut changes: Vec<Change> = differences(&parent.files, &self.files).map(file_change).collect();
         let empty = Arc::default();
         for (id, before, now) in differences(&parent.partitions, &self.partitions) {
             let ends = now.map(|now| (now.summary.is_ours, now.summary.start, now.summary.end));
             changes.push(Change::Partition(id.clone(), ends));
             let Some(now) = now else { continue };
             let before = before.unwrap_or(&empty);
-            changes.extend(differences(&before.summary.files, &now.summary.files).map(file));
+            changes.extend(differences(&before.summary.files, &now.summary.files).map(file_change));
             for (base, before, now) in differences(&before.segments, &now.segments) {
                 // Store only the number of leading extents that are as in the parent, and the extents after them.
                 let added = now.map(|now| {
-                    let both = before.iter().flat_map(|before| &before.extents).zip(&now.extents);
-                    let kept = both.take_while(|(before, now)| before == now).count();
+                    let pairs = before.iter().flat_map(|before| &before.extents).zip(&now.extents);
+                    let kept = pairs.take_while(|(before, now)| before == now).count();
                     let extents = now.extents.iter().skip(kept).copied().collect();
                     (kept as u32, ArchivedSegment { version: now.version, extents })
                 });
@@ -286,21 +286,25 @@ impl RoundState {
                     partition = None;
                     self.partitions.remove(&id).ok_or(PARENT_MISMATCH)?;
                 }
-                Change::Partition(id, Some(ends)) => {
+                Change::Partition(id, Some((is_ours, start, end))) => {
                     let changed = Arc::make_mut(self.partitions.entry(id).or_default());
-                    (changed.summary.is_ours, changed.summary.start, changed.summary.end) = ends;
+                    changed.summary.is_ours = is_ours;
+                    changed.summary.start = start;
+                    changed.summary.end = end;
                     partition = Some(changed);
                 }
                 Change::Segment(base, added) => {
                     let segments = &mut partition.as_mut().ok_or(PARENT_MISMATCH)?.segments;
                     let before = segments.remove(&base);
-                    let Some((kept, added)) = added else { continue };
+                    // `None` removes the segment. A change keeps the first `kept_extents` of the parent's extents, and
+                    // appends its own.
+                    let Some((kept_extents, added)) = added else { continue };
                     let mut extents =
                         before.map(|before| Arc::unwrap_or_clone(before).extents).unwrap_or_default();
-                    if extents.len() < kept as usize {
+                    if extents.len() < kept_extents as usize {
                         return Err(PARENT_MISMATCH);
                     }
-                    extents.truncate(kept as usize);
+                    extents.truncate(kept_extents as usize);
                     extents.extend(added.extents);
                     segments.insert(base, Arc::new(ArchivedSegment { version: added.version, extents }));
                 }

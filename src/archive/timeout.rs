@@ -86,16 +86,17 @@ impl WithTimeout {
         let answer = Arc::new(Mutex::new(None));
         let objects = Arc::clone(&self.objects);
         let name = name.to_owned();
-        let answered = Arc::clone(&answer);
+        let answer_slot = Arc::clone(&answer);
         let run = move || {
             let result = request(objects.as_ref(), &name);
-            *answered.lock() = Some(result);
+            *answer_slot.lock() = Some(result);
         };
         self.run(bytes, Box::new(run))?;
         answer.lock().take().unwrap_or_else(|| Err(io::Error::other("the request has panicked")))
     }
 
-    /// Waits until a request has returned or panicked, or until its time is up.
+    /// Runs a request on a thread of the pool, and waits until it has returned or panicked. If its time is up first,
+    /// its thread is abandoned, and its `bytes` of memory count against the limit for abandoned requests.
     fn run(&self, bytes: usize, request: Box<dyn FnOnce() + Send>) -> io::Result<()> {
         let began = Instant::now();
         self.check_abandoned().and_then(|()| self.check_deadline(began))?;

@@ -95,7 +95,7 @@ pub(super) struct Upload<'u> {
     packed: Vec<(SegmentId, Arc<ArchivedSegment>)>,
     /// The buffered batches of the current segment that are in no extent yet.
     batches: Buffer,
-    last: LastBatch,
+    last_batch: LastBatch,
     has_put_piece: bool,
 }
 
@@ -121,7 +121,7 @@ impl<'u> Upload<'u> {
             extra: Default::default(),
             packed: Vec::new(),
             batches: Buffer::default(),
-            last: Default::default(),
+            last_batch: Default::default(),
             has_put_piece: false,
         }
     }
@@ -134,7 +134,7 @@ impl<'u> Upload<'u> {
         let (kept, to_resend) = job.extents();
         let mut archived = ArchivedSegment { version, extents: kept.to_vec() };
         let mut position = len_of(kept);
-        self.last = archived.last().unwrap_or(LastBatch { next_offset: base, ..LastBatch::default() });
+        self.last_batch = archived.last().unwrap_or(LastBatch { next_offset: base, ..LastBatch::default() });
         // Buffer the bytes that the archive has, but that this round must upload again.
         for extent in to_resend {
             self.reread_extent(job.captured, position, extent)?;
@@ -142,12 +142,13 @@ impl<'u> Upload<'u> {
         }
         // Then the new batches. Each time the buffer is full, it becomes a piece.
         while let Some(next) = self.buffer_batches(job, position)? {
-            if !self.put_piece(job, &mut archived, PieceKind::Full)? {
+            let is_put = self.put_piece(job, &mut archived, PieceKind::Full)?;
+            if !is_put {
                 return Ok(None);
             }
             position = next;
         }
-        let next = self.last.next_offset;
+        let next = self.last_batch.next_offset;
         if job.captured.lacks_end(next) {
             return Err(
                 job.damaged(format!("the offsets {next}..{end} are missing in or after {}", name::log(base)))
@@ -159,7 +160,8 @@ impl<'u> Upload<'u> {
         // The tail becomes a piece if the job asks for that and there is time, or if it is too large for a shared
         // object.
         let is_hurried = (self.pace)() == Pace::Hurry;
-        if job.ends_in_piece && !is_hurried || self.batches.len() > Buffer::usual_bytes() {
+        let is_too_large_to_share = self.batches.len() > Buffer::usual_bytes();
+        if (job.ends_in_piece && !is_hurried) || is_too_large_to_share {
             let is_put = self.put_piece(job, &mut archived, PieceKind::Tail)?;
             return Ok(is_put.then(|| Arc::new(archived)));
         }
@@ -182,20 +184,23 @@ impl<'u> Upload<'u> {
         }
         let segment = job.captured.segment()?;
         let file = segment.file(Open::Read)?.as_ref();
-        let batches = segment.batches(file, position..len, self.last.next_offset, true)?;
+        let is_next_offset_exact = true;
+        let batches =
+            segment.batches(file, position..len, self.last_batch.next_offset, is_next_offset_exact)?;
         let mut batches = batches.below(Some(end)).reading_ahead();
         loop {
             match batches.next()? {
                 BatchOrDamage::Batch { position, header } => {
-                    if !self.batches.is_empty() && self.batches.len() + header.size() > Buffer::usual_bytes()
-                    {
+                    // A batch that is larger than a piece is accepted into an empty buffer.
+                    let overflows_piece = self.batches.len() + header.size() > Buffer::usual_bytes();
+                    if overflows_piece && !self.batches.is_empty() {
                         return Ok(Some(position));
                     }
                     let batch = batches.batch(position, &header)?;
                     self.batches.extend_from_slice(batch);
                     let len = batch.len() as u32;
                     let next_offset = header.next_offset();
-                    self.last = LastBatch { len, sum: LastBatch::sum_of(batch), next_offset };
+                    self.last_batch = LastBatch { len, sum: LastBatch::sum_of(batch), next_offset };
                 }
                 BatchOrDamage::Damage { position, why } => {
                     let path = segment.path();
@@ -219,7 +224,7 @@ impl<'u> Upload<'u> {
                 Ok(())
             })?;
         }
-        self.last = extent.last;
+        self.last_batch = extent.last;
         Ok(())
     }
 
@@ -229,7 +234,7 @@ impl<'u> Upload<'u> {
         let len = self.batches.len() as u32;
         self.batches.clear();
         self.progress.add(len.into());
-        Extent { object, position: position as u32, len, sum, last: self.last }
+        Extent { object, position: position as u32, len, sum, last: self.last_batch }
     }
 
     /// Uploads the buffered batches as a piece, and adds its extent to `archived`. Returns `false` and puts nothing if
@@ -246,11 +251,11 @@ impl<'u> Upload<'u> {
         // Derive the name from the content. The two CRCs have 64 bits together, and the hash key keeps the authors of
         // records from choosing a name.
         let sum = crc32fast::hash(&self.batches);
-        let mut id = siphasher::sip::SipHasher24::new_with_keys(self.store, 0);
+        let mut hasher = siphasher::sip::SipHasher24::new_with_keys(self.store, 0);
         let (partition, base) = &job.id;
-        (partition.to_string(), *base, archived.len(), self.batches.len() as u64).hash(&mut id);
-        (sum, crc32c::crc32c(&self.batches)).hash(&mut id);
-        let name = ObjectName { kind: ObjectKind::Piece, round: self.number, id: id.finish() };
+        (partition.to_string(), *base, archived.len(), self.batches.len() as u64).hash(&mut hasher);
+        (sum, crc32c::crc32c(&self.batches)).hash(&mut hasher);
+        let name = ObjectName { kind: ObjectKind::Piece, round: self.number, id: hasher.finish() };
         // An earlier attempt may have put the same piece.
         let is_new = self.sent.uploaded.insert(name);
         if is_new || !self.archive.has(name)? {
@@ -310,7 +315,8 @@ impl<'u> Upload<'u> {
             list_len.ok_or_else(|| archive.refused("the store has too many segments for one round"))?;
         header.list_position = round.len() as u32;
         header.list_sum = crc32fast::hash(list);
-        round.split_at_mut(Header::BYTES).0.copy_from_slice(&header.encode());
+        let (header_placeholder, _) = round.split_at_mut(Header::BYTES);
+        header_placeholder.copy_from_slice(&header.encode());
         round.extend_from_slice(list);
         Ok(round)
     }

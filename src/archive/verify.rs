@@ -15,28 +15,34 @@ impl Archive {
     /// Returns the errors of [`Archive::history`].
     pub fn verify(&self, progress: impl Fn(u64, u64)) -> Result<Vec<Error>> {
         let History { rounds, mut damaged } = self.history()?;
-        let mut checked = SortedSet::new();
+        let mut checked_objects = SortedSet::new();
         for (done, round) in (0..).zip(&rounds) {
             progress(done, rounds.len() as u64);
-            // The damage that is found in this round.
-            let mut found = Vec::new();
+            let mut round_damage = Vec::new();
             let changes = self.header(round.number).and_then(|header| self.changes(&header));
             // Group the extents that this round adds by their object. If its list is damaged, that is recorded and
             // there are none.
             let mut objects: SortedMap<ObjectName, Vec<Extent>> = SortedMap::new();
-            for change in catch_damage(changes)?.map_err(|error| found.push(error)).unwrap_or_default() {
+            let changes = match catch_damage(changes)? {
+                Ok(changes) => changes,
+                Err(error) => {
+                    round_damage.push(error);
+                    Vec::new()
+                }
+            };
+            for change in changes {
                 let Change::Segment(_, Some((_, added))) = change else { continue };
                 for extent in added.extents {
                     objects.entry(extent.object).or_default().push(extent);
                 }
             }
             // Read each object only for the first round that adds extents of it. `fetch` verifies the checksums.
-            for (_, extents) in objects.into_iter().filter(|(object, _)| checked.insert(*object)) {
-                found.extend(catch_damage(self.fetch(extents.iter(), |_, _| Ok(())))?.err());
+            for (_, extents) in objects.into_iter().filter(|(object, _)| checked_objects.insert(*object)) {
+                round_damage.extend(catch_damage(self.fetch(extents.iter(), |_, _| Ok(())))?.err());
             }
             // An archiver may have pruned the round meanwhile.
-            if !found.is_empty() && self.has(ObjectName::round(round.number))? {
-                damaged.append(&mut found);
+            if !round_damage.is_empty() && self.has(ObjectName::round(round.number))? {
+                damaged.append(&mut round_damage);
             }
         }
         damaged.extend(keep::damage(self)?);

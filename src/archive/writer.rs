@@ -112,7 +112,7 @@ pub(super) struct Writer {
     /// Whether the current round defers that check until it has something to put.
     is_confirmation_deferred: bool,
     /// The round that contains everything that the store had at the last call of `may_have_changed`.
-    up_to_date: Option<Header>,
+    up_to_date_round: Option<Header>,
     has_read_index: bool,
     /// Whether a round of this writer has succeeded, so the archive has had the state of this store.
     has_succeeded: bool,
@@ -124,7 +124,9 @@ pub(super) struct Writer {
 
 impl Writer {
     pub(super) fn new(archive: Archive, store: ArchivedStore, context: Arc<ArchiverContext>) -> Writer {
-        let (registration, sent, changing) = Default::default();
+        let registration = Registration::default();
+        let sent = SentObjects::default();
+        let changing = ChangingPartitions::default();
         Writer {
             archive,
             store,
@@ -139,7 +141,7 @@ impl Writer {
             audited_at: None,
             confirmed_at: Instant::now(),
             is_confirmation_deferred: false,
-            up_to_date: None,
+            up_to_date_round: None,
             has_read_index: false,
             has_succeeded: false,
             basis: None,
@@ -176,26 +178,29 @@ impl Writer {
     /// interrupted a full round. The next call continues it.
     pub(super) fn round(&mut self, wanted: RoundKind, pace: &dyn Fn() -> Pace) -> Result<Option<Header>> {
         // Without an interval there is no pruner thread to detect lost objects, so audit here.
-        let is_old = |audited_at| self.now().saturating_sub(audited_at) >= CHECK_INTERVAL;
-        if self.context.config.interval.is_none() && self.audited_at.is_some_and(is_old) {
+        let is_audit_due = |audited_at| self.now().saturating_sub(audited_at) >= CHECK_INTERVAL;
+        if self.context.config.interval.is_none() && self.audited_at.is_some_and(is_audit_due) {
             self.request_audit();
         }
-        let up_to_date = self.up_to_date.take();
+        let up_to_date_round = self.up_to_date_round.take();
         // `may_have_changed` opens the partitions, which does not pay off for a single round.
-        let has_many_rounds = self.context.config.interval.is_some() || up_to_date.is_some();
+        let has_many_rounds = self.context.config.interval.is_some() || up_to_date_round.is_some();
         let is_idle = has_many_rounds && wanted == RoundKind::Any && !self.store.may_have_changed();
-        // The round that still has the whole store, if nothing has changed. If it is also the archive's last one and
-        // lacks no object, no cut is taken.
-        let unchanged = if is_idle { up_to_date } else { None };
+        // If nothing has changed, the previous round still has the whole store. If it is also the archive's last one
+        // and lacks no object, it is returned without taking a new snapshot of the store.
+        let unchanged_round = if is_idle { up_to_date_round } else { None };
         let outcome = self.with_retries(|writer, head| {
             let is_complete = head.is_compared && head.lost.is_empty();
-            if is_complete && unchanged.is_some() && unchanged == head.last().map(|last| last.header) {
-                Ok(RoundAttempt::Done(unchanged))
+            if is_complete
+                && unchanged_round.is_some()
+                && unchanged_round == head.last().map(|last| last.header)
+            {
+                Ok(RoundAttempt::Done(unchanged_round))
             } else {
                 writer.try_round(head, wanted, pace)
             }
         });
-        self.up_to_date = outcome.as_ref().ok().copied().flatten();
+        self.up_to_date_round = outcome.as_ref().ok().copied().flatten();
         self.is_confirmation_deferred = false;
         match &outcome {
             // Interrupted.
@@ -222,7 +227,7 @@ impl Writer {
     /// Saves the cache as an index for the next archiver, and removes the registration. Errors are ignored, because
     /// nothing depends on either.
     pub(super) fn leave(self) {
-        let (index, older) = {
+        let (index, older_indexes) = {
             let cache = self.context.cache.lock();
             let index = if self.has_succeeded { cache.index() } else { None };
             (index, cache.indexes.clone())
@@ -230,7 +235,7 @@ impl Writer {
         if let (Some((round, bytes)), Ok(id)) = (index, random_id())
             && self.archive.put(ObjectName { kind: ObjectKind::Index, round, id }, &bytes).is_ok()
         {
-            let _ = self.archive.delete_all(&older);
+            let _ = self.archive.delete_all(&older_indexes);
         }
         self.registration.leave(&self.archive);
     }
@@ -239,8 +244,8 @@ impl Writer {
         self.store.env().clock.monotonic()
     }
 
-    /// Calls `attempt` with the confirmed head of the archive. Retries up to [`ATTEMPTS`] times if the store or the
-    /// archive changes meanwhile.
+    /// Calls `attempt` with the confirmed head of the archive, which describes its last rounds. Retries up to
+    /// [`ATTEMPTS`] times if the store or the archive changes meanwhile.
     fn with_retries<T>(
         &mut self,
         attempt: impl Fn(&mut Writer, &mut ArchiveHead) -> Result<RoundAttempt<T>>,
@@ -250,6 +255,7 @@ impl Writer {
             // `None` means that this writer was fenced, and must register again.
             let Some(mut head) = self.confirmed_head()? else { continue };
             let outcome = attempt(self, &mut head);
+            // Unpin the segments that the attempt has read.
             self.context.held.release(self.store.env());
             let is_head_valid = match &outcome {
                 Ok(attempt) => matches!(attempt, RoundAttempt::Done(_)),
@@ -283,14 +289,15 @@ impl Writer {
     fn is_temporary(&self, error: &Error) -> bool {
         matches!(error.kind(), ErrorKind::Closed | ErrorKind::TopicDeleted { .. })
             || error.is_not_found()
-            || error.is_moved() && self.store.env().is_read_only()
+            || (error.is_moved() && self.store.env().is_read_only())
     }
 
     /// Returns the cached head if its round still exists and no audit is due. Otherwise registers, reads the head from
     /// the archive, and records any loss of objects. Returns `None` if the writer was fenced meanwhile and must try
     /// again.
     fn confirmed_head(&mut self) -> Result<Option<ArchiveHead>> {
-        // The cached head is used if no audit is due, and if its last round still exists or that check is deferred.
+        // The cached head is used if no audit of the archive's objects is due, and if its last round still exists or
+        // that check is deferred.
         if let Some(head) = self.head.take()
             && self.audited_at.is_some()
             && (self.is_confirmation_deferred || self.confirm(&head)?)
@@ -349,23 +356,25 @@ impl Writer {
 
     /// Fills the cache from the newest index object, once.
     fn read_index(&mut self) -> Result<()> {
-        if !self.has_read_index {
-            let indexes = self.archive.names(ObjectKind::Index)?;
-            let bytes = indexes
-                .last()
-                .map(|name| self.archive.get_if_exists(name, 0..INDEX_BYTES_MAX))
-                .transpose()?;
-            let mut cache =
-                bytes.flatten().and_then(|bytes| RoundCache::of_index(&bytes)).unwrap_or_default();
-            cache.indexes = indexes;
-            *self.context.cache.lock() = cache;
-            self.has_read_index = true;
+        if self.has_read_index {
+            return Ok(());
         }
+        let indexes = self.archive.names(ObjectKind::Index)?;
+        let bytes = match indexes.last() {
+            Some(newest) => self.archive.get_if_exists(newest, 0..INDEX_BYTES_MAX)?,
+            None => None,
+        };
+        // An index only saves requests, so a missing or damaged one gives an empty cache.
+        let mut cache = bytes.and_then(|bytes| RoundCache::of_index(&bytes)).unwrap_or_default();
+        cache.indexes = indexes;
+        *self.context.cache.lock() = cache;
+        self.has_read_index = true;
         Ok(())
     }
 
-    /// Resolves the round that is in doubt. It is deleted if it has taken the number of a pruned round: later rounds
-    /// exist, objects that it needs are gone, and no round builds on it.
+    /// Resolves the round that is in doubt: one that was put, but after which the writer could not confirm that it was
+    /// still registered. It is deleted if it has taken the number of a pruned round: later rounds exist, objects that
+    /// it needs are gone, and no round builds on it.
     fn roll_back_in_doubt_round(&mut self, numbers: &[u64]) -> Result<()> {
         let archive = &self.archive;
         if let Some(header) = self.in_doubt.filter(|header| numbers.last() > Some(&header.number))
@@ -373,8 +382,8 @@ impl Writer {
         {
             let is_complete = match catch_damage(archive.state(&header))? {
                 Ok(state) => {
-                    let link = ResolvedRound { header, state: Arc::new(state), chain: Vec::new() };
-                    archive.missing(&link, &archive.listing(numbers)?)?.is_empty()
+                    let round = ResolvedRound { header, state: Arc::new(state), chain: Vec::new() };
+                    archive.missing(&round, &archive.listing(numbers)?)?.is_empty()
                 }
                 Err(_) => false,
             };
@@ -397,10 +406,12 @@ impl Writer {
     fn check_vanished(&self, numbers: &[u64]) -> Result<Option<Error>> {
         let Some(own) = self.last_returned else { return Ok(None) };
         let is_cached = self.context.cache.lock().header(own.number) == Some(own);
-        // The round is gone if the archive ends before it, or if another round has its number.
-        let is_gone = numbers.last() < Some(&own.number)
-            || !is_cached && catch_damage(self.archive.header(own.number))?.is_ok_and(|found| found != own);
-        if !is_gone {
+        let is_archive_shorter = numbers.last() < Some(&own.number);
+        let is_replaced = || -> Result<bool> {
+            Ok(!is_cached
+                && catch_damage(self.archive.header(own.number))?.is_ok_and(|archived| archived != own))
+        };
+        if !is_archive_shorter && !is_replaced()? {
             return Ok(None);
         }
         let why = "it is gone with its history, as if the archive was deleted or its volume unmounted, and the \
@@ -437,14 +448,14 @@ impl Writer {
         }))
     }
 
-    /// Takes a cut, pins its segments, and compares it with the last round. Returns an error if the store has diverged
-    /// from the archive and may not take it over.
+    /// Takes a cut, a consistent snapshot of the store, pins its segments, and compares it with the last round. Returns
+    /// an error if the store has diverged from the archive and may not take it over.
     fn compare(&mut self, head: &mut ArchiveHead) -> Result<ComparedCut> {
         let last = head.last().map(|last| Arc::clone(&last.state)).unwrap_or_default();
-        let none = RoundState::default();
+        let empty_state = RoundState::default();
         self.context.held.begin(self.store.env());
         // Reuse archived producer snapshots only if the archive is known to have the history of this store.
-        let archived = if head.is_compared { &last } else { &none };
+        let archived = if head.is_compared { &last } else { &empty_state };
         let mut capture = self.store.env().retried_after_skip(|| {
             let capture = Capture::take(&self.store, &mut self.changing, archived)?;
             // A partition that could not be captured fails the whole cut, and is marked as changing for the next one.
@@ -483,8 +494,9 @@ impl Writer {
         self.basis = head.last().map(|last| Basis { last: last.clone(), writer });
     }
 
-    /// Returns the level of the next round, given that it can build on the last one. Returns `None` if no round is
-    /// needed, because the last one satisfies the request.
+    /// Returns the level of the next round, given that it can build on the last one. A higher level repeats the changes
+    /// of more rounds, and [`FULL`] builds on none. Returns `None` if no round is needed, because the last one
+    /// satisfies the request.
     fn level(
         &self,
         head: &ArchiveHead,
@@ -495,19 +507,19 @@ impl Writer {
         let config = &self.context.config;
         let last = head.last()?.header;
         // The last entry is that of the highest level: the last full round.
-        let full = head.last_by_level.last()?.header;
-        let is_due = compared.capture.time_ms.abs_diff(full.time_ms) >= FULL_AFTER_MS
-            || number - full.number >= config.period(FULL);
-        let is_full = match wanted {
+        let last_full = head.last_by_level.last()?.header;
+        let is_daily_full_due = compared.capture.time_ms.abs_diff(last_full.time_ms) >= FULL_AFTER_MS
+            || number - last_full.number >= config.period(FULL);
+        let wants_full = match wanted {
             RoundKind::Any => false,
-            RoundKind::Daily => is_due,
+            RoundKind::Daily => is_daily_full_due,
             RoundKind::Full => true,
             RoundKind::Resent => return Some(FULL),
         };
         // An unchanged store needs no round, unless a full one is wanted and the last one is not full.
-        if !compared.is_changed && (!is_full || last.level == FULL) {
+        if !compared.is_changed && (!wants_full || last.level == FULL) {
             None
-        } else if is_full || head.chain().len() >= CHAIN_MAX {
+        } else if wants_full || head.chain().len() >= CHAIN_MAX {
             Some(FULL)
         } else {
             // The highest level whose period divides the number. Level 0 has the period 1, so there always is one.
@@ -527,11 +539,11 @@ impl Writer {
         let number =
             head.number.checked_add(1).ok_or_else(|| self.archive.refused("it has no free number"))?;
         let can_build_on_last = head.lost.is_empty() && compared.difference.is_none();
-        let last = if can_build_on_last { head.last().map(|last| last.header) } else { None };
-        let level = match last {
+        let usable_last = if can_build_on_last { head.last().map(|last| last.header) } else { None };
+        let level = match usable_last {
             Some(_) => match self.level(head, number, &compared, wanted) {
                 Some(level) => level,
-                None => return Ok(RoundAttempt::Done(last)),
+                None => return Ok(RoundAttempt::Done(usable_last)),
             },
             None => FULL,
         };
@@ -543,25 +555,7 @@ impl Writer {
         }
         let ComparedCut { capture, mut reusable, .. } = compared;
         let resends = wanted == RoundKind::Resent;
-        // The last full round. If none is readable, a placeholder is used.
-        let full = match head.last_by_level.last() {
-            Some(full) => full.header.id(),
-            None => RoundId { number: head.number, sum: 0 },
-        };
-        // Decide which archived extents and earlier uploads can be reused.
-        self.sent.begin(full, number, level);
-        self.sent.retain(|(id, base)| {
-            capture.partitions.get(id).is_some_and(|partition| partition.segments.contains_key(base))
-        });
-        if resends {
-            reusable = RoundState::default();
-            if !self.sent.is_resending {
-                self.sent.is_resending = true;
-                self.sent.forget(|_| true);
-            }
-        } else if !head.lost.is_empty() {
-            reusable.truncate_before(&head.lost);
-        }
+        self.select_reusable(head, &capture, &mut reusable, (number, level), wanted);
         // Plan the round against its parent, which is the last round of this level or a higher one.
         self.remove_leftovers(head.number, Leftovers::Extras)?;
         let parent = if level < FULL { head.last_by_level.get(usize::from(level)) } else { None };
@@ -583,17 +577,20 @@ impl Writer {
             }
             // Only an optional full round can be interrupted. Without a usable last round, no other round could be made
             // first.
-            if last.is_some() && level == FULL { pace() } else { Pace::Steady }
+            if usable_last.is_some() && level == FULL { pace() } else { Pace::Steady }
         };
         // Upload the segments, and add each to the state.
         let progress = self.context.config.progress.counter(jobs.iter().map(UploadJob::bytes).sum());
         let mut upload =
             Upload::new(&self.archive, &mut self.sent, (number, capture.store()), progress, &pace);
         for job in &jobs {
-            let sent = upload.upload_segment(job).inspect_err(|_| self.changing.extend([job.id.0.key()]))?;
-            let Some(segment) = sent else { return Ok(RoundAttempt::Done(None)) };
-            let partition = Arc::make_mut(state.partitions.entry(job.id.0.clone()).or_default());
-            partition.segments.insert(job.id.1, segment);
+            let (partition_id, base) = &job.id;
+            // After an error the partition counts as changing for the next cut.
+            let uploaded =
+                upload.upload_segment(job).inspect_err(|_| self.changing.extend([partition_id.key()]))?;
+            let Some(segment) = uploaded else { return Ok(RoundAttempt::Done(None)) };
+            let partition = Arc::make_mut(state.partitions.entry(partition_id.clone()).or_default());
+            partition.segments.insert(*base, segment);
         }
         // Commit the round. `finish` fills in the fields of the list.
         let mut header = Header {
@@ -608,25 +605,62 @@ impl Writer {
             list_sum: 0,
         };
         let list: Arc<[u8]> = encode_list(&state.changes_since(&parent_state)).into();
-        let round = upload.finish(&mut header, &list)?;
+        let round_bytes = upload.finish(&mut header, &list)?;
         held.release(env);
-        if !self.commit(&header, &round)? {
+        if !self.commit(&header, &round_bytes)? {
             return Ok(RoundAttempt::Retry);
         }
-        // Clean up, and make the new round the head.
         self.remove_unreferenced(&header, &state);
-        head.add(header, state);
-        self.context.cache.lock().add_last(header, list, head.chain());
-        // The round has replaced the lost objects, which counts as a successful audit.
-        if !std::mem::take(&mut head.lost).is_empty() {
-            self.audited_at = Some(self.now());
-        }
         if resends {
             self.sent.is_resending = false;
         }
+        self.advance_head(head, header, state, list);
+        Ok(RoundAttempt::Done(Some(header)))
+    }
+
+    /// Decides what the round with this number and level can reuse. Narrows `reusable`, the archived extents, and
+    /// `self.sent`, the uploads of earlier attempts.
+    fn select_reusable(
+        &mut self,
+        head: &ArchiveHead,
+        capture: &Capture,
+        reusable: &mut RoundState,
+        (number, level): (u64, u8),
+        wanted: RoundKind,
+    ) {
+        let last_full = match head.last_by_level.last() {
+            Some(full) => full.header.id(),
+            // No full round is readable, so use a placeholder.
+            None => RoundId { number: head.number, sum: 0 },
+        };
+        self.sent.begin(last_full, number, level);
+        // Forget the uploads of segments that the store no longer has.
+        self.sent.retain(|(id, base)| {
+            capture.partitions.get(id).is_some_and(|partition| partition.segments.contains_key(base))
+        });
+        if wanted == RoundKind::Resent {
+            *reusable = RoundState::default();
+            // Only the first attempt forgets the uploads. Later ones continue with what it has sent.
+            if !self.sent.is_resending {
+                self.sent.is_resending = true;
+                self.sent.forget(|_| true);
+            }
+        } else if !head.lost.is_empty() {
+            reusable.truncate_before(&head.lost);
+        }
+    }
+
+    /// Makes a committed round the last one of `head`, and caches its `list` of changes.
+    fn advance_head(&mut self, head: &mut ArchiveHead, header: Header, state: RoundState, list: Arc<[u8]>) {
+        head.add(header, state);
+        self.context.cache.lock().add_last(header, list, head.chain());
+        // The round has replaced the lost objects, which counts as a successful audit.
+        if !head.lost.is_empty() {
+            head.lost = SortedSet::new();
+            self.audited_at = Some(self.now());
+        }
         head.is_compared = true;
         self.update_basis(head);
-        Ok(RoundAttempt::Done(Some(header)))
     }
 
     /// Commits a round by storing `round`, the bytes of its object, under the round's number, which only one writer can
@@ -651,8 +685,9 @@ impl Writer {
             return Ok(false);
         }
         let is_committed = self.registration.exists(archive)?;
-        // Clears `in_doubt` only if the round is committed.
-        self.in_doubt.take_if(|_| is_committed);
+        if is_committed {
+            self.in_doubt = None;
+        }
         Ok(is_committed)
     }
 
@@ -701,12 +736,12 @@ impl Writer {
         let with_pieces = leftovers == Leftovers::ExtrasAndPieces;
         let archive = &self.archive;
         let mut unused = self.sent.unused(last);
-        let is_deletable = |kind| kind == ObjectKind::Extra || kind == ObjectKind::Piece && with_pieces;
+        let is_deletable = |kind| kind == ObjectKind::Extra || (kind == ObjectKind::Piece && with_pieces);
         unused.retain(|name| is_deletable(name.kind));
         // Delete nothing while another writer is registered, or if the archive no longer ends at `last`.
         if unused.is_empty()
             || !other_writers(archive, self.registration.name())?.is_empty()
-            || archive.numbers()?.last().is_some_and(|found| *found != last)
+            || archive.numbers()?.last().is_some_and(|newest| *newest != last)
         {
             return Ok(());
         }

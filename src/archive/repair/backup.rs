@@ -85,16 +85,19 @@ impl Backup {
         let storage = store.storage.as_ref();
         let root = &store.root;
         let read = |path: PathBuf| read_small(storage, &path).ok().flatten();
-        // The store's and the backup's `meta.properties`: one pair, or none if either is missing.
-        let mut metas = read(root.join(origin::FILE_NAME)).into_iter().zip(self.files.get(origin::FILE_NAME));
+        let own_meta = read(root.join(origin::FILE_NAME));
+        let has_same_store_id = match (own_meta, self.files.get(origin::FILE_NAME)) {
+            (Some(own), Some(in_backup)) => store_id(&own) == store_id(in_backup),
+            _ => false,
+        };
         let catalog = Catalog::read(storage, root).unwrap_or_else(|_| Catalog::empty(root));
         // The store's topic id is taken from its catalog, or from the partition's own metadata file.
-        let is_shared = |id: &PartitionId| {
+        let has_same_topic_id = |id: &PartitionId| {
             let listed = catalog.topics.get(&id.topic).map(|entry| entry.id.metadata().into_bytes());
-            let mut both = listed.into_iter().chain(read(root.join(id.to_string()).join(METADATA)));
-            both.any(|metadata| self.partition(id, Some(&metadata)).is_some())
+            let mut own_metadata = listed.into_iter().chain(read(root.join(id.to_string()).join(METADATA)));
+            own_metadata.any(|metadata| self.partition(id, Some(&metadata)).is_some())
         };
-        metas.any(|(own, saved)| store_id(&own) == store_id(saved)) || self.partitions.keys().any(is_shared)
+        has_same_store_id || self.partitions.keys().any(has_same_topic_id)
     }
 
     /// Returns the backup of a partition if its `partition.metadata`, and so its topic id, equals `metadata`.
@@ -113,22 +116,21 @@ impl BackupSegment {
             }
             SegmentSource::Archive(archive, segment) => (archive, segment),
         };
-        // `begin` is the extent's position in the segment. Each pass fills the front of `into`, and shrinks it to the
-        // rest.
-        for (begin, extent) in segment.extents_with_positions() {
-            if into.is_empty() || position >= begin + u64::from(extent.len) {
+        // Each pass fills the front of `into` from one extent, and shrinks `into` to the rest.
+        for (extent_start, extent) in segment.extents_with_positions() {
+            if into.is_empty() || position >= extent_start + u64::from(extent.len) {
                 continue;
             }
-            if fetched.position != begin || fetched.bytes.is_empty() {
+            if fetched.position != extent_start || fetched.bytes.is_empty() {
                 archive.fetch([extent].into_iter(), |_, bytes| {
-                    *fetched = Fetched { position: begin, bytes: bytes.to_vec() };
+                    *fetched = Fetched { position: extent_start, bytes: bytes.to_vec() };
                     Ok(())
                 })?;
             }
-            let bytes = fetched.bytes.get((position - begin) as usize..).unwrap_or_default();
+            let bytes = fetched.bytes.get((position - extent_start) as usize..).unwrap_or_default();
             let len = bytes.len().min(into.len());
             let (part, rest) = std::mem::take(&mut into).split_at_mut(len);
-            part.copy_from_slice(bytes.split_at(len).0);
+            part.copy_from_slice(&bytes[..len]);
             into = rest;
             position += len as u64;
         }

@@ -46,23 +46,24 @@ struct Guesses {
     horizons: Vec<i64>,
 }
 
-/// Fills as many holes of the compacted `segments[at]` as possible by compacting batches of the backup again. The log
-/// is not compacted from `sparse_below` on.
+/// Fills as many holes of the compacted `segments[index]` as possible from a backup that is older than the compaction.
+/// Its batches are compacted again with guessed parameters, and a result is used if the segment's digest has its
+/// checksum. The log is not compacted from `sparse_below` on.
 pub(super) fn fill(
     facts: &PartitionFacts<'_>,
     segments: &mut [PlannedSegment<'_>],
-    at: usize,
+    index: usize,
     sparse_below: Offset,
 ) -> Result<()> {
-    let Some(segment) = segments.get(at) else { return Ok(()) };
+    let Some(segment) = segments.get(index) else { return Ok(()) };
     let mut missing = missing_batches(facts, segment)?;
     if missing.is_empty() {
         return Ok(());
     }
-    let earlier = earlier_batches(facts, segment)?;
+    let backup_batches = earlier_batches(facts, segment)?;
     let mut guesses = Guesses::default();
     // A compaction ends at the base of the segment that was active at the time.
-    let later = segments.iter().skip(at + 1).map(|later| later.base).filter(|base| *base > sparse_below);
+    let later = segments.iter().skip(index + 1).map(|later| later.base).filter(|base| *base > sparse_below);
     guesses.ends.extend([sparse_below].into_iter().chain(later).take(GUESSES_MAX));
     for bytes in missing.values() {
         // The header of a damaged batch may be intact, and then has its delete horizon.
@@ -74,26 +75,29 @@ pub(super) fn fill(
     }
     // Collect the offsets of each key: from the backup's batches, and then from this and all later segments of the
     // store.
-    for (header, batch) in &earlier {
+    for (header, batch) in &backup_batches {
         guesses.note(header, batch, BatchSource::Backup);
     }
-    if !earlier.is_empty() {
-        for later in segments.iter_mut().skip(at) {
-            later.scan(facts, |seen| {
-                if let ScanItem::Batch(_, header, batch) = seen {
+    if !backup_batches.is_empty() {
+        for later in segments.iter_mut().skip(index) {
+            later.scan(facts, |item| {
+                if let ScanItem::Batch(_, header, batch) = item {
                     guesses.note(header, batch, BatchSource::Store);
                 }
                 Ok(())
             })?;
         }
     }
-    let Some(segment) = segments.get_mut(at) else { return Ok(()) };
+    let Some(segment) = segments.get_mut(index) else { return Ok(()) };
     // Try the compacted forms of each batch. One is used if a missing batch has its checksum and its length.
-    for (header, batch) in &earlier {
+    for (header, batch) in &backup_batches {
         guesses.try_versions(header, batch, &mut |version| {
             let sum = digest_sum(version);
-            let place = missing.get(&sum).filter(|bytes| bytes.end - bytes.start == version.len() as u64);
-            let Some(position) = place.map(|bytes| bytes.start) else { return false };
+            let Some(bytes) = missing.get(&sum) else { return false };
+            if bytes.end - bytes.start != version.len() as u64 {
+                return false;
+            }
+            let position = bytes.start;
             missing.remove(&sum);
             segment.file.add_rebuilt(position, version);
             true
@@ -122,22 +126,22 @@ fn earlier_batches(
     segment: &PlannedSegment<'_>,
 ) -> Result<Vec<(BatchHeader, Vec<u8>)>> {
     let mut batches = Vec::new();
-    let mut bytes = 0;
+    let mut total_bytes = 0;
     let Some(backup) = facts.backup else { return Ok(batches) };
     let is_in_hole = |offsets: Range<Offset>| {
         segment.holes.iter().any(|hole| hole.offsets.start < offsets.end && offsets.start < hole.offsets.end)
     };
     // Each segment of the backup ends at the base of the next one, and the last at the end of the log.
     let ends = backup.segments.keys().skip(1).chain([&backup.summary.end]);
-    for ((&base, saved), &end) in
+    for ((&base, backup_segment), &end) in
         backup.segments.iter().zip(ends).filter(|((base, _), end)| is_in_hole(**base..**end))
     {
-        PlannedSegment::of_backup(base..end, saved).scan(facts, |seen| {
-            if let ScanItem::Batch(_, header, batch) = seen
+        PlannedSegment::of_backup(base..end, backup_segment).scan(facts, |item| {
+            if let ScanItem::Batch(_, header, batch) = item
                 && is_in_hole(header.base_offset..header.next_offset())
-                && bytes + batch.len() <= EARLIER_BYTES_MAX
+                && total_bytes + batch.len() <= EARLIER_BYTES_MAX
             {
-                bytes += batch.len();
+                total_bytes += batch.len();
                 batches.push((*header, batch.to_vec()));
             }
             Ok(())
@@ -197,35 +201,45 @@ impl Guesses {
             return;
         }
         let Some(section) = record_section(header, batch) else { return };
-        let mut tried = Vec::new();
+        let mut tried_selections = Vec::new();
         for (&end, keeps_tombstones) in self.ends.iter().flat_map(|end| [(end, true), (end, false)]) {
-            // Control records stay. Any other stays if its key does not occur again before `end`, unless it is a
-            // tombstone and this guess drops those.
-            let is_kept = |record: RawRecord<'_>| {
-                let offset = offset_of(header, &record);
-                let is_last =
-                    |known: &Vec<Offset>| !known.iter().any(|other| (offset + 1..end).contains(other));
-                header.is_control()
-                    || record.key.and_then(|key| self.offsets.get(key)).is_some_and(is_last)
-                        && (keeps_tombstones || record.value.is_some())
-            };
-            let is_kept: Vec<bool> = RecordIter::new(&section).map(is_kept).collect();
+            let is_kept: Vec<bool> = RecordIter::new(&section)
+                .map(|record| self.survives(header, &record, end, keeps_tombstones))
+                .collect();
             // The empty batch was tried above, and another guess may already have given this selection.
-            if !is_kept.contains(&true) || tried.contains(&is_kept) {
+            if !is_kept.contains(&true) || tried_selections.contains(&is_kept) {
                 continue;
             }
             // A compaction can have set a delete horizon in a batch with tombstones or a marker.
             let has_tombstones =
                 header.is_control() || RecordIter::new(&section).any(|record| record.value.is_none());
-            let new_horizons = has_tombstones.then_some(&self.horizons);
-            let new_horizons = new_horizons.into_iter().flatten().map(|horizon| Some(*horizon));
+            let new_horizons = if has_tombstones { self.horizons.as_slice() } else { &[] };
+            let new_horizons = new_horizons.iter().copied().map(Some);
             for horizon in [header.delete_horizon()].into_iter().chain(new_horizons) {
                 if rewritten(header, &section, &is_kept, horizon).is_some_and(|version| is_match(&version)) {
                     return;
                 }
             }
-            tried.push(is_kept);
+            tried_selections.push(is_kept);
         }
+    }
+
+    /// Returns whether a compaction up to the offset `end` keeps a record of the batch with this header. Control
+    /// records stay. Any other stays if its key does not occur again before `end`, unless it is a dropped tombstone.
+    fn survives(
+        &self,
+        header: &BatchHeader,
+        record: &RawRecord<'_>,
+        end: Offset,
+        keeps_tombstones: bool,
+    ) -> bool {
+        if header.is_control() {
+            return true;
+        }
+        let Some(key_offsets) = record.key.and_then(|key| self.offsets.get(key)) else { return false };
+        let later_offsets = offset_of(header, record) + 1..end;
+        let is_superseded = key_offsets.iter().any(|offset| later_offsets.contains(offset));
+        !is_superseded && (keeps_tombstones || record.value.is_some())
     }
 }
 

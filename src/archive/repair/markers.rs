@@ -27,8 +27,14 @@ struct OpenTransaction {
     /// The offset ranges of the holes before the next batch of its producer. Its marker can only have been there.
     holes: Vec<Range<Offset>>,
     has_next_batch: bool,
-    /// Whether the next marker of its producer is an abort, and its epoch.
-    next_marker: Option<(bool, i16)>,
+    next_marker: Option<NextMarker>,
+}
+
+/// The first marker of a producer after a hole.
+#[derive(Clone, Copy, PartialEq)]
+struct NextMarker {
+    is_abort: bool,
+    epoch: i16,
 }
 
 #[derive(Default)]
@@ -41,27 +47,16 @@ pub(super) struct Outcomes {
     pub(super) lacks_free_offset: bool,
 }
 
-/// Decides which markers must be written into the holes of a partition. A transaction whose outcome cannot be proven is
-/// aborted.
+/// Decides which markers must be written into the holes of a partition, the ranges of offsets that are lost. Each abort
+/// raises the epoch of its producer, so an unchanged epoch proves a commit. A transaction whose outcome cannot be
+/// proven is aborted.
 pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
     let open = open_at_holes(survey)?;
     let mut outcomes = Outcomes::default();
     let storage = survey.facts.storage;
     let dir = survey.facts.dir;
-    // Collect the evidence: the aborts in the transaction indexes, and the offsets of the producer snapshots.
-    let mut aborted = Vec::<AbortedTxn>::new();
-    let mut snapshots = Vec::new();
-    for entry in &survey.entries {
-        match SegmentFile::parse(&entry.name) {
-            Some(SegmentFile::TransactionIndex(base)) => {
-                let bytes = read_small(storage, &dir.join(&entry.name)).ok().flatten().unwrap_or_default();
-                aborted.extend(txn_index::entries(txn_index::sane_prefix(&bytes, base)));
-            }
-            Some(SegmentFile::Snapshot(offset)) => snapshots.push(offset),
-            _ => {}
-        }
-    }
-    snapshots.sort_unstable();
+    let aborted = indexed_aborts(survey);
+    let snapshots = snapshot_offsets(survey);
     // The markers whose original offset is unknown.
     let mut unplaced = Vec::new();
     for txn in &open {
@@ -69,11 +64,13 @@ pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
         let epoch = txn.entry.epoch;
         let later = aborted.iter().filter(|abort| abort.producer_id == txn.id && abort.last_offset > first);
         let next_abort = later.min_by_key(|abort| abort.last_offset);
-        let after = txn.holes.last().map_or(first, |hole| hole.end);
+        let holes_end = txn.holes.last().map_or(first, |hole| hole.end);
         // The producer's state in the first valid snapshot after the holes.
         let snapshot =
-            snapshots.iter().filter(|at| **at >= after).find_map(|at| read_snapshot(storage, dir, *at));
+            snapshots.iter().filter(|at| **at >= holes_end).find_map(|at| read_snapshot(storage, dir, *at));
         let later_entry = snapshot.as_ref().and_then(|snapshot| snapshot.get(txn.id));
+        let is_still_open =
+            later_entry.is_some_and(|entry| entry.txn_first.is_some_and(|begin| begin <= first));
         match next_abort {
             // The index proves the abort, and has the offset of its marker.
             Some(abort) if abort.first_offset <= first => {
@@ -82,16 +79,15 @@ pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
                 }
             }
             // The producer's next marker is a commit in the same epoch, and covers this transaction too.
-            _ if txn.next_marker == Some((false, epoch)) => {}
+            _ if txn.next_marker == Some(NextMarker { is_abort: false, epoch }) => {}
             // A later snapshot has the transaction still open, so its marker was not in a hole.
-            _ if later_entry
-                .is_some_and(|later_entry| later_entry.txn_first.is_some_and(|begin| begin <= first)) => {}
+            _ if is_still_open => {}
             // The epoch is unchanged in a later snapshot, so nothing was aborted.
             _ if later_entry.is_some_and(|later_entry| later_entry.epoch == epoch) => {
                 unplaced.push((txn, ControlType::Commit))
             }
             // The next known abort is of a later transaction, and the epoch shows no sign of another one.
-            Some(_) if txn.next_marker.is_none_or(|(_, next)| next <= epoch.saturating_add(1)) => {
+            Some(_) if txn.next_marker.is_none_or(|next| next.epoch <= epoch.saturating_add(1)) => {
                 unplaced.push((txn, ControlType::Commit));
             }
             _ => {
@@ -106,6 +102,31 @@ pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
         outcomes.put(survey, txn, kind, free)?;
     }
     Ok(outcomes)
+}
+
+/// Returns the aborts in the transaction indexes of a partition, as far as these can be read.
+fn indexed_aborts(survey: &Survey<'_>) -> Vec<AbortedTxn> {
+    let mut aborted = Vec::new();
+    for entry in &survey.entries {
+        if let Some(SegmentFile::TransactionIndex(base)) = SegmentFile::parse(&entry.name) {
+            let path = survey.facts.dir.join(&entry.name);
+            let bytes = read_small(survey.facts.storage, &path).ok().flatten().unwrap_or_default();
+            aborted.extend(txn_index::entries(txn_index::sane_prefix(&bytes, base)));
+        }
+    }
+    aborted
+}
+
+/// Returns the offsets of the producer snapshots of a partition, in ascending order.
+fn snapshot_offsets(survey: &Survey<'_>) -> Vec<Offset> {
+    let mut offsets = Vec::new();
+    for entry in &survey.entries {
+        if let Some(SegmentFile::Snapshot(offset)) = SegmentFile::parse(&entry.name) {
+            offsets.push(offset);
+        }
+    }
+    offsets.sort_unstable();
+    offsets
 }
 
 impl Outcomes {
@@ -124,10 +145,8 @@ impl Outcomes {
         let ProducerEntry { epoch, coordinator_epoch, last_timestamp, .. } = txn.entry;
         let mut batch = marker((txn.id, epoch), kind, coordinator_epoch.max(0), last_timestamp.max(0))?;
         // The marker gets the leader epoch that was current at its offset.
-        batch.place(
-            offset,
-            survey.epochs.iter().rfind(|(_, start)| *start <= offset).map_or(0, |epoch| epoch.0),
-        );
+        let current_epoch = survey.epochs.iter().rfind(|(_, start)| *start <= offset);
+        batch.place(offset, current_epoch.map_or(0, |(leader_epoch, _)| *leader_epoch));
         self.markers.insert(offset, batch);
         Ok(())
     }
@@ -141,14 +160,17 @@ fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<OpenTransaction>> {
     let mut producers = ProducerState::default();
     for segment in &mut survey.segments {
         producers = read_snapshot(facts.storage, facts.dir, segment.base).unwrap_or(producers);
-        segment.scan(&facts, |seen| {
-            match seen {
+        segment.scan(&facts, |item| {
+            match item {
                 ScanItem::Batch(_, header, batch) => {
                     let marker = marker_in(header, batch);
                     for txn in open.iter_mut().filter(|txn| txn.id == header.producer_id) {
                         txn.has_next_batch = true;
                         if txn.next_marker.is_none() {
-                            txn.next_marker = marker.map(|marker| (marker.is_abort, header.producer_epoch));
+                            txn.next_marker = marker.map(|marker| NextMarker {
+                                is_abort: marker.is_abort,
+                                epoch: header.producer_epoch,
+                            });
                         }
                     }
                     producers.apply(header, marker.as_ref(), true);
@@ -157,35 +179,41 @@ fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<OpenTransaction>> {
                     }
                 }
                 ScanItem::Hole(hole) if hole.offsets.is_empty() => {}
-                ScanItem::Hole(hole) => {
-                    // Begin to track each transaction that is open at this hole, and end it in `producers`, because its
-                    // marker may have been here.
-                    for (first, id) in Vec::from_iter(producers.open_transactions(start)) {
-                        let is_new = !open
-                            .iter()
-                            .any(|txn| txn.id == id && txn.offsets.start == first && !txn.has_next_batch);
-                        if is_new && let Some(entry) = producers.get(id) {
-                            open.push(OpenTransaction {
-                                id,
-                                entry: entry.clone(),
-                                offsets: first..hole.offsets.start,
-                                holes: Vec::new(),
-                                has_next_batch: false,
-                                next_marker: None,
-                            });
-                        }
-                        producers.end_without_marker(id);
-                    }
-                    // Until its producer has another batch, any hole can have had the marker of a transaction.
-                    for txn in &mut open {
-                        if !txn.has_next_batch {
-                            txn.holes.push(hole.offsets.clone());
-                        }
-                    }
-                }
+                ScanItem::Hole(hole) => track_at_hole(&hole.offsets, start, &mut producers, &mut open),
             }
             Ok(())
         })?;
     }
     Ok(open)
+}
+
+/// Adds the transactions that are open at the lost offsets `hole` to `open`, and ends them in `producers`, because
+/// their markers may have been there.
+fn track_at_hole(
+    hole: &Range<Offset>,
+    log_start: Offset,
+    producers: &mut ProducerState,
+    open: &mut Vec<OpenTransaction>,
+) {
+    for (first, id) in Vec::from_iter(producers.open_transactions(log_start)) {
+        let is_tracked =
+            open.iter().any(|txn| txn.id == id && txn.offsets.start == first && !txn.has_next_batch);
+        if !is_tracked && let Some(entry) = producers.get(id) {
+            open.push(OpenTransaction {
+                id,
+                entry: entry.clone(),
+                offsets: first..hole.start,
+                holes: Vec::new(),
+                has_next_batch: false,
+                next_marker: None,
+            });
+        }
+        producers.end_without_marker(id);
+    }
+    // Until its producer has another batch, any hole can have had the marker of a transaction.
+    for txn in open {
+        if !txn.has_next_batch {
+            txn.holes.push(hole.clone());
+        }
+    }
 }

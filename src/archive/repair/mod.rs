@@ -187,7 +187,8 @@ impl Repair {
     pub fn plan(&self, dir: impl AsRef<Path>) -> Result<RepairReport> {
         let store = ClosedStore::new(&self.options, dir.as_ref())?;
         store.check_exists()?;
-        self.run(&store.viewed()?, false)
+        let writes = false;
+        self.run(&store.viewed()?, writes)
     }
 
     /// Repairs the store. Try each backup that you have before you [accept a loss](Repair::accept_loss).
@@ -198,7 +199,8 @@ impl Repair {
     pub fn execute(&self, dir: impl AsRef<Path>) -> Result<RepairReport> {
         let store = ClosedStore::new(&self.options, dir.as_ref())?;
         let lock = store.lock()?;
-        let mut report = self.run(&store, true)?;
+        let writes = true;
+        let mut report = self.run(&store, writes)?;
         drop(lock);
         // Nothing was found, and the directory is no checkpoint whose partitions may disagree on a transaction.
         if report == RepairReport::default() && !store.is_mixed() {
@@ -206,22 +208,10 @@ impl Repair {
         }
         // Opening a checkpoint for writing would make it a store of its own.
         if !store.is_checkpoint()? {
-            let opened = store.open()?;
-            if self.accept_loss {
-                // Damage to the journal stays on record until the recovery report was requested.
-                opened.recovery_report();
-            }
-            for topic in opened.topics() {
-                // Open each partition, so that it is recovered. The verification below reports those that fail.
-                let partitions =
-                    (0..topic.partitions().cast_signed()).filter_map(|number| topic.partition(number).ok());
-                for partition in partitions {
-                    let _ = partition.try_log_start_offset();
-                }
-            }
-            opened.close()?;
+            self.open_and_recover(&store)?;
         }
-        // Replace the predicted damage by what a verification finds now.
+        // Replace the predicted damage by what a verification finds now. Only the finding that the backup has another
+        // history stays, because a verification of the store cannot repeat it.
         report.remaining.retain(|finding| finding.why == survey::OTHER_HISTORY);
         report.remaining.extend(self.verify(&store)?.damaged);
         // A place that is still damaged does not count as repaired.
@@ -232,6 +222,24 @@ impl Repair {
                 .any(|finding| finding.file == repaired.file && finding.position == repaired.position)
         });
         Ok(report)
+    }
+
+    /// Opens the repaired store once, so that each partition is recovered, and closes it.
+    fn open_and_recover(&self, store: &ClosedStore) -> Result<()> {
+        let opened = store.open()?;
+        if self.accept_loss {
+            // Damage to the journal stays on record until the recovery report was requested.
+            opened.recovery_report();
+        }
+        for topic in opened.topics() {
+            let partitions =
+                (0..topic.partitions().cast_signed()).filter_map(|number| topic.partition(number).ok());
+            for partition in partitions {
+                // The first access recovers the partition. If it fails, the caller's verification reports that.
+                let _ = partition.try_log_start_offset();
+            }
+        }
+        opened.close()
     }
 
     /// Verifies the store, and reports the progress against the total size of its segments.
@@ -248,21 +256,7 @@ impl Repair {
     /// Repairs the files of the root directory, and then each partition that is damaged or may lack records of the
     /// backup. Without `writes`, only the report is made.
     fn run(&self, store: &ClosedStore, writes: bool) -> Result<RepairReport> {
-        let backup = match &self.source {
-            Some(Source::Archive(archive)) => Backup::of_archive(archive)?,
-            Some(Source::Checkpoint(dir)) => Backup::of_checkpoint(&self.options, dir)?,
-            None => Backup::default(),
-        };
-        if let Some(source) = &self.source
-            && !backup.is_of(store)
-        {
-            let archive = match source {
-                Source::Archive(archive) => archive.location().to_owned(),
-                Source::Checkpoint(dir) => dir.display().to_string(),
-            };
-            let why = "it is a backup of another store; name one of this store, or none".to_owned();
-            return Err(ErrorKind::ArchiveRefused { archive, why }.into());
-        }
+        let backup = self.open_backup(store)?;
         let mut report = RepairReport::default();
         if let Some(dir) = store.complete_renames()? {
             report.note(dir, 0, "the renames of an interrupted refresh are completed");
@@ -287,7 +281,7 @@ impl Repair {
             // `execute` opens the store whenever the report is not empty, and that ends the transaction.
             report.note(finding.file, 0, "the transaction that was left open is ended");
         }
-        let of_broker = TopicConfig::default();
+        let default_config = TopicConfig::default();
         for id in partitions(store, &catalog)? {
             let entry = catalog.topics.get(&id.topic);
             let dir = store.root.join(id.to_string());
@@ -310,7 +304,7 @@ impl Repair {
                 Vec::from_iter(verified.damaged.iter().filter(|finding| finding.file.starts_with(&dir)));
             // `damaged_more` counts the findings that the report has omitted. They can be in any partition.
             if !findings.is_empty() || verified.damaged_more > 0 || facts.may_lack_end()? {
-                let config = entry.map_or(&of_broker, |entry| &entry.config);
+                let config = entry.map_or(&default_config, |entry| &entry.config);
                 let names = &names;
                 let accept_loss = self.accept_loss;
                 let report = &mut report;
@@ -319,6 +313,24 @@ impl Repair {
             }
         }
         Ok(report)
+    }
+
+    /// Reads the description of the backup, which is empty if there is none. Refuses a backup of another store.
+    fn open_backup(&self, store: &ClosedStore) -> Result<Backup> {
+        let Some(source) = &self.source else { return Ok(Backup::default()) };
+        let backup = match source {
+            Source::Archive(archive) => Backup::of_archive(archive)?,
+            Source::Checkpoint(dir) => Backup::of_checkpoint(&self.options, dir)?,
+        };
+        if backup.is_of(store) {
+            return Ok(backup);
+        }
+        let archive = match source {
+            Source::Archive(archive) => archive.location().to_owned(),
+            Source::Checkpoint(dir) => dir.display().to_string(),
+        };
+        let why = "it is a backup of another store; name one of this store, or none".to_owned();
+        Err(ErrorKind::ArchiveRefused { archive, why }.into())
     }
 }
 
@@ -331,36 +343,37 @@ fn end_compactions(
     report: &mut RepairReport,
 ) -> Result<bool> {
     let storage = store.storage.as_ref();
-    let before = report.repaired.len();
+    let repaired_before = report.repaired.len();
     for id in partitions(store, catalog)? {
         let dir = store.root.join(id.to_string());
         let is_ours = catalog.topics.get(&id.topic).is_some_and(|entry| entry.state == TopicState::Ready);
-        // If that fails, the damage is later reported as remaining.
-        if verified.damaged.iter().any(|finding| finding.file.starts_with(&dir))
+        // If `recover_swaps` fails, the damage is later reported as remaining.
+        let is_damaged = verified.damaged.iter().any(|finding| finding.file.starts_with(&dir));
+        if is_damaged
             && is_exchanging(storage, &dir)
             && compact::recover_swaps(storage, &dir, is_ours, &mut Vec::new()).is_ok()
         {
             report.note(dir, 0, "its interrupted compaction is completed or reverted");
         }
     }
-    Ok(report.repaired.len() > before)
+    Ok(report.repaired.len() > repaired_before)
 }
 
 /// Returns the partitions to check: all of each ready topic in the catalog, and those of a broker's topics.
 fn partitions(store: &ClosedStore, catalog: &Catalog) -> Result<SortedSet<PartitionId>> {
-    let mut found = store.partitions(catalog)?;
+    let mut numbers_by_topic = store.partitions(catalog)?;
     for (name, entry) in &catalog.topics {
         match entry.state {
             TopicState::Ready => {
-                found.insert(name.clone(), (0..entry.config.partitions).collect());
+                numbers_by_topic.insert(name.clone(), (0..entry.config.partitions).collect());
             }
             TopicState::Creating | TopicState::Deleting => {
-                found.remove(name);
+                numbers_by_topic.remove(name);
             }
             TopicState::Foreign => {}
         }
     }
-    let ids = found.into_iter().flat_map(|(topic, numbers)| {
+    let ids = numbers_by_topic.into_iter().flat_map(|(topic, numbers)| {
         numbers
             .into_iter()
             .map(move |number| PartitionId { topic: topic.clone(), number: number.cast_signed() })
@@ -402,26 +415,27 @@ impl RootRepair<'_> {
             Err(error) if error.is_corrupt() || error.is_unreadable() => Catalog::empty(root),
             catalog => catalog?,
         };
-        let dirs = self.store.partitions(&catalog)?;
+        let partition_dirs = self.store.partitions(&catalog)?;
         let mut is_changed = false;
         for (name, entry) in
             parse_catalog(&self.backup.files, root).into_iter().flat_map(|saved| saved.topics)
         {
             // Take a topic's settings from the backup if the catalog lacks the topic or takes it for a broker's, and if
             // its directory has the topic id of the backup.
-            let id = read_small(storage, &root.join(format!("{name}-0")).join(METADATA)).ok().flatten();
-            let is_lost = |own: Option<&CatalogEntry>| {
-                own.is_none_or(|own| own.state == TopicState::Foreign && entry.state == TopicState::Ready)
+            let metadata = read_small(storage, &root.join(format!("{name}-0")).join(METADATA)).ok().flatten();
+            let has_same_id = metadata.and_then(|metadata| TopicId::of_metadata(&metadata)) == Some(entry.id);
+            let has_lost_settings = match catalog.topics.get(&name) {
+                Some(own) => own.state == TopicState::Foreign && entry.state == TopicState::Ready,
+                None => true,
             };
-            if is_lost(catalog.topics.get(&name))
-                && id.and_then(|id| TopicId::of_metadata(&id)) == Some(entry.id)
-            {
+            if has_lost_settings && has_same_id {
                 let how = format!("the settings of topic {name} are taken from the backup");
                 self.report.note(root.join(catalog::FILE_NAME), 0, how);
                 // The topic may have got partitions since.
-                let found = dirs.get(&name).and_then(SortedSet::last).map_or(0, |last| last + 1);
+                let partitions_on_disk =
+                    partition_dirs.get(&name).and_then(SortedSet::last).map_or(0, |last| last + 1);
                 let mut config = entry.config.clone();
-                config.partitions = found.max(config.partitions);
+                config.partitions = partitions_on_disk.max(config.partitions);
                 catalog.topics.insert(name, CatalogEntry { config, ..entry });
                 is_changed = true;
             }
@@ -430,7 +444,10 @@ impl RootRepair<'_> {
             catalog.write(storage)?;
         }
         // The catalog file is damaged, nothing has replaced it, and partitions exist that need their settings.
-        if !is_changed && catalog.damage.is_none() && self.is_damaged(catalog::FILE_NAME) && !dirs.is_empty()
+        if !is_changed
+            && catalog.damage.is_none()
+            && self.is_damaged(catalog::FILE_NAME)
+            && !partition_dirs.is_empty()
         {
             let why = "it has the settings of the topics, and no backup has them; name a backup, or open the store \
                        and set them again";
@@ -468,8 +485,8 @@ impl RootRepair<'_> {
         if let Some(own) = own
             && !self.is_damaged(origin::FILE_NAME)
         {
-            let saved = self.backup.files.get(origin::FILE_NAME);
-            return Ok(saved.is_some_and(|saved| store_id(saved) == store_id(&own)));
+            let from_backup = self.backup.files.get(origin::FILE_NAME);
+            return Ok(from_backup.is_some_and(|from_backup| store_id(from_backup) == store_id(&own)));
         }
         Ok(self.restore_file(origin::FILE_NAME, origin::FILE_NAME)?.is_some())
     }

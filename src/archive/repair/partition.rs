@@ -42,7 +42,8 @@ pub(super) struct PartitionRepair<'r> {
 }
 
 impl PartitionRepair<'_> {
-    /// Surveys the partition, reports its losses, and repairs its files.
+    /// Surveys the partition to find its holes, the damaged ranges that the backup cannot fill. Then reports the lost
+    /// records, and repairs the files.
     pub(super) fn run(mut self, facts: PartitionFacts<'_>) -> Result<()> {
         let Some(mut survey) = self.survey(facts)? else {
             self.report.remaining.extend(self.findings.into_iter().cloned());
@@ -50,6 +51,7 @@ impl PartitionRepair<'_> {
         };
         let has_losses =
             survey.segments.iter().flat_map(|segment| &segment.holes).any(|hole| !hole.offsets.is_empty());
+        // A hole can have had the markers of transactions, whose outcomes must then be inferred.
         let outcomes = if has_losses { outcomes(&mut survey)? } else { Outcomes::default() };
         self.report_losses(&survey, &outcomes);
         if !survey.is_end_known && !self.accept_loss {
@@ -71,6 +73,7 @@ impl PartitionRepair<'_> {
         }
         self.repair_small_files(&survey)?;
         let logs = self.repair_segments(&mut survey, outcomes.markers)?;
+        self.report_other_findings(&survey);
         self.write_derived_files(&survey, &logs)
     }
 
@@ -86,8 +89,8 @@ impl PartitionRepair<'_> {
         if let Some(mut survey) = Survey::take(facts)? {
             // Go backwards, because the later records determine which earlier ones were compacted away.
             if facts.backup.is_some() {
-                for at in (0..survey.segments.len()).rev() {
-                    earlier::fill(&facts, &mut survey.segments, at, survey.cleaned.sparse_below)?;
+                for index in (0..survey.segments.len()).rev() {
+                    earlier::fill(&facts, &mut survey.segments, index, survey.cleaned.sparse_below)?;
                 }
             }
             return Ok(Some(survey));
@@ -125,12 +128,33 @@ impl PartitionRepair<'_> {
         self.findings.iter().any(|finding| finding.file == path)
     }
 
-    /// Computes the right content of the partition's small files, and rewrites or removes those that differ.
+    /// Rewrites or removes the partition's small files that differ from their right content.
     fn repair_small_files(&mut self, survey: &Survey<'_>) -> Result<()> {
+        let PartitionFacts { storage, dir, .. } = survey.facts;
+        for (name, bytes) in self.wanted_small_files(survey) {
+            let path = dir.join(name);
+            if read_small(storage, &path).ok().flatten() == bytes {
+                continue;
+            }
+            self.report.note(path.clone(), 0, "it is written again");
+            if !self.writes {
+                continue;
+            }
+            if let Some(bytes) = bytes {
+                replace(storage, &path, &bytes)?;
+            } else {
+                remove_if_exists(storage, &path)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the names of the partition's small files with their right content, or `None` for one that must not
+    /// exist. A file that is not listed stays as it is.
+    fn wanted_small_files(&self, survey: &Survey<'_>) -> Vec<(&'static str, Option<Vec<u8>>)> {
         let PartitionFacts { storage, dir, topic_id, backup, .. } = survey.facts;
         let read_own = |name: &str| read_small(storage, &dir.join(name)).ok().flatten();
-        // `None` removes a file.
-        let mut wanted: Vec<(&str, Option<Vec<u8>>)> = Vec::new();
+        let mut wanted = Vec::new();
         if let Some(id) = topic_id {
             wanted.push((METADATA, Some(id.metadata().into_bytes())));
         }
@@ -139,10 +163,11 @@ impl PartitionRepair<'_> {
         }
         // `without_records` are the offsets before the log start that have had no records, according to the start files
         // of the store and the backup.
-        let saved_start =
+        let backup_start =
             survey.facts.backup_of_store().and_then(|backup| backup.summary.files.get(start::FILE_NAME));
         let own_start = read_own(start::FILE_NAME);
-        let start_files = own_start.as_deref().into_iter().chain(saved_start.map(|saved| &**saved));
+        let start_files =
+            own_start.as_deref().into_iter().chain(backup_start.map(|from_backup| &**from_backup));
         let records_end = start_files.map(|file| start::records_end_in(file, survey.start)).min();
         let without_records = records_end.unwrap_or(survey.start)..survey.start;
         // The start needs its own file if it is inside a segment, or if such offsets precede it.
@@ -158,23 +183,13 @@ impl PartitionRepair<'_> {
         // A file of the whole topic that is missing or damaged is taken from the backup. If the backup lacks it, a
         // replaceable one is removed.
         for file @ &SmallFile { name, scope, .. } in SmallFile::of_topic() {
-            let saved = backup.and_then(|backup| backup.summary.files.get(name));
-            let is_repairable = saved.is_some() || scope == Scope::Topic { is_replaceable: true };
+            let from_backup = backup.and_then(|backup| backup.summary.files.get(name));
+            let is_repairable = from_backup.is_some() || scope == Scope::Topic { is_replaceable: true };
             if is_repairable && read_own(name).is_none_or(|own| check_sum(&own).is_err()) {
-                wanted.push((name, saved.map(|saved| file.of_stale_copy(saved))));
+                wanted.push((name, from_backup.map(|from_backup| file.of_stale_copy(from_backup))));
             }
         }
-        for (name, bytes) in wanted.into_iter().filter(|(name, bytes)| read_own(name) != *bytes) {
-            self.report.note(dir.join(name), 0, "it is written again");
-            match bytes {
-                _ if !self.writes => {}
-                Some(bytes) => replace(storage, &dir.join(name), &bytes)?,
-                None => {
-                    remove_if_exists(storage, &dir.join(name))?;
-                }
-            }
-        }
-        Ok(())
+        wanted
     }
 
     /// Repairs the `.log` files, and returns them as they are afterwards. A segment with remaining holes is rewritten
@@ -199,44 +214,16 @@ impl PartitionRepair<'_> {
             let drops_holes = !segment.holes.is_empty()
                 && (self.accept_loss || segment.holes.iter().all(|hole| hole.offsets.is_empty()));
             if !drops_holes {
-                let is_intact = segment.holes.is_empty();
-                // Keep the bytes after the last batch of the last segment, because recovery decides about those.
-                let len = if is_intact && !segment.is_last { segment.data_len } else { segment.file.len };
-                let is_patched = !segment.file.patches.is_empty() || !segment.file.fields.is_empty();
-                // Replace the file if it has patches. Without holes, also create a missing file, and cut off reported
-                // garbage after the last batch.
-                if is_patched
-                    || is_intact
-                        && (segment.file.own.is_none() || len < segment.own_len && self.is_damaged(&path))
-                {
-                    self.replace_log(&facts, segment, len)?;
-                }
-                if !is_intact {
-                    self.report.remaining.extend(segment.holes.iter().map(|hole| Finding {
-                        file: path.clone(),
-                        position: hole.bytes.start,
-                        why: format!("no source has the offsets {:?}", hole.offsets),
-                    }));
-                }
-                logs.push(LogFile {
-                    base,
-                    version: segment.version,
-                    len: is_intact.then_some(segment.data_len),
-                });
+                logs.push(self.patch_segment(&facts, segment)?);
                 continue;
             }
             self.report.note(path, 0, "it is written again without what no source has");
             if self.writes {
                 let next_base = if segment.is_last { end } else { segment.end };
                 // This segment gets the markers below `next_base`. `markers` keeps the later ones.
-                let later = markers.split_off(&next_base);
-                let len = rewrite_without_holes(
-                    &facts,
-                    segment,
-                    std::mem::replace(&mut markers, later),
-                    next_base,
-                    &logs,
-                )?;
+                let later_markers = markers.split_off(&next_base);
+                let own_markers = std::mem::replace(&mut markers, later_markers);
+                let len = rewrite_without_holes(&facts, segment, own_markers, next_base, &logs)?;
                 // The checksum 0 is a placeholder: the indexer only needs to know that the segment is compacted.
                 logs.push(LogFile { base, version: Version::Compacted(0), len: Some(len) });
                 // `rewrite_without_holes` has created an empty active segment after it.
@@ -248,8 +235,37 @@ impl PartitionRepair<'_> {
         Ok(logs)
     }
 
+    /// Writes the patches from the backup into a segment, reports the holes that remain, and returns the resulting log.
+    fn patch_segment(
+        &mut self,
+        facts: &PartitionFacts<'_>,
+        segment: &mut PlannedSegment<'_>,
+    ) -> Result<LogFile> {
+        let path = facts.dir.join(name::log(segment.base));
+        let is_intact = segment.holes.is_empty();
+        // Keep the bytes after the last batch of the last segment, because recovery decides about those.
+        let len = if is_intact && !segment.is_last { segment.data_len } else { segment.file.len };
+        let is_patched = !segment.file.patches.is_empty() || !segment.file.fields.is_empty();
+        let is_missing = segment.file.own.is_none();
+        let has_trailing_garbage = len < segment.own_len && self.is_damaged(&path);
+        if is_patched || (is_intact && (is_missing || has_trailing_garbage)) {
+            self.replace_log(facts, segment, len)?;
+        }
+        self.report.remaining.extend(segment.holes.iter().map(|hole| Finding {
+            file: path.clone(),
+            position: hole.bytes.start,
+            why: format!("no source has the offsets {:?}", hole.offsets),
+        }));
+        Ok(LogFile {
+            base: segment.base,
+            version: segment.version,
+            len: is_intact.then_some(segment.data_len),
+        })
+    }
+
     /// Reports the bytes of a segment that come from the backup, and the header fields that are corrected.
     fn report_patches(&mut self, segment: &PlannedSegment<'_>, path: &Path) {
+        // A patch that lies inside a remaining hole has not helped.
         let is_effective = |patch: &&Range<u64>| {
             !segment.holes.iter().any(|hole| hole.bytes.start <= patch.start && patch.end <= hole.bytes.end)
         };
@@ -304,19 +320,19 @@ impl PartitionRepair<'_> {
         storage.sync_dir(facts.dir)
     }
 
-    /// Reports the findings that are not dealt with yet. Then writes the indexes and the committed end, and removes the
-    /// key indexes if records were given up.
-    fn write_derived_files(&mut self, survey: &Survey<'_>, logs: &[LogFile]) -> Result<()> {
-        let PartitionFacts { storage, dir, topic_id, .. } = survey.facts;
+    /// Reports the findings that the repair of the small files and the segments has not dealt with: as repaired if the
+    /// file is an index that is built again, and as remaining damage in other cases.
+    fn report_other_findings(&mut self, survey: &Survey<'_>) {
+        let PartitionFacts { dir, topic_id, .. } = survey.facts;
         let is_intact = |base| {
             survey
                 .segments
                 .iter()
                 .all(|segment| segment.base != base || segment.holes.is_empty() || self.accept_loss)
         };
-        let mut others = Vec::from_iter(self.findings.iter().copied());
-        others.dedup_by_key(|finding| &finding.file);
-        for finding in others {
+        let mut findings = Vec::from_iter(self.findings.iter().copied());
+        findings.dedup_by_key(|finding| &finding.file);
+        for finding in findings {
             let name = finding.file.file_name().unwrap_or_default().to_string_lossy();
             match SegmentFile::parse(&name) {
                 _ if self.report.repaired.iter().any(|repaired| repaired.file == finding.file) => {}
@@ -335,6 +351,11 @@ impl PartitionRepair<'_> {
                 _ => self.report.remaining.push(finding.clone()),
             }
         }
+    }
+
+    /// Writes the indexes and the committed end, and removes the key indexes if records were given up.
+    fn write_derived_files(&self, survey: &Survey<'_>, logs: &[LogFile]) -> Result<()> {
+        let PartitionFacts { storage, dir, topic_id, .. } = survey.facts;
         if !self.writes {
             return Ok(());
         }
@@ -391,6 +412,7 @@ fn quarantine(facts: &PartitionFacts<'_>, segment: &PlannedSegment<'_>) -> Resul
     }
     let storage: &dyn Storage = facts.storage;
     let names = (0..).map(|number| facts.dir.join(name::quarantine(segment.base, number)));
+    // Take the first name that is not in use.
     let path = names.take(1_000).find(|path| storage.open(path, Open::Read).is_err()).unwrap_or_default();
     let file = storage.open(&path, Open::New)?;
     copy_range(&segment.file, file.as_ref(), 0..segment.own_len, &path)?;
@@ -398,35 +420,35 @@ fn quarantine(facts: &PartitionFacts<'_>, segment: &PlannedSegment<'_>) -> Resul
     storage.sync_dir(facts.dir)
 }
 
-/// Replaces a segment by one with only its valid batches and `markers`, using the swap protocol of compaction. `before`
-/// are the segments that precede it. Returns the new length.
+/// Replaces a segment by one with only its valid batches and `markers`, using the swap protocol of compaction.
+/// `earlier_logs` are the segments that precede it. Returns the new length.
 fn rewrite_without_holes(
     facts: &PartitionFacts<'_>,
     segment: &mut PlannedSegment<'_>,
     mut markers: SortedMap<Offset, Sealed>,
     next_base: Offset,
-    before: &[LogFile],
+    earlier_logs: &[LogFile],
 ) -> Result<u64> {
     let PartitionFacts { storage, dir, .. } = *facts;
     let base = segment.base;
     let create = |name: String| storage.open(&draft_of(&dir.join(name)), Open::Truncate);
     let file = create(name::log(base))?;
     let mut digest = DigestDraft::new(create(name::digest(base))?, base);
-    let mut written = 0;
+    let mut written_bytes = 0;
     let mut buffer = Vec::new();
-    // Appends a batch to the draft and to its digest. `written` counts the bytes in the file, without those in
+    // Appends a batch to the draft and to its digest. `written_bytes` counts the bytes in the file, without those in
     // `buffer`.
     let mut push = |batch: &[u8]| {
-        digest.note(written + buffer.len() as u64, batch)?;
+        digest.note(written_bytes + buffer.len() as u64, batch)?;
         buffer.extend_from_slice(batch);
         if buffer.len() >= WRITE_BYTES {
-            file.write_at(&buffer, written)?;
-            written += buffer.len() as u64;
+            file.write_at(&buffer, written_bytes)?;
+            written_bytes += buffer.len() as u64;
             buffer.clear();
         }
         Ok(())
     };
-    segment.scan(facts, |seen| match seen {
+    segment.scan(facts, |item| match item {
         ScanItem::Batch(_, _, batch) => push(batch),
         ScanItem::Hole(hole) => {
             // Write the markers that belong into this hole. `markers` keeps the later ones.
@@ -438,8 +460,8 @@ fn rewrite_without_holes(
             Ok(())
         }
     })?;
-    file.write_at(&buffer, written)?;
-    let len = written + buffer.len() as u64;
+    file.write_at(&buffer, written_bytes)?;
+    let len = written_bytes + buffer.len() as u64;
     digest.end(len)?;
     finish_draft(segment, file.as_ref())?;
     drop(file);
@@ -450,7 +472,7 @@ fn rewrite_without_holes(
         write_new(storage, &dir.join(name::log(next_base)), &[])?;
     }
     // The log now counts as compacted up to here, so earlier segments need a digest that says that they have no gaps.
-    for log in before.iter().filter(|log| log.version == Version::Contiguous) {
+    for log in earlier_logs.iter().filter(|log| log.version == Version::Contiguous) {
         Digested::write_without_gaps(storage, dir, log.base)?;
     }
     compact::exchange_for(storage, dir, base..next_base).map(|()| len)

@@ -37,8 +37,9 @@ impl PatchedSegment<'_> {
     pub(super) fn add_rebuilt(&mut self, position: u64, batch: &[u8]) {
         let end = position + batch.len() as u64;
         self.len = self.len.max(end);
-        match self.patches.last_mut().zip(self.rebuilt.last_mut()) {
-            Some((last, bytes)) if last.end == position => {
+        match (self.patches.last_mut(), self.rebuilt.last_mut()) {
+            // The batch directly follows the previous patch, so extend that.
+            (Some(last), Some(bytes)) if last.end == position => {
                 last.end = end;
                 bytes.extend_from_slice(batch);
             }
@@ -119,7 +120,8 @@ impl Contents for PatchedSegment<'_> {
             }
         }
         let rebuilt = self.patches.iter().zip(&self.rebuilt).map(|(patch, bytes)| (patch.start, &bytes[..]));
-        for (begin, bytes) in rebuilt.chain(self.fields.iter().map(|(begin, bytes)| (*begin, &bytes[..]))) {
+        let fields = self.fields.iter().map(|(begin, bytes)| (*begin, &bytes[..]));
+        for (begin, bytes) in rebuilt.chain(fields) {
             if let Some((part, at)) = overlap(into, position, begin..begin + bytes.len() as u64) {
                 for (to, from) in part.iter_mut().zip(bytes.iter().skip((at - begin) as usize)) {
                     *to = *from;

@@ -53,7 +53,7 @@ pub(super) struct Hole {
     pub(super) bytes: Range<u64>,
     pub(super) offsets: Range<Offset>,
     /// The position of the batch before it.
-    after: Option<u64>,
+    previous_batch: Option<u64>,
 }
 
 /// An item that the scan of a segment yields: a batch with its position, or a hole.
@@ -122,8 +122,8 @@ impl<'f> PartitionFacts<'f> {
     /// Returns whether the backup reaches beyond the proven end of the partition, so the store may have lost its last
     /// records.
     pub(super) fn may_lack_end(&self) -> Result<bool> {
-        let Some(saved) = self.backup_end() else { return Ok(false) };
-        Ok(saved > self.marks()?.proven_end.unwrap_or(0))
+        let Some(in_backup) = self.backup_end() else { return Ok(false) };
+        Ok(in_backup > self.marks()?.proven_end.unwrap_or(0))
     }
 }
 
@@ -132,14 +132,14 @@ impl<'f> Survey<'f> {
     pub(super) fn take(facts: PartitionFacts<'f>) -> Result<Option<Survey<'f>>> {
         let marks = facts.marks()?;
         let logs: SortedMap<Offset, u64> = marks.logs.iter().copied().collect();
+        // The proven end is only a lower bound, unless the store was closed cleanly.
+        let is_end_recorded = (marks.proven_end.is_some() && facts.is_clean) || marks.committed.is_some();
         let mut survey = Survey {
             facts,
             entries: marks.entries.clone(),
             start: 0,
             end: marks.proven_end.max(facts.backup_end()).unwrap_or(0),
-            is_end_known: !logs.is_empty()
-                || marks.proven_end.is_some() && facts.is_clean
-                || marks.committed.is_some(),
+            is_end_known: !logs.is_empty() || is_end_recorded,
             cleaned: Cleaned::default(),
             is_same_compaction: false,
             epochs: marks.epochs.clone().unwrap_or_default(),
@@ -148,34 +148,37 @@ impl<'f> Survey<'f> {
         survey.find_start(&marks);
         survey.find_compactions(&marks, &logs);
         // Segments before the one that contains the log start are left out.
-        let first = logs.range(..=survey.start).next_back().map_or(0, |(base, _)| *base);
-        for (&base, &len) in logs.range(first..) {
+        let first_base = logs.range(..=survey.start).next_back().map_or(0, |(base, _)| *base);
+        for (&base, &len) in logs.range(first_base..) {
             let file = facts.storage.open(&facts.dir.join(name::log(base)), Open::Read)?;
             survey.segments.push(survey.plan_segment(base, PatchedSegment::new(Some(file), len))?);
         }
         survey.scan_own()?;
         survey.add_missing(&marks, &logs)?;
-        Ok(survey.patch()?.then_some(survey))
+        let has_same_history = survey.patch()?;
+        Ok(has_same_history.then_some(survey))
     }
 
     fn is_ours(&self) -> bool {
         self.facts.topic_id.is_some()
     }
 
-    /// Determines the log start from the marks, the backup and the first segment.
+    /// Determines the log start from the partition's own files (`marks`), the backup and the first segment.
     fn find_start(&mut self, marks: &Marks) {
-        let offset_file = self.facts.start;
-        let first = marks.logs.first().map(|(base, _)| *base);
+        let checkpointed_start = self.facts.start;
+        let first_base = marks.logs.first().map(|(base, _)| *base);
         // A start that only one file records can show that segments are lost, but is not trusted to delete records. So
         // it is capped at the first segment.
         let first_epoch = self.epochs.first().map(|(_, start)| *start);
-        let unconfirmed =
-            first_epoch.or(offset_file).map(|unconfirmed| unconfirmed.min(first.unwrap_or(unconfirmed)));
-        let saved = self.facts.backup_of_store().map(|backup| backup.summary.start);
-        // The start from the marks, or the backup's if that is later. Without either, the first segment.
-        self.start = marks.start.or(unconfirmed).max(saved).or(first).unwrap_or(0);
+        let unconfirmed = first_epoch
+            .or(checkpointed_start)
+            .map(|unconfirmed| unconfirmed.min(first_base.unwrap_or(unconfirmed)));
+        let in_backup = self.facts.backup_of_store().map(|backup| backup.summary.start);
+        let own_start = marks.start.or(unconfirmed);
+        // Take the later of the two. `None` is less than any offset.
+        self.start = own_start.max(in_backup).or(first_base).unwrap_or(0);
         if !self.is_ours() {
-            self.start = self.start.max(first.unwrap_or(0));
+            self.start = self.start.max(first_base.unwrap_or(0));
         }
         self.end = self.end.max(self.start);
     }
@@ -183,16 +186,16 @@ impl<'f> Survey<'f> {
     /// Determines how far the log is compacted, from `logstead-cleaned` of the store or the backup, and from the
     /// digests.
     fn find_compactions(&mut self, marks: &Marks, logs: &SortedMap<Offset, u64>) {
-        let saved = self.facts.backup_of_store().map(|backup| {
+        let in_backup = self.facts.backup_of_store().map(|backup| {
             let file = backup.summary.files.get(compact::FILE_NAME);
             file.and_then(|bytes| Cleaned::parse(bytes).ok()).unwrap_or_default()
         });
         let is_lost = self.entries.is_empty() || marks.error_of(compact::FILE_NAME).is_some();
         let own = if is_lost { None } else { Some(marks.cleaned) };
         // Ignore the store's file if it is older than that of the backup.
-        let own = own.filter(|own| saved.is_none_or(|saved| saved.exchanges <= own.exchanges));
-        self.cleaned = own.or(saved).unwrap_or_default();
-        self.is_same_compaction = saved == Some(self.cleaned);
+        let own = own.filter(|own| in_backup.is_none_or(|in_backup| in_backup.exchanges <= own.exchanges));
+        self.cleaned = own.or(in_backup).unwrap_or_default();
+        self.is_same_compaction = in_backup == Some(self.cleaned);
         // A segment with a compaction's digest proves that the log is compacted up to the next segment, whatever the
         // file says.
         for ((&base, &len), &next) in logs.iter().zip(logs.keys().skip(1)) {
@@ -230,25 +233,27 @@ impl<'f> Survey<'f> {
 
     /// Determines the version of a segment, and attaches the backup's segment if it has the same version.
     fn plan_segment(&self, base: Offset, mut file: PatchedSegment<'f>) -> Result<PlannedSegment<'f>> {
-        let saved = self.facts.backup.and_then(|backup| backup.segments.get(&base));
+        let in_backup = self.facts.backup.and_then(|backup| backup.segments.get(&base));
         // The backup's version of the segment can stand in for a lost digest only if nothing was compacted since the
         // backup.
-        let of_backup = saved.filter(|saved| self.is_same_compaction && saved.version != Version::Sparse);
+        let usable_backup =
+            in_backup.filter(|in_backup| self.is_same_compaction && in_backup.version != Version::Sparse);
         // The digest is stale if its length differs from the file's, while the backup's length agrees with the file.
         let is_stale = |len: Option<u64>| {
-            len.is_some_and(|len| len != file.len) && of_backup.is_some_and(|saved| saved.len == file.len)
+            len.is_some_and(|len| len != file.len)
+                && usable_backup.is_some_and(|in_backup| in_backup.len == file.len)
         };
         let digested = self.digested(base, file.len)?.filter(|(_, len)| !is_stale(*len));
-        let (version, compacted_len) = match (digested, of_backup) {
+        let (version, compacted_len) = match (digested, usable_backup) {
             (Some(digested), _) => digested,
             _ if self.is_ours() && base >= self.cleaned.sparse_below => (Version::Contiguous, None),
-            (None, Some(saved)) if matches!(saved.version, Version::Compacted(_)) => {
-                (saved.version, Some(saved.len))
+            (None, Some(in_backup)) if matches!(in_backup.version, Version::Compacted(_)) => {
+                (in_backup.version, Some(in_backup.len))
             }
-            (None, Some(saved)) => (saved.version, None),
+            (None, Some(in_backup)) => (in_backup.version, None),
             (None, None) => (Version::Sparse, None),
         };
-        file.backup = saved.filter(|saved| saved.version == version);
+        file.backup = in_backup.filter(|in_backup| in_backup.version == version);
         Ok(PlannedSegment {
             base,
             end: base,
@@ -280,25 +285,26 @@ impl<'f> Survey<'f> {
         let mut batch_epochs = Vec::<(i32, Offset)>::new();
         let mut is_confirmed = false;
         for segment in &mut self.segments {
-            segment.scan(&self.facts, |found| {
-                if let ScanItem::Batch(_, header, _) = found {
+            segment.scan(&self.facts, |item| {
+                if let ScanItem::Batch(_, header, _) = item {
                     is_confirmed |= epoch_at(&self.epochs, header.base_offset) == Some(header.leader_epoch);
-                    if batch_epochs.last().map_or(-1, |last| last.0) < header.leader_epoch {
+                    let last_epoch = batch_epochs.last().map_or(-1, |(epoch, _)| *epoch);
+                    if last_epoch < header.leader_epoch {
                         batch_epochs.push((header.leader_epoch, header.base_offset));
                     }
                 }
                 Ok(())
             })?;
         }
-        let saved = self.facts.backup.and_then(|backup| backup.summary.files.get(LEADER_EPOCHS));
-        let saved = saved.map(|text| parse_epochs(text)).unwrap_or_default();
+        let in_backup = self.facts.backup.and_then(|backup| backup.summary.files.get(LEADER_EPOCHS));
+        let in_backup = in_backup.map(|text| parse_epochs(text)).unwrap_or_default();
         let last_epoch = |epochs: &[(i32, Offset)]| epochs.last().map(|(epoch, _)| *epoch);
-        let is_saved = !saved.is_empty() && last_epoch(&saved) == last_epoch(&self.epochs);
+        let matches_backup = !in_backup.is_empty() && last_epoch(&in_backup) == last_epoch(&self.epochs);
         // Take the first list that is not empty: from the batches, the store's file, or the backup.
-        if !is_confirmed && !is_saved {
-            let others = [batch_epochs, std::mem::take(&mut self.epochs), saved];
+        if !is_confirmed && !matches_backup {
+            let candidates = [batch_epochs, std::mem::take(&mut self.epochs), in_backup];
             self.epochs =
-                others.into_iter().find(|epochs| !epochs.is_empty()).unwrap_or_else(|| vec![(0, 0)]);
+                candidates.into_iter().find(|epochs| !epochs.is_empty()).unwrap_or_else(|| vec![(0, 0)]);
         }
         // Drop the epochs before the log start, and let the first one begin there.
         self.epochs = epochs_from(&self.epochs, self.start);
@@ -315,27 +321,14 @@ impl<'f> Survey<'f> {
         }
         let bases = Vec::from_iter(logs.keys().copied());
         let sparse_below = self.cleaned.sparse_below;
-        let first = self.segments.first().map(|first| first.base);
+        let first_base = self.segments.first().map(|first| first.base);
         // Bases that the store's files point to: other files of a segment, the end of the compacted range, and the
         // committed end.
         let mut missing = without_log(&self.entries, &bases, Some(self.start), sparse_below);
         missing.extend(Some(sparse_below).filter(|base| *base > self.start));
         missing.extend(marks.committed.map(|committed| committed.segment_base));
         missing.retain(|base| *base >= self.start);
-        if let Some(backup) = self.facts.backup {
-            let ends = backup.segments.keys().skip(1).chain([&backup.summary.end]);
-            for (&base, &end) in backup.segments.keys().zip(ends) {
-                // A segment of the backup counts if no compaction can have replaced it, if the store has reached its
-                // offsets, and if it begins at or after the log start or supplies that start (`has_start`).
-                let is_same_version =
-                    base >= sparse_below || self.is_same_compaction || self.digest(base, 0).is_some();
-                let has_start = first.is_none_or(|first| first > self.start) && end > self.start;
-                let is_reached = self.facts.is_same_store || base < self.end;
-                if is_same_version && is_reached && (base >= self.start || has_start) {
-                    missing.insert(base);
-                }
-            }
-        }
+        missing.extend(self.bases_from_backup());
         // A base is not missing if an existing segment begins there or has batches beyond it.
         let is_covered = |base: &Offset| {
             let before = self.segments.iter().rfind(|segment| segment.base <= *base);
@@ -343,7 +336,7 @@ impl<'f> Survey<'f> {
         };
         let mut missing: SortedSet<Offset> = missing.into_iter().filter(|base| !is_covered(base)).collect();
         // If no segment contains the log start, one is missing there.
-        if first.into_iter().chain(missing.first().copied()).all(|first| first > self.start) {
+        if first_base.into_iter().chain(missing.first().copied()).all(|base| base > self.start) {
             missing.insert(self.start);
         }
         for base in missing {
@@ -353,16 +346,37 @@ impl<'f> Survey<'f> {
         Ok(())
     }
 
+    /// Returns the bases of the backup's segments that the store should have too.
+    fn bases_from_backup(&self) -> Vec<Offset> {
+        let Some(backup) = self.facts.backup else { return Vec::new() };
+        let lacks_log_start = self.segments.first().is_none_or(|first| first.base > self.start);
+        let ends = backup.segments.keys().skip(1).chain([&backup.summary.end]);
+        let mut bases = Vec::new();
+        for (&base, &end) in backup.segments.keys().zip(ends) {
+            // No compaction can have replaced the segment since the backup.
+            let is_same_version = base >= self.cleaned.sparse_below
+                || self.is_same_compaction
+                || self.digest(base, 0).is_some();
+            let has_store_reached_it = self.facts.is_same_store || base < self.end;
+            let supplies_log_start = lacks_log_start && end > self.start;
+            if is_same_version && has_store_reached_it && (base >= self.start || supplies_log_start) {
+                bases.push(base);
+            }
+        }
+        bases
+    }
+
     /// Plans the patches that fill the holes from the backup, and the corrections of header fields. Returns `false` if
     /// a batch next to a hole differs from the backup, which then has another history.
     fn patch(&mut self) -> Result<bool> {
-        let before = Vec::from_iter(self.segments.iter().map(|segment| (segment.end, segment.is_last)));
+        let previous_ends =
+            Vec::from_iter(self.segments.iter().map(|segment| (segment.end, segment.is_last)));
         self.set_ends();
         // Go backwards, so that a hole at the end of a segment can be checked against the first batch of the next one.
-        let mut next_segment = None;
-        for (segment, before) in self.segments.iter_mut().zip(before).rev() {
+        let mut next_segment: Option<NextSegment<'_>> = None;
+        for (segment, previous_end) in self.segments.iter_mut().zip(previous_ends).rev() {
             // Scan again if an added segment has changed this one's end, or if it has no file and so was never scanned.
-            if before != (segment.end, segment.is_last) || segment.file.own.is_none() {
+            if previous_end != (segment.end, segment.is_last) || segment.file.own.is_none() {
                 segment.scan(&self.facts, |_| Ok(()))?;
             }
             // Whether the backup is known to have this store's history at the current hole.
@@ -370,45 +384,54 @@ impl<'f> Survey<'f> {
             for hole in segment.holes.clone().iter().rev() {
                 // Whether the backup has the batch that follows the hole; `None` if there is nothing to compare. A hole
                 // that ends at `u64::MAX` reaches the end of the segment.
-                let after = match hole.bytes.end {
-                    u64::MAX => {
-                        next_segment.map_or(Ok(None), |next: NextSegment<'_>| next.matches_backup())?
-                    }
-                    position => segment.matches_backup(position)?,
+                let next_batch_matches = match (hole.bytes.end, next_segment) {
+                    (u64::MAX, Some(next)) => next.matches_backup()?,
+                    (u64::MAX, None) => None,
+                    (position, _) => segment.matches_backup(position)?,
                 };
-                // `hole.after` is the position of the batch before the hole.
-                if after == Some(false)
-                    || hole.after.map_or(Ok(None), |at| segment.matches_backup(at))? == Some(false)
+                if next_batch_matches == Some(false) {
+                    return Ok(false);
+                }
+                if let Some(position) = hole.previous_batch
+                    && segment.matches_backup(position)? == Some(false)
                 {
                     return Ok(false);
                 }
-                is_confirmed = self.facts.is_same_store
-                    || segment.has_digest && segment.compacted_len.is_some()
-                    || after.is_some();
-                if let Some(saved) =
-                    segment.file.backup.filter(|saved| is_confirmed && hole.bytes.start < saved.len)
+                let is_checked_by_digest = segment.has_digest && segment.compacted_len.is_some();
+                is_confirmed =
+                    self.facts.is_same_store || is_checked_by_digest || next_batch_matches.is_some();
+                if let Some(in_backup) = segment.file.backup
+                    && is_confirmed
+                    && hole.bytes.start < in_backup.len
                 {
-                    segment.file.patches.push(hole.bytes.start..hole.bytes.end.min(saved.len));
-                    segment.file.len = segment.file.len.max(hole.bytes.end.min(saved.len));
+                    segment.file.patches.push(hole.bytes.start..hole.bytes.end.min(in_backup.len));
+                    segment.file.len = segment.file.len.max(hole.bytes.end.min(in_backup.len));
                 }
             }
             // Leave the evidence for a trailing hole of the preceding segment, which is visited next.
             let begins_with_hole = segment.holes.first().is_some_and(|hole| hole.bytes.start == 0);
             next_segment = match segment.file.backup {
-                Some(saved) if !begins_with_hole && segment.data_len > 0 => {
-                    Some(NextSegment::Compare(segment.header(0)?, saved))
+                Some(in_backup) if !begins_with_hole && segment.data_len > 0 => {
+                    Some(NextSegment::Compare(segment.header(0)?, in_backup))
                 }
                 Some(_) if begins_with_hole && is_confirmed => Some(NextSegment::Confirmed),
                 _ => None,
             };
         }
-        // Scan the patched segments, and correct the leader epoch and the format, which Kafka's CRC does not cover.
+        self.correct_header_fields()?;
+        self.end = self.segments.last().map_or(self.end, |last| last.end.max(last.next));
+        Ok(true)
+    }
+
+    /// Scans the patched segments, and plans corrections of the leader epoch and the format of batches. Kafka's CRC
+    /// does not cover these fields, so damage to them leaves no hole.
+    fn correct_header_fields(&mut self) -> Result<()> {
         let is_ours = self.is_ours();
         let epochs = &self.epochs;
         for segment in &mut self.segments {
             let mut fields = Vec::new();
-            segment.scan(&self.facts, |found| {
-                if let ScanItem::Batch(position, header, _) = found
+            segment.scan(&self.facts, |item| {
+                if let ScanItem::Batch(position, header, _) = item
                     && is_ours
                     && let epoch = epoch_at(epochs, header.base_offset).unwrap_or(header.leader_epoch)
                     && (header.leader_epoch, header.magic) != (epoch, 2)
@@ -422,8 +445,7 @@ impl<'f> Survey<'f> {
             // In a compacted segment the digest has already confirmed these fields.
             segment.file.fields = if segment.compacted_len.is_some() { Vec::new() } else { fields };
         }
-        self.end = self.segments.last().map_or(self.end, |last| last.end.max(last.next));
-        Ok(true)
+        Ok(())
     }
 }
 
@@ -439,7 +461,7 @@ enum NextSegment<'f> {
 impl NextSegment<'_> {
     fn matches_backup(self) -> Result<Option<bool>> {
         match self {
-            NextSegment::Compare(header, saved) => backup_has_header(saved, 0, header),
+            NextSegment::Compare(header, in_backup) => backup_has_header(in_backup, 0, header),
             NextSegment::Confirmed => Ok(Some(true)),
         }
     }
@@ -447,15 +469,15 @@ impl NextSegment<'_> {
 
 /// Returns whether the backup has the batch header `own` at `position`, or `None` if the backup ends before that.
 fn backup_has_header(
-    saved: &BackupSegment,
+    in_backup: &BackupSegment,
     position: u64,
     own: [u8; LastBatch::SUMMED_BYTES],
 ) -> Result<Option<bool>> {
     let mut header = own;
-    if position + header.len() as u64 > saved.len {
+    if position + header.len() as u64 > in_backup.len {
         return Ok(None);
     }
-    saved.read(&mut header, position, &mut Fetched::default())?;
+    in_backup.read(&mut header, position, &mut Fetched::default())?;
     // Ignore the leader epoch and the format, because they may be the damaged fields.
     // The first 12 bytes are the base offset and the length, and the last 4 the CRC.
     let covered = |header: [u8; LastBatch::SUMMED_BYTES]| {
@@ -478,15 +500,15 @@ fn parse_epochs(text: &[u8]) -> Vec<(i32, Offset)> {
 
 impl<'f> PlannedSegment<'f> {
     /// Returns a segment of the backup, so that it can be scanned.
-    pub(super) fn of_backup(offsets: Range<Offset>, saved: &'f BackupSegment) -> Self {
-        let mut file = PatchedSegment::new(None, saved.len);
-        file.backup = Some(saved);
-        file.patches.push(0..saved.len);
+    pub(super) fn of_backup(offsets: Range<Offset>, in_backup: &'f BackupSegment) -> Self {
+        let mut file = PatchedSegment::new(None, in_backup.len);
+        file.backup = Some(in_backup);
+        file.patches.push(0..in_backup.len);
         PlannedSegment {
             base: offsets.start,
             end: offsets.end,
             is_last: false,
-            version: saved.version,
+            version: in_backup.version,
             compacted_len: None,
             has_digest: false,
             file,
@@ -504,8 +526,8 @@ impl<'f> PlannedSegment<'f> {
     }
 
     fn matches_backup(&self, position: u64) -> Result<Option<bool>> {
-        let Some(saved) = self.file.backup else { return Ok(None) };
-        backup_has_header(saved, position, self.header(position)?)
+        let Some(in_backup) = self.file.backup else { return Ok(None) };
+        backup_has_header(in_backup, position, self.header(position)?)
     }
 
     /// Scans the patched content, and calls `visit` for each batch and each hole in order. Updates `holes`, `data_len`
@@ -527,10 +549,11 @@ impl<'f> PlannedSegment<'f> {
         let scan = Scan::new(&self.file, 0, self.file.len);
         let scan = if facts.topic_id.is_some() { scan } else { scan.of_broker(base) };
         let check = digest.map(|reader| Box::new(reader) as BatchCheck<'_>);
-        let mut batches = Batches::new(scan, range, check, base, true);
+        let is_next_offset_exact = true;
+        let mut batches = Batches::new(scan, range, check, base, is_next_offset_exact);
         let mut holes = Vec::new();
         // The position of the last valid batch. `data_len` and `next` are the byte position and the offset after it.
-        let mut last = None;
+        let mut last_position = None;
         let mut data_len = 0;
         let mut next = base;
         let mut is_damaged = false;
@@ -540,17 +563,19 @@ impl<'f> PlannedSegment<'f> {
                 BatchOrDamage::Damage { .. } if self.is_last && next >= end => break,
                 BatchOrDamage::Damage { .. } => is_damaged = true,
                 BatchOrDamage::Batch { position, header } => {
-                    if std::mem::take(&mut is_damaged) {
+                    // A valid batch after damage ends a hole.
+                    if is_damaged {
+                        is_damaged = false;
                         let hole = Hole {
                             bytes: data_len..position,
                             offsets: next..header.base_offset,
-                            after: last,
+                            previous_batch: last_position,
                         };
                         visit(ScanItem::Hole(&hole))?;
                         holes.push(hole);
                     }
                     visit(ScanItem::Batch(position, &header, batches.batch(position, &header)?))?;
-                    last = Some(position);
+                    last_position = Some(position);
                     data_len = position + header.size() as u64;
                     next = header.next_offset();
                 }
@@ -566,7 +591,11 @@ impl<'f> PlannedSegment<'f> {
             None => next < end && (is_damaged || self.file.own.is_none()),
         };
         if has_trailing_hole {
-            let hole = Hole { bytes: data_len..u64::MAX, offsets: next..end.max(next), after: last };
+            let hole = Hole {
+                bytes: data_len..u64::MAX,
+                offsets: next..end.max(next),
+                previous_batch: last_position,
+            };
             visit(ScanItem::Hole(&hole))?;
             holes.push(hole);
         }
