@@ -92,9 +92,11 @@ fn administer(store: &Store, op: &Op) -> Result<Answer> {
         Op::Abort { id } => {
             // A read-only store knows an ongoing transaction only by its producer id, so accept that as the id too.
             let open = store.transactions()?;
-            let found = open.iter().find(|one| one.producer_id.to_string() == *id);
+            let by_producer_id = open.iter().find(|transaction| transaction.producer_id.to_string() == *id);
             Answer::Found {
-                was_found: store.abort_transaction(found.map_or(id, |one| &one.transactional_id))?,
+                was_found: store.abort_transaction(
+                    by_producer_id.map_or(id, |transaction| &transaction.transactional_id),
+                )?,
             }
         }
         Op::Compact { topic } => Answer::Compacted { reports: store.compact_now(topic.find(store)?.name())? },
@@ -132,17 +134,18 @@ fn topics_of<'p>(
 /// Commits the positions of a consumer, except in partitions whose committed offset is not the one that the consumer
 /// has seen. So it undoes neither a reset nor a later commit.
 fn advance(group: &Group, moves: &[OffsetAdvance]) -> Result<()> {
-    let topics = topics_of(group, moves.iter().map(|one| &one.place))?;
+    let topics = topics_of(group, moves.iter().map(|advance| &advance.place))?;
     let committed = group.committed()?;
-    let now: HashMap<_, _> =
-        committed.iter().map(|(at, now)| ((&*at.topic, at.partition), now.offset)).collect();
-    let offsets = moves.iter().filter_map(|one| {
-        let topic = &*one.place.topic.name;
-        let partition = one.place.partition;
-        let committed = now.get(&(topic, partition)).copied();
-        one.is_due(committed).then(|| (topic, partition, one.position.into()))
+    let current_offsets: HashMap<_, _> =
+        committed.iter().map(|(at, commit)| ((&*at.topic, at.partition), commit.offset)).collect();
+    let offsets = moves.iter().filter_map(|advance| {
+        let topic = &*advance.place.topic.name;
+        let partition = advance.place.partition;
+        let committed = current_offsets.get(&(topic, partition)).copied();
+        advance.is_due(committed).then(|| (topic, partition, advance.position.into()))
     });
-    group.commit_whole(&topics, offsets, false)
+    let by_force = false;
+    group.commit_whole(&topics, offsets, by_force)
 }
 
 /// Opens the producer `name` with its next epoch, which fences earlier ones. Returns its id and epoch, and the last
@@ -150,13 +153,15 @@ fn advance(group: &Group, moves: &[OffsetAdvance]) -> Result<()> {
 fn open_producer(store: &Store, name: &str, topic: &Target) -> Result<Answer> {
     let topic = topic.find(store)?;
     let producer = store.producer_with(ProducerConfig::default().producer_name(name))?;
-    let identity = producer.origin().1.ok_or(ErrorKind::Closed)?;
+    let (_, identity) = producer.origin();
+    let identity = identity.ok_or(ErrorKind::Closed)?;
     let last = (0..topic.partitions() as i32).map(|partition| {
         let Some(offset) = producer.last_offset(topic.name(), partition)? else { return Ok(None) };
-        let all = store.describe_producers(topic.name(), partition)?;
-        Ok(all.iter().find(|one| one.last_offset == offset).map(|one| (offset, one.last_sequence)))
+        let states = store.describe_producers(topic.name(), partition)?;
+        Ok(states.iter().find(|state| state.last_offset == offset).map(|state| (offset, state.last_sequence)))
     });
     let last = last.collect::<Result<_>>()?;
+    // The number of partitions among which the producer distributes keys.
     let among = producer.partitions_for_keys(topic.name())?;
     Ok(Answer::Producer { id: identity.id, epoch: identity.epoch, among, last })
 }

@@ -163,8 +163,8 @@ impl Caller {
                 }
                 Ok(AttemptResult::Running) => (refused("the program has not finished it in time"), true),
                 // The attempt was withdrawn, lost, or interrupted by the store's close.
-                Ok(other) => {
-                    if !matches!(other, AttemptResult::Withdrawn) {
+                Ok(unfinished) => {
+                    if !matches!(unfinished, AttemptResult::Withdrawn) {
                         request.is_repeat = true;
                     }
                     running = None;
@@ -172,17 +172,9 @@ impl Caller {
                     continue;
                 }
             };
-            let why = match error.kind() {
-                ErrorKind::RequestRefused { why } => why.clone(),
-                ErrorKind::RequestTimedOut { .. } => {
-                    "its answer was lost, and nobody has taken it again".to_owned()
-                }
-                _ => error.to_string(),
-            };
             request.is_repeat = true;
             let running = if is_running { running } else { None };
-            let ticket = format::encode(REQUEST, &Ticket { running, request });
-            return Err(Error::with_request(ErrorKind::RequestInDoubt { why, is_running }, ticket));
+            return Err(in_doubt(&error, is_running, &Ticket { running, request }));
         }
     }
 
@@ -199,8 +191,8 @@ impl Caller {
         deadline: &Deadline,
         posted: &mut Option<u128>,
     ) -> Result<AttemptResult> {
-        // `true`: a command that holds the store until it is wanted may be asked to close it.
-        if let Some(store) = self.reach(&self.options, deadline, true)? {
+        let may_ask_to_close = true;
+        if let Some(store) = self.reach(&self.options, deadline, may_ask_to_close)? {
             // The result is already durable, so an error from closing the store does not concern the caller.
             return Ok(AttemptResult::Answered(apply::carry_out(&store, request)));
         }
@@ -208,10 +200,12 @@ impl Caller {
         if bytes.len() > REQUEST_BYTES_MAX {
             return Err(records::too_large());
         }
+        // Pad the file, so that an error answer can overwrite it without allocating space.
         bytes.resize(bytes.len().max(FILE_BYTES_MIN), 0);
         let id = *posted.insert(u128::from_be_bytes(random()?));
-        // The last argument says that a request other than a send may use the store's reserve if the disk is full.
-        let written = self.dir.write(id, &bytes, !matches!(request.op, Op::Send { .. }));
+        // If the disk is full, a request other than a send may use the space of the store's reserve file.
+        let may_use_reserve = !matches!(request.op, Op::Send { .. });
+        let written = self.dir.write(id, &bytes, may_use_reserve);
         match written.and_then(|()| self.dir.rename(id, Stage::New, Stage::Request)) {
             Ok(()) => Ok(self.wait(id, deadline)),
             Err(error) => {
@@ -232,9 +226,9 @@ impl Caller {
     /// Returns an error if the store was replaced by another one that no program has open. That may be an incomplete
     /// copy, which opening it would truncate.
     fn check_not_replaced(&self) -> Result<()> {
-        let known = *self.store_id.lock();
-        if known.is_none()
-            || known == store_id(&self.dir)?
+        let expected_id = *self.store_id.lock();
+        if expected_id.is_none()
+            || expected_id == store_id(&self.dir)?
             || state::is_in_use(self.dir.storage.as_ref(), &self.root)
         {
             return Ok(());
@@ -244,18 +238,18 @@ impl Caller {
     }
 
     /// Waits until either a writer accepts requests, and returns `None`, or the store can be opened, and returns it.
-    /// With `may_ask`, a command that holds the store until it is wanted is asked to close it.
+    /// With `may_ask_to_close`, a command that holds the store until it is wanted is asked to close it.
     pub(super) fn reach(
         &self,
         options: &StoreOptions,
         deadline: &Deadline,
-        may_ask: bool,
+        may_ask_to_close: bool,
     ) -> Result<Option<Store>> {
         let began = Instant::now();
         // Since when the lock has had a holder that is not known to serve the inbox or to close the store soon.
         let mut unknown_since = Instant::now();
         let mut asking = self.dir.asking();
-        let mut tell = self.tell;
+        let mut report_wait = self.tell;
         while !deadline.is_over() {
             match self.pending_if_served() {
                 // The inbox is full.
@@ -269,20 +263,25 @@ impl Caller {
                 }
                 // Try to open the store before returning an error of the listing, because the error of the open is more
                 // precise.
-                served => {
+                listing_result => {
                     self.check_not_replaced()?;
                     let opened = options.clone().open(&self.root);
                     let Err(ErrorKind::Locked { path, holder }) = opened.as_ref().map_err(Error::kind) else {
                         return opened.map(Some);
                     };
-                    served?;
+                    listing_result?;
                     // Print the message about a long wait, once.
-                    if let Some(tell) = tell.take_if(|_| began.elapsed() >= SILENCE_MAX) {
-                        tell(format!("waiting for {}, which is in use by {holder}", self.root.display()));
+                    if began.elapsed() >= SILENCE_MAX
+                        && let Some(report_wait) = report_wait.take()
+                    {
+                        report_wait(format!(
+                            "waiting for {}, which is in use by {holder}",
+                            self.root.display()
+                        ));
                     }
                     // `lock_timeout` runs only while the holder is not known to serve the inbox or to release the store
                     // soon.
-                    if may_ask && InboxRole::is_stand_in(holder) {
+                    if may_ask_to_close && InboxRole::is_stand_in(holder) {
                         asking.ask()?;
                         unknown_since = Instant::now();
                     } else if InboxRole::is_server(holder) || InboxRole::is_visitor(holder) {
@@ -306,24 +305,33 @@ impl Caller {
         let idle = self.watches.lock().pop();
         let watch = idle.map(|idle| idle.unwrap_or_else(|| self.dir.storage.watch()));
         let began = Instant::now();
-        let mut checked = Instant::now();
-        let mut tell = self.tell;
+        let mut checked_at = Instant::now();
+        let mut report_wait = self.tell;
         let attempt = loop {
-            if let Some(tell) = tell.take_if(|_| began.elapsed() >= SILENCE_MAX) {
-                tell(format!("waiting for the answer of the program that has {}", self.root.display()));
+            if began.elapsed() >= SILENCE_MAX
+                && let Some(report_wait) = report_wait.take()
+            {
+                report_wait(format!(
+                    "waiting for the answer of the program that has {}",
+                    self.root.display()
+                ));
             }
+            // A watch reports only the next rename, so it is renewed each time. `None` if that fails.
             let watching = watch.as_ref().filter(|watch| watch.watch_renames(&self.dir.path).is_some());
             // Every `PAUSE_MAX`, check the writer and the stage of the request. In between, only try to take the
             // answer.
-            let is_due = checked.elapsed() >= PAUSE_MAX;
-            let is_gone = is_due && matches!(self.pending_if_served(), Ok(None));
-            checked = if is_due { Instant::now() } else { checked };
+            let is_check_due = checked_at.elapsed() >= PAUSE_MAX;
+            let is_writer_gone = is_check_due && matches!(self.pending_if_served(), Ok(None));
+            if is_check_due {
+                checked_at = Instant::now();
+            }
             let is_over = deadline.is_over();
-            match if is_due || is_over {
-                self.check_request(id, is_gone, is_over)
+            let progress = if is_check_due || is_over {
+                self.check_request(id, is_writer_gone, is_over)
             } else {
                 self.take_answer(id)
-            } {
+            };
+            match progress {
                 Ok(Some(attempt)) => break attempt,
                 Err(error) if is_over => break AttemptResult::Answered(Outcome::InDoubt { error }),
                 Ok(None) | Err(_) => {}
@@ -337,6 +345,7 @@ impl Caller {
                 None => std::thread::sleep(pause),
             }
         };
+        // Return the watch to the pool.
         self.watches.lock().extend(watch.map(Some));
         attempt
     }
@@ -377,6 +386,17 @@ impl Caller {
         let _ = self.dir.remove(id, Stage::Answer);
         Ok(Some(format::decode(ANSWER, &bytes, &path).map_or(AttemptResult::Lost, AttemptResult::Answered)))
     }
+}
+
+/// Returns the error for a request whose outcome is unknown because of `cause`. It carries the ticket with which the
+/// call can be continued.
+fn in_doubt(cause: &Error, is_running: bool, ticket: &Ticket) -> Error {
+    let why = match cause.kind() {
+        ErrorKind::RequestRefused { why } => why.clone(),
+        ErrorKind::RequestTimedOut { .. } => "its answer was lost, and nobody has taken it again".to_owned(),
+        _ => cause.to_string(),
+    };
+    Error::with_request(ErrorKind::RequestInDoubt { why, is_running }, format::encode(REQUEST, ticket))
 }
 
 /// Returns the file id of `meta.properties`, which identifies the store because a store never replaces that file.

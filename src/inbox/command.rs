@@ -90,13 +90,9 @@ impl Inbox {
             Stay::Long => InboxRole::None,
         };
         let timeout = TIMEOUT.saturating_add(caller.lock_timeout);
-        // `None` if a program serves the inbox. The last argument says whether another command may be asked to close
-        // the store.
-        let store = caller.reach(
-            &options,
-            &Deadline::after(timeout),
-            !matches!(stay, Stay::UntilWantedIfFree | Stay::Long),
-        )?;
+        let may_ask_to_close = !matches!(stay, Stay::UntilWantedIfFree | Stay::Long);
+        // `None` if a program serves the inbox.
+        let store = caller.reach(&options, &Deadline::after(timeout), may_ask_to_close)?;
         Ok(Inbox::new(caller, dir, store)?.timeout(timeout))
     }
 
@@ -200,13 +196,14 @@ impl Feed {
     /// Buffers a record. If it would not fit into the request, the buffered records are sent first.
     pub fn send(&mut self, mut record: Record<'_>) -> Result<()> {
         let bytes = BatchBuilder::size_bound(record.key, record.value, record.all_headers());
+        let is_request_full =
+            self.outgoing.bytes + bytes > self.request_bytes() || self.outgoing.count >= REQUEST_ITEMS_MAX;
         // After an earlier failure, `flush` returns that error.
-        if self.outgoing.bytes + bytes > self.request_bytes()
-            || self.outgoing.count >= REQUEST_ITEMS_MAX
-            || self.failure.is_some()
-        {
+        if is_request_full || self.failure.is_some() {
             self.flush()?;
         }
+        // A named producer keeps its number of partitions when the topic grows, so it chooses the partition for a key
+        // here.
         if self.is_named {
             record.partition = record.partition.or_else(|| record.key.map(|key| self.partition_for_key(key)));
         }
@@ -235,16 +232,17 @@ impl Feed {
     /// Sends the buffered records as one request, and updates the sequence numbers and the last offsets.
     fn request(&mut self) -> Result<()> {
         // For each partition of the topic in this request, the sequence number after its records.
-        let mut ends = Vec::new();
+        let mut next_sequences = Vec::new();
         let sequences = &mut self.sequences;
         // The closure returns the first sequence number of a batch with `count` records, and advances the counter.
         let parts = std::mem::take(&mut self.outgoing).into_parts(
             self.inbox.store(),
             |topic, partition, count| {
                 let next = sequences.entry((topic.to_owned(), partition)).or_default();
-                let first = std::mem::replace(next, crate::record::increment_sequence(*next, count as i32));
+                let first = *next;
+                *next = crate::record::increment_sequence(first, count as i32);
                 if topic == self.topic.name() {
-                    ends.push((partition, *next));
+                    next_sequences.push((partition, *next));
                 }
                 first
             },
@@ -253,10 +251,10 @@ impl Feed {
         let Answer::Sent { receipts } = self.inbox.call(Op::Send { send })? else { return Err(unexpected()) };
         self.stored += receipts.len() as u64;
         self.turn = self.turn.wrapping_add(1);
-        for (partition, next) in ends {
+        for (partition, next) in next_sequences {
             let last = receipts.iter().rfind(|receipt| receipt.partition == partition);
-            if let Some(known) = self.last.get_mut(partition as usize) {
-                *known = last.map(|last| (last.offset, crate::record::decrement_sequence(next, 1)));
+            if let Some(last_stored) = self.last.get_mut(partition as usize) {
+                *last_stored = last.map(|last| (last.offset, crate::record::decrement_sequence(next, 1)));
             }
         }
         Ok(())

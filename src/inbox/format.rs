@@ -250,20 +250,21 @@ pub(super) fn read(file: &dyn File) -> Result<Vec<u8>> {
 /// Verifies the header and the checksum of a file of this `kind`, and decodes its body. `path` is for the errors.
 pub(super) fn decode<T: Wire>(kind: [u8; 4], bytes: &[u8], path: &Path) -> Result<T> {
     let bad = |why: &str| Error::bad_file(path, why);
-    let newer = || bad("it is from another version of logstead; use the same version in both programs");
+    let other_version =
+        || bad("it is from another version of logstead; use the same version in both programs");
     let mut input = Input(bytes);
     if input.array() != Some(kind) {
         return Err(bad("it is no file of an inbox"));
     }
     if input.number() != Some(VERSION) {
-        return Err(newer());
+        return Err(other_version());
     }
     let len = input.number::<u32>();
     let sum = input.number();
     let body = len.and_then(|len| input.bytes(len as usize)).filter(|body| sum == Some(crc32c(body)));
     let body = body.ok_or_else(|| bad("its checksum is wrong"))?;
     T::get(&mut Reader::new(body)).map_err(|why| match why {
-        Malformed::Version(_) => newer(),
+        Malformed::Version(_) => other_version(),
         why => bad(&why.to_string()),
     })
 }
@@ -366,7 +367,11 @@ impl Wire for Error {
             // Earlier versions do not send it.
             *holder = Wire::get(from).unwrap_or(None);
         }
-        Ok(partition.into_iter().fold(kind.into(), Error::in_partition))
+        let error = Error::from(kind);
+        Ok(match partition {
+            Some(partition) => Error::in_partition(error, partition),
+            None => error,
+        })
     }
 }
 
@@ -383,15 +388,15 @@ fn io_kind(name: &str) -> io::ErrorKind {
 /// limited.
 fn interned(text: String) -> &'static str {
     static KNOWN: Mutex<Vec<&'static str>> = Mutex::new(Vec::new());
-    let mut known = KNOWN.lock();
-    if let Some(same) = known.iter().find(|known| **known == text) {
+    let mut texts = KNOWN.lock();
+    if let Some(same) = texts.iter().find(|interned| **interned == text) {
         return same;
     }
-    if known.len() >= 512 || text.len() > 512 {
+    if texts.len() >= 512 || text.len() > 512 {
         return "(the text is left out)";
     }
     let text = &*text.leak();
-    known.push(text);
+    texts.push(text);
     text
 }
 

@@ -211,14 +211,14 @@ impl Inbox {
         let records = collect_limited(records.into_iter().map(Ok))?;
         let now_ms = now_ms();
         // Varies the partition for records without a key from one request to the next.
-        let turn = (producer_id as u32).wrapping_add(epoch as u32);
-        let mut rejected_keyed = Vec::new();
+        let partition_seed = (producer_id as u32).wrapping_add(epoch as u32);
+        let mut rejected_partition_counts = Vec::new();
         let answer = loop {
             let mut outgoing = Outgoing::default();
             for record in &records {
-                outgoing.push(store, record, now_ms, turn)?;
+                outgoing.push(store, record, now_ms, partition_seed)?;
             }
-            let keyed = outgoing.keyed.clone();
+            let partition_counts = outgoing.keyed.clone();
             // Each request has its own epoch, so the sequence numbers of all partitions begin at 0.
             let parts = outgoing.into_parts(store, |_, _, _| 0)?;
             if parts.is_empty() {
@@ -227,21 +227,24 @@ impl Inbox {
             let send = Batches { producer_id, epoch, compression: Compression::None, parts };
             match self.call_with(
                 Op::Send { send },
-                ObservedState { keyed: keyed.clone(), ..ObservedState::default() },
+                ObservedState { keyed: partition_counts.clone(), ..ObservedState::default() },
             ) {
                 // A topic has grown while the request waited. Partition the keys again, unless the same counts were
                 // rejected before.
                 Err(error)
-                    if matches!(error.kind(), ErrorKind::KeysMoved { .. }) && keyed != rejected_keyed =>
+                    if matches!(error.kind(), ErrorKind::KeysMoved { .. })
+                        && partition_counts != rejected_partition_counts =>
                 {
-                    rejected_keyed = keyed
+                    rejected_partition_counts = partition_counts
                 }
                 answer => break answer?,
             }
         };
         // Return the producer to the pool only after a success. After an error, its next epoch would fence a repeat of
         // this request.
-        producers.lock().extend(epoch.checked_add(1).map(|next| (producer_id, next)));
+        if let Some(next_epoch) = epoch.checked_add(1) {
+            producers.lock().push((producer_id, next_epoch));
+        }
         expect!(answer, Sent { receipts })
     }
 
@@ -275,14 +278,14 @@ impl Inbox {
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
     ) -> Result<()> {
         // The topic of the previous offset, which saves a lookup if the next one has the same.
-        let mut last: Option<Target> = None;
+        let mut previous_topic: Option<Target> = None;
         let offsets = offsets.into_iter().map(|(name, partition, offset)| {
-            let topic = match last.take() {
-                Some(last) if last.name == name => last,
+            let topic = match previous_topic.take() {
+                Some(previous_topic) if previous_topic.name == name => previous_topic,
                 _ => self.target(name)?,
             };
             Ok(NewOffset {
-                place: TargetPartition { topic: last.insert(topic).clone(), partition },
+                place: TargetPartition { topic: previous_topic.insert(topic).clone(), partition },
                 offset: offset.into(),
             })
         });

@@ -86,7 +86,7 @@ impl Outgoing {
             TopicRef::Handle(topic) => topic.name(),
         };
         let (topic, batches) = match self.topics.get_mut(name) {
-            Some(known) => known,
+            Some(entry) => entry,
             None => {
                 let topic = match record.to {
                     TopicRef::Name(name) => store.topic(name)?,
@@ -100,11 +100,16 @@ impl Outgoing {
         if record.partition.is_none() && key.is_some() && self.keyed.iter().all(|seen| seen.name != name) {
             self.keyed.push(SeenTopic { name: name.to_owned(), partitions: topic.partitions() });
         }
-        let partition =
-            record.partition.or_else(|| key.map(|key| partition_of(key, topic.partitions()) as i32));
-        let partition = match partition.or_else(|| self.keyless.get(name).copied()) {
-            Some(partition) => partition,
-            None => *self.keyless.entry(name.to_owned()).or_insert(any_partition(topic, turn)),
+        let partition = if let Some(partition) = record.partition {
+            partition
+        } else if let Some(key) = key {
+            partition_of(key, topic.partitions()) as i32
+        } else if let Some(partition) = self.keyless.get(name) {
+            *partition
+        } else {
+            let partition = any_partition(topic, turn);
+            self.keyless.insert(name.to_owned(), partition);
+            partition
         };
         let batch = batches.entry(partition).or_insert_with(|| BatchBuilder::new(0));
         // The offset of a record is its index in the request, by which the writer orders the receipts.
@@ -178,7 +183,8 @@ pub(super) fn append(store: &Store, request: &Request, send: &Batches) -> Result
     // A write that was rolled back can reappear after a power cut until the log is synced. So the request counts as
     // refused only if that sync succeeds.
     let may_reappear = |part: &Incoming| has_begun_writing && part.log.sync_all().is_err();
-    if parts.iter().any(|part| !part.stored.is_empty()) || parts.first().is_some_and(may_reappear) {
+    let is_partly_stored = parts.iter().any(|part| !part.stored.is_empty());
+    if is_partly_stored || parts.first().is_some_and(may_reappear) {
         Err(Outcome::InDoubt { error })
     } else {
         Err(Outcome::Refused { error })
@@ -250,11 +256,11 @@ pub(super) fn answer(parts: &[Incoming]) -> Outcome {
         // Pair each stored offset with its record. A batch with `LogAppendTime` replaces the record's own timestamp.
         let offsets = part.stored.iter().flat_map(|batch| {
             let has_append_time = batch.timestamp_type() == TimestampType::LogAppendTime;
-            let time = has_append_time.then_some(batch.max_timestamp);
-            (batch.base_offset..batch.next_offset()).map(move |offset| (offset, time))
+            let append_time = has_append_time.then_some(batch.max_timestamp);
+            (batch.base_offset..batch.next_offset()).map(move |offset| (offset, append_time))
         });
-        for ((offset, time), (index, own_time)) in offsets.zip(&part.records) {
-            let timestamp_ms = time.unwrap_or(*own_time);
+        for ((offset, append_time), (index, own_time)) in offsets.zip(&part.records) {
+            let timestamp_ms = append_time.unwrap_or(*own_time);
             receipts.push((*index, Receipt { partition, offset, timestamp_ms, durability }));
         }
     }
@@ -279,7 +285,7 @@ impl Incoming {
         if let Some(producer) = names.name_of(send.producer_id)
             && names
                 .newest(&producer)
-                .is_some_and(|now| (now.id, now.epoch) != (send.producer_id, send.epoch))
+                .is_some_and(|newest| (newest.id, newest.epoch) != (send.producer_id, send.epoch))
         {
             return Err(ErrorKind::ProducerFenced { producer }.into());
         }
@@ -308,29 +314,13 @@ impl Incoming {
         if next_sequence == Some(part.sequence) {
             return Ok(());
         }
-        let end = log.log_end();
-        log.wait_committed(end, None)?;
-        // `next` is the offset of the scan, and `sequence` that of the next batch to find. `has_gaps` says that records
-        // of the scanned range were deleted.
-        let mut next = part.since.max(log.log_start());
-        let mut sequence = part.sequence;
-        let mut has_gaps = next > part.since;
-        while next < end {
-            let batches = self.partition.read_stored(next..end, 1 << 20)?;
-            has_gaps |= batches.batches().is_empty();
-            for batch in batches.batches() {
-                has_gaps |= batch.base_offset() > next;
-                next = batch.last_offset() + 1;
-                let Ok(header) = BatchHeader::parse(batch.bytes()) else { continue };
-                if (header.producer_id, header.producer_epoch, header.base_sequence)
-                    == (id, send.epoch, sequence)
-                {
-                    sequence = increment_sequence(header.last_sequence(), 1);
-                    self.stored.push(header);
-                }
-            }
-            next = batches.next_offset().unwrap_or(end);
-        }
+        let has_deleted_records = self.collect_stored_batches(send, part)?;
+        // The sequence number after the batches that were found.
+        let sequence = match self.stored.last() {
+            Some(last) => increment_sequence(last.last_sequence(), 1),
+            None => part.sequence,
+        };
+        let log = &self.log;
         let expiration_ms = self.partition.topic().inner.env.producers.expiration_ms;
         let may_be_evicted =
             || log.producers.describe().map(|all| all.len() >= CLOSED_MAX || age_ms >= expiration_ms);
@@ -338,9 +328,36 @@ impl Incoming {
         // records were deleted and the state may have been evicted.
         match next_sequence {
             Some(next) if next == sequence => Ok(()),
-            None if !has_gaps || !may_be_evicted()? => Ok(()),
+            None if !has_deleted_records || !may_be_evicted()? => Ok(()),
             _ => Err(refused("its records may have been stored and deleted since")),
         }
+    }
+
+    /// Scans the log from `part.since` to its end, and adds the consecutive batches of this request to `stored`.
+    /// Returns whether records of that range were deleted.
+    fn collect_stored_batches(&mut self, send: &Batches, part: &PartitionBatch) -> Result<bool> {
+        let end = self.log.log_end();
+        self.log.wait_committed(end, None)?;
+        let mut next_offset = part.since.max(self.log.log_start());
+        let mut next_sequence = part.sequence;
+        let mut has_gaps = next_offset > part.since;
+        while next_offset < end {
+            let batches = self.partition.read_stored(next_offset..end, 1 << 20)?;
+            has_gaps |= batches.batches().is_empty();
+            for batch in batches.batches() {
+                has_gaps |= batch.base_offset() > next_offset;
+                next_offset = batch.last_offset() + 1;
+                let Ok(header) = BatchHeader::parse(batch.bytes()) else { continue };
+                let is_of_producer =
+                    header.producer_id == send.producer_id && header.producer_epoch == send.epoch;
+                if is_of_producer && header.base_sequence == next_sequence {
+                    next_sequence = increment_sequence(header.last_sequence(), 1);
+                    self.stored.push(header);
+                }
+            }
+            next_offset = batches.next_offset().unwrap_or(end);
+        }
+        Ok(has_gaps)
     }
 
     /// Validates the records as a producer does, and builds batches of those that are not stored yet. `records_left` is
@@ -358,12 +375,14 @@ impl Incoming {
         check_records(&header, section)?;
         *records_left = records_left.checked_sub(header.count as usize).ok_or_else(too_large)?;
         let config = ProducerConfig::default().compression(send.compression);
-        let (codec, largest) = topic.inner.codec_and_largest_batch(&config);
-        let largest = largest.min(GATHER_BYTES);
-        // Earlier attempts have stored the first `stored` records. They get receipts, but are not appended again.
-        let stored: Offset = self.stored.iter().map(|batch| batch.next_offset() - batch.base_offset).sum();
-        let mut sequence = increment_sequence(part.sequence, stored as i32);
-        let mut builder = BatchBuilder::new(largest.min(part.batch.0.len()));
+        let (codec, batch_bytes_max) = topic.inner.codec_and_largest_batch(&config);
+        let batch_bytes_max = batch_bytes_max.min(GATHER_BYTES);
+        // Earlier attempts have stored the first records. They get receipts, but are not appended again.
+        let stored_count: Offset =
+            self.stored.iter().map(|batch| batch.next_offset() - batch.base_offset).sum();
+        let mut sequence = increment_sequence(part.sequence, stored_count as i32);
+        let mut builder = BatchBuilder::new(batch_bytes_max.min(part.batch.0.len()));
+        // Seals the records in the builder with the next sequence number, and adds the batch to `missing`.
         let mut seal_batch = |builder: &mut BatchBuilder| {
             builder.producer(send.producer_id, send.epoch, sequence);
             let batch = seal(builder, codec, &mut Vec::new())?;
@@ -374,7 +393,7 @@ impl Incoming {
             let timestamp = header.timestamp(raw.timestamp_delta);
             // `offset_delta` is the record's index in the request.
             self.records.push((raw.offset_delta, timestamp));
-            if number < stored {
+            if number < stored_count {
                 continue;
             }
             let mut record = Record::to(topic).timestamp_ms(timestamp).copied_headers(raw.headers);
@@ -383,7 +402,7 @@ impl Incoming {
             topic.inner.check_record(&record)?;
             let headers = record.all_headers();
             if !builder.is_empty()
-                && builder.bytes() + BatchBuilder::size_bound(raw.key, raw.value, headers) > largest
+                && builder.bytes() + BatchBuilder::size_bound(raw.key, raw.value, headers) > batch_bytes_max
             {
                 seal_batch(&mut builder)?;
             }

@@ -22,36 +22,13 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
     Ok(match &request.op {
         // Sending is idempotent: it skips the records that it finds in the log.
         Op::Send { .. } => Repeat::MayBeDone,
-        Op::Advance { group, moves } => {
-            let group = store.group(group);
-            let now = group.committed()?;
-            let is_due = |one: &&OffsetAdvance| {
-                let found = now.iter().find(|(at, _)| one.place.is(&at.topic, at.partition));
-                one.is_due(found.map(|(_, now)| now.offset))
-            };
-            let due = moves.iter().filter(is_due);
-            check_unchanged(&group, request, due.map(|one| (&*one.place.topic.name, one.place.partition)))?;
-            Repeat::MayBeDone
-        }
-        Op::Commit { group, offsets, .. } => {
-            let group = store.group(group);
-            let now = group.committed()?;
-            let is_committed = |new: &NewOffset| {
-                now.iter().any(|(at, now)| new.place.is(&at.topic, at.partition) && *now == new.offset)
-                    && new.place.topic.find(store).is_ok()
-            };
-            if offsets.iter().all(is_committed) {
-                return Ok(Repeat::Done);
-            }
-            let due = offsets.iter().filter(|new| !is_committed(new));
-            check_unchanged(&group, request, due.map(|new| (&*new.place.topic.name, new.place.partition)))?;
-            Repeat::MayBeDone
-        }
+        Op::Advance { group, moves } => decide_advance(&store.group(group), request, moves)?,
+        Op::Commit { group, offsets, .. } => decide_commit(store, &store.group(group), request, offsets)?,
         Op::DeleteGroup { group } if !store.group_names()?.contains(group) => Repeat::Done,
         Op::DeleteGroup { group } => {
             let group = store.group(group);
-            let now = group.committed()?;
-            check_unchanged(&group, request, now.iter().map(|(at, _)| (&*at.topic, at.partition)))?;
+            let committed = group.committed()?;
+            check_unchanged(&group, request, committed.iter().map(|(at, _)| (&*at.topic, at.partition)))?;
             Repeat::MayBeDone
         }
         Op::CreateTopic { name, settings } => match (store.topic(name), &request.seen.catalog) {
@@ -67,11 +44,11 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
             (Err(_), _) => return Err(refused("the program may have deleted the topic since")),
         },
         Op::UpdateTopic { topic, settings } => {
-            let now = topic.find(store)?.config();
-            match now.updated(&TopicConfig::from_settings(settings)?)? {
-                new if new == now => Repeat::MayBeDone,
+            let current = topic.find(store)?.config();
+            match current.updated(&TopicConfig::from_settings(settings)?)? {
+                new if new == current => Repeat::MayBeDone,
                 // A topic never loses partitions, so no earlier attempt has taken effect.
-                new if new.partitions > now.partitions => Repeat::AsFirst,
+                new if new.partitions > current.partitions => Repeat::AsFirst,
                 // The settings differ. Even the old values can be a later choice of the program.
                 _ => {
                     return Err(refused(
@@ -100,6 +77,39 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
         // Only the command line tool uses these names, so nothing of the program is overwritten.
         Op::OpenProducer { .. } | Op::ForgetProducer { .. } => Repeat::MayBeDone,
     })
+}
+
+/// Decides on a repeated commit of a consumer's positions. The offsets that it would still move must be unchanged
+/// since the first attempt.
+fn decide_advance(group: &Group, request: &Request, moves: &[OffsetAdvance]) -> Result<Repeat> {
+    let committed = group.committed()?;
+    let is_due = |advance: &&OffsetAdvance| {
+        let current = committed.iter().find(|(at, _)| advance.place.is(&at.topic, at.partition));
+        advance.is_due(current.map(|(_, commit)| commit.offset))
+    };
+    let due = moves.iter().filter(is_due);
+    check_unchanged(
+        group,
+        request,
+        due.map(|advance| (&*advance.place.topic.name, advance.place.partition)),
+    )?;
+    Ok(Repeat::MayBeDone)
+}
+
+/// Decides on a repeated commit of `offsets`. It is done if the group has all of them. The offsets that differ must
+/// be unchanged since the first attempt.
+fn decide_commit(store: &Store, group: &Group, request: &Request, offsets: &[NewOffset]) -> Result<Repeat> {
+    let committed = group.committed()?;
+    let is_committed = |new: &NewOffset| {
+        committed.iter().any(|(at, commit)| new.place.is(&at.topic, at.partition) && *commit == new.offset)
+            && new.place.topic.find(store).is_ok()
+    };
+    if offsets.iter().all(is_committed) {
+        return Ok(Repeat::Done);
+    }
+    let due = offsets.iter().filter(|new| !is_committed(new));
+    check_unchanged(group, request, due.map(|new| (&*new.place.topic.name, new.place.partition)))?;
+    Ok(Repeat::MayBeDone)
 }
 
 /// Returns an error if an offset of these partitions may have been committed or deleted after the first attempt.

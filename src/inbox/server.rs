@@ -87,8 +87,8 @@ fn start(store: &Store) -> Result<Arc<dyn InboxServer>> {
         server.keep_reserve(&listing);
     }
     if server.watch.is_some() {
-        let own = Arc::clone(&server);
-        let thread = spawn("logstead-inbox", move || own.run());
+        let serving = Arc::clone(&server);
+        let thread = spawn("logstead-inbox", move || serving.run());
         let failed = |error| Error::io(&server.dir.path, "start thread", &error);
         server.threads.lock().push(thread.map_err(failed).inspect_err(|_| server.dir.delete())?);
     }
@@ -164,26 +164,31 @@ impl Server {
         }
         self.keep_reserve(&listing);
         let mut requests = Vec::new();
-        let before = std::mem::take(&mut state.waiting);
-        let mut removed = Ok(true);
+        let first_seen_times = std::mem::take(&mut state.waiting);
+        let mut removal_result = Ok(true);
         // `New` is a request that is being written. Such a file, or an answer that is not taken, is removed after
         // `INBOX_KEEP_TIME`.
         for (id, stage) in listing.files {
             let key = (id, stage == Stage::New);
-            let first_seen = before.get(&key).copied().unwrap_or(now);
+            let first_seen = first_seen_times.get(&key).copied().unwrap_or(now);
             match stage {
                 Stage::Request => requests.push(id),
-                // A claimed file may belong to a long request that is still running. The first thread is the one that
-                // serves the inbox.
-                Stage::Claimed if self.threads.lock().iter().skip(1).any(|job| !job.is_finished()) => {}
+                // A claimed file may belong to a long request that is still running.
+                Stage::Claimed if self.is_running_long_request() => {}
                 Stage::New | Stage::Answer if now.saturating_sub(first_seen) < INBOX_KEEP_TIME => {
                     state.waiting.insert(key, first_seen);
                 }
-                _ => removed = removed.and(self.dir.remove(id, stage)),
+                // The file is abandoned. All such files are removed, and the first error is kept.
+                _ => removal_result = removal_result.and(self.dir.remove(id, stage)),
             }
         }
-        self.report("old files", &removed);
+        self.report("old files", &removal_result);
         Ok(requests)
+    }
+
+    fn is_running_long_request(&self) -> bool {
+        // The first thread is the one that serves the inbox.
+        self.threads.lock().iter().skip(1).any(|job| !job.is_finished())
     }
 
     /// Claims and executes the requests `ids`, up to [`REQUEST_BYTES_MAX`] in total. The records of all sends share one
@@ -192,22 +197,22 @@ impl Server {
         let store = &self.store;
         // The sends that are appended, and wait for the shared commit below.
         let mut sends = Vec::new();
-        let mut bytes = 0;
+        let mut read_bytes = 0;
         let mut has_claimed = false;
-        let mut claimed = Ok(());
+        let mut claim_result = Ok(());
         for &id in ids {
-            if bytes >= REQUEST_BYTES_MAX || self.is_stopped.load(Ordering::SeqCst) {
+            if read_bytes >= REQUEST_BYTES_MAX || self.is_stopped.load(Ordering::SeqCst) {
                 break;
             }
             if let Err(error) = self.dir.rename(id, Stage::Request, Stage::Claimed) {
                 // A missing file is no error, because a caller can withdraw its request.
                 if !error.is_not_found() {
-                    claimed = Err(error);
+                    claim_result = Err(error);
                 }
                 continue;
             }
             has_claimed = true;
-            match self.read(id, &mut bytes) {
+            match self.read(id, &mut read_bytes) {
                 Err(error) => self.answer(id, &Outcome::NotExecuted { error }),
                 Ok(request) => match &request.op {
                     Op::Send { send } => match catch_panic(|| records::append(store, &request, send)) {
@@ -215,20 +220,13 @@ impl Server {
                         Ok(Err(outcome)) | Err(outcome) => self.answer(id, &outcome),
                     },
                     Op::Compact { .. } | Op::Retention | Op::SendBack { .. } if self.has_free_thread() => {
-                        let request = Arc::new(request);
-                        let server = Arc::clone(self);
-                        let own = Arc::clone(&request);
-                        match spawn("logstead-request", move || server.carry_out(id, &own)) {
-                            Ok(job) => self.threads.lock().push(job),
-                            // Run it on this thread. The other requests wait, as they do when all threads are busy.
-                            Err(_) => self.carry_out(id, &request),
-                        }
+                        self.carry_out_on_new_thread(id, request);
                     }
                     _ => self.carry_out(id, &request),
                 },
             }
         }
-        self.report("requests", &claimed);
+        self.report("requests", &claim_result);
         if !sends.is_empty() {
             // `records::answer` reports a failed commit for each request.
             let _ = catch_panic(|| records::commit(store, sends.iter().flat_map(|(_, parts)| parts)));
@@ -237,6 +235,18 @@ impl Server {
             self.answer(*id, &catch_panic(|| records::answer(parts)).unwrap_or_else(|panicked| panicked));
         }
         has_claimed
+    }
+
+    /// Executes and answers a long request on a thread of its own, or on this one if none can be started. The other
+    /// requests then wait, as they do when all threads are busy.
+    fn carry_out_on_new_thread(self: &Arc<Self>, id: u128, request: Request) {
+        let request = Arc::new(request);
+        let server = Arc::clone(self);
+        let request_for_thread = Arc::clone(&request);
+        match spawn("logstead-request", move || server.carry_out(id, &request_for_thread)) {
+            Ok(job) => self.threads.lock().push(job),
+            Err(_) => self.carry_out(id, &request),
+        }
     }
 
     fn has_free_thread(&self) -> bool {
@@ -306,15 +316,18 @@ impl InboxServer for RunningServer {
         }
         // If this fails, callers see that the lock is gone, and `finish` tries again.
         let _ = server.dir.shut();
-        while began.elapsed() < CLOSING_TIME && server.dir.list().is_ok_and(|found| !found.files.is_empty()) {
+        while began.elapsed() < CLOSING_TIME
+            && server.dir.list().is_ok_and(|listing| !listing.files.is_empty())
+        {
             std::thread::sleep(Duration::from_millis(1));
         }
     }
 
     /// Joins the threads and deletes the inbox folder.
     fn finish(&self) {
-        let next = || self.0.threads.lock().pop();
-        while let Some(thread) = next() {
+        // The closure releases the lock before each thread is joined.
+        let next_thread = || self.0.threads.lock().pop();
+        while let Some(thread) = next_thread() {
             // Do not join the current thread. The user's clock or keyring can drop the last store handle on one of
             // these threads.
             if thread.thread().id() != std::thread::current().id() {
