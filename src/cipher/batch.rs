@@ -84,9 +84,9 @@ impl LogCipher {
             }
             // Merge the keys of that call with the others, in the order of the records.
             for record in RecordIter::new(&records) {
-                let known =
+                let chosen_key =
                     if is_in_bulk_request(&record) { bulk_keys.next() } else { prepared_key(&record) };
-                let key = match known {
+                let key = match chosen_key {
                     Some(key) => key,
                     None => self.key_of(&record)?,
                 };
@@ -112,10 +112,11 @@ impl LogCipher {
     /// subject, is passed to `Keyring::key_for_tombstone`.
     fn key_of(&self, record: &RawRecord<'_>) -> Result<Key> {
         let topic = self.topic.as_str();
-        let named = self.named_subject(record);
+        let named_subject = self.named_subject(record);
         let keyring = self.keyring.get(topic)?;
-        let subject = named.or(record.key);
-        if record.value.is_none() && record.headers.len() == usize::from(named.is_some()) {
+        let subject = named_subject.or(record.key);
+        let has_only_subject_header = record.headers.len() == usize::from(named_subject.is_some());
+        if record.value.is_none() && has_only_subject_header {
             ask(|| keyring.key_for_tombstone(topic, subject))
         } else {
             ask(|| keyring.key_for(topic, subject))
@@ -146,7 +147,7 @@ impl LogCipher {
         let mut envelopes = self.envelopes();
         let mut keys = keys.0.iter();
         // The base offset that the next batch will get. The offset of a record is its nonce.
-        let mut next = from;
+        let mut next_base_offset = from;
         let mut sealed = Vec::with_capacity(batches.len());
         for batch in batches {
             let records = records_section(batch.header(), batch.bytes())?;
@@ -157,9 +158,17 @@ impl LogCipher {
             let buffer = self.keyring.buffers.0.lock().pop().filter(|buffer| buffer.capacity() >= size);
             let mut builder = buffer.map_or_else(|| BatchBuilder::new(size), BatchBuilder::from_buffer);
             builder.set_fields(BatchFields::of(batch.header()));
-            encrypt_records(self, &mut builder, batch.header(), next, &records, &mut keys, &mut envelopes)?;
+            encrypt_records(
+                self,
+                &mut builder,
+                batch.header(),
+                next_base_offset,
+                &records,
+                &mut keys,
+                &mut envelopes,
+            )?;
             sealed.push(builder.seal(Compression::None, None, &mut Vec::new())?);
-            next += Offset::from(batch.header().last_offset_delta) + 1;
+            next_base_offset += Offset::from(batch.header().last_offset_delta) + 1;
         }
         Ok(sealed)
     }
@@ -173,10 +182,10 @@ impl LogCipher {
 
     /// Keeps the buffers of encrypted batches that were written, for reuse.
     pub(crate) fn recycle(&self, sealed: Vec<Sealed>) {
-        let mut kept = self.keyring.buffers.0.lock();
+        let mut pool = self.keyring.buffers.0.lock();
         let buffers = sealed.into_iter().map(Sealed::into_buffer);
-        let free_slots = BUFFERS_MAX.saturating_sub(kept.len());
-        kept.extend(buffers.filter(|buffer| buffer.capacity() <= BUFFER_BYTES_MAX).take(free_slots));
+        let free_slots = BUFFERS_MAX.saturating_sub(pool.len());
+        pool.extend(buffers.filter(|buffer| buffer.capacity() <= BUFFER_BYTES_MAX).take(free_slots));
     }
 
     fn envelopes(&self) -> Envelopes<'_> {
@@ -245,19 +254,21 @@ impl LogCipher {
             let timestamp = header.timestamp(record.timestamp_delta);
             // `None` means that the record is erased. It is copied as it is below, and so is one that keeps its key.
             if let Some(envelope) = opener.find_envelope(offset, &record)? {
-                let old = envelope.key;
+                let old_key_id = envelope.key;
                 let codec = envelope.codec;
                 content.resize(envelope.content_size(), 0);
                 opener.decrypt(header, offset, &record, envelope, &mut content)?;
-                let key = self.new_key(header, &record, codec, &content)?;
+                let new_key = self.new_key(header, &record, codec, &content)?;
                 // If the old key was deleted after the record was decrypted, the record must not get a new one.
-                if key.id() != old && !matches!(ask(|| opener.keyring.find(old))?, KeyLookup::Erased) {
+                if new_key.id() != old_key_id
+                    && !matches!(ask(|| opener.keyring.find(old_key_id))?, KeyLookup::Erased)
+                {
                     is_up_to_date = false;
                     let visible = Visible { offset, timestamp, key: record.key };
                     let outer_fields =
                         (record.offset_delta, record.value.is_some(), self.visible_subject(&record));
                     push_envelope(&mut builder, outer_fields, content.len(), visible, |into| {
-                        envelopes.seal(&key, visible, codec, into, |into| {
+                        envelopes.seal(&new_key, visible, codec, into, |into| {
                             into[..content.len()].copy_from_slice(&content);
                         })
                     })?;
@@ -333,7 +344,7 @@ impl LogCipher {
             cipher: self,
             keyring: self.keyring.get(self.topic.as_str())?,
             envelopes: self.envelopes(),
-            last: None,
+            last_lookup: None,
         })
     }
 
@@ -379,7 +390,7 @@ struct Opener<'c> {
     cipher: &'c LogCipher,
     keyring: &'c dyn Keyring,
     envelopes: Envelopes<'c>,
-    last: Option<(KeyId, KeyLookup)>,
+    last_lookup: Option<(KeyId, KeyLookup)>,
 }
 
 /// The envelope of a record. Its key is the one that the [`Opener`] has looked up last.
@@ -410,8 +421,9 @@ impl Opener<'_> {
         // Whether the stored record has a value is not authenticated. So check that it is a tombstone exactly if its
         // content has a null value.
         let forged = || self.cipher.forged(offset);
-        let check = |content: &[u8]| {
-            if (content.first() == EMPTY.first()) == record.value.is_none() { Ok(()) } else { Err(forged()) }
+        let check_tombstone = |content: &[u8]| {
+            let has_null_value = content.first() == EMPTY.first();
+            if has_null_value == record.value.is_none() { Ok(()) } else { Err(forged()) }
         };
         let key = envelope.key;
         let codec = envelope.codec;
@@ -419,15 +431,15 @@ impl Opener<'_> {
         if codec == Compression::None {
             into.push_filled(fields, Fill::ValueAndHeaders, size, |into| {
                 self.decrypt(header, offset, record, envelope, into)?;
-                check(into)
+                check_tombstone(into)
             })?;
         } else {
-            let mut packed = vec![0; size];
-            self.decrypt(header, offset, record, envelope, &mut packed)?;
+            let mut compressed = vec![0; size];
+            self.decrypt(header, offset, record, envelope, &mut compressed)?;
             // The limit is for the whole batch, so the records before this one count too.
             let size_limit = unpacked::limit().saturating_sub(into.bytes());
-            let content = compression::decompress(codec, &packed, size_limit)?;
-            check(&content)?;
+            let content = compression::decompress(codec, &compressed, size_limit)?;
+            check_tombstone(&content)?;
             into.push_filled(fields, Fill::ValueAndHeaders, content.len(), |into| -> Result<()> {
                 into.copy_from_slice(&content);
                 Ok(())
@@ -444,12 +456,12 @@ impl Opener<'_> {
         let bytes = envelope_of(record).ok_or_else(forged)?;
         let (id, codec) = envelope::parse_head(bytes).ok_or_else(forged)?;
         // Ask the keyring only if the key differs from that of the previous record.
-        if self.last.as_ref().is_none_or(|(last, _)| *last != id) {
-            self.last = Some((id, ask(|| self.keyring.find(id))?));
+        if self.last_lookup.as_ref().is_none_or(|(last_id, _)| *last_id != id) {
+            self.last_lookup = Some((id, ask(|| self.keyring.find(id))?));
         }
         let subject = || self.cipher.named_subject(record).or(record.key);
         let is_erased = || ask(|| self.keyring.is_erased(id, self.cipher.topic.as_str(), subject()));
-        match &self.last {
+        match &self.last_lookup {
             Some((_, KeyLookup::Key(key))) if key.id() == id => Ok(Some(Envelope { key: id, codec, bytes })),
             // The subject of a changelog's row can be inside the envelope, so the keyring cannot be asked about it.
             Some((_, KeyLookup::Erased)) if self.cipher.has_subjects() => Ok(None),
@@ -476,7 +488,7 @@ impl Opener<'_> {
     ) -> Result<()> {
         let timestamp = header.timestamp(record.timestamp_delta);
         let visible = Visible { offset, timestamp, key: record.key };
-        let key = match &self.last {
+        let key = match &self.last_lookup {
             Some((id, KeyLookup::Key(key))) if *id == envelope.key => key,
             _ => return Err(self.cipher.forged(offset)),
         };
@@ -498,30 +510,32 @@ fn encrypt_records<'k>(
 ) -> Result<()> {
     let codec = header.compression();
     let mut content = Vec::new();
-    let mut packed = Vec::new();
+    let mut compressed = Vec::new();
     for record in RecordIter::new(records) {
         let key = keys.next().ok_or(Invalid::Field { name: "record count", why: "it has changed" })?;
         let timestamp = header.timestamp(record.timestamp_delta);
         let visible =
             Visible { offset: base_offset + Offset::from(record.offset_delta), timestamp, key: record.key };
         let outer_fields = (record.offset_delta, record.value.is_some(), cipher.visible_subject(&record));
-        let size = record.size_behind_key();
+        // The content is the encoded value and headers, which follow the key in a record.
+        let content_size = record.size_behind_key();
         if codec != Compression::None {
             // `write_behind_key` needs 8 spare bytes.
-            content.resize(size + 8, 0);
+            content.resize(content_size + 8, 0);
             record.write_behind_key(&mut content);
-            packed.clear();
-            compression::compress(codec, None, &content[..size], &mut packed)?;
-            if packed.len() < size {
-                push_envelope(builder, outer_fields, packed.len(), visible, |into| {
-                    envelopes
-                        .seal(key, visible, codec, into, |into| into[..packed.len()].copy_from_slice(&packed))
+            compressed.clear();
+            compression::compress(codec, None, &content[..content_size], &mut compressed)?;
+            if compressed.len() < content_size {
+                push_envelope(builder, outer_fields, compressed.len(), visible, |into| {
+                    envelopes.seal(key, visible, codec, into, |into| {
+                        into[..compressed.len()].copy_from_slice(&compressed)
+                    })
                 })?;
                 continue;
             }
         }
         // The batch has no codec, or compression did not make this content smaller.
-        push_envelope(builder, outer_fields, size, visible, |into| {
+        push_envelope(builder, outer_fields, content_size, visible, |into| {
             envelopes.seal(key, visible, Compression::None, into, |into| record.write_behind_key(into))
         })?;
     }

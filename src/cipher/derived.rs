@@ -10,7 +10,7 @@ use crate::sync::{Arc, Mutex};
 pub(super) const SALT_BYTES: usize = 16;
 
 /// How many derived keys a store caches. Each takes about 600 bytes.
-const KEPT: usize = 64;
+const CACHED_KEYS_MAX: usize = 64;
 
 /// A cache of the keys that a store has derived last. Deriving a key takes longer than encrypting 1 KiB with it.
 #[derive(Default)]
@@ -33,13 +33,13 @@ impl DerivedKey {
 impl DerivedKeys {
     /// Returns the key that is derived from `key` with `salt`, from the cache if possible.
     pub(super) fn get(&self, key: &Key, salt: &[u8; SALT_BYTES]) -> Arc<DerivedKey> {
-        let known = self.0.lock().iter().find(|known| known.is_of(key.id(), salt)).cloned();
-        known.unwrap_or_else(|| {
+        let cached = self.0.lock().iter().find(|cached| cached.is_of(key.id(), salt)).cloned();
+        cached.unwrap_or_else(|| {
             let derived = DerivedKey { from: key.id(), salt: *salt, key: key.for_records(salt) };
             let derived = Arc::new(derived);
-            let mut kept = self.0.lock();
-            kept.truncate(KEPT - 1);
-            kept.push_front(Arc::clone(&derived));
+            let mut cache = self.0.lock();
+            cache.truncate(CACHED_KEYS_MAX - 1);
+            cache.push_front(Arc::clone(&derived));
             derived
         })
     }

@@ -53,8 +53,9 @@ impl Cost {
             ErrorKind::InvalidConfig { name: "PassphraseKey::cost", value, why }
         })?;
         // With the exact capacity the string never reallocates, which would leave a copy that is not zeroized.
-        let mut normal = Zeroizing::new(String::with_capacity(passphrase.nfkc().map(char::len_utf8).sum()));
-        normal.extend(passphrase.nfkc());
+        let mut normalized =
+            Zeroizing::new(String::with_capacity(passphrase.nfkc().map(char::len_utf8).sum()));
+        normalized.extend(passphrase.nfkc());
         let mut secret = Zeroizing::new([0; 32]);
         // The secret can be computed from Argon2's last blocks, so pass memory that is zeroized when it is freed.
         let mut blocks = Zeroizing::new(Vec::new());
@@ -62,7 +63,7 @@ impl Cost {
         blocks.resize(params.block_count(), Block::new());
         let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
         argon2
-            .hash_password_into_with_memory(normal.as_bytes(), salt, &mut *secret, &mut *blocks)
+            .hash_password_into_with_memory(normalized.as_bytes(), salt, &mut *secret, &mut *blocks)
             .map_err(failed)?;
         Ok(aead::LessSafeKey::new(aead::UnboundKey::new(&aead::AES_256_GCM, &*secret).map_err(failed)?))
     }
@@ -75,7 +76,7 @@ impl Wrapped {
     /// Encrypts `key` with `passphrase` and a new salt. `changes` is how often the passphrase has been changed.
     pub(crate) fn new(key: &Key, passphrase: &str, cost: Cost, changes: u32) -> Result<Wrapped> {
         let salt: [u8; KEY_AT - SALT_AT] = random()?;
-        let wrapping = cost.derive(passphrase, &salt)?;
+        let wrapping_key = cost.derive(passphrase, &salt)?;
         let numbers = [changes, cost.memory_kib, cost.passes, cost.lanes].map(u32::to_be_bytes);
         // Only byte 0 keeps the version. All others are overwritten below.
         let mut bytes = [VERSION; BYTES];
@@ -84,7 +85,7 @@ impl Wrapped {
         let (head, rest) = bytes.split_at_mut(KEY_AT);
         let (secret, tag) = rest.split_at_mut(TAG_AT - KEY_AT);
         secret.copy_from_slice(key.secret());
-        let sealed = wrapping.seal_in_place_separate_tag(nonce(), aead::Aad::from(head), secret);
+        let sealed = wrapping_key.seal_in_place_separate_tag(nonce(), aead::Aad::from(head), secret);
         tag.copy_from_slice(sealed.map_err(failed)?.as_ref());
         Ok(Wrapped(bytes))
     }
@@ -116,9 +117,9 @@ impl Wrapped {
     /// Decrypts the key. Returns `None` if the passphrase is wrong.
     pub(crate) fn open(&self, passphrase: &str) -> Result<Option<Key>> {
         let (head, sealed) = self.0.split_at(KEY_AT);
-        let wrapping = self.cost().derive(passphrase, &head[SALT_AT..])?;
+        let wrapping_key = self.cost().derive(passphrase, &head[SALT_AT..])?;
         let mut bytes = Zeroizing::new(sealed.to_vec());
-        let secret = wrapping.open_in_place(nonce(), aead::Aad::from(head), &mut bytes).ok();
+        let secret = wrapping_key.open_in_place(nonce(), aead::Aad::from(head), &mut bytes).ok();
         Ok(secret.and_then(|secret| secret.first_chunk()).map(|secret| Key::from_bytes(*secret)))
     }
 }
