@@ -16,23 +16,23 @@ pub(super) fn parts(key: &[u8]) -> Option<Vec<u8>> {
     let mut parts = Vec::new();
     loop {
         rest = rest.trim_start_matches(is_separator);
-        // The next token is a string, or else a number, `true`, `false` or `null`.
-        let part = match rest.strip_prefix('"').map(str::chars) {
-            _ if rest.is_empty() => return Some(parts),
-            Some(mut chars) => {
-                let text = parse_string(&mut chars)?;
-                rest = chars.as_str();
-                text
+        // A token is a string, or else a number, `true`, `false` or `null`.
+        if rest.is_empty() {
+            return Some(parts);
+        }
+        let part = if let Some(after_quote) = rest.strip_prefix('"') {
+            let mut chars = after_quote.chars();
+            let text = parse_string(&mut chars)?;
+            rest = chars.as_str();
+            text
+        } else {
+            let (word, after_word) = rest.split_at_checked(rest.find(is_separator)?)?;
+            let is_json = ["true", "false", "null"].contains(&word) || word.parse::<f64>().is_ok();
+            if !is_json {
+                return None;
             }
-            None => {
-                let word;
-                (word, rest) = rest.split_at_checked(rest.find(is_separator)?)?;
-                let is_json = ["true", "false", "null"].contains(&word) || word.parse::<f64>().is_ok();
-                if !is_json {
-                    return None;
-                }
-                word.to_owned()
-            }
+            rest = after_word;
+            word.to_owned()
         };
         // A string that is followed by a colon is the name of a field.
         if !rest.trim_start().starts_with(':') {

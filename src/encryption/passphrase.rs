@@ -80,23 +80,7 @@ impl PassphraseKey {
         // Partitions that were added to the topic are not used.
         let partitions = store.topic(TOPIC).map_or(0, |topic| topic.partitions()).max(COPIES.unsigned_abs());
         let topic = store.open_topic(TOPIC, TopicConfig::keep_all().partitions(partitions))?;
-        let (key, wrapped) = loop {
-            if let Some(wrapped) = newest(&topic)? {
-                let wrong = || ErrorKind::WrongPassphrase { path: topic.store_dir().to_owned() };
-                break (wrapped.open(passphrase)?.ok_or_else(wrong)?, wrapped);
-            }
-            // The store has no key yet. Create one, with 0 changes, and append it to partition 0 only if that still
-            // ends at offset 0.
-            let key = Key::random()?;
-            let wrapped = Wrapped::new(&key, passphrase, self.cost, 0)?;
-            match append(&topic, 0, &wrapped, Some(0)) {
-                // Another thread has stored a key first, so use that one.
-                Err(error)
-                    if matches!(error.kind(), ErrorKind::OffsetMismatch { .. })
-                        && newest(&topic)?.is_some() => {}
-                appended => break appended.map(|()| (key, wrapped))?,
-            }
-        };
+        let (key, wrapped) = self.open_or_create_key(&topic, passphrase)?;
         // Write the second copy and erase older ones, which also completes a change that a crash has interrupted. If
         // this fails, the next call tries again.
         if !store.is_read_only() {
@@ -109,6 +93,29 @@ impl PassphraseKey {
             return Err(ErrorKind::InvalidConfig { name: "PassphraseKey", value, why }.into());
         }
         Ok(key)
+    }
+
+    /// Decrypts the key that `topic` stores, or stores a new random one if it has none. Also returns its encrypted
+    /// form.
+    fn open_or_create_key(&self, topic: &Topic, passphrase: &str) -> Result<(Key, Wrapped)> {
+        loop {
+            if let Some(wrapped) = newest(topic)? {
+                let wrong = || ErrorKind::WrongPassphrase { path: topic.store_dir().to_owned() };
+                return Ok((wrapped.open(passphrase)?.ok_or_else(wrong)?, wrapped));
+            }
+            let key = Key::random()?;
+            let passphrase_changes = 0;
+            let wrapped = Wrapped::new(&key, passphrase, self.cost, passphrase_changes)?;
+            // Append to partition 0 only if that is still empty.
+            let expected_end = Some(0);
+            match append(topic, 0, &wrapped, expected_end) {
+                // Another thread has stored a key first, so use that one.
+                Err(error)
+                    if matches!(error.kind(), ErrorKind::OffsetMismatch { .. })
+                        && newest(topic)?.is_some() => {}
+                appended => return appended.map(|()| (key, wrapped)),
+            }
+        }
     }
 
     /// Changes the passphrase of the store. The key stays the same, so no record is written again. Backups accept the

@@ -94,7 +94,7 @@ struct SubjectKeysInner {
     subject_of: Box<SubjectOf>,
     /// Held while a key is created or deleted, so that a subject never has two.
     changing: Mutex<()>,
-    known: RwLock<KeyCache>,
+    cache: RwLock<KeyCache>,
     threads: ThreadPool,
 }
 
@@ -145,21 +145,7 @@ impl KeyCache {
                 if let Ok(id) = name.try_into() {
                     let subject =
                         record.value().and_then(|value| value.strip_prefix(FORGOTTEN)?.try_into().ok());
-                    let id = KeyId::from_bytes(id);
-                    // Mark the key as deleted. `was_known`: the cache has had it as an active key until now.
-                    let was_known = matches!(
-                        self.ids.insert(id, KeyStatus::Deleted(subject)),
-                        Some(KeyStatus::Active(_))
-                    );
-                    // Normally the subject's tombstone comes just before this record and has removed the key from
-                    // `subjects`, so that `last_removed` is this key.
-                    if was_known && self.last_removed != Some(id) {
-                        // A compaction has removed the tombstone before it was read. The subject's name is not in this
-                        // record, so search for the entry by the id of its key.
-                        self.subjects.retain(|_, (key, _)| key.id() != id);
-                    }
-                    self.forgotten.extend(subject);
-                    self.deletions += 1;
+                    self.mark_deleted(KeyId::from_bytes(id), subject);
                 }
             }
             // A subject that was forgotten while it had no key.
@@ -168,6 +154,19 @@ impl KeyCache {
             }
             _ => {}
         }
+    }
+
+    /// Marks the key `id` as deleted, and its subject as forgotten if the fingerprint of that is known.
+    fn mark_deleted(&mut self, id: KeyId, subject: Option<Fingerprint>) {
+        let was_active =
+            matches!(self.ids.insert(id, KeyStatus::Deleted(subject)), Some(KeyStatus::Active(_)));
+        // Normally the subject's tombstone was applied just before, and has removed the key from `subjects`. But a
+        // compaction can have removed the tombstone before it was read. Then search for the entry by its key id.
+        if was_active && self.last_removed != Some(id) {
+            self.subjects.retain(|_, (key, _)| key.id() != id);
+        }
+        self.forgotten.extend(subject);
+        self.deletions += 1;
     }
 
     /// Removes the subject's key from `subjects`, and queues its record for erasure.
@@ -228,7 +227,7 @@ impl SubjectKeys {
             failures: store.failures().clone(),
             subject_of: Box::new(subject_of),
             changing: Mutex::ranked(Rank::SubjectKeys, ()),
-            known: RwLock::new(KeyCache::default()),
+            cache: RwLock::new(KeyCache::default()),
             threads: ThreadPool::new("logstead-keys", 0),
         };
         inner.catch_up()?;
@@ -265,7 +264,7 @@ impl SubjectKeys {
         let subject = subject.as_ref();
         let _changing = inner.changing.lock();
         let topic = inner.partition.topic();
-        let subject_print = fingerprint(subject);
+        let subject_fingerprint = fingerprint(subject);
         let mut had_key = false;
         inner.catch_up()?;
         // Each append is conditional on the end of the topic. If another writer came first, read its records and try
@@ -273,34 +272,37 @@ impl SubjectKeys {
         loop {
             // `end` is the offset up to which the cache has read the topic, and `id` is that of the subject's key.
             let (end, id, is_forgotten) = {
-                let known = inner.known.read();
+                let cache = inner.cache.read();
                 (
-                    known.next,
-                    known.subjects.get(subject).map(|(key, _)| key.id()),
-                    known.forgotten.contains(&subject_print),
+                    cache.next,
+                    cache.subjects.get(subject).map(|(key, _)| key.id()),
+                    cache.forgotten.contains(&subject_fingerprint),
                 )
             };
-            let is_appended = if let Some(id) = id {
+            let is_stored = if let Some(id) = id {
                 // One batch has the tombstone of the subject, and the record that marks its key id as deleted.
-                let deleted = record_key_of(b's', subject);
-                let forgotten = record_key_of(b'f', &id.to_bytes());
-                let value = [FORGOTTEN, &subject_print].concat();
+                let tombstone_key = record_key_of(b's', subject);
+                let deletion_key = record_key_of(b'f', &id.to_bytes());
+                let value = [FORGOTTEN, &subject_fingerprint].concat();
                 had_key = true;
-                let records =
-                    [Record::to(topic).key(&deleted), Record::to(topic).key(&forgotten).value(&value)];
+                let records = [
+                    Record::to(topic).key(&tombstone_key),
+                    Record::to(topic).key(&deletion_key).value(&value),
+                ];
                 inner.append_at(end, records.map(|record| record.for_purpose(Purpose::Deletion)))?
             } else if !is_forgotten && !inner.is_read_only() {
                 // The subject has no key here, but may have had a lost one. Record that it is forgotten.
                 let name = record_key_of(b'u', &random::<8>()?);
                 inner.append_at(
                     end,
-                    [Record::to(topic).key(&name).value(&subject_print).for_purpose(Purpose::Deletion)],
+                    [Record::to(topic).key(&name).value(&subject_fingerprint).for_purpose(Purpose::Deletion)],
                 )?
             } else {
+                // There is nothing to append.
                 true
             };
             inner.catch_up()?;
-            if is_appended {
+            if is_stored {
                 return inner.erase_stale_keys().map(|()| had_key);
             }
         }
@@ -312,7 +314,7 @@ impl SubjectKeys {
     /// Returns the errors of reading.
     pub fn contains(&self, subject: impl AsRef<[u8]>) -> Result<bool> {
         self.inner.catch_up()?;
-        Ok(self.inner.known.read().subjects.contains_key(subject.as_ref()))
+        Ok(self.inner.cache.read().subjects.contains_key(subject.as_ref()))
     }
 }
 
@@ -329,10 +331,10 @@ impl SubjectKeysInner {
         let key = key.filter(|key| key.starts_with(subject))?;
         let parts = json_key::parts(key)?;
         // A function that expects JSON may panic for anything else.
-        let found = catch_unwind(AssertUnwindSafe(|| (self.subject_of)(topic, Some(&parts)))).ok()?;
+        let json_subject = catch_unwind(AssertUnwindSafe(|| (self.subject_of)(topic, Some(&parts)))).ok()?;
         // A binary number can look like a JSON string. Its subject is then a prefix of a fixed length.
-        let is_binary = key.starts_with(b"\"") && found.len() == subject.len();
-        if found.is_empty() || found == parts || is_binary { None } else { Some(found) }
+        let is_binary = key.starts_with(b"\"") && json_subject.len() == subject.len();
+        if json_subject.is_empty() || json_subject == parts || is_binary { None } else { Some(json_subject) }
     }
 
     /// Applies the records that were appended since the last call to the cache.
@@ -340,25 +342,25 @@ impl SubjectKeysInner {
         // Take the time before the read, so that the cache never counts as fresher than it is.
         let now = Instant::now();
         let log = self.partition.opened()?;
-        let mut cursor = Cursor::at(self.known.read().next);
-        while let Some(found) = log.advance(&mut cursor, IsolationLevel::ReadUncommitted)? {
-            let mut known = self.known.write();
-            match found {
+        let mut cursor = Cursor::at(self.cache.read().next);
+        while let Some(item) = log.advance(&mut cursor, IsolationLevel::ReadUncommitted)? {
+            let mut cache = self.cache.write();
+            match item {
                 CursorItem::Records(records) => {
                     // Another thread may have read some of them.
-                    let next = known.next;
+                    let next = cache.next;
                     for record in &records {
                         if record.offset() >= next {
-                            known.apply(&record);
+                            cache.apply(&record);
                         }
                     }
                 }
                 CursorItem::Damage(_, error) => return Err(error),
                 CursorItem::Gap(_) | CursorItem::Reopened => {}
             }
-            known.next = known.next.max(cursor.next);
+            cache.next = cache.next.max(cursor.next);
         }
-        self.known.write().read_at = Some(now);
+        self.cache.write().read_at = Some(now);
         Ok(())
     }
 
@@ -368,7 +370,7 @@ impl SubjectKeysInner {
 
     /// Erases the records with deleted or moved keys from the files, and reports a failure to the store.
     fn erase_stale_keys(&self) -> Result<()> {
-        if self.known.read().to_erase.is_empty() || self.is_read_only() {
+        if self.cache.read().to_erase.is_empty() || self.is_read_only() {
             return Ok(());
         }
         let erased = self.move_keys_out_of_large_segments().and_then(|()| self.erase_records());
@@ -377,27 +379,27 @@ impl SubjectKeysInner {
     }
 
     fn erase_records(&self) -> Result<()> {
-        let mut to_erase = self.known.read().to_erase.clone();
+        let mut to_erase = self.cache.read().to_erase.clone();
         to_erase.sort_unstable();
         self.partition.erase("SubjectKeys::forget", &to_erase)?;
-        self.known.write().to_erase.retain(|offset| to_erase.binary_search(offset).is_err());
+        self.cache.write().to_erase.retain(|offset| to_erase.binary_search(offset).is_err());
         Ok(())
     }
 
     /// Appends the keys that are stored in oversized segments again, which makes their old records stale. So such a
     /// segment is rewritten only once, and not for each key that is deleted.
     fn move_keys_out_of_large_segments(&self) -> Result<()> {
-        // All oversized segments end at or before the offset `end`, which is 0 if there are none.
-        let end = self.partition.end_of_segments_above(2 * SEGMENT_BYTES)?;
+        // All oversized segments end at or before the offset `large_segments_end`, which is 0 if there are none.
+        let large_segments_end = self.partition.end_of_segments_above(2 * SEGMENT_BYTES)?;
         let topic = self.partition.topic();
         // If the topic still makes large segments, the keys would only move into another one.
-        if end == 0 || topic.config().get_segment_bytes() > SEGMENT_BYTES {
+        if large_segments_end == 0 || topic.config().get_segment_bytes() > SEGMENT_BYTES {
             return Ok(());
         }
-        let is_in_large_segment = |(_, offset): &&(Key, Offset)| *offset < end;
+        let is_in_large_segment = |(_, offset): &&(Key, Offset)| *offset < large_segments_end;
         let subjects: Vec<Vec<u8>> = {
-            let known = self.known.read();
-            known
+            let cache = self.cache.read();
+            cache
                 .subjects
                 .iter()
                 .filter(|(_, key)| is_in_large_segment(key))
@@ -409,25 +411,31 @@ impl SubjectKeysInner {
         for subjects in subjects.chunks((MOVED_BYTES / (longest + 32)).max(1)) {
             // Repeat until the cache has these keys at their new offsets, because the conditional append can fail.
             loop {
-                let (next, keys): (Offset, Vec<(Vec<u8>, Key)>) = {
-                    let known = self.known.read();
-                    let key = |subject: &Vec<u8>| {
-                        Some((
-                            record_key_of(b's', subject),
-                            known.subjects.get(subject).filter(is_in_large_segment)?.0.clone(),
-                        ))
-                    };
-                    (known.next, subjects.iter().filter_map(key).collect())
-                };
+                let (topic_end, keys) = self.keys_stored_before(large_segments_end, subjects);
                 if keys.is_empty() {
                     break;
                 }
                 let records = keys.iter().map(|(name, key)| Record::to(topic).key(name).value(key.secret()));
-                self.append_at(next, records)?;
+                self.append_at(topic_end, records)?;
                 self.catch_up()?;
             }
         }
         Ok(())
+    }
+
+    /// Returns the offset up to which the cache has read the topic, and those keys of `subjects` whose records are
+    /// before the offset `end`, each with the key of its record.
+    fn keys_stored_before(&self, end: Offset, subjects: &[Vec<u8>]) -> (Offset, Vec<(Vec<u8>, Key)>) {
+        let cache = self.cache.read();
+        let mut keys = Vec::new();
+        for subject in subjects {
+            if let Some((key, offset)) = cache.subjects.get(subject)
+                && *offset < end
+            {
+                keys.push((record_key_of(b's', subject), key.clone()));
+            }
+        }
+        (cache.next, keys)
     }
 
     /// Appends records if the topic still ends at `end`. Returns `false` if another writer has appended records, which
@@ -442,12 +450,12 @@ impl SubjectKeysInner {
 
     /// Reads the new records of the topic, unless that was done within [`MAX_DELAY`].
     fn refresh_if_stale(self: &Arc<Self>) -> Result<(), KeyringError> {
-        let is_stale = self.known.read().read_at.is_none_or(|read_at| read_at.elapsed() > MAX_DELAY);
+        let is_stale = self.cache.read().read_at.is_none_or(|read_at| read_at.elapsed() > MAX_DELAY);
         if is_stale { on_own_thread(self, Self::catch_up) } else { Ok(()) }
     }
 
     fn key_of(&self, subject: &[u8]) -> Option<Key> {
-        self.known.read().subjects.get(subject).map(|(key, _)| key.clone())
+        self.cache.read().subjects.get(subject).map(|(key, _)| key.clone())
     }
 
     fn key_or_new(self: &Arc<Self>, subject: &[u8]) -> Result<Key, KeyringError> {
@@ -463,37 +471,36 @@ impl SubjectKeysInner {
         let _changing = self.changing.lock();
         let topic = self.partition.topic();
         let mut keys = Vec::with_capacity(subjects.len());
-        // The size of one batch of new keys, in bytes.
-        let limit = NEW_BYTES.min(topic.settings().get_segment_bytes() as usize / 2);
+        let batch_bytes_max = NEW_BYTES.min(topic.settings().get_segment_bytes() as usize / 2);
         // Each pass takes the keys that exist by now, and appends one batch of missing ones, which the next pass reads
         // back.
         loop {
             self.catch_up()?;
-            let end = self.known.read().next;
+            let end = self.cache.read().next;
             // `keys` has those of the first subjects. Extend it up to the first subject that still has none.
             keys.extend(subjects.iter().skip(keys.len()).map_while(|subject| self.key_of(subject)));
             if keys.len() == subjects.len() {
                 return Ok(keys);
             }
             // `seen` keeps a subject that occurs twice from getting two keys.
-            let mut new = Vec::new();
+            let mut new_keys = Vec::new();
             let mut seen = HashSet::new();
             let mut bytes = 0;
             for subject in subjects.iter().skip(keys.len()) {
                 if self.key_of(subject).is_none() && seen.insert(subject) {
                     bytes += subject.len() + KEY_BYTES;
-                    if bytes > limit && !new.is_empty() {
+                    if bytes > batch_bytes_max && !new_keys.is_empty() {
                         break;
                     }
-                    new.push((record_key_of(b's', subject), Key::random()?));
+                    new_keys.push((record_key_of(b's', subject), Key::random()?));
                 }
             }
-            if !new.is_empty() {
+            if !new_keys.is_empty() {
                 // A key must be durable before a record that needs it. If another writer came first, nothing is
                 // appended, and the next pass tries again.
                 self.append_at(
                     end,
-                    new.iter().map(|(name, key)| Record::to(topic).key(name).value(key.secret())),
+                    new_keys.iter().map(|(name, key)| Record::to(topic).key(name).value(key.secret())),
                 )?;
             }
         }
@@ -510,10 +517,10 @@ fn on_own_thread<T: Send + 'static>(
 ) -> Result<T, KeyringError> {
     let inner = Arc::clone(keys);
     let answer = Arc::new(Mutex::new(None));
-    let answered = Arc::clone(&answer);
+    let answer_slot = Arc::clone(&answer);
     let run = move || {
         let done = work(&inner);
-        *answered.lock() = Some(done);
+        *answer_slot.lock() = Some(done);
     };
     // Wait without a time limit. There is no answer if `work` has panicked.
     keys.threads.call(Box::new(run))?.ends_within(Duration::MAX);
@@ -531,9 +538,10 @@ impl Keyring for SubjectKeys {
     fn keys_for(&self, topic: &str, record_keys: &[Option<&[u8]>]) -> Result<Vec<Key>, KeyringError> {
         let subjects = Vec::from_iter(record_keys.iter().map(|key| self.inner.subject(topic, *key)));
         self.inner.refresh_if_stale()?;
-        let known: Option<Vec<Key>> = subjects.iter().map(|subject| self.inner.key_of(subject)).collect();
-        match known {
-            Some(known) => Ok(known),
+        let cached_keys: Option<Vec<Key>> =
+            subjects.iter().map(|subject| self.inner.key_of(subject)).collect();
+        match cached_keys {
+            Some(keys) => Ok(keys),
             None => on_own_thread(&self.inner, move |keys| keys.make_keys(&subjects)),
         }
     }
@@ -549,13 +557,13 @@ impl Keyring for SubjectKeys {
 
     fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
         self.inner.refresh_if_stale()?;
-        let known = || self.inner.known.read().ids.get(&id).cloned();
-        let found = match known() {
-            Some(found) => Some(found),
+        let cached_status = || self.inner.cache.read().ids.get(&id).cloned();
+        let found = match cached_status() {
+            Some(status) => Some(status),
             None => {
                 // Another process may have made the key.
                 on_own_thread(&self.inner, SubjectKeysInner::catch_up)?;
-                known()
+                cached_status()
             }
         };
         Ok(match found {
@@ -569,21 +577,23 @@ impl Keyring for SubjectKeys {
         // Also try the subject that earlier versions computed, which did not look into keys in JSON.
         let subjects = [self.inner.subject(topic, record_key), (self.inner.subject_of)(topic, record_key)];
         let fingerprints = subjects.map(|subject| fingerprint(&subject));
-        let known = self.inner.known.read();
-        Ok(match known.ids.get(&id) {
+        let cache = self.inner.cache.read();
+        Ok(match cache.ids.get(&id) {
             Some(KeyStatus::Active(_)) => false,
             // The record must be of the subject that had the key. If that subject is not known, any record counts.
             Some(KeyStatus::Deleted(subject)) => {
                 subject.is_none_or(|subject| fingerprints.contains(&subject))
             }
             // An unknown key can be a lost one of a subject that was forgotten.
-            None => fingerprints.iter().any(|subject_print| known.forgotten.contains(subject_print)),
+            None => {
+                fingerprints.iter().any(|subject_fingerprint| cache.forgotten.contains(subject_fingerprint))
+            }
         })
     }
 
     fn deletions(&self) -> Result<Option<u64>, KeyringError> {
         self.inner.refresh_if_stale()?;
-        Ok(Some(self.inner.known.read().deletions))
+        Ok(Some(self.inner.cache.read().deletions))
     }
 }
 
@@ -594,6 +604,6 @@ fn record_key_of(kind: u8, name: &[u8]) -> Vec<u8> {
 
 impl fmt::Debug for SubjectKeys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SubjectKeys").field("subjects", &self.inner.known.read().subjects.len()).finish()
+        f.debug_struct("SubjectKeys").field("subjects", &self.inner.cache.read().subjects.len()).finish()
     }
 }
