@@ -107,7 +107,7 @@ impl Topic {
 
     /// Waits until all records that are written are committed, without blocking the thread.
     pub(crate) async fn all_committed(&self) -> Result<()> {
-        for (_, log) in self.inner.opened_logs() {
+        for log in self.inner.logs_with_appends() {
             log.committed(log.log_end()).await?;
         }
         Ok(())

@@ -202,14 +202,20 @@ impl TopicInner {
 
     /// Syncs everything that was appended before the call, even in a `PageCache` topic.
     pub(crate) fn sync_all(&self) -> Result<()> {
+        self.env.sync_each(self.logs_with_appends())
+    }
+
+    /// Returns each log that can have been appended to, including those that were closed since. Unlike
+    /// [`TopicInner::opened_logs`], it waits for a partition that is being closed or replaced.
+    fn logs_with_appends(&self) -> Vec<Arc<Log>> {
         let mut logs = Vec::new();
-        // A partition that was never open has nothing to sync, so this does not wait for a first recovery.
+        // A partition that was never open has no appends, so the loop does not wait for a first recovery.
         for slot in self.slots().filter(|slot| slot.first_log.get().is_some()) {
             if let PartitionState::Open(log) | PartitionState::Closed(Some(log)) = &*slot.state.read() {
                 logs.push(Arc::clone(log));
             }
         }
-        self.env.sync_each(logs)
+        logs
     }
 
     /// Returns the topic id. For a broker's topic it is read from the first partition that has one.
