@@ -121,7 +121,7 @@ impl Indexer<'_> {
                 digest.note(position, batch)?;
             }
             if let Some(producers) = &mut producers {
-                aborted.extend(producers.apply(&header, marker_in(&header, batch).as_ref(), true));
+                aborted.extend(producers.apply_published(&header, marker_in(&header, batch).as_ref()));
                 // Limit the size of the state by forgetting producers that can no longer write.
                 if producers.has_too_many() {
                     producers.forget_closed(|id| self.names.may_write(id));

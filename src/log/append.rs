@@ -640,8 +640,7 @@ impl Log {
         let _lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
         self.close_late_index();
         let _frozen = self.env.freeze_clock();
-        let waits_for_lock = true;
-        let _names = self.lock_file_names(waits_for_lock)?;
+        let _names = self.lock_file_names()?;
         for located in self.segments.overlapping(Offset::MIN..offset.saturating_add(1)) {
             located.segment.remove_index_files();
         }
@@ -665,14 +664,13 @@ impl Log {
             }
             let sync = false;
             let _ = self.producers.take_snapshot(sync);
-            old.flush_aborted(sync)?;
+            old.write_aborted_hint()?;
             let is_checkpointed =
                 self.flush.unsynced.add_unfinished(old.base()..base, &self.env.flush.unsynced);
             // The recovery point checkpoint may already cover the old segment. Recovery would then not repair it, so it
             // must be synced now.
             if is_checkpointed || old.is_unchanged_since_open() {
-                let sync = true;
-                old.flush_aborted(sync).and_then(|()| old.sync()).map_err(poison_if_fatal)?;
+                old.sync_aborted().and_then(|()| old.sync()).map_err(poison_if_fatal)?;
                 old.complete_or_remove_index();
             }
         }

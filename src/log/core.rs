@@ -279,12 +279,19 @@ impl LogCore {
         self.health.closed.load(Ordering::Acquire)
     }
 
-    /// Locks `file_names`, which allows removing files, if the log is in use. Returns `None` if another
-    /// thread has locked it and `wait` is false.
-    pub(crate) fn lock_file_names(&self, wait: bool) -> Result<Option<MutexGuard<'_, ()>>> {
-        let names = if wait { Some(self.file_names.lock()) } else { self.file_names.try_lock() };
+    /// Locks `file_names`, which allows removing files. Returns an error unless the log is in use.
+    pub(crate) fn lock_file_names(&self) -> Result<MutexGuard<'_, ()>> {
+        let names = self.file_names.lock();
         // Checked after locking, because abandoning a log also locks `file_names` once.
-        names.map(|names| self.check_writable().map(|()| names)).transpose()
+        self.check_writable()?;
+        Ok(names)
+    }
+
+    /// Like [`Log::lock_file_names`], but returns `None` if another thread holds the lock.
+    pub(crate) fn try_lock_file_names(&self) -> Result<Option<MutexGuard<'_, ()>>> {
+        let Some(names) = self.file_names.try_lock() else { return Ok(None) };
+        self.check_writable()?;
+        Ok(Some(names))
     }
 
     /// Locks `file_names`, so that no segment file is renamed or removed. In a writable store, returns an error if the

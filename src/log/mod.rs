@@ -251,8 +251,7 @@ impl Log {
     /// are stored and the next open rebuilds these files.
     fn complete_index_files(self: &Arc<Self>, active: &Segment) -> Result<()> {
         active.end_index();
-        let sync = true;
-        match active.flush_aborted(sync).and_then(|()| active.sync_index()) {
+        match active.sync_aborted().and_then(|()| active.sync_index()) {
             Err(full) if full.is_full() => self.health.set_lacks_index(),
             written => written?,
         }

@@ -127,8 +127,7 @@ impl<'f> Batches<'f> {
     pub(crate) fn next(&mut self) -> Result<BatchOrDamage> {
         // Skip the damage that the previous call has reported, if any.
         self.resume()?;
-        // `true` verifies the checksum.
-        match self.scan.next(true)? {
+        match self.scan.next()? {
             ScanStep::End => Ok(BatchOrDamage::End),
             ScanStep::Bad { position, why } => Ok(self.stop_at(Damage { position, intact_len: None }, why)),
             ScanStep::Batch { position, header } => {
@@ -230,7 +229,7 @@ impl<'f> Batches<'f> {
     /// Checks the batch at `position`, and leaves the scan at that position.
     fn probe(&mut self, position: u64) -> Result<Probe> {
         self.scan.move_to(position);
-        let found = match self.scan.next(true)? {
+        let found = match self.scan.next()? {
             ScanStep::Batch { header, .. } => match self.check_sequence(position, &header)? {
                 Ok(()) => Probe::Valid,
                 Err(_) => Probe::OutOfSequence { len: header.size() as u64 },
@@ -314,7 +313,7 @@ impl<'f> Batches<'f> {
     fn is_intact(&mut self, position: u64) -> Result<bool> {
         let saved_position = self.scan.position();
         self.scan.move_to(position);
-        let is_intact = matches!(self.scan.next(true)?, ScanStep::Batch { .. });
+        let is_intact = matches!(self.scan.next()?, ScanStep::Batch { .. });
         self.scan.move_to(saved_position);
         Ok(is_intact)
     }

@@ -80,8 +80,7 @@ impl Segment {
     pub(crate) fn is_damaged_in(&self, copy: &dyn File, len: u64) -> Result<bool> {
         let mut scan = self.scan(copy, 0, len);
         loop {
-            // `true` verifies the checksum.
-            match scan.next(true)? {
+            match scan.next()? {
                 ScanStep::Batch { .. } => {}
                 ScanStep::Bad { .. } => return Ok(true),
                 ScanStep::End => return Ok(false),
@@ -117,8 +116,7 @@ impl Segment {
         // -1 stands for "no timestamp".
         let mut max_timestamp = -1;
         let mut max_timestamp_offset = self.base;
-        // `false`: only headers are needed, so checksums are not verified.
-        while let ScanStep::Batch { header, .. } = scan.next(false)? {
+        while let ScanStep::Batch { header, .. } = scan.next_header()? {
             if header.max_timestamp > max_timestamp {
                 max_timestamp = header.max_timestamp;
                 max_timestamp_offset = header.last_offset();

@@ -636,8 +636,7 @@ impl Segment {
         let from = offset_index::last(offsets, self.base).map_or(0, |last| u64::from(last.position));
         let mut scan = self.scan(self.file(Open::Read)?.as_ref(), from, self.visible());
         loop {
-            // `false`: only headers are needed, so checksums are not verified.
-            match scan.next(false)? {
+            match scan.next_header()? {
                 ScanStep::Batch { header, .. } if header.max_timestamp <= last_indexed_timestamp => {}
                 ScanStep::End => return Ok(true),
                 ScanStep::Batch { .. } | ScanStep::Bad { .. } => return Ok(false),
@@ -746,11 +745,10 @@ impl Segment {
         offsets.truncate_to(proven);
         let Some(last) = offsets.last() else { return Ok(None) };
         // Verify the checksum, because the caller's scan starts at the end of this batch and its length may be damaged.
-        let header =
-            match self.scan(self.file(Open::Read)?.as_ref(), u64::from(last.position), len).next(true)? {
-                ScanStep::Batch { header, .. } if header.last_offset() == last.offset => header,
-                ScanStep::Batch { .. } | ScanStep::Bad { .. } | ScanStep::End => return Ok(None),
-            };
+        let header = match self.scan(self.file(Open::Read)?.as_ref(), u64::from(last.position), len).next()? {
+            ScanStep::Batch { header, .. } if header.last_offset() == last.offset => header,
+            ScanStep::Batch { .. } | ScanStep::Bad { .. } | ScanStep::End => return Ok(None),
+        };
         // After a clean stop, the last time entry may come after the last offset entry. After a crash such entries are
         // dropped.
         times.truncate_to(if is_clean_stop { proven } else { last.offset + 1 });

@@ -540,8 +540,7 @@ impl Segment {
     /// change.
     pub(crate) fn sync_to(&self, written: u64) -> Result<()> {
         self.sync_name()?;
-        // Write the list of aborted transactions to the `.txnindex`; `true` also syncs that file.
-        match self.flush_aborted(true) {
+        match self.sync_aborted() {
             // A transient failure to write the `.txnindex` must not block commits and deletions, for example on a full
             // disk. The next sync tries again.
             Err(error) if error.is_transient() && !self.is_sealed() => {}

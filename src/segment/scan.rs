@@ -48,6 +48,13 @@ pub(crate) struct Scan<'f> {
     read_ahead_end: Option<u64>,
 }
 
+/// How much of a batch a scan verifies.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum BatchCheck {
+    Header,
+    Checksum,
+}
+
 impl<'f> Scan<'f> {
     /// Scans a file that this crate has written: it has only batches of format 2.
     pub(crate) fn new(file: &'f dyn File, position: u64, end: u64) -> Self {
@@ -78,9 +85,17 @@ impl<'f> Scan<'f> {
         self.position
     }
 
-    /// Returns the next batch, and advances if it is valid. Without `verify_checksum` only its header is read, except
-    /// for a message of an old format, which is always verified.
-    pub(crate) fn next(&mut self, verify_checksum: bool) -> Result<ScanStep> {
+    /// Returns the next batch, and advances if its header and its checksum are valid.
+    pub(crate) fn next(&mut self) -> Result<ScanStep> {
+        self.step(BatchCheck::Checksum)
+    }
+
+    /// Like [`Scan::next`], but reads only the header. A message of an old format is still verified.
+    pub(crate) fn next_header(&mut self) -> Result<ScanStep> {
+        self.step(BatchCheck::Header)
+    }
+
+    fn step(&mut self, check: BatchCheck) -> Result<ScanStep> {
         let position = self.position;
         if self.ends_at(position)? {
             return Ok(ScanStep::End);
@@ -97,7 +112,7 @@ impl<'f> Scan<'f> {
         if header.is_legacy() && !self.legacy {
             return bad(Invalid::Magic(header.magic));
         }
-        if verify_checksum || header.is_legacy() {
+        if check == BatchCheck::Checksum || header.is_legacy() {
             let batch = self.bytes(position, header.size())?;
             if let Err(why) = verify_crc(batch, &header) {
                 return bad(why);

@@ -94,11 +94,11 @@ fn three_batches_and_a_partial_one_are_three_batches() {
             let mut scan = Scan::new(file.as_ref(), 0, end + k as u64);
             for expected in 0..3 {
                 assert!(
-                    matches!(scan.next(true).unwrap(), ScanStep::Batch { header, .. } if header.base_offset == expected)
+                    matches!(scan.next().unwrap(), ScanStep::Batch { header, .. } if header.base_offset == expected)
                 );
             }
             // This is not a disk error: the scan reports the incomplete batch.
-            match scan.next(true).unwrap() {
+            match scan.next().unwrap() {
                 ScanStep::End => assert_eq!(k, 0),
                 ScanStep::Bad { position, why: Invalid::Short { have, .. } } => {
                     assert_eq!((position, have), (end, k));
@@ -298,9 +298,7 @@ fn the_next_offset_follows_the_last_batch() {
         bench.append(&run(50..53));
         let mut scan =
             Scan::new(bench.segment.file(Open::Read).unwrap().as_ref(), 0, bench.segment.written());
-        assert!(
-            matches!(scan.next(true).unwrap(), ScanStep::Batch { header, .. } if header.next_offset() == 53)
-        );
+        assert!(matches!(scan.next().unwrap(), ScanStep::Batch { header, .. } if header.next_offset() == 53));
     });
 }
 
@@ -401,7 +399,7 @@ fn the_search_for_the_next_batch_reads_every_byte_about_once() {
         assert_eq!(scan.resync().unwrap(), Some(at));
         let reads = disk.counts().reads - before;
         assert!(reads < 3 * ZEROS / (256 * 1024), "{reads} reads");
-        assert!(matches!(scan.next(true).unwrap(), ScanStep::Batch { position, .. } if position == at));
+        assert!(matches!(scan.next().unwrap(), ScanStep::Batch { position, .. } if position == at));
         assert_eq!(scan.resync().unwrap(), None);
     }
 }

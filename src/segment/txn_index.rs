@@ -270,7 +270,7 @@ impl Segment {
         Ok(())
     }
 
-    /// Appends an entry in memory. [`Segment::flush_aborted`] writes it to the file.
+    /// Appends an entry in memory. [`Segment::sync_aborted`] writes it to the file.
     pub(crate) fn add_aborted(&self, txn: &AbortedTxn) {
         if let Aborted::Known { bytes, is_sane: were_sane, .. } = &mut *self.aborted.entries.write() {
             let last = (bytes.len() / ENTRY_BYTES).saturating_sub(1) * ENTRY_BYTES;
@@ -311,39 +311,43 @@ impl Segment {
             *self.aborted.entries.write() = Aborted::known(bytes, in_file, self.base);
             self.aborted.is_due.store(in_file.is_none(), Ordering::Release);
         }
-        // `true`: with a sync.
-        self.flush_aborted(true)
+        self.sync_aborted()
     }
 
-    /// Writes the entries that are only in memory to the file. With `sync` they become durable. Without it, the write
-    /// is only a hint that a crash may lose, and the entries stay due for the next call.
-    pub(crate) fn flush_aborted(&self, sync: bool) -> Result<()> {
+    /// Returns the entries that are only in memory, and the length of the file's valid part. That length is `None` if
+    /// the file must be rewritten.
+    fn unflushed_aborted(&self) -> Option<(Vec<u8>, Option<usize>)> {
         if !self.aborted.is_due.load(Ordering::Acquire) {
-            return Ok(());
+            return None;
         }
-        // `flushed_len` is the length of the file's valid part, or `None` if it must be rewritten.
-        let (unwritten, flushed_len) = match &*self.aborted.entries.read() {
+        match &*self.aborted.entries.read() {
             Aborted::Known { bytes, in_file, .. } if *in_file != Some(bytes.len()) => {
-                (bytes.get(in_file.unwrap_or(0)..).unwrap_or_default().to_vec(), *in_file)
+                Some((bytes.get(in_file.unwrap_or(0)..).unwrap_or_default().to_vec(), *in_file))
             }
-            _ => return Ok(()),
+            _ => None,
+        }
+    }
+
+    /// Appends the entries that are only in memory to the `.txnindex`, without a sync. A crash may lose them, so they
+    /// stay due for [`Segment::sync_aborted`].
+    pub(crate) fn write_aborted_hint(&self) -> Result<()> {
+        let Some((unwritten, flushed_len)) = self.unflushed_aborted() else { return Ok(()) };
+        // A file that must be rewritten is only corrected together with a sync.
+        let Some(position) = flushed_len else { return Ok(()) };
+        let path = self.dir.join(name::txn_index(self.base));
+        // Never truncate here, because another thread may be syncing the same entries.
+        let file = match self.storage.open(&path, Open::Write) {
+            Err(error) if position == 0 && error.is_not_found() => self.storage.open(&path, Open::New)?,
+            file => file?,
         };
+        file.write_hint(&unwritten, position as u64)
+    }
+
+    /// Writes the entries that are only in memory to the `.txnindex`, and makes them durable.
+    pub(crate) fn sync_aborted(&self) -> Result<()> {
+        let Some((unwritten, flushed_len)) = self.unflushed_aborted() else { return Ok(()) };
         let path = self.dir.join(name::txn_index(self.base));
         let position = flushed_len.unwrap_or(0);
-        if !sync {
-            // A wrong file is only corrected together with a sync.
-            if flushed_len.is_none() {
-                return Ok(());
-            }
-            // Never truncate here, because another thread may be syncing the same entries.
-            let file = match self.storage.open(&path, Open::Write) {
-                Err(error) if position == 0 && error.is_not_found() => self.storage.open(&path, Open::New)?,
-                file => file?,
-            };
-            file.write_hint(&unwritten, position as u64)?;
-            // The write is not durable, so it does not count as progress.
-            return Ok(());
-        }
         // If the file has no valid entries, its content is removed. The sync below makes that durable.
         let how = if position == 0 { Open::Truncate } else { Open::Write };
         let file = self.storage.open(&path, how)?;

@@ -173,7 +173,7 @@ fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<OpenTransaction>> {
                             });
                         }
                     }
-                    producers.apply(header, marker.as_ref(), true);
+                    producers.apply_published(header, marker.as_ref());
                     if producers.has_too_many() {
                         producers.forget_closed(|_| false);
                     }

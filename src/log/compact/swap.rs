@@ -475,9 +475,8 @@ fn scan_spans(storage: &dyn Storage, path: &Path, base: Offset) -> Result<Scanne
     file.drop_cache()?;
     let mut scan = Scan::new(file.as_ref(), 0, file.len()?).of_broker(base).reading_ahead();
     let mut spans: Vec<Span> = Vec::new();
-    let verify_crc = true;
     loop {
-        match scan.next(verify_crc)? {
+        match scan.next()? {
             ScanStep::End => return Ok(ScannedSpans { spans, is_all_valid: true }),
             ScanStep::Batch { header, .. }
                 if spans.last().is_none_or(|previous| previous.last < span(&header).first) =>

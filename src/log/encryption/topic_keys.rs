@@ -189,8 +189,7 @@ impl KeySearch<'_> {
                 file => file?,
             };
             let mut scan = Scan::new(file.as_ref(), 0, file.len()?);
-            let verify_crc = true;
-            while let ScanStep::Batch { position, header } = scan.next(verify_crc)? {
+            while let ScanStep::Batch { position, header } = scan.next()? {
                 let mut ids = SortedSet::new();
                 key_ids(&header, scan.batch(position, &header)?, |id| ids.extend([id]))?;
                 // In all segments but the last, the first encrypted batch is enough. The last one is read up to the

@@ -401,7 +401,8 @@ impl<'l> Follower<'l> {
         let mut scanned = NewBatches { end: bytes.start, next_offset: self.log.high_watermark(), last: None };
         let mut scan = active.scan(active.file(Open::Read)?.as_ref(), bytes.start, bytes.end);
         loop {
-            match scan.next(verify_crcs)? {
+            let step = if verify_crcs { scan.next()? } else { scan.next_header()? };
+            match step {
                 ScanStep::Batch { position, header }
                     if self.follows(active, &header, scanned.next_offset) =>
                 {

@@ -110,9 +110,8 @@ impl SegmentTransactions {
     ) -> Result<()> {
         let producer_id = header.producer_id;
         let marker_offset = header.base_offset;
-        let is_published = true;
         // The index entry, if the marker aborts an open transaction.
-        let mut index_entry = state.apply(header, Some(marker), is_published);
+        let mut index_entry = state.apply_published(header, Some(marker));
         if !marker.is_abort && is_for_transactions(producer_id) {
             // This crate continues with a higher epoch after an abort. So a commit with the same epoch proves that the
             // damaged part had no abort, and resolves the doubt.
@@ -314,8 +313,7 @@ impl Producers {
             && segment.is_sealed()
             && self.segments.contains_run(std::slice::from_ref(segment))
         {
-            let sync = true;
-            let _ = segment.flush_aborted(sync);
+            let _ = segment.sync_aborted();
         }
     }
 
@@ -373,8 +371,7 @@ impl Producers {
                     match marker {
                         Some(marker) => transactions.apply_marker(segment, state, &header, &marker)?,
                         None => {
-                            let is_published = true;
-                            state.apply(&header, None, is_published);
+                            state.apply_published(&header, None);
                         }
                     }
                     end_of_last_batch = header.next_offset();

@@ -249,6 +249,15 @@ impl ProducerState {
         Ok(SequenceCheck::Append)
     }
 
+    /// Applies a batch that is read back from the log, so that its marker takes effect at once.
+    pub(crate) fn apply_published(
+        &mut self,
+        header: &BatchHeader,
+        marker: Option<&EndMarker>,
+    ) -> Option<AbortedTxn> {
+        self.apply(header, marker, true)
+    }
+
     /// Applies a batch of the log without checking its sequence numbers. Returns the transaction that it aborts, if
     /// any. If `is_published` is false, a marker has no effect for readers until [`ProducerState::publish_outcomes`].
     pub(crate) fn apply(

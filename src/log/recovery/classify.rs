@@ -313,9 +313,8 @@ pub(in crate::log) fn last_valid(
     expected: Offset,
 ) -> Result<Option<ValidBatches>> {
     let mut last_valid_batch = None;
-    let verify_crc = true;
     loop {
-        match scan.next(verify_crc)? {
+        match scan.next()? {
             ScanStep::Batch { header, .. } if can_belong_to(base, &header, expected) => {
                 last_valid_batch =
                     Some(ValidBatches { end: scan.position(), next_offset: header.next_offset() });
@@ -337,7 +336,7 @@ fn can_belong_to(base: Offset, header: &BatchHeader, expected: Offset) -> bool {
 /// Returns true if these bytes begin with the batch that has the base offset `expected`.
 pub(in crate::log) fn is_whole(segment: &Segment, bytes: Range<u64>, expected: Offset) -> Result<bool> {
     let mut scan = segment.scan(segment.file(Open::Read)?.as_ref(), bytes.start, bytes.end);
-    Ok(matches!(scan.next(true)?, ScanStep::Batch { header, .. } if header.base_offset == expected))
+    Ok(matches!(scan.next()?, ScanStep::Batch { header, .. } if header.base_offset == expected))
 }
 
 /// Copies the bytes from `position` to `len` of a segment to a quarantine file, durably, before they are truncated.

@@ -346,8 +346,7 @@ impl Marks {
             return Ok(false);
         }
         let file = storage.open(&self.dir.join(name::log(base)), Open::Read);
-        let verify_crc = false;
-        let step = file.and_then(|file| Scan::new(file.as_ref(), position, len).next(verify_crc));
+        let step = file.and_then(|file| Scan::new(file.as_ref(), position, len).next_header());
         Ok(matches!(unless_lost(step)?, Some(ScanStep::End)))
     }
 

@@ -138,8 +138,18 @@ impl<'l> Retention<'l> {
         }
     }
 
+    /// Decides about the oldest segments, up to and including the first one that stays.
+    pub(crate) fn decide_up_to_first_kept(&self, input: &RetentionInput) -> Result<Vec<SegmentDecision>> {
+        self.decide(input, false)
+    }
+
+    /// Decides about every segment, also about those behind the first one that stays.
+    pub(crate) fn decide_all(&self, input: &RetentionInput) -> Result<Vec<SegmentDecision>> {
+        self.decide(input, true)
+    }
+
     /// Decides about the segments up to the first one that stays or, if `all` is set, about each.
-    pub(crate) fn decide(&self, input: &RetentionInput, all: bool) -> Result<Vec<SegmentDecision>> {
+    fn decide(&self, input: &RetentionInput, all: bool) -> Result<Vec<SegmentDecision>> {
         let ages = Ages::new(&self.log.env, &self.log.dir, input.now);
         retention::decide(&input.rules, &input.views, all, |i| {
             let segment = input.segments.get(i).ok_or(ErrorKind::Closed)?;
@@ -160,15 +170,6 @@ impl<'l> Retention<'l> {
                 written_ms.saturating_sub_unsigned(retention_ms.saturating_sub(NEW_RECORDS_MS));
             Ok(Stamp { ms: stamp_for_grace_ms.max(stamp.ms), ..stamp })
         })
-    }
-
-    /// Decides about the oldest segments, up to and including the first one that stays.
-    pub(in crate::log) fn decide_up_to_first_kept(
-        &self,
-        input: &RetentionInput,
-    ) -> Result<Vec<SegmentDecision>> {
-        let all = false;
-        self.decide(input, all)
     }
 
     /// Plans what retention removes now. Returns `None` if there is nothing to remove.
@@ -401,8 +402,7 @@ impl<'l> Retention<'l> {
     /// next write of the offset files.
     pub(crate) fn update_epochs(&self) -> Result<()> {
         if self.log.epochs_are_due.load(Ordering::SeqCst) {
-            let waits_for_lock = false;
-            match self.log.lock_file_names(waits_for_lock) {
+            match self.log.try_lock_file_names() {
                 Ok(Some(_names)) => self.write_epochs()?,
                 Ok(None) => self.log.env.ask_for_offset_files(),
                 // The next open of the log writes them.

@@ -302,7 +302,7 @@ fn a_snapshot_beyond_the_end_after_a_crash_is_removed_durably() {
 /// Removes everything below `to`, as retention does.
 fn cut_front(log: &Arc<Log>, to: Offset) {
     let plan = log.retention().plan_to(to).unwrap();
-    let _names = log.lock_file_names(true).unwrap().unwrap();
+    let _names = log.lock_file_names().unwrap();
     log.retention().begin_move(plan).unwrap();
     log.retention().publish_start(plan);
     let (gone, removed) = log.retention().remove_segments(plan);

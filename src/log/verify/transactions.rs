@@ -34,7 +34,7 @@ impl Transactions {
         if marker.is_some_and(|marker| marker.is_abort) {
             self.ended.markers.push((header.producer_id, header.base_offset));
         }
-        self.ended.aborted.extend(self.state.apply(header, marker.as_ref(), true));
+        self.ended.aborted.extend(self.state.apply_published(header, marker.as_ref()));
     }
 
     /// Returns the transactions aborted since the previous call.

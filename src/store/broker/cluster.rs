@@ -60,8 +60,7 @@ pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Res
         let file = storage.open(&dir.join(&entry.name), Open::Read)?;
         let mut scan = Scan::new(file.as_ref(), 0, entry.len);
         loop {
-            // `true`: verify the checksum of each batch.
-            let (position, header) = match scan.next(true)? {
+            let (position, header) = match scan.next()? {
                 ScanStep::Batch { position, header } => (position, header),
                 ScanStep::End => break,
                 ScanStep::Bad { .. } => return Ok(InCluster::Unknown),

@@ -297,8 +297,7 @@ impl SegmentCopier<'_> {
         let mut buffer = Vec::new();
         let mut written_bytes = 0;
         loop {
-            // `true`: verify the checksum of each batch.
-            let (position, header) = match scan.next(true)? {
+            let (position, header) = match scan.next()? {
                 ScanStep::Batch { position, header } => (position, header),
                 ScanStep::End => break,
                 ScanStep::Bad { position, why } => return self.damaged(from, position, why),

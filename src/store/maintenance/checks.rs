@@ -249,9 +249,8 @@ impl Checker {
         if let Some((_, again_ms)) = log.expired_inside(&input) {
             self.check_at(check, again_ms, time);
         }
-        // `false`: decide only up to the first segment that stays. An error was already reported when retention was
-        // planned.
-        let Ok(decisions) = log.retention().decide(&input, false) else { return };
+        // An error was already reported when retention was planned.
+        let Ok(decisions) = log.retention().decide_up_to_first_kept(&input) else { return };
         let Some(oldest) = decisions.into_iter().next() else { return };
         let is_held = matches!(oldest.fate, RetentionDecision::Held { .. })
             || (input.rules.held.is_some() && log.excess_inside(&input).is_some());

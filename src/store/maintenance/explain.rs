@@ -115,8 +115,7 @@ fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
         let held = cleaner.held(topic, partition, &config);
         let (decisions, input) = retried(&log, || {
             let input = log.retention().input(time, held.clone());
-            // `true`: decide about every segment, not only up to the first one that stays.
-            Ok((log.retention().decide(&input, true)?, input))
+            Ok((log.retention().decide_all(&input)?, input))
         })?;
         let segments = input.views.iter().zip(decisions).map(|(view, decision)| SegmentRetention {
             base: view.base,

@@ -172,8 +172,7 @@ impl Cleaner {
     fn would_delete(&self, log: &Arc<Log>, high_watermark: Offset, held: Option<Held>) -> bool {
         let mut input = log.retention().input(self.env.checked_now(), held);
         input.rules.high_watermark = high_watermark;
-        // `false`: decide only up to the first segment that stays.
-        let decisions = log.retention().decide(&input, false);
+        let decisions = log.retention().decide_up_to_first_kept(&input);
         decisions.is_ok_and(|decisions| decisions.iter().any(|decision| decision.fate.goes()))
     }
 
@@ -219,8 +218,8 @@ impl Cleaner {
         }
         let has_unread = held.as_ref().is_some_and(|held| held.position < log.log_end());
         let input = log.retention().input(self.env.checked_now(), held);
-        // With `false`, the decisions end with the oldest segment that stays, whose fate is the reason.
-        let why = match log.retention().decide(&input, false) {
+        // The last decision is about the oldest segment that stays, whose fate is the reason.
+        let why = match log.retention().decide_up_to_first_kept(&input) {
             Ok(decisions) => decisions.last().map(|oldest| oldest.fate.to_string()).unwrap_or_default(),
             Err(error) => error.to_string(),
         };

@@ -489,7 +489,8 @@ impl Cleaner {
         // kept.
         let mut locked: Vec<(&Arc<Log>, LogStartMove, MutexGuard<'_, ()>)> = Vec::new();
         for (log, plan) in plans {
-            match log.lock_file_names(wait) {
+            let names = if wait { log.lock_file_names().map(Some) } else { log.try_lock_file_names() };
+            match names {
                 Ok(Some(names)) => locked.push((log, *plan, names)),
                 Ok(None) => {}
                 // The topic was deleted, or the partition was reopened and its new log gets its own check.
