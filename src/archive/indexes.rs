@@ -102,9 +102,8 @@ impl Indexer<'_> {
         let mut index = IndexDraft::new(base, self.segment_config(log));
         let mut aborted = Vec::new();
         let mut scan = Scan::new(file.as_ref(), 0, len).of_broker(base);
-        let verifies_crc = false;
         loop {
-            let (position, header) = match scan.next(verifies_crc)? {
+            let (position, header) = match scan.next_header()? {
                 ScanStep::Batch { position, header } => (position, header),
                 ScanStep::Bad { position, why } => {
                     return Err(

@@ -547,9 +547,8 @@ impl Restorer<'_> {
             // If all batches are valid despite the wrong checksum, an offset may be damaged. In a segment with gaps
             // there is no telling which, so the whole extent is given up.
             let mut scan = Scan::new(file.as_ref(), position, position + len).of_broker(base);
-            let verifies_crc = true;
             loop {
-                match scan.next(verifies_crc)? {
+                match scan.next()? {
                     ScanStep::Batch { .. } => {}
                     // The repair that follows finds this damage too.
                     ScanStep::Bad { .. } => break,
