@@ -96,18 +96,21 @@ impl<'a> Ages<'a> {
         Ages { env, dir, now, files: OnceCell::new() }
     }
 
-    /// Returns the time that determines the age of the segment at `base`, whose largest record timestamp is `record_ms`
-    /// (see [`stamp`]). If the records and the file are both dated in the future, uses the modification time of the
-    /// next segment file that is not.
+    /// Returns the time that determines the age of the segment at `base`: its largest record timestamp `record_ms`, or
+    /// the modification time of its file if that timestamp is unusable. If the file is then dated in the future, the
+    /// result is the modification time of the first later segment file that is not dated in the future.
     pub(crate) fn judge(
         &self,
         base: Offset,
         record_ms: Option<i64>,
         modified_ms: impl FnOnce() -> Result<i64>,
     ) -> Result<Stamp> {
+        // Correct both times for known jumps of the wall clock.
         let record_ms = record_ms.map(|ms| self.corrected(ms));
         let modified_ms = || Ok(self.corrected(modified_ms()?));
         let own_stamp = stamp(record_ms, modified_ms, self.env.opened_ms, self.now.now_ms)?;
+        // `Opened` means that neither time was usable, so that `stamp` has fallen back to the time when the store was
+        // opened.
         if own_stamp.by != AgeBasis::Opened {
             return Ok(own_stamp);
         }
@@ -128,12 +131,13 @@ impl<'a> Ages<'a> {
     }
 
     /// Returns the time of a segment's first record: when it was written, or its timestamp if that is earlier.
+    /// `span_ms` is the longest time for which a segment is active.
     pub(super) fn oldest(&self, segment: &Segment, span_ms: u64) -> Result<i64> {
         let began_ms = self.began(segment, span_ms)?;
         match self.first_timestamp(segment)? {
             Some(first) => Ok(first.min(began_ms)),
-            // Neither the first timestamp nor the time of the first write is usable, so the age of the segment stands
-            // in.
+            // The first record has no usable timestamp, and the time of the first write is in the future. Use the time
+            // of the segment's newest record instead.
             None if is_future(began_ms, self.now.now_ms) => {
                 self.youngest(segment).map(|youngest| youngest.ms)
             }
@@ -141,11 +145,14 @@ impl<'a> Ages<'a> {
         }
     }
 
-    /// Returns when the first record of a segment was written. For a segment of an earlier run the time is estimated: a
-    /// segment is active for at most `span_ms`, so the first timestamp is used if it is at most that much older than
-    /// the file. The fallback is the file's time, rounded down to a multiple of `span_ms`.
+    /// Returns when the first record of a segment was written.
+    ///
+    /// For a segment of an earlier run the time is estimated. A segment is active for at most `span_ms`, so the
+    /// timestamp of the first record is used if it is at most that much older than the modification time of the file.
+    /// The fallback is the modification time, rounded down to a multiple of `span_ms`.
     pub(super) fn began(&self, segment: &Segment, span_ms: u64) -> Result<i64> {
         if let Some(began_ms) = segment.began_ms() {
+            // The time is known, and is only corrected for jumps of the wall clock.
             return Ok(self.corrected(began_ms));
         }
         // Without a record timestamp, `judge` returns the modification time of the file, or a substitute if that is in
@@ -156,7 +163,8 @@ impl<'a> Ages<'a> {
             && is_file_in_future
             && is_future(uncorrected_first_ms, self.now.now_ms)
         {
-            // Both the file and its first record are dated in the future, so the clock was set back.
+            // Both the file and its first record are dated in the future, so the clock was set back since. Return the
+            // timestamp as it is, although it is in the future.
             return Ok(uncorrected_first_ms);
         }
         let span_ms = i64::try_from(span_ms).unwrap_or(i64::MAX).max(1);

@@ -18,6 +18,7 @@ use crate::types::Durability;
 impl Log {
     /// Applies `config` from the next append on. A change to `PageCache` commits all written records at once.
     pub(crate) fn set_config(self: &Arc<Self>, config: &Arc<TopicConfig>) {
+        // `source` caches whether the records of the log are events, which depends on the settings.
         self.source.configure(config);
         if self.env.is_read_only() {
             self.settings.replace(config);
@@ -27,7 +28,7 @@ impl Log {
         let changes_durability = config.durability != self.config().durability;
         if changes_durability && config.durability == Durability::Disk {
             // Readers in other processes need the committed end in `logstead-committed` before a record waits for a
-            // sync.
+            // sync. So open or create that file, and then sync the log and write its end there.
             self.flush.committed_file.open(self);
             self.start_committed_file();
         }
@@ -42,18 +43,21 @@ impl Log {
             }
         });
         if changes_durability && config.durability == Durability::PageCache {
+            // Without an end in `logstead-committed`, readers in other processes return everything that is written.
             self.clear_committed_file();
         }
         // Records written under the old settings may have no flush deadline yet.
         if self.settings.syncs_page_cache() && !self.is_durable(self.log_end()) {
             self.ask_for_sync();
         }
-        // Waits for a compaction that is swapping segments. Its next swap sees the new settings.
+        // A compaction holds `file_names` while it exchanges segments, so taking the lock waits for that. Its next
+        // exchange sees the new settings.
         drop(self.file_names.lock());
         self.key_index().settings_changed(was_indexed);
         // Whatever waits under the old settings checks its condition again: syncs, readers, senders and deliveries.
         self.flush.wake_all();
         self.waiters.notify();
+        // If the log is a queue under the new settings, register it with the groups that read it.
         self.env.queues.add(self);
         self.env.senders.wake();
         self.run_completions();

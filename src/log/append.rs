@@ -217,7 +217,8 @@ impl Log {
         purpose: Purpose<'_>,
     ) -> Result<usize> {
         let env = &self.env;
-        // The clock is the user's code, so it is read before a close or another append has to wait for this one.
+        // Read the clock before this append counts as in flight. The clock is the user's code, and a close or another
+        // append may have to wait for an append in flight.
         let now_ms = env.clock.now_ms();
         let _in_flight = self.writer.in_flight.begin();
         self.check_writable()?;
@@ -227,6 +228,8 @@ impl Log {
             env.quota.measure_disk_soon();
             env.cleaner.request(CleanerWork::FreeSpace);
         }
+        // In `__consumer_offsets` and `__transaction_state`, count the bytes of commits beyond the size limit, so that
+        // the log is compacted in time.
         if matches!(purpose, Purpose::Commit) && self.has_commits() {
             self.note_commit(batches);
         }
@@ -248,8 +251,10 @@ impl Log {
         now_ms: i64,
     ) -> Result<usize> {
         self.producers.prepare_to_write()?;
-        // In a topic that has grown, durably record first if a sender has chosen the partition of a key.
+        // If the topic has grown, it may promise that the hash has placed all keys. If these batches break that
+        // promise, withdraw it durably before they are appended.
         self.placement.record(self, batches)?;
+        // At intervals, check that no other program has moved or deleted the file of the active segment.
         if now_ms.abs_diff(self.writer.name_checked_at_ms.load(Ordering::Relaxed)) >= NAME_CHECK_INTERVAL_MS {
             self.check_not_moved()?;
             self.writer.name_checked_at_ms.store(now_ms, Ordering::Relaxed);
@@ -309,8 +314,10 @@ impl Log {
         }
         if appended {
             self.schedule_sync();
-            // In a `Disk` topic too, because a waiting reader commits the records that it waits for.
+            // Wake the readers even in a `Disk` topic, where the records are not visible yet, because a waiting reader
+            // itself syncs the records that it waits for.
             self.waiters.notify();
+            // A commit of offsets or of a transaction can allow deletions, so wake the senders that wait for space.
             if self.has_commits() {
                 self.env.senders.wake();
             }
@@ -348,7 +355,9 @@ impl Log {
             let batches = batches.get_mut(..valid_count).unwrap_or_default();
             self.check_offsets_left(tail.next_offset, batches)?;
             if self.placement.is_unrecorded(batches) {
-                // The topic has begun to grow since `stamp_and_append` checked that. The caller's retry records it.
+                // A sender has chosen the partition of a key, and the topic has begun to grow since `stamp_and_append`
+                // called `placement.record`. The caller's retry repeats that call, which withdraws the promise that the
+                // hash places all keys.
                 return Ok(0);
             }
             if let Some(expected) = expected_end
@@ -369,7 +378,8 @@ impl Log {
                     return Ok(1);
                 }
                 FirstBatch::Append if !tail.is_full_for(&[], batch, limits, now_ms) => {
-                    // The first batch fits into the active segment. `group` is all batches that are written with it.
+                    // The first batch fits into the active segment (`&[]` says that no batches are pending before it).
+                    // `group` is all batches that are written with it.
                     let allowed_count = self.count_within_buffer(&tail, batches);
                     let batches = batches.get_mut(..allowed_count).unwrap_or_default();
                     let count = self.assign_offsets(&tail, batches, limits, now_ms);
@@ -409,6 +419,8 @@ impl Log {
     /// topic is a buffer. The result is 0 if retention has fallen behind the writers.
     fn count_within_buffer(&self, tail: &Tail, batches: &[Sealed]) -> usize {
         let Some(bounds) = BufferBounds::of(&tail.config) else { return batches.len() };
+        // A writer has already applied retention since the last roll, and that has freed nothing. So the limit is not
+        // enforced.
         if tail.is_trimming_futile {
             return batches.len();
         }
@@ -421,7 +433,8 @@ impl Log {
             }
             count += 1;
         }
-        // If waiting for retention would not help, one batch is allowed even beyond the ceiling.
+        // If retention can free a segment now, the count may be 0, so that the caller applies retention first. If it
+        // cannot, at least one batch is allowed, even beyond the ceiling.
         if self.must_trim(tail) { count } else { count.max(1) }
     }
 
@@ -479,6 +492,8 @@ impl Log {
     /// Gives offsets to the batches that can be written together: they fit into the active segment, and not
     /// too many bytes become unsynced. Returns their number, which is 0 if a sync must come first.
     fn assign_offsets(&self, tail: &Tail, batches: &mut [Sealed], limits: RollLimits, now_ms: i64) -> usize {
+        // A `Disk` topic limits its unsynced bytes. That limit is the window, and `window_left` is the unused part of
+        // it.
         let window_left = self.flush.unsynced.window_left(&tail.config);
         let mut next = tail.next_offset;
         let mut bytes = 0;
@@ -486,9 +501,11 @@ impl Log {
         while let Some((pending, [batch, ..])) = batches.split_at_mut_checked(count) {
             bytes += batch.bytes().len() as u64;
             let is_first = count == 0;
+            // `may_follow` accepts a batch that needs no check of its own against the state of its producer.
             let can_share_write =
                 is_first || may_follow(pending, batch) && !tail.is_full_for(pending, batch, limits, now_ms);
-            // A batch that was accepted under a higher limit can exceed the window of unsynced bytes. It goes alone.
+            // A batch that was accepted before `max.message.bytes` was lowered can be larger than the whole window. It
+            // is written alone, when nothing else is unsynced.
             let has_window_to_itself = is_first && tail.config.unsynced_window() == Some(window_left);
             let must_wait_for_sync = bytes > window_left && !has_window_to_itself;
             if must_wait_for_sync || !can_share_write {
@@ -501,9 +518,11 @@ impl Log {
         count
     }
 
-    /// Appends batches without a producer id, but writes zeros as placeholders for their bytes. The caller leads the
-    /// group commit, and must write the real bytes before it commits them. Returns `None`, and has appended nothing,
-    /// unless all batches fit into the active segment.
+    /// Appends batches without a producer id, but writes zeros as placeholders for their bytes. A commit of the journal
+    /// uses this to keep the batches out of the file until its frame is durable.
+    ///
+    /// The caller leads the group commit, and must write the real bytes before it commits them. Returns `None`, and has
+    /// appended nothing, unless all batches fit into the active segment.
     pub(super) fn append_placeholders(&self, tail: &mut Tail, batches: &mut [Sealed]) -> Option<()> {
         let Some(first) = batches.first() else { return Some(()) };
         let limits = self.roll_limits(&tail.config);
@@ -512,6 +531,8 @@ impl Log {
         // The bytes must be stored as they are, and readers must not see them before a sync.
         let allows_placeholders =
             self.encryption.is_none() && !self.settings.gives_timestamps() && self.settings.on_disk();
+        // The active segment must already have a batch, and must have room for the first new one, before which none are
+        // pending (`&[]`).
         let can_use_active_segment =
             !tail.rolling && tail.active.written() > 0 && !tail.is_full_for(&[], first, limits, now_ms);
         if !allows_placeholders || !can_use_active_segment {
@@ -544,6 +565,7 @@ impl Log {
         tail.fill = tail.active.publish(position, group.iter().map(Sealed::header));
         tail.next_offset = group.last().map_or(tail.next_offset, |last| last.header().next_offset());
         if self.env.journal.takes_frames() {
+            // Keep a copy of the batches in memory, for the next frame of the journal.
             tail.copies.add(&tail.active, position, group);
         }
         let bytes = tail.active.written() - position;
@@ -584,9 +606,13 @@ impl Log {
             tail.active = Arc::clone(new);
             tail.fill = new.fill();
             tail.is_trimming_futile = false;
+            // Free the batches that were copied for the journal, because the file of the old segment is going to be
+            // synced itself.
             tail.forget_copies();
             tail.segment_ms = jittered_segment_ms(&config);
         } else {
+            // `roll` may have listed the old segment as sealed and not yet durable. Undo that, because it stays the
+            // active one.
             self.flush.unsynced.remove_unfinished(&old);
         }
         self.writer.rolled.notify_all();
@@ -616,11 +642,11 @@ impl Log {
         Ok(Some(Duration::from_millis(span_ms)))
     }
 
-    /// Like [`Log::roll_active`], but only if `is_due_at` accepts the log's end. Returns true if the active
-    /// segment is empty now.
+    /// Closes the active segment and creates the next one, if the active one has records and `is_due_at` accepts the
+    /// log's end. Returns true if the active segment is empty now.
     pub(super) fn roll_active_if(self: &Arc<Self>, is_due_at: impl Fn(Offset) -> bool) -> Result<bool> {
-        // Loads the state of the producers: its snapshot is written with the next segment, and the segments
-        // that it is read from may be removed soon.
+        // Load the state of the producers first. The roll writes a snapshot of that state, and the segments from which
+        // the state is read may be removed soon.
         self.producers.prepare_to_write()?;
         let tail = self.writer.after_roll(self.writer.tail.lock());
         self.check_writable()?;
@@ -656,19 +682,23 @@ impl Log {
         let poison_if_fatal = |error: Error| if error.is_transient() { error } else { self.fail(&error) };
         old.check_name().map_err(poison_if_fatal)?;
         // The producer snapshot and the transaction index describe the existing segments, so they are written before
-        // readers see the new one. A crash may lose them.
+        // readers see the new segment. A crash may lose the two files, except in the cases below that sync them.
         if base > old.base() {
             if self.log_start() >= base {
                 // All records of the old segment are deleted, so a recovery removes it as soon as the new one exists.
+                // Write a durable snapshot first, so that the state of the producers survives.
                 self.producers.keep(base)?;
             }
             let sync = false;
             let _ = self.producers.take_snapshot(sync);
             old.write_aborted_hint()?;
+            // List the old segment as sealed and not yet durable. The result says whether a recovery point at its end
+            // was already handed out for the checkpoint file.
             let is_checkpointed =
                 self.flush.unsynced.add_unfinished(old.base()..base, &self.env.flush.unsynced);
-            // The recovery point checkpoint may already cover the old segment. Recovery would then not repair it, so it
-            // must be synced now.
+            // The checkpoint file may already cover the old segment: from this run, or from an earlier one if the
+            // segment is unchanged since the open. Recovery would then not repair the segment, so it must be synced
+            // now.
             if is_checkpointed || old.is_unchanged_since_open() {
                 old.sync_aborted().and_then(|()| old.sync()).map_err(poison_if_fatal)?;
                 old.complete_or_remove_index();

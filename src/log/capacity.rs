@@ -85,8 +85,9 @@ impl Allowance {
         Allowance { in_queue: QueueAllowance::Limit, in_store }
     }
 
-    /// Returns the allowance for the results of `job`. `in_own_queue` applies if the log is a queue of the job's group.
-    /// The store's margin is allowed if that group reads any queue.
+    /// Returns how far the records that `job` writes to `log` may exceed the size limits. If `log` is a queue that the
+    /// job's own consumer group reads, its limit may be exceeded as `in_own_queue` says. If that group reads any queue,
+    /// the records may use the margin beyond the limit of the store.
     fn of_job(job: &Handling, log: &Log, in_own_queue: QueueAllowance) -> Allowance {
         let group = job.pool.group();
         let mut allowance = Allowance::default();
@@ -94,6 +95,7 @@ impl Allowance {
             allowance.in_queue = in_own_queue;
         }
         if log.env.queues.is_read_by(group) {
+            // 0 is the number of bytes that are allowed in addition to the margin.
             allowance.in_store = StoreAllowance::Margin(0);
         }
         allowance
@@ -224,8 +226,9 @@ impl Space<'_> {
             && self.store_has_capacity(bytes, allowance.in_store)
     }
 
-    /// Returns true if the log is no queue, or can take `bytes` more within the allowance. `batch_bytes` is the size
-    /// of the whole batch to which they belong.
+    /// Returns true if the log is not a queue, or if the queue can take `bytes` more. `allowed` says how far this
+    /// sender may exceed the limit of the queue. `batch_bytes` is the size of the whole batch to which the bytes
+    /// belong.
     fn queue_has_capacity(
         &self,
         bytes: u64,
@@ -236,12 +239,13 @@ impl Space<'_> {
         let Some(limit) = self.log.queue_bytes() else { return true };
         let total = self.taken_bytes() + bytes;
         match allowed {
-            // Capacity that earlier waiters have asked for is left to them.
+            // Leave free the capacity that the senders ahead of `wait` are waiting for.
             QueueAllowance::Limit => total + self.log.demand.requests.bytes_before(wait) <= limit,
             // The limit may be exceeded by one and a quarter segments, or by this batch if that is larger.
             QueueAllowance::OneSegmentMore => {
                 total <= limit + batch_bytes.max(queue_segment_bytes(limit) / 4 * 5)
             }
+            // The oldest unfinished job may exceed the limit the furthest, because no space is freed until it finishes.
             QueueAllowance::OldestJob => total <= limit.saturating_mul(OLDEST_JOB_TIMES),
         }
     }
@@ -332,8 +336,9 @@ impl Space<'_> {
         claim.add(bytes, allowance, Some(wait)).then_some(claim)
     }
 
-    /// Makes one attempt to claim `bytes`. If the capacity is not free, joins the queue's waiters if waiting can help,
-    /// frees space, and tries again. After a refusal, `wait` records whether the sender should wait and retry.
+    /// Makes one attempt to claim `bytes`. If the capacity is not free, it registers `wait` as a waiter of the log if
+    /// waiting can help, frees space, and tries again. After a refusal, `wait` records whether the sender should wait
+    /// and retry.
     pub(crate) fn attempt(
         &self,
         bytes: u64,
@@ -344,10 +349,12 @@ impl Space<'_> {
         if let Some(claim) = self.try_claim(bytes, purpose, Some(wait)) {
             return Ok(claim);
         }
+        // `job` is set if the sender is a handler of a worker pool, which writes the results of a job.
         let job = Handling::of(purpose);
         let readers_can_free_space =
             self.log.queue_bytes().is_some() && !self.lacks_only_disk_space(bytes, wait);
-        // The pool is queried before space is freed, so that a commit in between is not missed.
+        // Ask whether the job's worker pool is about to commit, which lets the queue delete records. Ask before space
+        // is freed: in the other order, a commit between the two steps would be missed by both.
         let awaits_own_commit = job.as_ref().is_some_and(|job| self.awaits_commit_of(job));
         let is_pool_stopping = job.as_ref().is_some_and(|job| job.ends_at_stop && job.pool.is_stop_asked());
         // Waiting helps only if a commit can free space. A job whose pool is stopping does not wait, nor does a
@@ -369,8 +376,9 @@ impl Space<'_> {
         if let Some(claim) = self.try_claim(bytes, purpose, Some(wait)) {
             return Ok(claim);
         }
-        // The oldest job exceeds the limit only as a last resort: not while a pending commit or maintenance may free
-        // space.
+        // The oldest unfinished job of a worker pool may exceed the limit, because no space is freed until it finishes.
+        // That is the last resort. It is not used while the sender waits for a commit of its pool, or has only just
+        // begun to wait for maintenance to free space.
         let has_freed_space = !is_left_to_maintenance || was_waiting;
         let may_fit_within_limit = is_waiting && (awaits_own_commit || !has_freed_space);
         if let Some(job) = &job
@@ -422,13 +430,14 @@ impl Space<'_> {
         self.claim_capacity(bytes, purpose, Duration::ZERO).map(Some)
     }
 
-    /// Frees space for `bytes`: deletes the records that the groups of a queue have committed, and then what a full
-    /// store may delete. If that is not enough and `sender_waits` is set, the queue is synced, because only committed
-    /// records can be read and deleted. Inside a callback the work is left to maintenance.
+    /// Frees space for `bytes`. If the log is a queue, this first deletes the records that its consumer groups have
+    /// finished. Then it deletes what a full store may delete. `sender_waits` says that the sender will wait for the
+    /// space. Inside a callback the work is left to maintenance.
     fn free_space(&self, bytes: u64, sender_waits: bool) {
         let env = &self.log.env;
         if callback::is_inside() {
             env.cleaner.request_check(self.log.key(), Duration::ZERO);
+            // The cached free space of the disk may be stale, so measure it again if it seems too small.
             env.confirm_lack_of_space(bytes);
             if !env.quota.has_capacity(bytes) {
                 env.cleaner.request(CleanerWork::FreeSpace);
@@ -441,9 +450,12 @@ impl Space<'_> {
             let bytes_fit = || self.has_capacity(bytes, bytes, Allowance::default(), None);
             let trim = || store.trim_queue(self.log.topic(), self.log.partition, &bytes_fit);
             trim();
+            // Groups can read and finish only the records below the high watermark. So if space is still short and the
+            // sender waits, sync the rest of the queue and trim again.
             let end = self.log.log_end();
             if sender_waits && !bytes_fit() && self.log.high_watermark() < end {
-                // A failed sync is reported to the other users of the partition.
+                // The error can be ignored here, because the log itself reports a failed sync to the other users of the
+                // partition.
                 let _ = self.log.wait_committed(end, None);
                 trim();
             }

@@ -29,12 +29,14 @@ pub(crate) use super::state::CHECKPOINT_MARK as MARKER;
 /// The second line of the marker while the directory cannot be used as a store.
 pub(crate) const INCOMPLETE: &str = "incomplete";
 
-/// Returns whether the checkpoint in a directory is complete, or `None` if it is not a checkpoint.
+/// Returns whether the checkpoint in the directory `root` is complete. Returns `None` if the directory is not a
+/// checkpoint, because it has no file `logstead-checkpoint` (`MARKER`).
 pub(super) fn is_finished(storage: &dyn Storage, root: &Path) -> Result<Option<bool>> {
     match read_small(storage, &root.join(MARKER)) {
         Ok(None) => Ok(None),
         Ok(Some(bytes)) => {
-            // Only an intact marker can say that the checkpoint is incomplete.
+            // The checkpoint is incomplete only if the file has a valid checksum and says so. A damaged file counts as
+            // complete, here and in the next arm.
             let is_incomplete = check_sum(&bytes).is_ok_and(|text| text.lines().nth(1) == Some(INCOMPLETE));
             Ok(Some(!is_incomplete))
         }
@@ -98,8 +100,9 @@ pub(crate) struct PendingSnapshot {
 }
 
 impl PendingSnapshot {
-    /// Captures the state that is slow to read, so that [`PendingSnapshot::at_one_instant`] only has to update it while
-    /// appends are blocked.
+    /// Begins a snapshot of a log while appends go on. It does the slow part: reading the leader epochs and
+    /// `logstead-start`, and copying the producer state. [`PendingSnapshot::at_one_instant`] later blocks appends, and
+    /// then only has to update the result.
     pub(crate) fn begin(log: &Arc<Log>) -> Result<PendingSnapshot> {
         let epochs = match read_epochs(log.env.storage.as_ref(), &log.dir.join(LEADER_EPOCHS)) {
             Err(error) if error.is_corrupt() => Vec::new(),
@@ -107,6 +110,7 @@ impl PendingSnapshot {
         };
         let segments = log.segments.all();
         let log_start = log.log_start();
+        // The offsets from `records_end` up to the log start never had records, for example because they were skipped.
         let records_end = read_records_end(log.env.storage.as_ref(), &log.dir, log_start)?;
         Ok(PendingSnapshot {
             log: Arc::clone(log),
@@ -121,9 +125,9 @@ impl PendingSnapshot {
         })
     }
 
-    /// Updates the snapshots to one consistent cut: the state that a kill of the process would leave of their logs,
-    /// which belong to a writable store. Appends are blocked meanwhile. Only one thread of a store may call this with
-    /// several logs at a time.
+    /// Updates the snapshots of the logs of a writable store to one consistent cut: the state in which a kill of the
+    /// process would leave these logs. Appends are blocked meanwhile. Only one thread of a store at a time may call
+    /// this with several logs.
     pub(crate) fn at_one_instant(mut all: Vec<&mut PendingSnapshot>) {
         let logs: Vec<Arc<Log>> = all.iter().map(|pending| Arc::clone(&pending.log)).collect();
         // No deadlock: no other thread waits for the tail lock of one log while it holds that of another.
@@ -139,10 +143,12 @@ impl PendingSnapshot {
             if !is_list_current {
                 outdated.push(std::mem::replace(&mut pending.segments, log.segments.all()));
             }
-            // A roll changes the list before it changes the active segment of the tail.
+            // Take the last segment from the list, and not from the tail: a roll changes the list first, so the tail
+            // can still have the previous segment.
             pending.position = pending.segments.last().map_or(0, |last| last.written());
             pending.end = log.log_end();
-            // Retention and compaction update the log start and `cleaned` before they change the segment list.
+            // Read the log start and the state of compaction (`cleaned`) after the segment list. Retention and
+            // compaction update them before they change the list, so they are never older than the list.
             pending.log_start = log.log_start();
             pending.cleaned = log.compaction.cleaned();
             // Batches below this offset may be gone, so an older producer state cannot be brought up to date by a
@@ -169,17 +175,21 @@ impl PendingSnapshot {
             epochs,
             producers,
         } = self;
-        // Sync unless the records are synced already, and so are the lengths and indexes of all closed segments.
+        // A writable log is synced if captured records are unsynced or above the high watermark, or if a closed segment
+        // is unfinished: its length and its indexes are not synced yet.
         let are_files_synced = log.is_synced(end) && log.flush.unsynced.first_unfinished().is_none();
         if !log.env.is_read_only() && (!are_files_synced || log.high_watermark() < end) {
             log.sync_all()?;
         }
-        // The value that `begin` has read is stale if the log start has moved since.
+        // The offsets from `records_end` up to the log start never had records. `begin` has read that range, but it
+        // must be read again if the log start has moved since.
         let records_end = if without_records.end == log_start {
             without_records.start
         } else {
             read_records_end(log.env.storage.as_ref(), &log.dir, log_start)?
         };
+        // Bring the producer state up to `end` by reading the captured segments. Meanwhile `_names` keeps their files
+        // from being renamed or removed.
         let producer_snapshot = {
             let _frozen = log.freeze_clock();
             let _names = log.keep_file_names()?;
@@ -192,7 +202,8 @@ impl PendingSnapshot {
         let mut epochs = epochs_from(&epochs, log_start);
         if log.is_created_here {
             match epochs.first_mut() {
-                // Retention writes the file before it moves the start.
+                // Let the first epoch begin at the log start. The file can name a later offset, because retention
+                // writes it before it moves the start.
                 Some((_, begin)) => *begin = log_start,
                 None => epochs.push((log.leader_epoch, log_start)),
             }

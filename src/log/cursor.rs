@@ -33,13 +33,15 @@ impl Cursor {
         Cursor { next, instance: None, exchanges: 0 }
     }
 
-    /// Like [`Cursor::advance`], for a reader that keeps the last value of each key and began at offset 0. A compaction
-    /// that has passed the cursor may have removed the tombstones of values that the reader has. Then this returns
-    /// [`CursorItem::Reopened`], and the reader must begin again with a new cursor.
+    /// Returns the next batches, gap or damaged range and advances past it, for a reader that began at offset 0 and
+    /// keeps the last value of each key. Returns `CursorItem::Reopened` if the reader must begin again with a new
+    /// cursor. That is so after the log was reopened, and also after a compaction has passed the cursor, because it may
+    /// have removed the tombstones of values that the reader has.
     pub(crate) fn replay(&mut self, log: &Log, options: ReadOptions) -> Result<Option<CursorItem>> {
         let from = self.next;
         let item = self.advance(log, options)?;
-        // Loaded after the read, because the read may already have seen the compacted segments.
+        // `cleaned.exchanges` counts the exchanges of segments. It is loaded after the read, because the read may
+        // already have seen the compacted segments.
         let cleaned = log.compaction.cleaned();
         let was_compacted = std::mem::replace(&mut self.exchanges, cleaned.exchanges) != cleaned.exchanges;
         // A read from offset 0 is the first one, so the reader has no values that could be stale.
@@ -47,14 +49,15 @@ impl Cursor {
         Ok(if is_overtaken { Some(CursorItem::Reopened) } else { item })
     }
 
-    /// Returns the next batches, gap or damaged range, and advances past it. Returns `None` at the end of the log.
-    /// After an error the cursor has not moved.
+    /// Returns the next batches, gap or damaged range, and advances past it. Returns `None` at the end of the log, and
+    /// `Reopened` if `log` is another instance than at the last call. After `Reopened` or an error the cursor has not
+    /// moved.
     pub(crate) fn advance(&mut self, log: &Log, options: ReadOptions) -> Result<Option<CursorItem>> {
         if self.instance.replace(log.instance()).is_some_and(|before| before != log.instance()) {
             return Ok(Some(CursorItem::Reopened));
         }
-        // Taken before the read, so that a gap never covers records that are committed meanwhile.
         let from = self.next;
+        // The end is taken before the read, so that a gap never covers records that are committed meanwhile.
         let end = log.read_end(options.isolation_level)?.min(options.up_to);
         if from >= end {
             return Ok(None);

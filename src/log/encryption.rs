@@ -49,9 +49,9 @@ impl Encryption {
         &self.cipher
     }
 
-    /// Decrypts the records of a batch from the offset `from` to `to`; later records get neither value nor headers. If
-    /// a record cannot be decrypted, returns the records before it and its offset, or its error if it is the first one
-    /// wanted.
+    /// Decrypts the records of a batch at the offsets `from..to`. The other records of the batch are returned without
+    /// value and headers. If a record cannot be decrypted, returns only the records before it, together with the offset
+    /// of the failed record. If that offset is `from` or the base offset of the batch, returns the error instead.
     ///
     /// `section` has the encrypted records. `pin_buffer` wraps the buffer with the decrypted ones, and `make_slice`
     /// builds the result from that.
@@ -117,7 +117,8 @@ impl Log {
         self.encryption.as_ref().map_or(Ok(false), |encryption| encryption.cipher.is_outdated(keys))
     }
 
-    /// Encrypts and appends batches, like [`Log::append_plain`]. `batches` get the offsets of the encrypted ones.
+    /// Encrypts and appends batches, and returns how many were appended, like [`Log::append_plain`]. The appended ones
+    /// among `batches` get the offsets of their encrypted copies.
     pub(super) fn append_encrypted(
         &self,
         encryption: &Encryption,
@@ -130,6 +131,8 @@ impl Log {
         let keys = encryption.cipher.choose_keys(batches)?;
         #[cfg(feature = "encryption")]
         encryption.record_first_key(self, keys.first());
+        // Records are encrypted for the offsets that they are going to get. The `turn` lock keeps other writers from
+        // taking those offsets between the encryption and the append.
         let _turn = encryption.turn.lock();
         loop {
             let end = expected_end.unwrap_or_else(|| self.log_end());
@@ -140,7 +143,8 @@ impl Log {
             }
             let appended = self.append_plain(&mut encrypted, Some(end), now_ms);
             let is_overtaken = |error: &Error| matches!(error.kind(), ErrorKind::OffsetMismatch { .. });
-            // Transaction markers are appended without the `turn` lock, so one may have taken the offsets.
+            // Transaction markers are appended without the `turn` lock, so one may have taken the offsets. Then encrypt
+            // again for the new end, unless the caller has demanded a certain end.
             if expected_end.is_none() && appended.as_ref().is_err_and(is_overtaken) {
                 continue;
             }

@@ -33,8 +33,9 @@ impl Maxima {
         found.map_or(segments.len(), |older| begin + older)
     }
 
-    /// Uses the running maxima of the segments' timestamps to skip old segments. Returns the index `first`, or a later
-    /// index before which all timestamps are smaller than `timestamp`.
+    /// Returns the index of the segment at which a search for `timestamp` can begin: `first`, or a later index if all
+    /// segments before that one have only smaller timestamps. It bisects the running maxima, which have for each
+    /// segment the largest timestamp up to its end.
     fn search(&self, segments: &[Arc<Segment>], first: usize, timestamp: i64) -> usize {
         let mut list = self.list.lock();
         // Extend the running maxima over the segments that the list lacks, up to the first whose timestamp is not
@@ -45,7 +46,8 @@ impl Maxima {
             running_maxima
                 .push(running_maxima.last().map_or(max_timestamp, |before| max_timestamp.max(*before)));
         }
-        // If a segment before `first` has such a timestamp, the list says nothing about later ones.
+        // If a segment before `first` already reaches `timestamp`, all later running maxima do too. Then nothing can be
+        // skipped, and the result is `first`.
         running_maxima.partition_point(|max_timestamp| *max_timestamp < timestamp).max(first)
     }
 

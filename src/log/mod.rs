@@ -224,8 +224,8 @@ impl Log {
         self.writer.in_flight.wait();
         let active = self.writer.wait_for_roll();
         self.wait_for_maintenance();
-        // A handle can outlive the store. The next recovery would have to copy each file that is still mapped, which a
-        // full disk refuses.
+        // Unmap the segments, because a user's handle can keep this log alive after the store is closed. The next
+        // recovery would have to copy each file that is still mapped, which fails on a full disk.
         for segment in self.segments.all().iter() {
             segment.unmap_log();
         }
@@ -234,7 +234,8 @@ impl Log {
         // Leads the group commit until the end of the function, so that no other thread syncs.
         let _lead = synced?;
         active.check_name()?;
-        // A failure to record the stop does not fail the close. It is reported at the end, with that of the hints.
+        // If the stop or, below, the files that speed up the next open cannot be written, the close still succeeds. The
+        // first of these two errors is only reported.
         let stop_recorded = self.flush.committed_file.write_stop(self, &active);
         if self.settings.on_disk() {
             // After a clean shutdown, recovery prefers `logstead-committed` to the recovery point checkpoint, which has
@@ -250,11 +251,15 @@ impl Log {
     /// Writes and syncs the index files and the leader epochs at a close. A full disk is no error, because all records
     /// are stored and the next open rebuilds these files.
     fn complete_index_files(self: &Arc<Self>, active: &Segment) -> Result<()> {
+        // Add the last entry to the time index. Then sync the `.txnindex`, which lists the aborted transactions, and
+        // the other indexes of the active segment. On a full disk, `set_lacks_index` only notes that files are
+        // incomplete.
         active.end_index();
         match active.sync_aborted().and_then(|()| active.sync_index()) {
             Err(full) if full.is_full() => self.health.set_lacks_index(),
             written => written?,
         }
+        // Write the indexes of sealed segments for which an earlier attempt has failed.
         if !self.segments.all().iter().all(|segment| segment.complete_index()) {
             self.health.set_lacks_index();
         }
@@ -268,7 +273,8 @@ impl Log {
     /// Writes the optional files that speed up the next open: the producer snapshot, the restart point and the checksum
     /// of the directory listing.
     fn write_last_hints(&self, active: &Segment) -> Result<()> {
-        // Nothing has changed since the last clean close, so the files of that close still apply.
+        // If neither the store (`is_kept`) nor this log (`is_untouched`) was written since the last clean close, the
+        // files of that close still apply.
         if self.env.clean_mark.is_kept() && self.flush.committed_file.is_untouched() {
             return Ok(());
         }
@@ -276,9 +282,10 @@ impl Log {
         if !self.flush.committed_file.is_untouched() {
             self.producers.write_last_restart_point(active)?;
         }
-        // With the checksum of the listing, an open after a crash can skip the recovery of this partition. It does that
-        // only for topics that this crate has created, not for a broker's. And nothing may be left for a recovery to
-        // do: no failure, incomplete index or unfinished move of the log start (`is_whole`), and no open transaction.
+        // With the checksum of the listing, an open after a crash can skip the recovery of this partition. So the
+        // checksum is written only for a topic that this crate has created, and only if nothing is left for a recovery
+        // to do: no failure, incomplete index or unfinished move of the log start (`is_whole`), and no open
+        // transaction.
         if self.is_created_here && self.is_whole() && !self.producers.has_open_transactions() {
             recovery::unchanged::note_listing(self)?;
         }

@@ -29,7 +29,7 @@ use crate::time::CheckedTime;
 use crate::types::{Durability, Offset, TopicName};
 
 impl Log {
-    /// Opens the partition in `dir`. Also returns what recovery has found and done.
+    /// Opens the log of a partition. Also returns what recovery has found and done.
     pub(crate) fn open(
         env: &Arc<LogEnv>,
         topic: &TopicName,
@@ -39,6 +39,8 @@ impl Log {
         waiters: Arc<Waiters>,
     ) -> Result<(Arc<Log>, Vec<RecoveryEvent>)> {
         let open = || Log::open_once(env, topic, partition, &config, hints.clone(), Arc::clone(&waiters));
+        // First write what the journal has for this partition to its files. In a read-only store, `while_moving`
+        // repeats the open while the writer's process renames or removes files.
         let replay_and_open =
             || env.journal.open_partition(env, (topic.as_str(), partition), || while_moving(env, open));
         // Opening can write files. On a full disk it may use the whole reserve, as a commit may.
@@ -80,11 +82,14 @@ impl Log {
         let (pins, instance) = env.pins.add();
         let mut opening = Opening::new(env, topic, partition, config, hints, &pins)?;
         let (segments, next_offset) = opening.segments()?;
+        // `in_flux` names a file which shows that the directory is being changed, for example by an exchange of
+        // segments.
         if let Some(name) = &opening.in_flux {
             return Err(opening.in_flux_error(name));
         }
         let log_start = opening.log_start(&segments);
         let leader_epoch = opening.leader_epoch();
+        // True if `leader-epoch-checkpoint` still has an earlier log start, and must be rewritten.
         let epochs_are_due = opening.has_epochs_before(log_start);
         let producers = opening.producers(&segments, log_start, next_offset)?;
         let active =
@@ -141,6 +146,8 @@ impl Log {
         if hints.clean && ends_as_closed && events.is_empty() {
             log.flush.committed_file.set_untouched(committed_end);
         }
+        // `has_markers` is true if recovery has seen a transaction marker or a `.txnindex`. After a crash, such an
+        // index may lack aborted transactions.
         let may_lack_aborts = has_markers && !hints.clean;
         match log.follower() {
             Some(follower) => follower.begin()?,
@@ -164,8 +171,8 @@ impl Log {
             self.compaction.load_progress(env.storage.as_ref(), &self.dir);
         }
         if active.written() > 0 {
-            // Estimate when the active segment got its first record, which decides when it is rolled. Appends use the
-            // wall clock as it is, so no correction for a jump is applied (`ahead_ms: 0`).
+            // Estimate when the active segment got its first record, because it is rolled `span_ms` after that. Appends
+            // use the wall clock as it is, so no correction for a jump is applied (`ahead_ms: 0`).
             let ages = Ages::new(env, &self.dir, CheckedTime { now_ms: env.clock.now_ms(), ahead_ms: 0 });
             active.set_began(ages.began(active, span_ms(&config).unwrap_or(config.segment_ms))?);
         }
@@ -177,7 +184,8 @@ impl Log {
             // Written at once, for readers in other processes.
             self.flush.committed_file.write(active, active.written(), self.log_end());
         } else if has_committed_end {
-            // The topic was a `Disk` one before, and a crash came before this file was cleared.
+            // The store is a checkpoint, or the topic was a `Disk` one and a crash came before `logstead-committed` was
+            // cleared.
             self.flush.committed_file.open(self);
             self.clear_committed_file();
         }
@@ -185,10 +193,12 @@ impl Log {
             env.cleaner.request(CleanerWork::Index);
         }
         if let Some(span_ms) = span_ms(&config) {
-            // The retention deadline was computed while the partition was closed, so it does not cover new records.
+            // Ask maintenance for an early check. The time of the next one was computed while the partition was closed,
+            // so it does not cover new records.
             env.cleaner.request_check(self.key(), CHECK_PAUSE.min(Duration::from_millis(span_ms)));
         }
-        // The transactions in a broker's log belong to its producers, which cannot continue here.
+        // Report open transactions only for a log that a broker has created. They belong to the broker's producers,
+        // which cannot continue here.
         let open_transactions =
             if self.is_created_here { Vec::new() } else { self.producers.open_transactions()? };
         let event =

@@ -126,6 +126,7 @@ impl Log {
             return Err(self.out_of_range(from, start..high_watermark));
         }
         let end = self.read_end_once(options.isolation_level)?.min(high_watermark).min(options.up_to);
+        // In a poisoned log, stop before the offsets that must first be written again from the journal.
         let end = self.readable_end(from..end)?;
         let mut records = Records::default();
         let mut next_offset = from;
@@ -138,8 +139,8 @@ impl Log {
                     None => return Err(self.out_of_range(from, self.log_start()..high_watermark)),
                 }
             }
-            // A log of this crate has no gap before a segment, so a segment file is missing. 0 is the byte position to
-            // report.
+            // In a log that this crate has created, no offsets are left out before the base of a segment. If some
+            // are, a segment file is missing. 0 is the byte position to report.
             if self.is_created_here && next_offset < located.segment.base() {
                 return Err(self.missing(&located, 0, next_offset..located.segment.base().min(end)));
             }
@@ -163,7 +164,8 @@ impl Log {
                 Some(next) if next >= located.next_base && records.stored_bytes() < options.max_bytes => {
                     next_offset = next;
                 }
-                // Only batches that compaction has emptied were read so far. Go on, so that the caller gets records.
+                // Only batches that compaction has emptied were read so far. Go on, so that the caller gets records,
+                // unless it has asked for the batches as they are stored (`keeps_stored`).
                 Some(next) if next > next_offset && !options.keeps_stored && records.are_compacted_away() => {
                     next_offset = next
                 }
@@ -201,7 +203,8 @@ impl Log {
         if offset == end {
             return Err(self.out_of_range(offset, self.log_start()..end - 1));
         }
-        // The fast path neither filters transactions, nor decrypts, nor checks for offsets that await a rewrite.
+        // The fast path neither filters transactions nor decrypts. Nor does it check for offsets that a poisoned log
+        // must first write again from the journal.
         if isolation_level == IsolationLevel::ReadUncommitted
             && self.encryption.is_none()
             && self.failure().is_none()
@@ -210,6 +213,7 @@ impl Log {
         {
             return Ok(Some(record));
         }
+        // Request just this record's batch from the device, because a page fault would read far more.
         if let Some(located) = self.segments.of(offset) {
             located.segment.will_read_offset(offset);
         }
@@ -228,12 +232,14 @@ impl Log {
     fn get_from_verified_batch(&self, offset: Offset) -> Option<SharedRecord> {
         let located = self.segment_of(offset)?;
         let CheckedBatch { position, header, section } = located.segment.find_checked(offset)?;
+        // If the offsets of the batch reach into the next segment, leave it to the general path to report that.
         if header.last_offset() >= located.next_base {
             return None;
         }
+        // Find a record at or shortly before `offset`, so that the records before it need not be decoded.
         let search_start = record_start(&located.segment, position, &header, &section, offset);
         let part = BatchSlice::new(&self.source, (position, header), section, offset, search_start);
-        // The read metrics count the records from `offset` to the end of the batch.
+        // For the statistics, the records from `offset` to the end of the batch count as read.
         self.source.read.add((header.next_offset() - offset) as u64, header.size() as u64);
         Some(SharedRecord::first_of(part))
     }
@@ -258,10 +264,11 @@ impl Log {
         self.read(from, options)
     }
 
-    /// Reads the batch at the byte `position`. Returns `None` if it does not contain `from`, or on any error.
+    /// Reads the batch at the byte `position`, which is only a hint and may be stale. Returns `None` if the batch does
+    /// not contain `from`, or on any error.
     fn try_read_at_position(&self, from: Offset, position: u32, options: ReadOptions) -> Option<Records> {
-        // If the segment was rewritten, the hint can point into a record, whose content must not be mistaken for a
-        // batch.
+        // Use only a segment in which a stale position is impossible or is detected. After a compaction, `position` can
+        // point into a record, whose content must not be mistaken for a batch.
         let located = self.segment_of(from).filter(|located| located.segment.can_check_positions())?;
         located.segment.will_read_position(position.into());
         let first_batch = located.segment.batch_at(position.into()).ok()??;
@@ -286,7 +293,8 @@ impl Log {
         self.position_from(0, timestamp, level)
     }
 
-    /// Like [`Log::position_for_time`], among the records from an offset on.
+    /// Returns the offset of the first record from `from` on that is not older than `timestamp`, or the end of the log
+    /// at this isolation level if there is none.
     pub(super) fn position_from(
         &self,
         from: Offset,
@@ -308,6 +316,7 @@ impl Log {
     ) -> Result<Option<(Offset, i64)>> {
         let mut search_from = self.log_start().max(from);
         let wanted_end = self.read_end_once(level)?;
+        // In a poisoned log, stop before the offsets that must first be written again from the journal.
         let end = self.readable_end(search_from..wanted_end)?;
         loop {
             search_from = self.segments.skip_older(search_from, timestamp);
@@ -320,7 +329,8 @@ impl Log {
                 search_from = self.log_start();
                 continue;
             }
-            // A log of this crate has no gap before a segment, so a segment file is missing.
+            // In a log that this crate has created, no offsets are left out before the base of a segment. If some
+            // are, a segment file is missing. 0 is the byte position to report.
             if self.is_created_here && search_from < located.segment.base() {
                 return Err(self.missing(&located, 0, search_from..located.segment.base().min(end)));
             }
@@ -332,7 +342,8 @@ impl Log {
                 Err(fault) => return Err(self.error_for_fault(&located, search_from, end, fault)),
             }
         }
-        // Nothing was found. That is no answer if `readable_end` has shortened the range.
+        // Nothing was found. If the search has stopped before offsets that only the journal has, the record may be
+        // among those, so return an error.
         if end < wanted_end { Err(self.not_rewritten()) } else { Ok(None) }
     }
 
@@ -348,15 +359,17 @@ impl Log {
     ) -> Result<Option<(Offset, i64)>, Fault> {
         let segment = &located.segment;
         let had_index = segment.has_index_in_memory();
-        // All records of the segment are older, so it is skipped without reading them.
+        // If even the largest timestamp of the segment is older, the segment is skipped without reading its records.
         if segment.youngest()? < timestamp {
             if segment.is_contiguous() || segment.lost_from().is_some() {
-                // The largest timestamp is only reliable if no records are missing at the end. Seeking the last offset
-                // fails if some are.
+                // The largest timestamp is only reliable if no records are missing at the end. That can be checked in a
+                // segment without gaps between its offsets, or with a known loss: seeking the last offset then fails if
+                // some are missing.
                 self.seek_batch(located, located.next_base.min(end) - 1)?;
             }
             if segment.is_sealed() && located.next_base <= end {
-                // The next search skips this segment, so its index need not stay in memory.
+                // Record that nothing is missing at the end, so that later searches skip this segment. Its index then
+                // need not stay in memory.
                 segment.set_complete();
                 if !had_index {
                     segment.evict_index();
@@ -377,6 +390,8 @@ impl Log {
                 ReadOptions { isolation_level, ..ReadOptions::max_bytes(SEARCH_BYTES).without_values() };
             let mut walk = self.walk(located, first_batch, start, end, options)?;
             walk.not_older_than = timestamp;
+            // `next` notes skipped batches in the `Records` that it gets. The search does not need that, so it passes a
+            // dummy.
             while let Some(part) = walk.next(&mut Records::default())? {
                 let mut records = Records::default();
                 records.push(part);
@@ -445,8 +460,8 @@ impl Log {
         Ok(())
     }
 
-    /// Finds the batch where a read of `from` begins. Fails if records are missing: in a segment without compaction
-    /// gaps the batch must contain `from`.
+    /// Finds the batch where a read of `from` begins: the one that contains `from`, or the next one. Fails if records
+    /// are missing. In a contiguous segment, a batch must contain `from`.
     fn seek_batch(&self, located: &LocatedSegment, from: Offset) -> Result<Option<FoundBatch>, Fault> {
         let first_batch = located.segment.find(from)?;
         let is_contiguous = located.segment.is_contiguous();
@@ -455,7 +470,9 @@ impl Log {
             Some(first_batch) if is_contiguous && from < first_batch.header.base_offset => {
                 Err(Fault::Bytes { position: first_batch.position, why })
             }
+            // The segment ends before `from`. The position to report is the end of its readable bytes.
             None if is_contiguous => Err(Fault::Bytes { position: located.segment.visible(), why }),
+            // The segment may have gaps, but recovery has found that records are lost at its end.
             None if located.segment.lost_from().is_some() => {
                 Err(Fault::Bytes { position: located.segment.visible(), why: END_IS_MISSING })
             }
@@ -480,8 +497,9 @@ impl Log {
         let mut walk = self.walk(located, first_batch, from, end, options)?;
         let target_bytes = records.stored_bytes().saturating_add(options.max_bytes.max(1));
         let is_mapped = walk.region.is_mapped();
-        // A mapped read can end before `target_bytes`: when it has as many records as the caller uses at once and fills
-        // the CPU's cache, or when it has reached the limit on batches.
+        // A read through a map can end before `target_bytes`. It ends at the limit on batches, or when it has both as
+        // many records as the caller uses at once and `CACHED_BYTES`, so that the records are still in the CPU's cache
+        // when they are used.
         let ends_early = |records: &Records| {
             let fills_cache =
                 records.len() >= options.records_at_once && records.stored_bytes() >= CACHED_BYTES;
@@ -490,12 +508,15 @@ impl Log {
         while records.stored_bytes() < target_bytes && !ends_early(records) {
             match walk.next(records) {
                 Ok(Some(part)) => {
+                    // The caller also wants the bytes of the batch as they are stored.
                     if options.keeps_stored {
                         let file = located.segment.file(Open::Read).ok();
                         let mapped_file = if is_mapped { file.cloned().map(SharedFile) } else { None };
                         let bytes = walk.region.slice(walk.last_at..walk.at);
                         records.keep_stored(&part, bytes, mapped_file);
                     }
+                    // With `counts_unpacked`, a compressed batch counts for `max_bytes` with its size after
+                    // decompression.
                     if options.counts_unpacked { records.push_unpacked(part) } else { records.push(part) }
                 }
                 Ok(None) => break,
@@ -507,8 +528,9 @@ impl Log {
         Ok(walk.expected.map(|offset| (first_batch.position + walk.at as u64, offset)))
     }
 
-    /// Handles a `fault` of a read of `offsets`. If the damage lies before them, finds the batch with the first offset
-    /// by its checksum, and reads from there. If that batch is damaged too, the error says where reading can resume.
+    /// Handles a `fault` of a read of `offsets`, whose cause may be damage before these offsets. Searches the segment
+    /// again, skipping damage, for an intact batch that contains `offsets.start`, and reads from there. If there is
+    /// none, the error says where reading can resume.
     #[cold]
     fn read_after_damage(
         &self,
@@ -536,6 +558,8 @@ impl Log {
                     Err(Fault::Bytes { .. }) => first_batch.header.next_offset(),
                 }
             }
+            // The batch with `from` is damaged, so resume at the next intact batch, or at the next segment if there is
+            // none.
             Some(first_batch) => first_batch.header.base_offset,
             None => located.next_base,
         };
@@ -624,8 +648,8 @@ impl Log {
     fn corrupt(&self, located: &LocatedSegment, offsets: Range<Offset>, fault: Fault) -> Error {
         let (position, why) = match fault {
             Fault::Disk(error) => return error,
-            // The OS can drop a page whose write-back has failed before the next sync reports the failure. The journal
-            // still has the records.
+            // The journal still has these records, so report that they wait to be written again, and not that they are
+            // corrupt. The OS can drop a page whose write-back has failed before the next sync reports the failure.
             _ if self.env.journal.takes_frames() && self.only_in_journal().contains(&offsets.start) => {
                 return self.not_rewritten();
             }
@@ -676,6 +700,7 @@ fn record_start(
     // Returns the position of the record with the index `number` in the batch, or of one shortly before it.
     let start_of_record =
         |number| segment.record_before(position + BATCH_HEADER_BYTES as u64, section.bytes(), count, number);
+    // If the batch has a record for each of its offsets, the distance from its base offset is the record's index.
     if header.is_full() {
         return start_of_record(offsets_before_from);
     }
@@ -755,8 +780,8 @@ impl BatchWalk<'_> {
         }
     }
 
-    /// Parses, verifies, decompresses and decrypts the next batch. Checks that an earlier read of the same mapped bytes
-    /// has made are not repeated.
+    /// Parses, verifies, decompresses and decrypts the next batch. If an earlier read has verified the same mapped
+    /// bytes, the verification is not repeated.
     fn step(&mut self) -> Result<WalkStep, Fault> {
         // Parse the header, and check its offsets.
         let position = self.first_batch.position + self.at as u64;
@@ -769,6 +794,7 @@ impl BatchWalk<'_> {
         if header.is_legacy() && self.log.is_created_here {
             return Err(fault(Invalid::Magic(header.magic)));
         }
+        // A batch at or beyond `end` ends the walk. The first batch (`at` is 0) was compared with `end` by the caller.
         if header.base_offset >= self.end && self.at > 0 {
             return Ok(WalkStep::End);
         }
@@ -781,7 +807,8 @@ impl BatchWalk<'_> {
         if let Some(next_header) = following.first() {
             prefetch(next_header);
         }
-        // Verify the checksum and the digest.
+        // Verify the checksum. In a compacted segment, also compare the header with the digest (`seg-<base>.sum`),
+        // which protects the fields that the checksum does not cover.
         let segment = &self.located.segment;
         let is_verified = self.region.is_mapped() && segment.was_checked(position, size);
         if !is_verified {
@@ -831,12 +858,15 @@ impl BatchWalk<'_> {
                 ErrorKind::Forged { topic, partition, offset: self.from.max(header.base_offset) }.into(),
             ));
         }
+        // The caller needs values and headers only below the offset `decrypt_to`, so later batches are not decrypted.
         if let Some(encryption) = &self.log.encryption
             && !header.is_control()
             && header.base_offset < self.decrypt_to
         {
             return self.decrypt(encryption, (position, header), section.bytes());
         }
+        // In a mapped batch, find a record at or shortly before `from`. In any other, decoding begins at the first
+        // record.
         let search_start = if section.is_mapped() {
             record_start(segment, position, &header, &section, self.from)
         } else {
@@ -851,7 +881,8 @@ impl BatchWalk<'_> {
         )))
     }
 
-    /// Decrypts the wanted records of a batch.
+    /// Decrypts the records of a batch from the offset `self.from` up to `self.decrypt_to`. `section` has the encrypted
+    /// records, without the batch header.
     fn decrypt(
         &mut self,
         encryption: &Encryption,
@@ -859,6 +890,8 @@ impl BatchWalk<'_> {
         section: &[u8],
     ) -> Result<WalkStep, Fault> {
         let source = &self.log.source;
+        // `encryption.open` decrypts into a new buffer, wraps that with `region`, and builds its result with
+        // `make_slice`. Decoding begins at the first record of the buffer, which is the default `RecordStart`.
         let make_slice =
             |section| BatchSlice::new(source, (position, header), section, self.from, RecordStart::default());
         let region = |buffer| Region::pinned(buffer, &source.pins);
@@ -879,8 +912,11 @@ impl BatchWalk<'_> {
         {
             return Ok(false);
         }
+        // `txn_ends` caches the outcomes of the transactions in the offsets `txn_offsets`. If the batch lies outside of
+        // these, look up a new range that begins with it.
         if !self.txn_offsets.contains(&header.base_offset) {
-            // The range grows with what was read, so the cost follows the size of the read and not that of the log.
+            // Each range is several times as long as the one before, so the cost follows the size of the read and not
+            // that of the log.
             let previous_range_len = self.txn_offsets.end - self.txn_offsets.start;
             let range_len = previous_range_len
                 .max(header.next_offset() - header.base_offset)
@@ -906,7 +942,8 @@ impl BatchWalk<'_> {
         Err(Fault::Bytes { position: self.first_batch.position, why: Invalid::Short { have, need } })
     }
 
-    /// Checks the header fields that Kafka's checksum does not cover against the previous batch.
+    /// Checks that the offsets of a batch lie in its segment and follow those of the previous batch, which ended before
+    /// `expected`. Kafka's checksum does not cover the base offset.
     fn check_offsets(&self, header: &BatchHeader, expected: Option<Offset>) -> Result<(), Invalid> {
         let wrong = |why| Err(Invalid::Field { name: "base offset", why });
         if header.base_offset < self.located.segment.base() || header.last_offset() >= self.located.next_base

@@ -56,8 +56,9 @@ pub(crate) struct BatchSlice {
 }
 
 impl BatchSlice {
-    /// Returns the records of the batch at `position` from offset `from` on. If that is not the first one, the
-    /// search for it starts at `search_start`.
+    /// Returns the records of a batch from the offset `from` on. `position` is the place of the batch in its segment,
+    /// and `section` has its decompressed records. If `from` is after the first record of the batch, the search for it
+    /// begins at the record `search_start`.
     pub(crate) fn new(
         source: &Arc<Source>,
         (position, header): (u64, BatchHeader),
@@ -678,7 +679,8 @@ impl SharedRecord {
     pub fn record(&self) -> RecordRef<'_> {
         let raw = RecordIter::new(self.part.bytes()).next().unwrap_or_default();
         let mut record = RecordRef { part: &self.part, raw };
-        // A record that `forgotten` has marked as erased still has its value and headers in the buffer.
+        // `SharedRecord::forgotten` marks a record as erased when its encryption key was deleted, but leaves its
+        // decrypted value and headers in the buffer. Hide them here.
         if record.is_erased() {
             record.raw.value = None;
             record.raw.headers = Headers::default();

@@ -34,13 +34,16 @@ pub(crate) fn retried<T>(log: &Log, mut read: impl FnMut() -> Result<T>) -> Resu
     }
 }
 
-/// Returns true if a read that failed with `error` should be retried. A read-only store reloads its segments first.
+/// Returns true if a read that failed with `error` should be retried. Only two errors can come from a concurrent change
+/// of the files: a file that is gone or replaced (`is_moved`), and corrupt bytes.
 #[cold]
 fn may_succeed_after(log: &Log, error: &Error, is_last_attempt: bool) -> Result<bool> {
     if !error.is_moved() && !error.is_corrupt() {
         return Ok(false);
     }
     log.check_not_deleted()?;
+    // Only a read-only store has a follower, which tracks the writer's changes. It looks at the files again, and asks
+    // for a retry if they have changed. A writable store retries only after a file has moved.
     match log.follower() {
         Some(follower) => follower.reload_after(error, is_last_attempt),
         None => Ok(error.is_moved()),

@@ -44,9 +44,10 @@ pub(crate) fn should_roll(check: &RollCheck) -> bool {
         None => check.now_ms.saturating_sub(check.began_ms),
     };
     let is_older_than = |ms: u64| i128::from(age_ms) > i128::from(ms);
-    // Roll a segment that has been active for longer than `span_ms` if the batch would extend its retention: the batch
-    // is more than `span_ms` newer than the first one, or the segment has no usable timestamp and is aged by its last
-    // write.
+    // `span_ms` limits how much the records of one segment may differ in age, so that retention can delete old records
+    // in time. It applies once the segment has been active for longer than `span_ms` by the clock. The segment then
+    // rolls if its age is above `span_ms` too, or if it has no usable timestamp: such a segment is aged by its last
+    // write, so each batch would delay its deletion.
     let exceeds_span = |span_ms: u64| {
         time_left(check.began_ms, span_ms, check.now_ms) < 0
             && (is_older_than(span_ms) || !is_usable(&check.max_timestamp))

@@ -60,14 +60,15 @@ pub(super) fn is_automatic(topic: &str, config: &TopicConfig) -> bool {
     }
 }
 
-/// Returns the largest segment that the limits in bytes allow. `store_scale` is the store's size limit in bytes, if it
-/// has one. `closed_bytes` is the size of the other segments.
+/// Returns the largest segment size that the size limits of the topic and the store allow. Only whole segments are
+/// deleted, so each limit is divided into several. `store_scale` is the store's size limit in bytes, if it has one.
+/// `closed_bytes` is the size of the log's closed segments.
 fn within_limits(config: &TopicConfig, store_scale: Option<u64>, closed_bytes: u64) -> u64 {
     let retention = &config.retention;
     let hold = &config.retention.hold;
-    // A hold can keep much more than `retention.bytes`. Segments sized by that setting alone would split the held
-    // records into thousands of files. So with a hold, `retention.bytes` does not push segments below a minimum that
-    // grows with the log.
+    // A hold keeps records until its groups have read them, which can be much more than `retention.bytes`. Segments
+    // sized by that setting alone would split the held records into thousands of files. So with a hold,
+    // `retention.bytes` does not push segments below a minimum that grows with the log.
     let min_bytes_for_hold = if hold.groups.is_empty() {
         0
     } else {
@@ -122,7 +123,8 @@ pub(super) struct BufferBounds {
 }
 
 impl BufferBounds {
-    /// Returns `None` unless these are the settings of a buffer.
+    /// Returns the sizes at which a buffer drops unread records, or `None` if these are not the settings of a buffer. A
+    /// buffer has `retention.bytes=0`, and a hold that keeps up to `max_bytes` of unread records.
     #[inline]
     pub(super) fn of(config: &TopicConfig) -> Option<BufferBounds> {
         if !config.cleanup.delete || config.retention.bytes != Some(0) {
@@ -149,9 +151,11 @@ pub(super) fn retention_span_ms(config: &TopicConfig) -> Option<u64> {
     config.retention.ms.map(|ms| (ms / PARTS).max(SPAN_MS_MIN))
 }
 
-/// Returns how long after its first write a segment is closed, in milliseconds, or `None` if nothing depends on that.
+/// Returns how long after its first write a segment is closed, in milliseconds. Returns `None` if the program has not
+/// set `segment.ms`, and the topic is neither compacted nor deletes records by age.
 pub(super) fn span_ms(config: &TopicConfig) -> Option<u64> {
-    // A week is the default of `segment.ms`, and stands for "not set".
+    // A week is the default of `segment.ms`, and stands for "not set", so any other value is the program's choice.
+    // `roll_ms` is `segment.ms`, limited by `max.compaction.lag.ms` in a compacted topic.
     if config.segment_ms != TopicConfig::WEEK_MS {
         return Some(config.roll_ms());
     }
@@ -190,14 +194,16 @@ impl LogCore {
         let bytes = if !self.has_automatic_sizes(config) {
             config.segment_bytes
         } else if self.env.quota.is_tight() && self.has_dead_records_in_active() {
-            // The active segments of many partitions can fill a whole store. Roll early, because the released records
-            // of a segment can only be deleted once it is closed.
+            // The store is nearly full, and the active segment has records that are released or deleted. Their space is
+            // freed only once the segment is closed, so roll early: the active segments of many partitions can fill a
+            // whole store.
             BYTES_MIN
         } else {
             roll_bytes(config, self.store_scale(config), self.segments.closed_bytes())
         };
-        // Jobs may exceed the limit of a store by less than they may exceed that of a queue. So for the size of its
-        // segments, a queue counts as at most half of the store.
+        // The segments of a queue are a fraction of its limit, and the results of its jobs may exceed a limit by a
+        // margin. That margin is smaller for the store's limit (`scale`) than for the queue's. So the segment size is
+        // computed from the queue's limit or from half of the store's, whichever is lower.
         let half_of_store = self.env.quota.scale().map_or(u64::MAX, |scale| scale / 2);
         let queue_cap_bytes =
             config.retention.queue_bytes.map(|limit| queue_segment_bytes(limit.min(half_of_store)));

@@ -55,10 +55,11 @@ impl Skip<'_> {
         if !log.is_created_here {
             return Err(self.refusal("a broker has created it, so its offsets cannot be moved here"));
         }
-        // A deletion leaves a transaction marker that is not committed yet. Wait for its commit, because only a read
-        // can distinguish it from a record.
+        // A deletion of records stops at the high watermark, so it can leave a transaction marker above it. Wait until
+        // the whole log is committed, because only a read can tell such a marker from a record.
         log.wait_committed(end, None)?;
-        // The offset of the first record, or the high watermark if no committed record is left.
+        // Search from the log start. The result is the offset of the first record, or the high watermark if no
+        // committed record is left.
         let first_record = read_up_to(log, log.log_start(), IsolationLevel::ReadUncommitted);
         let why = if first_record < committed {
             "only a partition without records can skip offsets; call Store::delete_records first"
@@ -87,7 +88,8 @@ impl Skip<'_> {
         Ok(PreparedSkip { log_end, records_end: records_end(log, log_end, IsolationLevel::ReadCommitted) })
     }
 
-    /// Changes the files of the log after it was abandoned, so that it starts and ends at `to` when it is opened again.
+    /// Changes the files of the log so that it starts and ends at `to` when it is opened again. The caller must have
+    /// called `Log::abandon`, after which the log no longer writes to these files.
     pub(crate) fn write(&self, PreparedSkip { log_end, records_end }: PreparedSkip) -> Result<()> {
         let Skip { log, to } = *self;
         if log.log_end() != log_end {
@@ -98,8 +100,10 @@ impl Skip<'_> {
         let config = LogCore::segment_config(&log.config(), log.is_created_here);
         let segment = Segment::create(&log.env.storage, &log.dir, to, config, &log.source.pins)?;
         segment.sync()?;
+        // Write the producers' state as a snapshot at `to`, so that it survives the removal of the old segments.
         log.producers.keep_state_of(log.log_end(), to)?;
-        // This commits the skip: the log starts at `to`, and the offsets in the range have had no records.
+        // Writing the start file commits the skip. It says that the log starts at `to`, and that the offsets
+        // `records_end..to` have never had records.
         write_start(log.env.storage.as_ref(), &log.dir, records_end..to)
     }
 }

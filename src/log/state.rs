@@ -47,9 +47,11 @@ impl StoreState {
         if is_in_use(storage, root) {
             return Ok(StoreState::InUse);
         }
+        // `origin::FILE_NAME` is `meta.properties`.
         if !has(storage, root, origin::FILE_NAME)? && is_empty(storage, root)? {
             return Ok(StoreState::NoStore);
         }
+        // A store that is marked as a checkpoint of another one counts as closed, like one that was stopped cleanly.
         if is_marked_clean(storage, root)? || has(storage, root, CHECKPOINT_MARK)? {
             return Ok(StoreState::Closed);
         }

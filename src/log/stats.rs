@@ -31,11 +31,13 @@ pub(crate) struct LogStats {
 impl LogStats {
     pub(crate) fn of(log: &Log) -> LogStats {
         let unstable = log.producers.first_unstable_now();
-        // Read in this order, so that each end is at or after the one before it.
+        // Other threads can advance these offsets meanwhile. They are read in this order, so that the log start is not
+        // above the high watermark, and the high watermark is not above the log end.
         let log_start = log.log_start();
         let high_watermark = log.high_watermark();
         let log_end = log.log_end();
         let (segments, bytes) = log.segments.size();
+        // A retired log was replaced by another one, or its topic was deleted. Its error is no fault, and is left out.
         LogStats {
             instance: log.source.instance,
             log_start,

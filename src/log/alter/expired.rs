@@ -44,8 +44,10 @@ impl Log {
     /// Plans what retention removes now: whole segments, and the first records of the next one.
     pub(crate) fn plan_retention(self: &Arc<Self>, input: &RetentionInput) -> Result<Option<LogStartMove>> {
         let whole_segments = self.retention().plan(input)?;
+        // The program has released the records below `released`, so they may be deleted. If a large active segment has
+        // such records, close it.
         if self.retention().is_worth_closing(input.rules.released) {
-            // Only a closed segment can be released as a whole while records are appended.
+            // A segment that still gets appends is never released as a whole, so its space would not be freed.
             self.retention().close_before_deleting(input.rules.released)?;
         }
         // Take the furthest new log start: that of the whole segments, or one inside the next segment by age or by
@@ -58,18 +60,22 @@ impl Log {
             }
             _ => whole_segments,
         };
+        // Note the position of the hold in the plan, so that a deletion of records that its group has not read is
+        // logged.
         Ok(plan.map(|plan| plan.despite(input.rules.held.as_ref())))
     }
 
-    /// Applies `retention.bytes` inside the oldest segment that retention keeps, if that is oversized. Returns the
-    /// first offset that the limit or a hold keeps, or -1 if that offset is not inside the segment. Returns `None` if
-    /// the segment can only be deleted whole, or cannot be read.
+    /// Applies `retention.bytes` inside the oldest segment that retention keeps, if that segment is larger than the
+    /// current settings would make it. Returns the new log start: the first offset that must stay because of
+    /// `retention.bytes` or a hold, or -1 if that offset is not inside the segment. Returns `None` if the segment can
+    /// only be deleted whole, or cannot be read.
     pub(crate) fn excess_inside(self: &Arc<Self>, input: &RetentionInput) -> Option<Offset> {
         let rules = &input.rules;
         if !rules.delete {
             return None;
         }
         let limit = rules.retention_bytes?;
+        // The decisions end with the first segment that stays, so the last one has the index of that segment.
         let kept_index = self.retention().decide_up_to_first_kept(input).ok()?.len().checked_sub(1)?;
         let segment = input.segments.get(kept_index)?;
         let view = input.views.get(kept_index)?;
@@ -92,9 +98,9 @@ impl Log {
         Some(if (view.base + 1..view.end).contains(&new_start) { new_start } else { NOT_INSIDE })
     }
 
-    /// Applies `retention.ms` inside the oldest segment that retention keeps, if that spans too much time. Returns the
-    /// first offset to keep (-1 if it is not inside the segment) and the time of the next check. Returns `None` if the
-    /// segment can only be deleted whole, or cannot be read.
+    /// Applies `retention.ms` inside the oldest segment that retention keeps, if its timestamps span more time than the
+    /// current settings allow for a segment. Returns the first offset to keep (-1 if it is not inside the segment) and
+    /// the time of the next check. Returns `None` if the segment can only be deleted whole, or cannot be read.
     pub(crate) fn expired_inside(self: &Arc<Self>, input: &RetentionInput) -> Option<(Offset, i64)> {
         let rules = &input.rules;
         if !rules.delete {
@@ -102,10 +108,13 @@ impl Log {
         }
         let retention_ms = rules.retention_ms?;
         let decisions = self.retention().decide_up_to_first_kept(input).ok()?;
+        // The decisions end with the first segment that stays, so the last one is about that segment.
         let kept_index = decisions.len().checked_sub(1)?;
         let decision = decisions.get(kept_index)?;
         let segment = input.segments.get(kept_index)?;
         let view = input.views.get(kept_index)?;
+        // `stamp` is the time by which the segment ages. It must be the newest timestamp of its records, and not the
+        // time of its file.
         let stamp = decision.stamp.filter(|stamp| stamp.by == AgeBasis::Records)?;
         let first_ms =
             segment.first_timestamp().ok()?.filter(|first_ms| is_plausible(*first_ms, rules.now_ms))?;
@@ -113,10 +122,14 @@ impl Log {
         if self.env.restored_time(first_ms) != first_ms {
             return None;
         }
-        // Use `began_ms` only from this run. For an older segment it is an estimate that assumes the current settings.
+        // `began_ms` is when the first batch was written. It is used only if the segment began in this run, because for
+        // an older segment it is an estimate that assumes the current settings.
         let began = segment.began_ms().filter(|began| *began >= self.env.opened_ms);
         let first_ms = began.map_or(first_ms, |began| began.max(first_ms));
+        // `slack_ms` is how long records may stay after they have expired. It is `None` if the segment spans no more
+        // time than allowed, or if its records were already old when they were written.
         let slack_ms = Log::expiry_slack_ms(&self.config(), first_ms..stamp.ms, segment.modified_ms().ok()?)?;
+        // Give up unless the segment stays because its newest record has not expired.
         if decision.fate != RetentionDecision::Young {
             return None;
         }

@@ -24,8 +24,9 @@ pub(super) struct Stall {
 }
 
 impl Space<'_> {
-    /// Records that a sender was refused. The first refusal starts the stall timer, wakes the readers and schedules a
-    /// check.
+    /// Records that the queue has refused a sender that needs `bytes`. The first refusal wakes the readers, schedules a
+    /// check, and starts the stall timer: the queue is reported as stalled if its slowest group does not advance within
+    /// `STALL_TIME`.
     pub(super) fn note_refusal(&self, bytes: u64) {
         let now = self.log.env.clock.monotonic();
         self.log.demand.refused.store(bytes, Ordering::Relaxed);
@@ -47,8 +48,9 @@ impl Space<'_> {
         ErrorKind::QueueFull { topic, partition, max_bytes, groups, holder }.into()
     }
 
-    /// Records the slowest group after retention has deleted what it can, and reports or clears a stall. Returns the
-    /// time until the next check, if the queue still has no capacity for a refused sender.
+    /// Records `held`, the slowest group of a queue, after retention has deleted what it can. Reports a stall if the
+    /// queue has lacked capacity for a refused sender for `STALL_TIME` while that group has not advanced, and clears
+    /// the report if not. Returns the time until the next check, if the queue still lacks that capacity.
     pub(crate) fn note_holder(&self, held: Option<&Held>) -> Option<Duration> {
         let (Some(max_bytes), Some(held)) = (self.log.queue_bytes(), held) else {
             // The log is no queue, or no group holds it. Reporting `Ok` clears an earlier stall.
@@ -64,6 +66,8 @@ impl Space<'_> {
         }
 
         let mut stall = self.log.demand.stall.lock();
+        // The stall timer stops when there is capacity again, and restarts when the slowest group or its offset has
+        // changed.
         let has_moved = stall.holder.as_ref().is_some_and(|previous_holder| *previous_holder != holder);
         if !lacks_capacity {
             stall.since = None;

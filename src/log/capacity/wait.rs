@@ -295,7 +295,8 @@ impl WaitingSenders {
         Some(first.saturating_duration_since(Instant::now()))
     }
 
-    /// Frees space for the tasks that are scheduled, once for each log with the sum of their needs, and wakes them.
+    /// Serves the async senders (*tasks*) whose `due` time is set. Frees space once for each log, for the sum of their
+    /// needs, and wakes them.
     pub(crate) fn serve_tasks(&self) {
         let mut tasks = self.all();
         tasks.retain(|waiter| waiter.state.lock().due.take().is_some());

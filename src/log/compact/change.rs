@@ -44,7 +44,8 @@ impl Compactor<'_> {
     }
 
     /// Erases the records at these offsets, which must be sorted, and those before the start of the log. Begins a new
-    /// segment if some of them are in the active one. Only small neighbours are merged with the segments that change.
+    /// segment if some of them are in the active one. A segment without such records is rewritten only if it is small
+    /// and is merged with a neighbour that has some.
     ///
     /// After an error or a crash, some of the records are erased and others not. A repeated call erases the rest.
     /// `call` is the name of the user's call.
@@ -60,11 +61,15 @@ impl Compactor<'_> {
         if let Some(last_to_erase) = offsets.last().copied().max(last_deleted) {
             self.change(Change::Erase(Erased { before: log_start, offsets }), last_to_erase, &AT_ONCE)?;
         }
+        // Rebuild the parts of the index by key whose segments were replaced, because their hashes would reveal the
+        // erased keys. The lock `running` excludes compactions and other erasures meanwhile.
         {
             let _frozen = self.log.env.freeze_clock();
             let _running = self.log.compaction.running.lock();
             self.log.key_index().end_erasure()?;
         }
+        // Remove the remaining copies of records: those that recoveries and repairs have set aside, and then those in
+        // the files of deleted segments and in the journal.
         self.remove_quarantined()?;
         self.remove_old_files()
     }
@@ -106,7 +111,7 @@ impl Compactor<'_> {
             self.log.roll_active_if(|_| {
                 self.log.segments.all().last().is_some_and(|active| active.base() <= last)
             })?;
-            // Syncing can run user code, so it is done before taking `running`, for which other threads wait.
+            // Syncing can run user code, so it is done before the lock `running` is taken.
             self.sync_closed()?;
             let _frozen = self.log.env.freeze_clock();
             let _running = self.log.compaction.running.lock();
@@ -120,18 +125,23 @@ impl Compactor<'_> {
         }
     }
 
-    /// Rewrites and swaps each group of closed segments that `change` affects. `running` must be locked.
+    /// Rewrites the closed segments that `change` affects, and swaps the results in. Neighbouring segments form groups,
+    /// each of which is rewritten as one segment. The caller must hold the lock `running`, which lets only one
+    /// compaction or rewrite of the log run at a time.
     fn change_once(&self, change: Change<'_>, options: &CompactOptions<'_>) -> Result<(), Stopped> {
-        // Checked with `running` locked: from here on, closing the log waits for this rewrite.
+        // Closing the log waits for the lock `running`. So if the log is still writable now, it stays open until this
+        // rewrite has ended.
         self.log.check_writable()?;
         let config = self.log.config();
         let now = self.log.env.checked_now();
         let mut closed = self.closed_segments(&config, now, super::SegmentDetail::ForPass)?;
+        // Leave out the segments from the first one whose files are not final and durable yet.
         closed.keep_synced(self.log);
         let aborted = self.log.producers.aborted_in(self.log.log_start()..closed.active_base)?;
         let producers = self.log.producers.last_of_each(closed.active_base)?;
         let mut pass = CompactionPass::new(self.log, options, config, closed, now.now_ms);
-        // Each erasure can close a tiny segment, so small neighbours are merged.
+        // `bytes_max` limits the size of a group. Each erasure can roll the active segment while that is still tiny, so
+        // small neighbours are merged, up to `WORTH_CLOSING` bytes. A re-encryption has no such limit of its own.
         let bytes_max = match change {
             #[cfg(feature = "encryption")]
             Change::Encrypt(_) => u64::MAX,
@@ -187,7 +197,8 @@ impl Compactor<'_> {
                 };
                 self.log.key_index().erase_recent(&is_erased);
             }
-            // The progress file is only valid for one count of swaps, so save it again.
+            // `logstead-progress`, from which an interrupted compaction continues, names the number of swaps so far and
+            // is ignored if that has changed. The swap above has raised the number, so save the file again.
             if let Some(progress) = self.log.compaction.known_progress() {
                 self.log.compaction.save(self.log, progress);
             }
@@ -231,10 +242,12 @@ impl CompactionPass<'_> {
             let Some(segment) = self.closed.segments.get(index).cloned() else { break };
             let mut source = BatchReader::open(&segment, self.closed.next_base(index), segment.base())?;
             while let Some(batch) = source.next()? {
+                // `renew` returns a re-encrypted batch only if one of its records has an outdated key.
                 if cipher.renew(&batch.header, &batch.section)?.is_some() {
                     return Ok(true);
                 }
                 let bytes = batch.bytes.len() as u64;
+                // Throttle the pass, and end it with an error if it was cancelled or cannot go on.
                 self.check_progress(bytes)?;
             }
         }

@@ -41,6 +41,8 @@ impl Fates {
         *byte |= (fate as u8) << shift;
     }
 
+    /// Returns what the first pass of the compaction has found out about the record at `offset`: `Last` if no later
+    /// record has its key, `Replaced` if one has, and `Unknown` if nothing was stored for the offset.
     #[inline]
     pub(super) fn get(&self, offset: Offset) -> Fate {
         let Some(index) = self.index_of(offset) else { return Fate::Unknown };

@@ -144,8 +144,9 @@ impl<'r> Filter<'r> {
     /// offset order.
     ///
     /// If `rules.change` is set, the batch is not compacted: the given records are removed from it, or its records are
-    /// encrypted with the current keys. Otherwise it is compacted. Tombstones and obsolete markers that remain then get
-    /// a delete horizon, and `counted` and `first_horizon` are updated.
+    /// encrypted with the current keys. Without it the batch is compacted, and the tombstones and obsolete markers that
+    /// remain get a delete horizon. A compaction also updates `counted`, the numbers of records read and kept, and
+    /// `first_horizon`, the earliest time at which a remaining tombstone can be removed.
     pub(super) fn filter(
         &mut self,
         batch: Unpacked<'_>,
@@ -174,8 +175,8 @@ impl<'r> Filter<'r> {
         let is_obsolete = transactions.is_obsolete(header, marker);
         let horizon_passed = header.delete_horizon().is_some_and(|horizon| horizon <= self.rules.now_ms);
         let is_own_commit = marker == Some(ControlType::Commit) && is_for_transactions(header.producer_id);
-        // Obsolete data is dropped at once. An obsolete marker stays until its delete horizon has passed, except for a
-        // commit marker of this crate under `drops_commits`.
+        // Obsolete data is dropped at once. An obsolete marker stays until its delete horizon has passed. If
+        // `drops_commits` is set, an obsolete commit marker that this crate has written is dropped at once too.
         let may_drop_marker = horizon_passed || self.rules.drops_commits && is_own_commit;
         let is_dropped = is_obsolete && (!header.is_control() || may_drop_marker);
         // If no record remains, the batch is kept as a bare header if that has the last state of its producer, or if it
@@ -218,7 +219,8 @@ impl<'r> Filter<'r> {
         } else {
             header.delete_horizon()
         };
-        // Schedule the pass that removes the tombstones. Those after the end of the map are left to a later pass.
+        // Schedule the pass that removes the tombstones. A batch beyond the offset map, which has the latest offset of
+        // each key for this pass, is left to a later pass.
         if let Some(horizon) = horizon
             && keeps_tombstone
             && header.last_offset() <= self.rules.map.latest()
@@ -268,8 +270,9 @@ impl<'r> Filter<'r> {
         }
     }
 
-    /// Returns true if compaction keeps a record: it is beyond the offset map, or it is the last one of its key and no
-    /// expired tombstone. Records without a key are dropped.
+    /// Returns true if compaction keeps a record. Markers and records beyond the offset map are always kept. Any other
+    /// record must have a key and be the last one of that key. A tombstone must also be younger than its delete
+    /// horizon, or still hide a value in another partition (`is_needed`).
     fn keeps(&self, batch: Unpacked<'_>, record: &RawRecord<'_>) -> bool {
         let header = batch.header;
         if header.is_control() {
@@ -305,8 +308,9 @@ impl<'r> Filter<'r> {
                 return Err(why);
             }
         }
+        // `None` selects the codec's default compression level.
         let mut sealed = match self.builder.seal(header.compression(), None, &mut self.scratch) {
-            // Readers would refuse to decompress it, so it is stored uncompressed.
+            // The records are larger than readers are willing to decompress, so they are stored uncompressed.
             Err(Invalid::Oversize { .. }) => self.builder.seal(Compression::None, None, &mut self.scratch),
             sealed => sealed,
         }

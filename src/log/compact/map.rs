@@ -129,6 +129,7 @@ impl OffsetMap {
         true
     }
 
+    /// Records `entry.offset` as the latest offset of its key. Returns `false`, and stores nothing, if the map is full.
     #[inline]
     fn put_entry(&mut self, entry: Entry) -> bool {
         let table_index = self.table_of(entry.hash);
@@ -137,6 +138,8 @@ impl OffsetMap {
             self.is_full = true;
             return false;
         }
+        // `fates` notes for each offset whether its record is the last of its key, so that the second pass of the
+        // compaction need not look up the key again.
         if let Some(replaced) = table.put(entry) {
             self.fates.set(replaced, Fate::Replaced);
         }

@@ -314,10 +314,12 @@ impl<'l> Compactor<'l> {
             found.and_then(|at| files.get(at)).map_or(0, |file| file.len)
         };
         let ages = Ages::new(&log.env, &log.dir, now);
-        // A segment is dirty if it has offsets from here on, which were not compacted yet. Timestamps can cost I/O, so
-        // they are read only for dirty segments, and only if a lag setting needs them.
+        // A segment is dirty if it has offsets from `first_dirty` on, which were not compacted yet. The store's offset
+        // file and `logstead-progress` both say where the last compaction ended, and the lower offset counts.
         let first_dirty = log.compaction.cleaned_to().unwrap_or(0).min(log.compaction.progress().cleaned_to);
         let next_bases = segments.iter().skip(1).chain([&active]).map(|next| next.base());
+        // Timestamps can cost I/O, so those for the lag settings are read only for dirty segments, and only if the
+        // setting is in use. `span_ms` is how long after its first write a segment is closed.
         let mut infos = Vec::with_capacity(segments.len());
         for (segment, next_base) in segments.iter().zip(next_bases) {
             let mut info =
@@ -336,8 +338,9 @@ impl<'l> Compactor<'l> {
                 info.index_bytes = listed_len(name::offset_index(info.base));
                 info.time_index_bytes = listed_len(name::time_index(info.base));
             }
-            // With retention by age, only segments of one generation are merged: their ages fall into the same period
-            // of `span_ms`, and come from the same source (records or file).
+            // With retention by age, only segments of one generation are merged. Two segments have the same generation
+            // if their newest times fall into the same period, whose length is a share of `retention.ms`, and come from
+            // the same source (records or file).
             if for_pass
                 && info.bytes > 0
                 && let Some(span_ms) = retention_span_ms(config)
@@ -351,8 +354,8 @@ impl<'l> Compactor<'l> {
         Ok(ClosedSegments::new(segments, infos, active.base(), files))
     }
 
-    /// Compacts what can be compacted. Returns `None` if there is nothing to do, if another pass is running
-    /// and is not waited for, or if it was told to stop.
+    /// Runs one compaction pass. Returns `None` if there is nothing to do, if another pass is running and
+    /// `options.wait` is false, or if the pass was stopped early.
     ///
     /// After an error, the log is unchanged or compacted up to some segment. A damaged log is not compacted
     /// again until it is reopened, or its start moves.
@@ -375,6 +378,8 @@ impl<'l> Compactor<'l> {
         let Some(_running) = running else { return Ok(None) };
         match self.compact_once(options) {
             Ok(report) => Ok(report),
+            // `Cancelled`: the pass was asked to stop. `Overtaken`: retention has removed segments, or the settings
+            // have changed.
             Err(Stopped::Cancelled | Stopped::Overtaken) => Ok(None),
             Err(Stopped::Failed(error)) => {
                 let cannot_decompress = matches!(
@@ -400,8 +405,9 @@ impl<'l> Compactor<'l> {
             return Ok(None);
         }
         let mut closed = self.closed_segments(&config, now, SegmentDetail::ForPass)?;
-        // Checked after listing the segments, so the list has none that was closed by the holder of a
-        // [`CompactionClaim`].
+        // A caller that closes the active segment in order to compact it itself takes a claim first, and a background
+        // pass then leaves the work to it. The claims are checked after the listing, so that a pass which goes on has
+        // listed no segment that such a caller has closed.
         if !options.wait && self.log.compaction.claims.load(Ordering::SeqCst) > 0 {
             return Ok(None);
         }
@@ -415,8 +421,8 @@ impl<'l> Compactor<'l> {
         }
         let mut pass = CompactionPass::new(self.log, options, config, closed, now.now_ms);
         pass.is_needed = self.is_needed;
-        // A log that only a broker has compacted has no saved progress, and the crate has swapped none of its segments.
-        // When its tombstones expire is unknown, so they are scanned for that.
+        // If only a broker has compacted the log, it is unknown when its tombstones expire. With nothing new to
+        // compact, scan the log for the earliest such time, its `first_horizon`.
         if cleanable.cleanable_bytes == 0 && self.log.compaction.progress() == Progress::compacted_by_broker()
         {
             pass.find_horizon(&cleanable)?;
@@ -454,14 +460,16 @@ impl<'l> Compactor<'l> {
             time: Duration::ZERO,
         };
         pass.rewrite(&cleanable, &map, &aborted, &last_batches, &mut report)?;
-        // Recovery takes this offset for the end of the segments with gaps, so a repeated pass does not lower it.
+        // Recovery takes `cleaned_to` for the end of the segments with gaps. So a pass that compacts old segments again
+        // and ends earlier does not lower it.
         self.log.compaction.cleaned_to.fetch_max(end, Ordering::AcqRel);
         self.log.env.ask_for_offset_files();
         report.time = began.elapsed();
         Ok(Some(report))
     }
 
-    /// Persists [`CompactionState::replaced_to`], capped at the offset up to which the log is compacted.
+    /// Saves that, for the keys below `offset` in this log, the older records in the other partitions of a grown topic
+    /// have been removed. The saved offset is at most the one up to which this log is compacted.
     pub(crate) fn note_replaced_to(&self, offset: Offset) {
         let log = self.log;
         let _frozen = log.env.freeze_clock();

@@ -45,7 +45,8 @@ impl ClosedSegments {
         files: Vec<Entry>,
     ) -> Self {
         let with_base = |file: Entry| match name::split_suffix(&file.name)? {
-            // These are left from a failed pass, and must not be taken for files of a new segment.
+            // Leave out `.cleaned` and `.swap` files. They remain from a failed pass, and must not be taken for files
+            // of a new segment.
             (_, _, CLEANED | SWAP) => None,
             (base, ..) if file.kind == EntryKind::File => Some((base, file.name)),
             _ => None,
@@ -102,7 +103,7 @@ pub(super) struct CompactionPass<'p> {
 /// Why a pass has ended early: it was cancelled, its segments are no longer available, or it failed.
 pub(super) enum Stopped {
     Cancelled,
-    /// Retention has removed some segments, the settings have changed, or the log is being closed.
+    /// Some of its segments were removed or replaced, or the settings have changed.
     Overtaken,
     Failed(Error),
 }
@@ -122,7 +123,10 @@ impl<'p> CompactionPass<'p> {
         now_ms: i64,
     ) -> Self {
         let throttle = Throttle::new(options.bytes_per_second);
+        // No segment is chosen for replacement yet, so `check_progress` cannot find the pass overtaken by retention.
         let next_base_to_replace = Offset::MAX;
+        // `is_needed` says whether a tombstone must stay because it can hide a value in another partition. The caller
+        // can set it later.
         CompactionPass {
             log,
             options,
@@ -220,9 +224,11 @@ impl<'p> CompactionPass<'p> {
         let mut read_bytes = 0;
         let fill_result = self.fill(&mut map, dirty.clone(), aborted, &mut read_bytes);
         if matches!(fill_result, Err(Stopped::Cancelled)) && read_bytes >= LONG_READ_BYTES {
-            // The next pass covers half of the offsets that this one has read, so that it has time left to rewrite
-            // segments.
+            // The pass was cancelled after a long read. Save a smaller range for the next pass, half of the offsets
+            // that were read, so that it has a chance to get to the rewriting before it is cancelled too.
             let end = dirty.start.midpoint(map.latest()) + 1;
+            // Unless this pass resumes an earlier one, no segment is rewritten yet, and no tombstone is known
+            // (`i64::MAX`).
             let earlier_progress =
                 cleanable.paused.unwrap_or(Paused { end, rewritten_to: 0, first_horizon: i64::MAX });
             self.pause(cleanable, Paused { end, ..earlier_progress });
@@ -291,8 +297,11 @@ impl<'p> CompactionPass<'p> {
         self.closed.infos.partition_point(|info| info.base <= rewritten_to).saturating_sub(1)
     }
 
-    /// Filters and swaps the segments up to the end of the map, group by group. Saves the progress after each group, so
-    /// that an interrupted pass can be resumed.
+    /// Filters and swaps the segments up to the last offset that `map` covers, group by group. Each group becomes one
+    /// segment. Saves the progress after each group, so that an interrupted pass can be resumed.
+    ///
+    /// A horizon is the time from which a tombstone can be removed. `first_horizon` is the earliest one, or `i64::MAX`
+    /// if there is no tombstone.
     pub(super) fn rewrite(
         &mut self,
         cleanable: &Cleanable,
@@ -301,7 +310,9 @@ impl<'p> CompactionPass<'p> {
         producers: &HashMap<i64, LastOfProducer>,
         report: &mut CompactionReport,
     ) -> Result<(), Stopped> {
-        // Set up the filter. A resumed pass skips the segments that were rewritten before the interruption.
+        // Set up the filter. A resumed pass skips the segments that were rewritten before the interruption. With the
+        // default `delete.retention.ms`, a commit marker is dropped as soon as its transaction has no records left
+        // (`drops_commits`).
         let first_index = self.first_to_rewrite(cleanable);
         let end = map.latest() + 1;
         let mut filter = Filter::new(FilterRules {
@@ -328,6 +339,7 @@ impl<'p> CompactionPass<'p> {
         }
         // Counted again, because emptying segments has merged some of them.
         let end_index = count_below_end(&self.closed);
+        // `u64::MAX` adds no limit of its own to the size of a merged segment.
         for group in self.groups(first_index..end_index, cleanable.first_uncleanable, u64::MAX) {
             let base = self.closed.infos.get(group.start).map_or(0, |info| info.base);
             let rewritten =
@@ -353,8 +365,8 @@ impl<'p> CompactionPass<'p> {
             report.records_before = filter.counted.read;
             report.records_after = filter.counted.kept;
         }
-        // If the pass ended inside the compacted part, the rest can have tombstones, so the earlier horizon still
-        // applies.
+        // If the pass has ended inside the part that was compacted before, the remainder of that part can have
+        // tombstones, so the horizon that was saved before this pass still applies.
         let is_partial = end < cleanable.first_uncleanable.min(self.log.compaction.cleaned().sparse_below);
         let horizon_of_rest = if is_partial { earlier_progress.first_horizon } else { i64::MAX };
         let first_horizon = filter.first_horizon.min(horizon_of_rest);
@@ -381,9 +393,9 @@ impl<'p> CompactionPass<'p> {
         self.options.is_disk_full || free_bytes.is_some_and(|free_bytes| free_bytes < largest)
     }
 
-    /// Frees disk space first by emptying the segments from `first` on whose records are all superseded, which needs no
-    /// space for a copy. Later records replace theirs, so they can be processed out of order. Adjacent ones are merged,
-    /// which frees their inodes.
+    /// Frees disk space before the rewriting, by emptying the segments from `first` on whose records are all
+    /// superseded. That needs no space for a copy. Such a segment can be emptied ahead of earlier ones, because each of
+    /// its keys has a later record. Adjacent ones are merged, which frees their inodes.
     fn empty_replaced_segments(
         &mut self,
         first: usize,
@@ -394,12 +406,14 @@ impl<'p> CompactionPass<'p> {
         let mut index = first;
         while self.closed.infos.get(index).is_some_and(|info| info.base <= map.latest()) {
             let group = self.replaced_group(index, map)?;
-            // Advance by one in any case: an empty `group` skips this segment, and another is replaced by a single one.
+            // Advance by one in any case. If `group` is empty, the segment at `index` is skipped. If it is not, a
+            // single new segment takes the place of the whole group in the list.
             index += 1;
             let old = self.closed.infos.get(group.clone()).unwrap_or_default();
             let Some(base) = old.first().map(|info| info.base) else { continue };
             let old_bytes: u64 = old.iter().map(|info| info.bytes).sum();
-            // These segments have no markers and keep no record, so neither transactions nor a horizon matter.
+            // These segments have no transaction markers and keep no record, so neither the transactions nor the time
+            // limit for legacy tombstones matter.
             let legacy_horizon_ms = 0;
             let rewritten = self.rewrite_group(
                 group.clone(),
@@ -410,7 +424,7 @@ impl<'p> CompactionPass<'p> {
             let exchanged =
                 rewritten.and_then(|rewritten| self.exchange(group.clone(), rewritten, map.latest() + 1));
             let new = exchanged.inspect_err(|_| self.discard(base))?;
-            // The rest of the pass counts the new segment.
+            // The rewriting will add the new segment to these two numbers, so its share is left out here.
             report.segments_before += group.len() as u64 - 1;
             report.bytes_before += old_bytes.saturating_sub(new.written());
             let info = SegmentInfo { base, bytes: new.written(), ..SegmentInfo::default() };
@@ -420,8 +434,9 @@ impl<'p> CompactionPass<'p> {
         Ok(())
     }
 
-    /// Returns the run of segments from `first` on whose records are all superseded, limited to as many as can be
-    /// merged.
+    /// Returns the indexes of the consecutive segments from `first` on whose records are all superseded. The range ends
+    /// early where the segments could no longer be merged into one: at the limit on the segments of a group, or where
+    /// their offsets exceed the 32-bit range of a segment's index.
     fn replaced_group(&mut self, first: usize, map: &OffsetMap) -> Result<Range<usize>, Stopped> {
         let base = self.closed.infos.get(first).map_or(0, |info| info.base);
         let mut end = first;
@@ -552,14 +567,16 @@ impl<'p> CompactionPass<'p> {
         config.with_gaps()
     }
 
-    /// A swap is about to raise `sparse_below` past the first `count` segments. Writes a digest that says "no gaps" for
-    /// those that were never compacted, or are lost. Without it, missing records there would count as compacted away.
+    /// A swap is about to raise `sparse_below` past the first `count` segments, so that missing records there would
+    /// count as compacted away. To prevent that, writes a `seg-<base>.sum` file that says "no gaps" for each of them
+    /// that was never compacted, and for a lost segment that followed a compacted one.
     fn mark_skipped(&self, count: usize) -> Result<()> {
         let log = self.log;
         let sparse_below = self.log.compaction.cleaned().sparse_below;
         for segment in self.closed.segments.iter().take(count) {
             let Some(base) = segment.base_needing_no_gaps_marker() else { continue };
-            // Skip segments that are compacted already, or that retention has removed meanwhile.
+            // Write the file only if the segment is not below `sparse_below` yet, and retention has not removed it
+            // meanwhile.
             if base >= sparse_below && base >= log.segments.first_base().unwrap_or(0) {
                 Digested::write_without_gaps(log.env.storage.as_ref(), &log.dir, base)?;
             }
@@ -587,6 +604,7 @@ impl<'p> CompactionPass<'p> {
         let Some(first) = old.first() else { return Err(Stopped::Overtaken) };
         let end = self.closed.next_base(group.end - 1);
         let swap = Swap { base: first.base(), end, bytes: rewritten.bytes, sum: rewritten.sum };
+        // Remove the journal's entries for the old segments, so that no replay writes them into the new one.
         log.env.journal.release_segments(log, end)?;
         let _names = log.file_names.lock();
         log.check_writable()?;
@@ -595,6 +613,7 @@ impl<'p> CompactionPass<'p> {
         }
         // Keep the old files open, so that readers of these segments can continue after the swap.
         old.iter().try_for_each(|segment| segment.hold_files())?;
+        // Record which segments before the group have no gaps, because the swap moves `sparse_below` past them.
         self.mark_skipped(group.start)?;
         let mut cleaned = log.compaction.cleaned();
         let mut names = self.closed.files_of(group.clone());
@@ -612,6 +631,8 @@ impl<'p> CompactionPass<'p> {
         let new =
             Segment::existing(&log.env.storage, &log.dir, swap.base, self.segment_config(), &log.source.pins);
         new.set_end(rewritten.bytes);
+        // The pass has written the index of aborted transactions itself, so mark it as agreeing with the batches.
+        // `None` means that there are no findings of a scan, such as transactions in doubt.
         new.set_compared(swap.base, None);
         new.seal();
         let new = Arc::new(new);
@@ -619,7 +640,8 @@ impl<'p> CompactionPass<'p> {
             log.producers.forget_snapshot(gone.base());
         }
         log.segments.replace(old, &new);
-        // Incremented again, because a read between `set_cleaned` and `replace` has still seen the old segments.
+        // Readers learn from `rewrites` that records which they have read ahead may be gone. `set_cleaned` has
+        // incremented it already, but a read between that call and `replace` has still seen the old segments.
         log.compaction.rewrites.fetch_add(1, Ordering::AcqRel);
         log.key_index.note_exchange(swap.base..end);
         let old_bytes = old.iter().map(|old| old.written()).sum::<u64>();

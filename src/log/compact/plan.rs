@@ -105,13 +105,16 @@ fn from_segment(closed: &[SegmentInfo], offset: Offset) -> &[SegmentInfo] {
 /// due. The range ends before the active segment, the last stable offset, and the first segment that is younger than
 /// `min.compaction.lag.ms`.
 pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i64) -> Cleanable {
-    // Find the range. It begins where the last pass ended, or at the log start if that offset is outside of the log.
+    // Find the range. It begins where the last compaction ended, or at the log start if that offset is outside of the
+    // log. Two files have that end, and the lower value counts: `view.cleaned_to` is from `cleaner-offset-checkpoint`,
+    // and `view.progress` from `logstead-progress`.
     let valid_cleaned_to = view.cleaned_to.filter(|offset| (view.log_start..=view.log_end).contains(offset));
     let first_dirty = match valid_cleaned_to {
         Some(cleaned_to) => cleaned_to.min(view.progress.cleaned_to).max(view.log_start),
         None => view.log_start,
     };
-    // If the offset is in the active segment, all closed ones were compacted.
+    // `dirty` has the closed segments from the one with `first_dirty` on. It is empty if `first_dirty` is in the active
+    // segment.
     let dirty = if first_dirty >= view.active_base { &[] } else { from_segment(view.closed, first_dirty) };
     let min_lag = i64::try_from(config.min_compaction_lag_ms).unwrap_or(i64::MAX);
     let too_young = match min_lag {
@@ -131,11 +134,14 @@ pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
         dirty.iter().filter_map(|segment| segment.first_timestamp).filter(|ms| *ms > 0).min();
     let max_lag_ends_ms =
         oldest_dirty_ms.map(|oldest_ms| oldest_ms.saturating_add(max_lag_ms).saturating_add(1));
+    // `first_horizon` is the time from which the first tombstone can be removed. A compaction is due only a fraction of
+    // `delete.retention.ms` later, so that one pass removes many tombstones.
     let tombstones_due_ms =
         view.progress.first_horizon.saturating_add_unsigned(config.delete_retention_ms / TOMBSTONE_PARTS);
     let min_lag_ends_ms = too_young.map(|segment| segment.largest_timestamp.saturating_add(min_lag));
     let deadlines = [max_lag_ends_ms, Some(tombstones_due_ms), min_lag_ends_ms].into_iter().flatten();
-    // An interrupted pass can be resumed only if its range is still cleanable.
+    // An interrupted pass (`Paused`) can be resumed if its range contains `first_dirty`, and is still cleanable to its
+    // end.
     let is_resumable = |paused: &Paused| {
         (view.progress.cleaned_to..=paused.end).contains(&first_dirty) && paused.end <= first_uncleanable
     };
@@ -143,6 +149,7 @@ pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
     let record_bytes = record_bytes(view, first_dirty, clean_bytes);
     let bytes_replaced_by =
         |from: Offset, to: Offset| u64::try_from(to - from).unwrap_or(0).saturating_mul(record_bytes);
+    // The active segment is worth closing for a compaction if its records would free much more than their own size.
     let is_active_worth_closing = bytes_replaced_by(view.active_base, view.log_end).min(clean_bytes)
         >= view.active_bytes + WORTH_CLOSING;
     let ratio_with_active =
@@ -189,8 +196,12 @@ pub(crate) struct GroupLimits {
     pub(crate) segments: usize,
 }
 
-/// Splits consecutive segments into groups to merge. A group fits into one segment and its indexes, has one generation,
-/// and has offsets that fit into 31 bits relative to its first base.
+/// Splits consecutive segments into groups to merge, and returns each group as a range of indexes into `closed`. The
+/// last segment ends at `first_uncleanable`. A group fits into one segment and its indexes, and its offsets fit into 31
+/// bits relative to its first base.
+///
+/// A segment's `generation` is the period of time to which its age belongs. Different generations are not merged,
+/// because retention would then keep old records as long as the newest one.
 pub(crate) fn groups(
     closed: &[SegmentInfo],
     limits: GroupLimits,
@@ -205,8 +216,9 @@ pub(crate) fn groups(
         let mut end = first + 1;
         let mut generation = head.generation;
         while let Some(segment) = closed.get(end) {
-            // An empty segment can always join. Otherwise one would remain for every 2^31 offsets.
             let last_offset = closed.get(end + 1).map_or(first_uncleanable, |next| next.base) - 1;
+            // The limit for offsets does not apply to an empty segment. If it did, an empty segment would remain for
+            // every 2^31 offsets.
             let offsets_fit = segment.bytes == 0 || last_offset - head.base <= Offset::from(i32::MAX);
             let files_fit = log_bytes + segment.bytes <= limits.segment_bytes
                 && index_bytes + segment.index_bytes <= limits.index_bytes

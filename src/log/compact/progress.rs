@@ -62,7 +62,8 @@ impl Progress {
         Progress::parse(&read_small(storage, &dir.join(FILE.0)).ok()??, exchanges)
     }
 
-    /// Parses the file. Returns `None` if it is damaged, or names another count of swaps than `exchanges`.
+    /// Parses the file. It is valid only for the number of segment exchanges that it names, so this returns `None` if
+    /// that number differs from `exchanges`, or if the file is damaged.
     fn parse(bytes: &[u8], exchanges: u64) -> Option<Progress> {
         let mut lines = FILE.decode(bytes).ok()?;
         if lines.next()? != format!("exchanges {exchanges}") {

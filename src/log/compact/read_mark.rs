@@ -31,10 +31,12 @@ impl ReadMark {
         log.log_start() <= offset && ReadMark::of(log) == self
     }
 
-    /// Returns why the record that was read at this offset is gone, or `None` if it still exists. The log is only read
-    /// if the mark no longer holds. Returns an error if the topic was deleted.
+    /// Returns why the record that was read at this offset is gone, or `None` if it still exists. `self` is the state
+    /// of the log before that read. Returns an error if the topic was deleted.
     pub(crate) fn removal(self, log: &Log, offset: Offset) -> Result<Option<Removal>> {
         log.check_not_deleted()?;
+        // If the log was neither reopened nor rewritten since, and its start has not passed the offset, the record
+        // exists, and the log need not be read.
         if self.holds_from(log, offset) {
             return Ok(None);
         }

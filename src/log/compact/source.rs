@@ -128,6 +128,7 @@ impl<'s> BatchReader<'s> {
             // The file was not in the page cache. Read into a copy, because pages that are read through the map cannot
             // be evicted afterwards.
             Some(read_once) => {
+                // Evict the pages before this position that this reader has brought into the page cache.
                 read_once.reach(self.position);
                 copy.resize(usize::try_from(len).unwrap_or(usize::MAX), 0);
                 let read = self.segment.file(Open::Read)?.read_at(&mut copy, self.position)?;
@@ -163,6 +164,8 @@ fn check(
     let wrong = |why| Err(fault(Invalid::Field { name: "base offset", why }));
     let header = BatchHeader::parse(bytes).map_err(fault)?;
     verify_crc(bytes, &header).map_err(fault)?;
+    // The CRC does not cover the base offset. So a compacted segment has a file with checksums of its batch headers,
+    // the digest, with which the batch is compared.
     segment.check_digest(position, bytes)?;
     if header.last_offset() >= next_base {
         return wrong("it belongs to the next segment");

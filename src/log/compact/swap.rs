@@ -74,7 +74,7 @@ impl Cleaned {
     pub(crate) const UNKNOWN: Cleaned =
         Cleaned { sparse_below: Offset::MAX, needed_to: 0, exchanges: 0, swap: None };
 
-    /// Reads the file in a partition's directory. If there was no compaction, returns the default. If the
+    /// Reads `logstead-cleaned` in a partition's directory. If there was no compaction, returns the default. If the
     /// file is missing although there are compacted segments, returns an error, as for a damaged file.
     pub(crate) fn read(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
         let read = || FILE.read(storage, dir, Cleaned::of_lines);
@@ -82,7 +82,8 @@ impl Cleaned {
             || Error::bad_file(&dir.join(FILE_NAME), "it is missing, although there are compacted segments");
         match read()? {
             Some(cleaned) => Ok(cleaned),
-            // A writer in another process may just have created it for its first compaction.
+            // The file is missing, but a segment has a digest (`seg-<base>.sum`), so it was compacted. Read again,
+            // because a writer in another process may just have created both for its first compaction.
             None if has_digest(storage, dir)? => read()?.ok_or_else(missing),
             None => Ok(Cleaned::default()),
         }
@@ -126,9 +127,10 @@ impl Cleaned {
     }
 }
 
-/// Returns true if a directory contains the digest of a segment. Every segment that this crate compacts gets
-/// one, after [`FILE_NAME`] was written.
+/// Returns true if a directory contains the digest of a compacted segment. Every segment that this crate compacts gets
+/// one, after `logstead-cleaned` was written.
 fn has_digest(storage: &dyn Storage, dir: &Path) -> Result<bool> {
+    // A file of that name with only `WITHOUT_GAPS_BYTES` is no digest, but marks a segment that was never compacted.
     let is_digest = |entry: &Entry| {
         matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Digest(_)))
             && entry.len > Digested::WITHOUT_GAPS_BYTES as u64
@@ -192,9 +194,9 @@ fn unless_missing(result: Result<()>) -> Result<()> {
     result.or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
 }
 
-/// Replaces the old segments by the new one of `swap`, whose files exist as `.cleaned` and are synced, and
-/// updates `cleaned`. Returns the names of old files that could not be removed. After an error, the next open
-/// completes or reverts the exchange.
+/// Replaces the old segments by the new one of `swap`, whose files exist as `.cleaned` and are synced. Updates the
+/// manifest `logstead-cleaned`, which says what replaces what, and `cleaned`, its copy in memory. Returns the names of
+/// old files that could not be removed. After an error, the next open completes or reverts the exchange.
 pub(super) fn exchange(
     mut files: SwapFiles<'_>,
     cleaned: &mut Cleaned,
@@ -210,8 +212,8 @@ pub(super) fn exchange(
         swap: Some(swap),
     };
     let done = Cleaned { swap: None, ..begun };
-    // Check the new file, and write the manifest of step 5 in advance under a temporary name. The step numbers are
-    // those at the top of this file.
+    // Check the new file, and write the final manifest (`done`) in advance under a temporary name, so that a full disk
+    // cannot stop an exchange that has begun.
     let mut prepare = || {
         // The `.deleted` files of an earlier exchange must not be mistaken for the old segments of this one.
         files.remove_deleted(swap.base..swap.end)?;
@@ -222,7 +224,7 @@ pub(super) fn exchange(
         write_new(storage, &dir.join(DONE_NAME), &done.encode())
     };
     prepare().map_err(ExchangeFailure::NotBegun)?;
-    // Step 2: writing this manifest commits the exchange.
+    // Writing the manifest that names the swap commits the exchange.
     if let Err(error) = begun.write(storage, dir) {
         // If the manifest is unchanged, for example because the disk is full, the exchange has not begun.
         let is_as_before = Cleaned::read(storage, dir).is_ok_and(|found| found == *cleaned);
@@ -233,7 +235,6 @@ pub(super) fn exchange(
         });
     }
     *cleaned = begun;
-    // Steps 3 to 5: rename the files, and put the prepared manifest in place.
     roll_forward(&mut files, swap, NewLogName::Temporary)
         .and_then(|()| storage.rename(&dir.join(DONE_NAME), &dir.join(FILE_NAME)))
         .and_then(|()| storage.sync_dir(dir))
@@ -261,8 +262,11 @@ pub(crate) fn exchange_for(storage: &dyn Storage, dir: &Path, bases: Range<Offse
     let file = storage.open(&path, Open::Read)?;
     let bytes = file.len()?;
     let mut swap = Swap { base: bases.start, end: bases.end, bytes, sum: 0 };
+    // `sum_of` returns `None` if the file is shorter than `bytes`. `exchange` reads the file back and checks it in any
+    // case.
     swap.sum = sum_of(file.as_ref(), bytes)?.unwrap_or(0);
     let mut cleaned = Cleaned::read(storage, dir)?;
+    // Unlike a compaction, this exchange leaves `needed_to` as it is.
     let needed_to = cleaned.needed_to;
     match exchange(SwapFiles::listed(storage, dir)?, &mut cleaned, swap, needed_to) {
         // The next open removes old files that could not be removed now.
@@ -316,11 +320,13 @@ enum NewLogName {
 }
 
 /// Does the renames of an exchange that are still missing, and syncs the directory after each step. It is idempotent.
+/// `new_log_name` says whether the new `.log` must still have a temporary name, or may have its regular name already.
 fn roll_forward(files: &mut SwapFiles<'_>, swap: Swap, new_log_name: NewLogName) -> Result<()> {
     let storage = files.storage;
     let dir = files.dir;
     let base = swap.base;
-    // Step 3: the new files go from `.cleaned` to `.swap`, and then the old ones become `.deleted`.
+    // First the new files go from `.cleaned` to `.swap`. Then the old files become `.deleted`, and the new `.log` gets
+    // its regular name.
     for stem in files.stems_with_suffix(CLEANED, base..base + 1) {
         files.rename(&format!("{stem}{CLEANED}"), stem + SWAP)?;
     }
@@ -341,7 +347,7 @@ fn roll_forward(files: &mut SwapFiles<'_>, swap: Swap, new_log_name: NewLogName)
         let why = "another program removed it while it was being renamed".to_owned();
         return Err(ErrorKind::BadFile { file: dir.join(swap_log), why }.into());
     }
-    // The rest of step 4: the other new files get their regular names.
+    // Finally the other new files get their regular names.
     for stem in files.stems_with_suffix(SWAP, base..base + 1) {
         files.rename(&format!("{stem}{SWAP}"), stem)?;
     }
@@ -379,9 +385,9 @@ fn roll_back(storage: &dyn Storage, dir: &Path, swap: Swap) -> Result<bool> {
     Ok(true)
 }
 
-/// Rolls an interrupted exchange forward, or back if the new segment is damaged, when a log is opened for writing.
-/// `is_created_here` is true if only compactions can have left gaps in the log. If neither the old nor the new segments
-/// are complete, returns an error and changes nothing.
+/// Called when a log is opened for writing. Completes an interrupted exchange, or reverts it if the new segment is
+/// damaged, and returns the content of `logstead-cleaned`. `is_created_here` is true if only compactions can have left
+/// gaps in the log. If neither the old nor the new segments are complete, returns an error and changes nothing.
 pub(crate) fn recover_swaps(
     storage: &dyn Storage,
     dir: &Path,
@@ -389,6 +395,7 @@ pub(crate) fn recover_swaps(
     events: &mut Vec<RecoveryEvent>,
 ) -> Result<Cleaned, SwapRecoveryError> {
     let mut cleaned = match Cleaned::read(storage, dir) {
+        // Report a damaged file, and go on as if any closed segment could have gaps.
         Err(error) if error.is_corrupt() => {
             events.push(RecoveryEvent::Rot {
                 file: dir.join(FILE_NAME),
@@ -402,6 +409,7 @@ pub(crate) fn recover_swaps(
     if let Some(swap) = cleaned.swap {
         let log = dir.join(name::log(swap.base));
         if is_new_log_intact(storage, dir, swap)? {
+            // The exchange was interrupted at an unknown step, so the new `.log` can have any of its names.
             roll_forward(&mut SwapFiles::listed(storage, dir)?, swap, NewLogName::Any)?;
             events.push(RecoveryEvent::SwapFinished { file: log });
         } else if roll_back(storage, dir, swap)? {
@@ -414,6 +422,8 @@ pub(crate) fn recover_swaps(
             )));
         }
         cleaned.swap = None;
+        // The exchange had prepared the final `logstead-cleaned` under this temporary name. Remove it, and write the
+        // file anew.
         unless_missing(storage.remove_file(&dir.join(DONE_NAME)))?;
         cleaned.write(storage, dir)?;
     }
@@ -421,8 +431,8 @@ pub(crate) fn recover_swaps(
     Ok(cleaned)
 }
 
-/// Returns true if the new `.log` of `swap` has the length and the checksum in the manifest. It has one of three names,
-/// depending on the step at which the exchange was interrupted.
+/// Returns true if the new `.log` of an exchange has the length and the checksum that `swap` records. The file has one
+/// of three names, depending on the step at which the exchange was interrupted.
 fn is_new_log_intact(storage: &dyn Storage, dir: &Path, swap: Swap) -> Result<bool> {
     for suffix in [CLEANED, SWAP, ""] {
         let path = dir.join(name::log(swap.base) + suffix);
@@ -469,10 +479,12 @@ struct ScannedSpans {
     is_all_valid: bool,
 }
 
-/// Reads a `.log` file from the device, up to its end or to the first batch that is invalid or out of order.
+/// Returns the first and the last offset of each batch in a `.log` file. Reads the file from the device, up to its end
+/// or to the first batch that is invalid or out of order.
 fn scan_spans(storage: &dyn Storage, path: &Path, base: Offset) -> Result<ScannedSpans> {
     let file = storage.open(path, Open::Read)?;
     file.drop_cache()?;
+    // `of_broker` also accepts the legacy formats that a broker may have written.
     let mut scan = Scan::new(file.as_ref(), 0, file.len()?).of_broker(base).reading_ahead();
     let mut spans: Vec<Span> = Vec::new();
     loop {
@@ -490,9 +502,9 @@ fn scan_spans(storage: &dyn Storage, path: &Path, base: Offset) -> Result<Scanne
     }
 }
 
-/// Recovers the `.swap` files of a broker's interrupted compaction, which has no manifest. A new segment is swapped in
-/// if it is valid and the old segments no longer have all its batches; otherwise it is removed. A broker itself checks
-/// less.
+/// Recovers the `.swap` files of a broker's interrupted compaction, about which `logstead-cleaned` says nothing. A new
+/// segment is swapped in only if it is valid and the old segments no longer have all its batches. These checks are
+/// stricter than those of a broker's own recovery.
 fn recover_broker_swaps(
     storage: &dyn Storage,
     dir: &Path,
@@ -524,8 +536,9 @@ fn recover_broker_swaps(
     Ok(())
 }
 
-/// Swaps in the `.swap` segment with this base that a broker has left, if it is valid and the old segments no longer
-/// have all its batches. If they do, or if it is damaged, it is removed. Fails if both sides are incomplete.
+/// Recovers the `.swap` segment with this base that a broker has left. It is swapped in if it is valid and the old
+/// segments no longer have all its batches. Fails if it is damaged and the old `.log` with this base is gone. In all
+/// other cases it is removed, and the old segments stay.
 fn recover_broker_swap(
     storage: &dyn Storage,
     dir: &Path,
@@ -539,8 +552,10 @@ fn recover_broker_swap(
     let ScannedSpans { spans: new_spans, is_all_valid } =
         scan_spans(storage, &dir.join(format!("{log}{SWAP}")), base)?;
     let end = new_spans.last().map_or(base, |span| span.last) + 1;
-    // A broker renames the first of the old segments first.
+    // A broker renames the old segments away beginning with the first, so if that one exists, all of them do.
     let old_exists = names.contains(&log);
+    // A span is the first and the last offset of a batch. If the new segment has no batch to compare, it is enough that
+    // the first old segment exists, or that an old segment has a batch of just the offset `base`.
     let old_has_all = if new_spans.is_empty() {
         old_exists || covers(storage, dir, &names, &[Span { first: base, last: base }])?
     } else {
@@ -550,6 +565,7 @@ fn recover_broker_swap(
         // Roll forward. Length and checksum are 0, because the renames use neither.
         let swap = Swap { base, end, bytes: 0, sum: 0 };
         roll_forward(&mut SwapFiles::listed(storage, dir)?, swap, NewLogName::Temporary)?;
+        // The new segment may have gaps between its offsets, so extend the compacted part of the log over it.
         if is_created_here && cleaned.sparse_below < end {
             cleaned.sparse_below = end;
             cleaned.write(storage, dir)?;

@@ -49,8 +49,9 @@ impl TransactionTracker {
         if !header.is_control() {
             return self.is_aborted_data(header);
         }
-        // If the pass began in the middle of the log, the data of a producer's first marker may lie before the start of
-        // the pass, so that marker stays.
+        // `self.ended` is `Some` only if the pass began in the middle of the log, and has the producers of which a
+        // marker was read. So `insert` returns true for a producer's first marker in the pass. The data of that
+        // transaction may lie before the start of the pass, so the marker stays.
         let may_have_unseen_data = match &mut self.ended {
             Some(producers_with_marker) if marker.is_some() => {
                 producers_with_marker.insert(header.producer_id)
@@ -58,10 +59,12 @@ impl TransactionTracker {
             _ => false,
         };
         match marker {
-            // This marker was already removed from its batch.
+            // The control batch is empty, because an earlier compaction has removed its marker.
             None => true,
             Some(ControlType::Abort) => match self.aborted.remove(&header.producer_id) {
                 Some((txn, has_data)) if has_data || may_have_unseen_data => {
+                    // The marker stays, so its transaction must stay in the transaction index, which is written from
+                    // `kept`.
                     self.kept.push(txn);
                     false
                 }
@@ -92,8 +95,10 @@ impl TransactionTracker {
         }
     }
 
-    /// Updates `aborted` to the transactions that span this batch. They are expired by offset and not only by their
-    /// marker, because a pass can begin after the marker.
+    /// Updates `aborted`, which has the aborted transactions that span the current batch, by producer id. It removes
+    /// that of the batch's producer if it has ended, and moves in those from `ahead` that have begun. The end of a
+    /// transaction is recognized by its offset here, and not only by reading its marker, because a pass can begin after
+    /// the marker.
     fn advance_to(&mut self, header: &BatchHeader) {
         let has_ended = |txn: &AbortedTxn| txn.last_offset < header.base_offset;
         if self.aborted.get(&header.producer_id).is_some_and(|(txn, _)| has_ended(txn)) {

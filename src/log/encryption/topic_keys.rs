@@ -38,14 +38,15 @@ pub(super) struct KeyringCheck {
 }
 
 impl Encryption {
-    /// Returns [`ErrorKind::WrongKey`] if the topic has keys, and the keyring knows none of them.
+    /// Returns [`ErrorKind::WrongKey`] if the topic uses encryption keys, and the keyring knows none of them.
     pub(super) fn check_keyring(&self, log: &LogCore) -> Result<()> {
         let Encryption { cipher, checked, .. } = self;
         if checked.is_accepted.load(Ordering::Acquire) {
             return Ok(());
         }
         cipher.check_keyring()?;
-        // After an earlier refusal the topic's keys are known already, so only they are looked up again.
+        // An earlier refusal has saved the ids of the topic's keys. In that case only those ids are looked up again,
+        // and the files are not searched.
         let refused_keys = checked.unknown.lock().clone();
         let mut search = KeySearch { cipher, unknown: SortedSet::new() };
         let is_known = if refused_keys.is_empty() {
@@ -63,14 +64,16 @@ impl Encryption {
         Err(ErrorKind::WrongKey { topic: log.topic.to_string(), key }.into())
     }
 
-    /// Updates [`TOPIC_KEYS`] before the topic's first append since the store was opened. `id` is the key of the record
-    /// to be written, which is stored if the keyring has none for records without a record key.
+    /// Writes the id of an encryption key to the file [`TOPIC_KEYS`], before the topic's first append since the store
+    /// was opened. The file names the key that the keyring uses for records without a record key. If the keyring
+    /// returns none, the file names `id`, the encryption key of the record that is about to be written.
     pub(super) fn record_first_key(&self, log: &LogCore, id: Option<KeyId>) {
         let Some(id) = id else { return };
         if self.checked.has_recorded_key.load(Ordering::Relaxed) || log.check_writable().is_err() {
             return;
         }
         self.checked.has_recorded_key.store(true, Ordering::Relaxed);
+        // `has_recorded_key` covers only this partition. `is_first_use` is true only once for the whole topic.
         if log.env.keyring.is_first_use(log.topic()) {
             // Errors are ignored, because the records name their keys too.
             let _ = write(&log.env, &log.topic, self.cipher.key_for(None).map_or(id, |key| key.id()));
@@ -78,11 +81,14 @@ impl Encryption {
     }
 }
 
-/// Returns the keys of all records in the files of the log. This reads all of them, and needs no keyring.
+/// Returns the ids of the encryption keys of all records in the files of the log. It reads all records, and needs no
+/// keyring.
 pub(crate) fn keys_in_use(log: &Arc<Log>) -> Result<SortedSet<KeyId>> {
     let snapshot = LogSnapshot::take(log)?;
     let mut ids = SortedSet::new();
+    // The guard keeps the files from being renamed, replaced or removed while they are read.
     let _names = snapshot.keep_file_names()?;
+    // Read the closed segments whole, and the last segment up to the position at which the snapshot was taken.
     let sealed = snapshot.sealed.iter().map(|segment| (segment, segment.written()));
     for (segment, len) in sealed.chain([(&snapshot.last, snapshot.position)]).filter(|(_, len)| *len > 0) {
         let file = segment.file(Open::Read)?;
@@ -152,8 +158,9 @@ impl KeySearch<'_> {
         Ok(false)
     }
 
-    /// Checks the key in [`TOPIC_KEYS`], and then those in each partition. It reads their files directly, because the
-    /// caller may not open other logs.
+    /// Returns `true` if the keyring knows one of the topic's encryption keys: the one that the file [`TOPIC_KEYS`]
+    /// names, or one that a partition uses. The files of the partitions are read directly, because the caller may not
+    /// open other logs.
     fn knows_key_of_topic(&mut self, env: &LogEnv, topic: &TopicName) -> Result<bool> {
         if self.knows_any_of(read(env, topic)?)? {
             return Ok(true);
@@ -174,8 +181,9 @@ impl KeySearch<'_> {
         Ok(false)
     }
 
-    /// Checks the keys of the first encrypted batch of each segment, and of all batches of the last segment, up to
-    /// [`UNKNOWN_MAX`] unknown ones.
+    /// Returns `true` if the keyring knows one of the encryption keys that the partition in `dir` uses. Only a sample
+    /// is checked: the first encrypted batch of each segment, and the further batches of the last segment until
+    /// [`UNKNOWN_MAX`] unknown keys have been found.
     fn knows_key_of_partition(&mut self, storage: &dyn Storage, dir: &Path) -> Result<bool> {
         let mut logs = storage.list(dir)?;
         logs.retain(|entry| {
@@ -192,8 +200,6 @@ impl KeySearch<'_> {
             while let ScanStep::Batch { position, header } = scan.next()? {
                 let mut ids = SortedSet::new();
                 key_ids(&header, scan.batch(position, &header)?, |id| ids.extend([id]))?;
-                // In all segments but the last, the first encrypted batch is enough. The last one is read up to the
-                // limit.
                 let is_enough = !ids.is_empty() && (!is_last_segment || self.unknown.len() >= UNKNOWN_MAX);
                 if self.knows_any_of(ids)? {
                     return Ok(true);

@@ -202,8 +202,8 @@ impl LogEnv {
         }
     }
 
-    /// Returns a read-only environment for the same store with another storage layer, such as a frozen view, or with
-    /// another visibility of records.
+    /// Returns a read-only environment for the same store, which reaches the files through `storage`, for example a
+    /// snapshot of a directory. `shows` says whether its readers get only committed records, or all that were written.
     pub(super) fn with_storage(&self, storage: Arc<dyn Storage>, shows: ReadVisibility) -> LogEnv {
         LogEnv::new(EnvOptions {
             storage,
@@ -289,8 +289,10 @@ impl LogEnv {
         }
     }
 
-    /// Calls `read`, which reads the ends of partitions, between two reads of the writer's transaction decisions, and
-    /// returns both. In a writable store it does not call `read`, and returns `None`.
+    /// In a read-only store, calls `read`, which reads the ends of partitions, and returns the transactions that the
+    /// writer had decided before that call and after it. All records of a transaction that was decided before are below
+    /// these ends. The decisions afterwards tell it from a later transaction of the same producer. In a writable store,
+    /// returns `None` and does not call `read`.
     pub(crate) fn decisions_around(
         &self,
         read: impl FnOnce() -> Result<()>,
@@ -327,6 +329,7 @@ impl LogEnv {
     /// space was freed. Only for callers that may block.
     pub(crate) fn free_space_before_write(&self, bytes: u64) -> bool {
         self.measure_if_due();
+        // Make sure that the decision below does not rest on a stale value of the disk's free space.
         self.confirm_lack_of_space(bytes);
         let need = if self.reserve.is_short() {
             Need::Disk
@@ -338,6 +341,7 @@ impl LogEnv {
             return false;
         };
         let has_freed = self.free_space(need);
+        // Query the free space again if it still seems too small, because `free_space` may have deleted files.
         self.confirm_lack_of_space(bytes);
         // If the disk's headroom still refuses the write, put that on the store's list of failures.
         if !has_freed && self.quota.is_disk_tight() && !self.quota.disk_has_capacity(bytes) {
@@ -370,12 +374,15 @@ impl LogEnv {
         }
     }
 
-    /// Measures the disk's free space and the store's other files, if either is due. Only for callers that may block.
+    /// Measures the disk's free space, and the size of the store's files other than records, each if its measurement is
+    /// due. Only for callers that may block.
     #[inline]
     pub(crate) fn measure_if_due(&self) {
         if self.quota.is_disk_measurement_due() && !callback::is_inside() {
             self.measure_disk();
         }
+        // The files count only for `max_store_bytes`. `take_measurement` returns true if their measurement is due, and
+        // then false until more has been written.
         if self.quota.limit().is_some()
             && !callback::is_inside()
             && self.quota.take_measurement()
@@ -460,7 +467,8 @@ impl LogEnv {
         }
     }
 
-    /// Like [`LogEnv::ask_for_offset_files`], but the files are written much later if few bytes were committed.
+    /// Notes that `bytes` were committed, so that the store's offset files, such as that of the recovery points, get
+    /// written. They are written soon once `FEW_COMMITS_BYTES` have added up, and much later if fewer were committed.
     pub(super) fn note_committed(&self, bytes: u64) {
         // At least 1 is added, so that the counter is 0 only while nothing was committed. The first commit wakes the
         // timer, which then schedules the late write.

@@ -25,11 +25,13 @@ impl Queues {
         let config = log.config();
         let new = Arc::downgrade(log);
         let mut by_group = self.by_group.lock();
+        // The groups for which the topic holds its records are the readers of the queue.
         for group in config.get_hold_for() {
             let logs = Arc::make_mut(by_group.entry(group.clone()).or_default());
             logs.retain(|listed| listed.strong_count() > 0 && !listed.ptr_eq(&new));
             logs.push(Weak::clone(&new));
         }
+        // `any` says, without the lock, that the store has had a queue.
         self.any.store(true, Ordering::Relaxed);
     }
 

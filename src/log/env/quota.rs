@@ -264,7 +264,9 @@ impl Quota {
     /// Returns the error for `bytes` that were refused. It names the disk or `max_store_bytes`, whichever is the cause.
     #[cold]
     pub(in crate::log) fn full(&self, bytes: u64) -> Error {
+        // `held` lists the partitions that use the most space, each with the reason why its records are kept.
         let held = Arc::clone(&self.held.lock());
+        // The disk is the cause if `max_store_bytes` is not set, or if the bytes fit within it but not on the disk.
         let is_disk =
             self.limit().is_none() || self.store_has_capacity(bytes) && !self.disk_has_capacity(bytes);
         if is_disk && let Some(headroom) = self.headroom.get() {
@@ -430,7 +432,8 @@ impl Quota {
             self.set_records(counted);
             record_bytes = counted;
         }
-        // The next measurement is due after `step` more bytes of records, or earlier if that is many.
+        // `step` is a share of the space that remains. The next measurement is due after that many more bytes of
+        // records, but after `DISK_STEP_BYTES_MAX` at the latest.
         let step = headroom.set_free(free, record_bytes).step();
         self.disk_due.set(self.added() + step.min(DISK_STEP_BYTES_MAX));
     }

@@ -129,8 +129,9 @@ impl Reserve {
             Purpose::Tombstones => 1,
             Purpose::Commit | Purpose::Deletion => PARTS,
         };
-        // Try to restore the reserve if more of it is missing than this write may use. New records, which may use none,
-        // also do so when a check is due.
+        // Try to restore the reserve if more of it is missing than this write may use. Before new records, which may
+        // use none of it, also do so if the reserve's files are due for a check, for example because the reserve has to
+        // grow.
         let is_for_new_records = usable_parts == 0;
         if self.lacks_more_than(usable_parts) || is_for_new_records && self.is_check_due() {
             self.restore();
@@ -138,6 +139,8 @@ impl Reserve {
         }
         let mut written = write();
         if usable_parts > 0 && is_disk_full(&written) {
+            // While this guard exists, no other thread restores the reserve, which would take the freed space away
+            // again.
             let _user = ReserveUse::of(self);
             while is_disk_full(&written) && self.give_up_part(usable_parts) {
                 written = write();
@@ -164,6 +167,8 @@ impl Reserve {
         let Some(files) = &self.files else { return false };
         let _users = self.users.lock();
         let Some(part) = files.give_up_part(usable_parts) else { return false };
+        // A small store needs no reserve (`is_wanted` is false), so a missing part is not counted there and refuses no
+        // write.
         if self.is_wanted() {
             // Parts are given up from the highest number down, so this one and all above it are missing now.
             self.missing_parts.fetch_max(PARTS - part, Ordering::SeqCst);
@@ -180,17 +185,21 @@ impl Reserve {
         if *users > 0 {
             return;
         }
+        // A small store needs no reserve. Remember that it was small, so that the reserve is checked again once the
+        // store has grown.
         let is_wanted = self.is_wanted();
         self.is_due.store(false, Ordering::SeqCst);
         self.was_small.store(!is_wanted, Ordering::Relaxed);
         let Some(files) = &self.files else { return };
         let mut part_bytes = self.wanted_bytes() / PARTS;
-        // Parts that were given up are restored even out of the headroom. A new reserve must not use the headroom.
+        // If no part counts as missing, the reserve is being created or enlarged. That must not use the disk's
+        // headroom, so it gets no bytes if they do not fit. Missing parts (`is_short`) are restored even out of the
+        // headroom.
         if !self.is_short() && !self.quota.disk_has_capacity(files.lacking_bytes(part_bytes)) {
             part_bytes = 0;
         }
         let (whole_parts, fill_result) = self.fill(files, part_bytes);
-        // A small store can do without the inodes that it did not get.
+        // A small store works without the reserve's files, so a failure to create them is ignored.
         let fill_result = if is_wanted { fill_result } else { Ok(()) };
         self.failures.report(Work::Files, "the reserve", &fill_result);
         // Only a full disk counts as a missing part. After other errors, the next roll tries again.

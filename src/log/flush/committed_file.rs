@@ -141,9 +141,9 @@ fn is_from_before_restart(storage: &dyn Storage, dir: &Path) -> Result<bool> {
     }
 }
 
-/// For a reader that has found `segments` up to `end`: syncs those from the recovery point on, unless the committed end
-/// proves them durable. Without the sync, a power cut could remove records that were read, and other records would get
-/// their offsets.
+/// For a reader that has found `segments` up to `end`: syncs the segments from the recovery point on, unless the end in
+/// `logstead-committed` proves that they are durable. Without the sync, a power cut could remove records that were
+/// read, and other records would get their offsets.
 pub(in crate::log) fn sync_unproven(
     storage: &dyn Storage,
     dir: &Path,
@@ -221,10 +221,12 @@ impl Stop {
         (number(32)? == crc32fast::hash(&bytes[..32])).then_some(stop)
     }
 
-    /// Reads the stop that the last clean shutdown has written. `committed_end` is from the same file, and must
-    /// match it. A program that does not know this file may have appended since. So the stop counts only if the store's
-    /// recovery point agrees, or if the last segment is unchanged, as after the whole directory was restored from an
-    /// older copy.
+    /// Reads the stop, the place where the log ended at the last clean shutdown. `committed_end` is the end that the
+    /// same file records for the committed records. If it differs from the stop, the result is `None`.
+    ///
+    /// A program that does not know this file may have appended since. So the stop counts only if the store's recovery
+    /// point is missing or agrees with it, or if the last segment is unchanged, as after the whole directory was
+    /// restored from an older copy.
     pub(crate) fn read(
         storage: &dyn Storage,
         dir: &Path,
@@ -257,13 +259,15 @@ impl Stop {
                 _ => None,
             }
         });
-        // Without the checksum of the last batch's header, only an empty segment can be proven to be the same.
+        // The segment can be proven unchanged if the stop has the checksum of the last batch's header, or if the
+        // segment was empty.
         let is_proven = self.last_batch_position != Self::UNKNOWN_POSITION || self.end.position == 0;
         match logs.max() {
             Some((base, len))
                 if is_proven && (base, len) == (self.end.segment_base, self.end.position.into()) =>
             {
                 let file = storage.open(&dir.join(name::log(base)), Open::Read)?;
+                // `compare` returns `None` if it finds no difference.
                 Ok(self.compare(base, len, file.as_ref())?.is_none())
             }
             _ => Ok(false),
@@ -276,8 +280,9 @@ impl Stop {
         len == 0 && base == self.end.end_offset && base > self.end.segment_base
     }
 
-    /// Compares the last segment, which has this base and length, with the one of the stop. Returns the
-    /// position and the description of the first difference.
+    /// Compares the last segment, which has this base and length, with the last segment at the time of the stop.
+    /// Returns the position and a description of the first difference, or `None` if there is none. A different base or
+    /// length is reported at position 0.
     pub(crate) fn compare(&self, base: Offset, len: u64, file: &dyn File) -> Result<Option<(u64, String)>> {
         let Committed { segment_base, position, end_offset } = self.end;
         if (base, len) != (segment_base, u64::from(position)) {
@@ -347,7 +352,7 @@ impl CommittedFile {
             other => other,
         };
         if let Ok(file) = file {
-            // If it was already set, it is the same file.
+            // `set` fails if the file was opened before. The earlier handle is for the same file, and stays.
             let _ = self.file.set(file);
         }
     }
@@ -355,8 +360,9 @@ impl CommittedFile {
     /// Writes the committed end.
     pub(in crate::log) fn write(&self, active: &Segment, position: u64, end_offset: Offset) {
         let committed_end = Committed::at(active, position, end_offset);
-        // A file that has this end from the last clean close is not written, so that a run that only reads changes
-        // nothing.
+        // The file is untouched if neither it nor the log was written since the last clean close. If it then has this
+        // end already, it is not written, so that a run that only reads changes nothing. For any other end, `touch`
+        // ends that state.
         if self.is_untouched() {
             if *self.stored_end.lock() == Some(committed_end) {
                 return;
@@ -401,6 +407,8 @@ impl CommittedFile {
     /// Writes the [`Stop`] at a clean shutdown. Without it, the next open may not detect a replaced or truncated last
     /// segment.
     pub(in crate::log) fn write_stop(&self, log: &LogCore, active: &Segment) -> Result<()> {
+        // No stop is written for a broker's topic, nor if the log and the file are unchanged since the last clean
+        // close, so that the stored stop still applies.
         if !log.is_created_here || self.is_untouched() {
             return Ok(());
         }

@@ -186,7 +186,8 @@ impl Log {
         self.wait_committed_by(end, deadline, |lead| lead.commit_alone())
     }
 
-    /// Like [`Log::wait_committed`]. If this thread becomes the leader, it calls `commit`.
+    /// Waits until everything below `end` is committed, and returns false if the deadline passes first. Whenever no
+    /// other thread is syncing the log, this thread becomes the leader and calls `commit` to sync it.
     pub(super) fn wait_committed_by(
         self: &Arc<Self>,
         end: Offset,
@@ -200,10 +201,12 @@ impl Log {
             callback::check_outside("waiting for a commit")?;
             match self.try_lead() {
                 Some(lead) => {
+                    // Wait briefly for other threads to append, so that one sync covers their records too.
                     lead.gather();
                     commit(lead)?;
                 }
-                // The other leader is done. Its sync may have covered `end`, so check again.
+                // Another thread was the leader, and has finished. Its sync may have covered `end`, so the loop checks
+                // again.
                 None if self.wait_for_leader(deadline) => {}
                 None => return Ok(self.high_watermark() >= end),
             }
@@ -215,7 +218,8 @@ impl Log {
     /// Returns false if the deadline has passed. The caller must hold nothing that the leader of a sync waits for.
     ///
     /// If the topic is a buffer (`TopicConfig::buffer_for`) that has outgrown its size, this applies retention. Then,
-    /// in case too many bytes or segments are unsynced, it syncs the log, or waits for the thread that is syncing it.
+    /// if the log has exceeded its sync window (the limit on unsynced bytes and segments), it syncs the log, or waits
+    /// for the thread that is syncing it.
     pub(crate) fn wait_for_sync_window(self: &Arc<Self>, deadline: Option<Instant>) -> Result<bool> {
         callback::check_outside("an append that has to wait for a sync")?;
         if !self.trim_if_overfull(deadline) {
@@ -224,7 +228,8 @@ impl Log {
         let Some(_lead) = self.try_lead() else { return Ok(self.wait_for_leader(deadline)) };
         // A sealed segment counts as unsynced until its deferred indexes are synced too.
         self.close_late_index();
-        // Another thread may have synced in the meantime, so that the append fits into the window again.
+        // No sync is needed if the unsynced bytes and segments are within their limits, for example because another
+        // thread has synced since the append was refused.
         if self.flush.unsynced.bytes() <= self.config().flush_bytes && !self.must_sync_before_roll() {
             return Ok(true);
         }
@@ -267,9 +272,11 @@ impl Log {
         // Fix what this sync covers, with the tail locked: the end of the log, and the sealed segments in `covered`.
         let ((active, position, end), covered) = self.flush.unsynced.begin(|| {
             let mut tail = self.writer.lock_end();
+            // Assign the bytes that were written so far to this sync. They count as unsynced until it has ended.
             if active_too || !self.settings.on_disk() {
                 self.flush.unsynced.cover_bytes();
             }
+            // Free the copies of batches that were kept for a frame of the journal.
             tail.forget_copies();
             (Arc::clone(tail.active()), tail.active().written(), tail.next_offset())
         });
@@ -297,6 +304,7 @@ impl Log {
             self.flush.leader.note_sync_time(took);
             self.flush.times.add(took);
         }
+        // Complete and sync the indexes of the sealed segments. For the last of them, that may be left to maintenance.
         self.flush.late_index.add(self, &covered.sealed);
         drop(file_sync_turn);
         // Without the active segment nothing is committed, even if the topic has just become a `Disk` topic.
@@ -315,8 +323,9 @@ impl Log {
         if active_too {
             self.write_recovery_hints(&active, synced_bytes);
         }
-        // Checkpointing the recovery point can be deferred, except for the first one: it proves that the partition is
-        // not empty, even if its directory is lost.
+        // The new recovery point has to reach the store's offset files. `ask_for_offset_files` has them written soon,
+        // and `note_committed` much later if few bytes were committed. The first recovery point of a partition is never
+        // deferred like that: it proves that the partition is not empty, even if its directory is lost.
         let can_defer_checkpoint = commits && old_recovery_point > 0 && covered.sealed.is_empty();
         if old_recovery_point < durable_end {
             if can_defer_checkpoint {
@@ -332,11 +341,12 @@ impl Log {
     /// Errors are ignored, because without these hints a recovery only reads more.
     pub(in crate::log) fn write_recovery_hints(&self, active: &Segment, synced_bytes: u64) {
         let is_index_due = || active.is_index_due(self.env.producers.restart_interval_bytes, synced_bytes);
+        // `has_restart_point` is true while a restart point is in memory and waits to be written.
         if !is_index_due() && !self.producers.has_restart_point() {
             return;
         }
         let _file_sync_turn = self.flush.file_sync.take_turn();
-        // Another sync may have completed the index of this segment meanwhile.
+        // Check again, because another thread may have written the index while this one waited for the turn.
         if is_index_due() {
             let _ = active.flush_index();
         }
@@ -366,14 +376,16 @@ impl Log {
         (before, bytes)
     }
 
-    /// Calls `sync`, unless the log has failed. If that fails with an error that is not transient, poisons the log.
-    /// Returns the error of the sync. The caller must hold `file_sync`.
+    /// Calls `sync` and returns its result, or returns the failure of the log if it has already failed. An error of
+    /// `sync` poisons the log, unless it is transient. The caller must hold `file_sync`, the right to sync the log's
+    /// files.
     pub(in crate::log) fn sync_files(&self, sync: impl FnOnce() -> Result<()>) -> Result<()> {
         if let Some(failure) = self.failure() {
             return Err(failure.clone());
         }
         sync().inspect_err(|error| {
-            // After a transient error the sync has not begun.
+            // An error that is not transient leaves the written bytes in doubt. A transient one means that the sync has
+            // not begun.
             if !error.is_transient() {
                 self.fail(error);
             }

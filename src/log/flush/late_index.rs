@@ -46,15 +46,17 @@ impl LateIndex {
         }
     }
 
-    /// Completes and syncs the deferred indexes. If that fails they are removed, and a missing index is rebuilt.
+    /// Completes and syncs the indexes of the sealed segment for which that was deferred, if there is one. If that
+    /// fails, the index files are removed, and are rebuilt when they are needed.
     pub(super) fn close(&self, log: &Log) {
         let _one_at_a_time = self.writing.take_turn();
         let segment = self.segment.lock().take();
-        // The files of a log that has failed may belong to the next one.
+        // A log that has failed is left alone, because its files may already belong to the log that replaces it.
         if let Some(segment) = segment
             && log.failure().is_none()
         {
             segment.close_index();
+            // Take the segment off the list of those whose length or indexes still need a sync.
             log.flush.unsynced.remove_unfinished(&segment);
         }
     }

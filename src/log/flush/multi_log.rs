@@ -94,15 +94,19 @@ impl SyncTarget {
         }
     }
 
-    /// Commits or syncs the log's own files up to `end`, without the journal.
+    /// Commits the log up to `end` through its own files, without the journal. If the target is `durable`, the records
+    /// are synced even if their topic does not require that.
     fn reach(&self) -> Result<()> {
+        // A commit is what a target without `durable` asks for. In a `Disk` topic (`is_on_disk`) it is also a sync.
         if !self.durable || self.log.is_on_disk() {
-            // Bypass the journal: the round has already tried it, and has counted the syncs that it would save.
+            // `commit_alone` bypasses the journal, because the round has already tried the journal, and has counted the
+            // syncs that a journal would save.
             self.log.wait_committed_by(self.end, None, |lead| lead.commit_alone())?;
         }
         match self.log.failure() {
             Some(failure) if self.durable => Err(failure.clone()),
-            // Records that were written before the topic required a sync are committed without one.
+            // The records can be committed and still unsynced: the topic does not require a sync, or did not when they
+            // were written.
             _ if self.durable && !self.log.is_durable(self.end) => self.log.sync_all(),
             _ => Ok(()),
         }
@@ -115,13 +119,14 @@ impl SyncTarget {
 }
 
 impl SyncRounds {
-    /// Waits until the request is met or has failed. If no round is running, this thread leads one for all waiters.
-    /// Returns false if the deadline passed first.
+    /// Waits until all logs of the request are committed or synced as it asks, or until it has failed. If no round is
+    /// running, this thread leads one for all waiters. Returns false if the deadline passed first.
     pub(in crate::log) fn sync(&self, request: &Arc<SyncRequest>, deadline: Option<Instant>) -> bool {
         if request.is_over() {
             return true;
         }
-        // The commit of a single log needs no round. Its error is stored in the request, which then counts as over.
+        // A request needs no round if it has a single log and asks only for a commit, not for a sync regardless of the
+        // topic's durability (`durable`). An error is stored in the request, which then counts as over.
         if let [target] = request.targets.as_slice()
             && !target.durable
         {
@@ -144,7 +149,8 @@ impl SyncRounds {
                 return is_over;
             }
         }
-        // Lead the next round. Wait briefly for the requests that are expected, and then take all that are queued.
+        // Lead the next round. The last round has estimated how many requests will come. Wait for that many, for at
+        // most a fraction of the time that the last round took, and then take all that are queued.
         queue.is_syncing = true;
         let expected = queue.expected;
         let last_round = queue.took;
@@ -154,7 +160,7 @@ impl SyncRounds {
         let round = SyncRound { rounds: self, leader: request, requests, began: Instant::now() };
         let sync_errors = Arc::new(sync_all_of(&round.requests));
         for request in &round.requests {
-            // If the request was met already, this is ignored.
+            // If the request is over already, it keeps its outcome, and `set` fails.
             let _ = request.sync_errors.set(Arc::clone(&sync_errors));
         }
         true
@@ -171,7 +177,9 @@ struct SyncRound<'r> {
 
 impl Drop for SyncRound<'_> {
     fn drop(&mut self) {
-        // Durable requests are not expected back soon: the thread of a transaction has something else to sync first.
+        // Estimate how many threads of this round will soon make another request, so that the next leader can wait for
+        // them. A request with `durable` targets is not counted: it comes from a sync of the whole store, or from a
+        // transaction, whose thread has something else to sync first.
         let may_come_again = self
             .requests
             .iter()

@@ -117,14 +117,16 @@ impl Unsynced {
         point
     }
 
-    /// Begins a sync. Returns the result of `read_end` and the sealed segments that the sync must cover. Only the
-    /// leader calls this. `read_end` locks the tail and calls [`Unsynced::cover_bytes`].
+    /// Begins a sync. Returns the result of `read_end`, and the sealed segments that the sync must cover. Only the
+    /// leader calls this. `read_end` must lock the tail, read the end of the log, and call [`Unsynced::cover_bytes`],
+    /// which assigns the unsynced bytes to this sync.
     pub(super) fn begin<T>(&self, read_end: impl FnOnce() -> T) -> (T, Covered) {
-        // Reset before the end of the log is read, so that later writes make another sync due.
+        // `since_ms` is the time of the oldest write that needs a background sync, or 0 for none. It is reset before
+        // the end of the log is read, so that later writes make another sync due.
         let since_ms = self.since_ms.swap(0, Ordering::SeqCst);
         let end = read_end();
-        // Read after the end of the log: a segment is added here before the next one becomes active, so none
-        // is missed.
+        // The sealed segments are taken after the end of the log was read. A roll adds the old segment to `self.sealed`
+        // before the next one becomes active, so no segment below that end is missed.
         let sealed = match self.sealed_len() {
             0 => Vec::new(),
             _ => {
@@ -183,20 +185,23 @@ impl Log {
             && (self.recovery_point() < self.log_end() || self.flush.unsynced.sealed_len() > 0)
     }
 
-    /// Returns true if another unsynced segment would keep too many files open.
+    /// Returns true if the log must be synced before it begins a new segment, because each unsynced sealed segment
+    /// keeps a file open, and this log or the whole store has too many of them.
     pub(in crate::log) fn must_sync_before_roll(&self) -> bool {
-        // Each sealed segment whose sync has not ended holds a clone of this `Arc`. The one subtracted is the store's
-        // own.
+        // The store's `unfinished` is an `Arc` that serves as a counter: each sealed segment of any log holds a clone
+        // until its sync has ended. The store's own reference is subtracted.
         let unsynced_in_store = Arc::strong_count(&self.env.flush.unsynced.unfinished) - 1;
+        // The log's `unfinished` lists such segments of this log only.
         let log_has_too_many = self.flush.unsynced.unfinished.lock().len() >= SEALED_MAX;
         let are_too_many =
             log_has_too_many || unsynced_in_store >= self.env.max_open_files() / 4 && self.has_unsynced();
-        // An append from inside a delivery hook must not wait for a sync. The next append does it.
+        // An append from inside a delivery hook must not wait for a sync, so it leaves the sync to a later append.
         are_too_many && !callback::is_inside()
     }
 
-    /// Schedules a background sync: after `flush.ms` where that applies, and at once if a segment of a `PageCache`
-    /// topic was sealed. Also adds the log to the store's list of unsynced logs.
+    /// Adds the log to the store's list of unsynced logs, and schedules a background sync if the topic has `flush.ms`
+    /// or a sealed segment is unsynced. The sync is due after `flush.ms`, but at once for a sealed segment of a
+    /// `PageCache` topic with `flush.ms`.
     pub(in crate::log) fn schedule_sync(self: &Arc<Self>) {
         let needs_background_sync = self.settings.flush_ms() > 0 || self.flush.unsynced.sealed_len() > 0;
         let is_newly_listed =
@@ -242,7 +247,8 @@ impl Log {
         }
         let now = self.env.clock.monotonic();
         let due_ms = u64::try_from((now + wait).as_millis()).unwrap_or(u64::MAX - 1);
-        // A sync is due `flush.ms` after `since_ms`, so `since_ms` is backdated to give the wanted deadline.
+        // A sync is due `flush.ms` after `since_ms`, so `since_ms` is backdated to give the wanted deadline. The time
+        // is stored plus one, because 0 means that no sync is pending. An earlier deadline is kept.
         let since_ms = due_ms.saturating_sub(self.settings.flush_ms()) + 1;
         let move_earlier =
             |old_since_ms: u64| (old_since_ms == 0 || old_since_ms > since_ms).then_some(since_ms);
@@ -343,11 +349,12 @@ impl UnsyncedLogs {
         self.len.store(logs.len(), Ordering::Relaxed);
     }
 
-    /// Adds a log that has unsynced data. Returns false if it was in the list already.
+    /// Adds a log that has unsynced data to the list. Returns false, and adds nothing, if the log has failed or is
+    /// listed already.
     fn add(&self, log: &Arc<Log>) -> bool {
         let mut logs = self.logs.lock();
-        // Checked with the list locked, because a log that was abandoned after the write must not get into
-        // it.
+        // The failure is checked with the list locked, because a log that was given up after the write must not get
+        // into the list.
         if log.failure().is_some() || log.flush.unsynced.listed.swap(true, Ordering::SeqCst) {
             return false;
         }

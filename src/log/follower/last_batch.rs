@@ -35,8 +35,10 @@ impl LastBatch {
         Ok(segment.base() == self.segment_base && !self.is_in(segment.file(Open::Read)?.as_ref())?)
     }
 
-    /// Returns true if the reopened `segments` end before this batch, or have another batch at its offset. A batch that
-    /// was deleted, compacted or damaged is not lost. `is_shorter` says that they end before the known log end.
+    /// Returns true if this batch, the last one that a read-only store has seen, was lost by a truncation or
+    /// replacement of the log: the newly opened `segments` end before it, or have another batch at its offset. Returns
+    /// false if it was only deleted by retention, compacted or damaged. `is_shorter` says that `segments` end below the
+    /// high watermark that the store knew before.
     pub(super) fn is_lost(
         &self,
         opening: &Opening<'_>,
@@ -44,11 +46,13 @@ impl LastBatch {
         is_shorter: bool,
     ) -> Result<bool> {
         let storage = opening.env.storage.as_ref();
+        // If all segments begin after the batch, retention has deleted it.
         let Some(segment) = segments.iter().rfind(|segment| segment.base() <= self.last_offset) else {
             return Ok(false);
         };
         let differs = if is_shorter {
-            // The published committed end can lag behind the file, so check the file itself.
+            // The end of `segments` can lag behind the file, like the committed end that the writer publishes. So look
+            // for the batch's checksum in the file itself.
             match storage.open(&opening.dir.join(name::log(self.segment_base)), Open::Read) {
                 Err(error) if error.is_not_found() => true,
                 file => !self.is_in(file?.as_ref())?,
@@ -65,7 +69,8 @@ impl LastBatch {
                 Err(_) => false,
             }
         };
-        // A compaction may have replaced the file since the segments were found.
+        // A difference counts only if the number of exchanges is still the same as when the segments were found. A
+        // compaction in between may have replaced the file.
         Ok(differs && compact::readable(storage, &opening.dir)?.exchanges == opening.marks.cleaned.exchanges)
     }
 }

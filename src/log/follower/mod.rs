@@ -131,13 +131,18 @@ impl<'l> Follower<'l> {
         Follower { log, follow }
     }
 
-    /// Prepares a log that was just opened.
+    /// Prepares a log that was just opened for following its writer: remembers the facts with which later checks
+    /// compare the files.
     pub(super) fn begin(&self) -> Result<()> {
         let env = &self.log.env;
         let _frozen = env.freeze_clock();
         let mut state = self.follow.state.lock();
         state.compared_at = env.clock.monotonic();
+        // A store that is a checkpoint (a backup) needs further checks, because an update replaces its files under
+        // their names.
         state.is_checkpoint = checkpoint::is_finished(env.storage.as_ref(), &env.root)?.is_some();
+        // Both come from `partition.metadata`. Its content differs in a later topic with the same name, and its file id
+        // and modification time differ in a copy of the directory.
         state.identity = self.identity()?;
         state.identity_file = self.identity_file();
         // The start that the store read when it was opened may be outdated.
@@ -145,8 +150,9 @@ impl<'l> Follower<'l> {
         self.remember_last(&mut state)
     }
 
-    /// Handles a failed read. Returns true if it should be retried, because the writer has moved, replaced or truncated
-    /// files meanwhile. If a checkpoint is being refreshed, sleeps briefly first.
+    /// Handles a failed read. Returns true if the read should be retried, because the writer has moved, replaced or
+    /// truncated files meanwhile. If the store is a checkpoint that another process is updating, this sleeps briefly
+    /// before it returns true.
     #[cold]
     pub(super) fn reload_after(&self, error: &Error, is_last_attempt: bool) -> Result<bool> {
         let env = &self.log.env;
@@ -160,12 +166,14 @@ impl<'l> Follower<'l> {
         if error.is_moved() {
             self.reload(&mut state, Reload::Moved)?;
         } else {
+            // The age zero forces a listing of the directory.
             self.refresh_locked(&mut state, Duration::ZERO)?;
         }
         if state.reloads != reloads_before {
             return Ok(true);
         }
-        // Nothing was reloaded. A retry helps only if a file is missing from a checkpoint that is being refreshed.
+        // The files were not reopened. A retry helps only if the store is a checkpoint, and a file is missing because
+        // another process is updating that checkpoint.
         let is_checkpoint_refreshing =
             error.is_moved() && state.is_checkpoint && checkpoint::is_unfinished(env);
         if !is_checkpoint_refreshing {
@@ -189,7 +197,9 @@ impl<'l> Follower<'l> {
         self.refresh_within(Duration::ZERO)
     }
 
-    /// Like [`Follower::refresh`]. Compares the names in the directory if the last comparison is `names_age` old.
+    /// Catches up with the writer's changes, and wakes the waiting readers if the high watermark has moved or the
+    /// attempt has failed. If the last listing of the directory is at least `names_age` old, this also lists it again
+    /// to find deleted and replaced files.
     fn refresh_within(&self, names_age: Duration) -> Result<()> {
         let old_high_watermark = self.log.high_watermark();
         let refreshed = {
@@ -227,6 +237,7 @@ impl<'l> Follower<'l> {
     /// Picks up new batches, lists the directory if the last listing is `names_age` old, and reopens the files if
     /// either finds that necessary. Returns an error once the topic was deleted, or replaced by an older copy.
     fn refresh_locked(&self, state: &mut FollowerProgress, names_age: Duration) -> Result<()> {
+        // An earlier check has found that the directory no longer belongs to this topic.
         if state.gone {
             return Err(self.deleted());
         }
@@ -235,7 +246,8 @@ impl<'l> Follower<'l> {
         }
         let is_listing_due = self.log.env.clock.monotonic().saturating_sub(state.compared_at) >= names_age;
         if is_listing_due || state.is_checkpoint {
-            // Close `logstead-committed`, so that it is opened again: the name may now lead to another file.
+            // Close `logstead-committed`, so that it is opened again: the name may now lead to another file. A
+            // checkpoint needs this every time, because an update of it replaces files under their names.
             state.committed_file = None;
         }
         let reload = match self.take_new_batches(state) {
@@ -252,11 +264,16 @@ impl<'l> Follower<'l> {
 
     /// Publishes the batches after the known end, or returns why the files must be opened again.
     fn take_new_batches(&self, state: &mut FollowerProgress) -> Result<Option<Reload>> {
+        // Both flags are determined anew below. `has_committed_end`: `logstead-committed` has a valid end.
+        // `lacks_committed_end`: there are new bytes but no such file, although the settings require one.
         state.has_committed_end = false;
         state.lacks_committed_end = false;
+        // A broker publishes no committed end, and `ReadVisibility::Written` ignores it. So take all complete batches
+        // in the file.
         if !self.log.is_created_here || self.log.env.has_visibility(ReadVisibility::Written) {
             return self.take_written(state);
         }
+        // A checkpoint is left out, because its `logstead-committed` is opened by name at every check.
         let opens_by_name = state.committed_file.is_none() && !state.is_checkpoint;
         let content = self.read_committed_file(state)?;
         state.has_committed_end = matches!(content, FileContent::At(_));
@@ -373,7 +390,8 @@ impl<'l> Follower<'l> {
                 self.publish(scanned.next_offset);
             }
         }
-        // A refresh of a checkpoint replaces files under their names, so the open one does not grow.
+        // When another process updates a checkpoint, it replaces files under their names. So the open file does not
+        // grow, and new records show only in the file that now has its name.
         if state.is_checkpoint && file_len == known_bytes && self.is_longer_by_name(&active, file_len)? {
             return Ok(Some(Reload::Names));
         }
@@ -434,7 +452,8 @@ impl<'l> Follower<'l> {
         };
         state.last = match segment.find(self.log.high_watermark() - 1) {
             Ok(Some(found)) => Some(LastBatch::new(&segment, found.position, &found.header)),
-            // The writer may have deleted or compacted it. Other errors are returned to its readers.
+            // The writer may have deleted or compacted a sealed segment. If the error has another cause, a read of that
+            // segment reports it.
             Err(_) if segment.is_sealed() => None,
             Err(Fault::Disk(error)) => return Err(error),
             Ok(None) | Err(Fault::Bytes { .. }) => None,
@@ -447,12 +466,15 @@ impl<'l> Follower<'l> {
         self.log.ends.high_watermark.store(end, Ordering::SeqCst);
     }
 
-    /// Lists the directory, and returns why the files must be opened again if they differ from the known segments. Also
-    /// adopts a new log start.
+    /// Lists the directory, and returns why the files must be opened again if they differ from the known segments, or
+    /// `None` if they match. Also adopts a new log start.
     fn compare_names(&self, state: &mut FollowerProgress) -> Result<Option<Reload>> {
         state.compared_at = self.log.env.clock.monotonic();
-        // This comes first, because the files of a deleted topic would look like those of another compaction.
+        // Check first that the topic was not deleted, because its changed files would be taken for the result of a
+        // compaction below.
         self.check_identity(state)?;
+        // The manifest is `logstead-cleaned`. It counts the exchanges of segments, and names the one that is under way
+        // (`swap`).
         let manifest = compact::readable(self.log.env.storage.as_ref(), &self.log.dir)?;
         let known_manifest = self.log.compaction.cleaned();
         // Only these two fields are compared, because the others are unknown if the manifest is lost.
@@ -464,6 +486,8 @@ impl<'l> Follower<'l> {
             return Ok(Some(Reload::Moved));
         }
         if self.is_overwritten(state)? {
+            // Batches below a committed end are final, so in that case the files were replaced. Without a committed
+            // end, the writer may have truncated its log and written it again.
             return Ok(Some(if state.has_committed_end { Reload::Moved } else { Reload::Cut }));
         }
         self.adopt_changed_log_start(state, &entries)?;
@@ -478,7 +502,9 @@ impl<'l> Follower<'l> {
             let new_start = stored_start.unwrap_or(0).min(self.log.high_watermark());
             self.log.ends.log_start.fetch_max(new_start, Ordering::AcqRel);
         }
-        // Of Kafka's two files with the log start, the leader epoch file changes first when the start moves.
+        // When the log start moves, the writer changes `leader-epoch-checkpoint` before `log-start-offset-checkpoint`.
+        // So a new version of the epoch file triggers `adopt_log_start`. The version is remembered only if both files
+        // agree, so that the next check tries again if they do not.
         let epoch_file = entries.iter().find(|entry| entry.name == LEADER_EPOCHS);
         let epoch_file_version = epoch_file.map(|entry| (entry.file, entry.modified_ms));
         if epoch_file_version != state.epoch_file_version && self.adopt_log_start()? {
@@ -500,9 +526,11 @@ impl<'l> Follower<'l> {
         listed.sort_unstable();
         let segments = self.log.segments.all();
         let last_base = segments.last().map_or(-1, |last| last.base());
-        // If a committed end is published, later segments do not count yet.
+        // If the writer publishes its end in `logstead-committed`, a later segment counts only when that end reaches
+        // it, so it is ignored here.
         let has_later_segment =
             !state.has_committed_end && listed.last().is_some_and(|(base, _)| *base > last_base);
+        // `written` is the number of bytes of a segment that this reader knows.
         for segment in &segments {
             let index = listed.binary_search_by_key(&segment.base(), |(base, _)| *base).ok();
             let is_as_known = match index.and_then(|index| listed.get(index)) {
@@ -573,9 +601,9 @@ impl<'l> Follower<'l> {
         Some((file.id(), file.modified_ms().ok()?))
     }
 
-    /// Returns true if known records may have been truncated legitimately, by a broker or by a recovery: they need not
-    /// have been durable, and the directory is still the same. If false, missing records mean that the directory was
-    /// replaced.
+    /// Returns true if a truncation can explain that known records are missing. That is always so in a broker's log. In
+    /// other logs it is so if a recovery may have cut records that were not durable yet, and the directory is still the
+    /// same. If this returns false, missing records mean that the directory was replaced.
     fn may_be_cut(&self, state: &FollowerProgress) -> bool {
         let log = self.log;
         let reads_only_durable =
@@ -584,6 +612,8 @@ impl<'l> Follower<'l> {
             return true;
         }
         let may_lose_records = !reads_only_durable || state.is_checkpoint;
+        // `identity_file` is the file id and the modification time of `partition.metadata`, which differ in a copy of
+        // the directory.
         may_lose_records && state.identity_file == self.identity_file()
     }
 
@@ -606,11 +636,11 @@ impl<'l> Follower<'l> {
     }
 
     /// Reopens the files, and replaces the segments, the producer state and the offsets of the log. Retries while the
-    /// writer is moving files. If that lasts too long, the log stays unchanged, and the next refresh lists the
-    /// directory again.
+    /// writer is moving files. If that lasts too long, the log stays unchanged, and the next check lists the directory
+    /// again.
     fn reload(&self, state: &mut FollowerProgress, why: Reload) -> Result<()> {
         for _ in 0..ATTEMPTS {
-            // A checkpoint that is being refreshed is incomplete, so the known segments are kept.
+            // A checkpoint is incomplete while another process updates it, so the known segments are kept.
             if state.is_checkpoint && checkpoint::is_unfinished(&self.log.env) {
                 return Ok(());
             }
@@ -626,12 +656,15 @@ impl<'l> Follower<'l> {
             )
             .and_then(|mut opening| Ok((opening.segments()?, opening)));
             let ((segments, log_end), mut opening) = match opened {
+                // The writer is exchanging segments, so those that were found are not the whole log.
                 Ok((_, opening)) if opening.is_in_flux() => {
                     std::thread::sleep(PAUSE);
                     continue;
                 }
                 Ok(opened) => opened,
                 Err(error) if error.is_moved() => {
+                    // The listing is not used. `list` returns an error if the directory is gone, because the topic was
+                    // deleted.
                     self.list(state)?;
                     std::thread::sleep(PAUSE);
                     continue;
@@ -645,7 +678,7 @@ impl<'l> Follower<'l> {
                 None => false,
             };
             if state.is_checkpoint && checkpoint::is_unfinished(&self.log.env) {
-                // A refresh has started meanwhile, so the segments that were found may be incomplete.
+                // An update of the checkpoint has started meanwhile, so the segments that were found may be incomplete.
                 return Ok(());
             }
             self.check_identity(state)?;
@@ -653,7 +686,8 @@ impl<'l> Follower<'l> {
             if state.is_replaced {
                 return Err(self.replaced());
             }
-            // The log was only opened up to a published committed end, and the high watermark must not move back.
+            // `is_limited` means that the log was opened only up to the end that the writer has published. If that is
+            // before the known end, keep the known segments, because the high watermark must not move back.
             if opening.is_limited() && is_shorter {
                 return Ok(());
             }
@@ -694,12 +728,14 @@ impl<'l> Follower<'l> {
         }
     }
 
-    /// Returns the hints for reopening. The records read so far count as verified, except after a truncation, when only
-    /// the checkpointed recovery point does.
+    /// Returns the hints for reopening. Their recovery point says up to where the batches need no new check: up to the
+    /// records that were read so far, or after a truncation only up to the offset in
+    /// `recovery-point-offset-checkpoint`.
     fn hints(&self, why: Reload) -> Result<OpenHints> {
         Ok(OpenHints {
             recovery_point: match why {
-                // Up to the last record and not after it, so that the end of its segment is checked again.
+                // Use the offset of the last record, not the offset after it, so that the end of that record's segment
+                // is checked again.
                 Reload::Names | Reload::Moved => Some(self.log.high_watermark().saturating_sub(1)),
                 Reload::Cut => self.saved_offset(RECOVERY_POINTS)?,
             },
@@ -719,8 +755,9 @@ impl<'l> Follower<'l> {
         self.log.segments.take_over(segments, reuses_unchanged);
     }
 
-    /// Records a read of a segment. Indexes that cannot be mapped are held in memory for at most [`INDEXES_MAX`]
-    /// segments, and the one that was added first is evicted.
+    /// Notes that a segment was read, to limit the memory of indexes. The index of a sealed segment that uses no memory
+    /// maps is held in memory. At most `INDEXES_MAX` such segments are listed in `recent`, and when there are more, the
+    /// one that was added first drops its index.
     pub(super) fn record_read(&self, segment: &Arc<Segment>) {
         if !segment.is_sealed() || segment.maps() {
             return;
@@ -738,7 +775,8 @@ impl<'l> Follower<'l> {
     }
 }
 
-/// Opens a log. In a read-only store, this is repeated while a writer in another process moves the files.
+/// Opens a log by calling `open`. In a read-only store, the call is repeated while another process moves the files, or
+/// updates the checkpoint that this store is.
 pub(super) fn while_moving<T>(env: &LogEnv, open: impl Fn() -> Result<T>) -> Result<T> {
     if !env.is_read_only() {
         return open();
@@ -748,7 +786,8 @@ pub(super) fn while_moving<T>(env: &LogEnv, open: impl Fn() -> Result<T>) -> Res
         attempts_left -= 1;
         let was_unfinished = checkpoint::is_unfinished(env);
         let opened = open();
-        // Checked again afterwards: if a refresh has started meanwhile, the log may be incomplete.
+        // A checkpoint is unfinished during its update. Check that before and after the open, because an update that
+        // has started meanwhile can make the opened log incomplete.
         let is_unfinished = was_unfinished || checkpoint::is_unfinished(env);
         if !is_unfinished && !opened.as_ref().is_err_and(Error::is_moved) {
             return opened;

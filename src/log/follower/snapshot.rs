@@ -34,8 +34,9 @@ const ATTEMPTS: usize = 1_000;
 /// Between the first attempts there is no pause: most changes take less time than that.
 const QUICK_ATTEMPTS: usize = 20;
 
-/// Opens a snapshot of a partition. Keeps up to `file_budget` of its files open, and subtracts their number from it. A
-/// later read of another file can fail with [`ErrorKind::BadFile`] if the writer has replaced it.
+/// Opens a *snapshot* of a partition: a read-only log of its files as they are at one moment, while another process may
+/// keep changing them. Keeps up to `file_budget` of the files open, and subtracts their number from the budget. A later
+/// read of a file that was not kept open can fail with [`ErrorKind::BadFile`] if the writer has replaced it.
 pub(crate) fn open_snapshot(
     env: &LogEnv,
     topic: &TopicName,
@@ -62,6 +63,7 @@ pub(crate) fn open_snapshot(
         let may_be_stale = committed_file::may_be_stale(storage.as_ref(), &dir)?;
         let files = match directory.take() {
             Ok(Some(files)) => files,
+            // The directory has changed while its files were captured, so try again.
             Ok(None) => continue,
             // The writer has moved a file. If the directory still exists, try again.
             Err(error) if error.is_moved() && storage.list(&dir).is_ok() => {
@@ -70,8 +72,9 @@ pub(crate) fn open_snapshot(
             }
             Err(error) => return Err(error),
         };
+        // Check again: if `logstead-committed` is no longer stale, a new writer has recovered the store meanwhile.
         if may_be_stale && !committed_file::may_be_stale(storage.as_ref(), &dir)? {
-            // A new writer may have appended records that are not committed.
+            // That writer may have appended records that are not committed, and must not count. So try again.
             continue;
         }
         let visibility = if may_be_stale { ReadVisibility::Written } else { ReadVisibility::Committed };
@@ -81,11 +84,13 @@ pub(crate) fn open_snapshot(
         let hints = OpenHints { clean: false, ..hints.clone() };
         let opened =
             Log::open_once(&env_of_snapshot, topic, partition, &config, hints.clone(), Arc::default());
+        // If the store is a checkpoint whose refresh is under way or was interrupted, its files cannot be used.
         if checkpoint::is_unfinished(env) {
             return Err(checkpoint::unfinished(&env.root));
         }
         match opened {
             Ok((log, _)) => {
+                // Sync the records that are not known to be durable, so that a power cut cannot take what was read.
                 sync_unproven(&log, hints.recovery_point.unwrap_or(0))?;
                 *file_budget -= directory.open.len();
                 return Ok(log);
@@ -108,8 +113,10 @@ pub(crate) fn open_written(
     config: Arc<TopicConfig>,
 ) -> Result<Arc<Log>> {
     let all = Arc::new(env.with_storage(Arc::clone(&env.storage), ReadVisibility::Written));
+    // The caller reads `__transaction_state`, which is taken to be a topic of this crate and not of a broker.
     let hints = OpenHints { is_created_here: true, ..OpenHints::default() };
     let (log, _) = Log::open_once(&all, topic, partition, &config, hints, Arc::default())?;
+    // 0: no recovery point is known, so any segment may need a sync.
     sync_unproven(&log, 0)?;
     Ok(log)
 }
@@ -137,6 +144,7 @@ impl DirectorySnapshot<'_> {
     /// Makes one attempt to capture the files: opens the segments and reads the small files into memory. Returns `None`
     /// if the directory has changed meanwhile.
     fn take(&mut self) -> Result<Option<Vec<SnapshotFile>>> {
+        // `cleaned` is the content of `logstead-cleaned`, which names an exchange of segments that is under way.
         let cleaned = compact::readable(self.storage.as_ref(), self.dir)?;
         // Read before the files are listed, so that these contain everything below the committed end.
         let committed = committed_file::read_consistent(self.storage.as_ref(), self.dir)?;
@@ -145,6 +153,9 @@ impl DirectorySnapshot<'_> {
         // The newest segments come first, because the oldest ones are opened only if the budget of open files allows
         // it.
         while let Some((final_name, entry)) = listed.pop_last() {
+            // `Kept` says how the snapshot gets at a file later. A `Named` file is opened by its name on demand, and it
+            // is an error if it was replaced by then. A `Spare` file is opened on demand too, but counts as
+            // missing if it was replaced.
             let kept = match SegmentFile::parse(&final_name) {
                 _ if entry.kind != EntryKind::File => Kept::Named,
                 // The key index is optional: it can be rebuilt from the records.
@@ -171,6 +182,9 @@ impl DirectorySnapshot<'_> {
             let name = entry.name.clone();
             files.push(SnapshotFile { entry: Entry { name: final_name, ..entry }, name, kept });
         }
+        // Add the two files that were read first. The listing has already resolved an exchange, so `logstead-cleaned`
+        // no longer names it. The last argument is the modification time. With `i64::MAX`, `logstead-committed` never
+        // looks older than the last start of the machine, which would make it count as stale.
         if cleaned != Cleaned::default() {
             let bytes = Cleaned { swap: None, ..cleaned }.encode();
             files.push(small_file(compact::FILE_NAME, bytes, 0));
@@ -190,7 +204,9 @@ impl DirectorySnapshot<'_> {
         Ok(consistent_listing(&first_listing, entries, cleaned.swap))
     }
 
-    /// Opens a file so that it can be read after the writer has removed it.
+    /// Opens a file so that it can be read after the writer has removed it, or reuses the handle of an earlier attempt.
+    /// If `file_budget` files are open already, returns `Kept::Named`: the file is then opened by its name when it is
+    /// needed.
     fn hold(&mut self, entry: &Entry) -> Result<Kept> {
         if let Some(file) = self.open.get(&entry.file) {
             return Ok(Kept::Open(Arc::clone(file)));
@@ -238,11 +254,11 @@ fn consistent_listing(
         first_listing.iter().map(|entry| (entry.name.as_str(), entry.file)).collect();
     let is_log = |entry: &Entry| matches!(SegmentFile::parse(&entry.name), Some(SegmentFile::Log(_)));
     let is_in_first_listing = |entry: &Entry| first_ids.get(entry.name.as_str()) == Some(&entry.file);
-    // The second listing has the final length of each segment whose successor the first has seen. A segment that is new
-    // in the second listing is left out.
+    // Leave out the segments that only the second listing has. Each remaining segment but the last had a successor in
+    // the first listing, so it was closed by then, and the second listing has its final length.
     entries.retain(|entry| !is_log(entry) || is_in_first_listing(entry));
     let count_logs = |entries: &[Entry]| entries.iter().filter(|entry| is_log(entry)).count();
-    // A segment of the first listing was removed or replaced.
+    // If fewer segments remain than the first listing has, one was removed or replaced between the listings.
     if count_logs(&entries) != count_logs(first_listing) {
         return None;
     }

@@ -106,7 +106,8 @@ impl WatchedLogs {
         }
     }
 
-    /// Removes the changed logs from `watched`, and returns each with whether file names have changed in its directory.
+    /// Removes the logs for which the OS has reported `changes` from `watched`. Returns each with a flag that is true
+    /// if file names have changed in its directory.
     fn take(&mut self, changes: Changes) -> Vec<(Weak<Log>, bool)> {
         match changes {
             Changes::In(reports) => reports
@@ -115,6 +116,7 @@ impl WatchedLogs {
                     Some((self.watched.remove(number)?, *have_names_changed))
                 })
                 .collect(),
+            // The OS has dropped reports, so every log may have changed, including the names of its files.
             Changes::Anywhere => {
                 std::mem::take(&mut self.watched).into_values().map(|log| (log, true)).collect()
             }
@@ -141,14 +143,16 @@ impl Watcher {
         self.has_no_thread.load(Ordering::Acquire)
     }
 
-    /// Registers a log for watching. A reader that is about to wait must call this before it checks the log for the
-    /// last time.
+    /// Registers a log for watching, unless it is registered already. A reader that is about to wait must call this
+    /// before it checks the log for the last time.
     pub(crate) fn announce(self: &Arc<Self>, log: &Arc<Log>) {
         let Some(follow) = &log.follow else { return };
         if !follow.announced.swap(true, Ordering::SeqCst) {
             self.start();
             if !self.add(log, &log.dir) {
-                // If the directory was removed, nothing would be reported. The error wakes the reader.
+                // The directory cannot be watched, perhaps because it was removed. So list it now, which the age zero
+                // forces. The result is not needed, because `refresh_within` itself wakes the waiting readers if it
+                // fails.
                 let _ = Follower::of(log, follow).refresh_within(Duration::ZERO);
             }
         }
@@ -162,6 +166,8 @@ impl Watcher {
         state.reminders.push(notify);
     }
 
+    /// Wakes the tasks that have called `remind`, and forgets them. They wait for new partitions too, and must look for
+    /// those themselves.
     fn wake_reminders(&self) {
         let reminders = {
             let mut state = self.state.lock();
@@ -173,22 +179,27 @@ impl Watcher {
         }
     }
 
-    /// Watches a log. Returns `false` if it must be checked regularly instead.
+    /// Asks the OS to report changes in `dir`, the directory of `log`. If that is impossible, adds the log to those
+    /// that are polled, and returns `false`.
     fn add(&self, log: &Arc<Log>, dir: &Path) -> bool {
-        // The state is locked first, so that an immediate report finds the log.
+        // Lock the state before the watch begins, so that the thread that gets an immediate report finds the log in
+        // `watched`.
         let mut state = self.state.lock();
         let watch_number = if self.has_no_thread() { None } else { self.watch().watch(dir) };
         match watch_number {
             Some(watch_number) => {
-                // The request is repeated, because the store's directory can be replaced by another one.
+                // Ask the writing process for ordinary writes, because the OS does not report writes through a map. The
+                // request is repeated from time to time, because the store's directory can be replaced by another one.
                 if state.requested_at.is_none_or(|at| at.elapsed() >= UNREPORTED_INTERVAL) {
                     self.watch().ask_for_reports(&log.env.root);
                     state.requested_at = Some(Instant::now());
                 }
+                // If another log had this watch, it gets no more reports. So it must no longer count as quiet, that is,
+                // as known to be unchanged.
                 if let Some(earlier_log) = state.watched.insert(watch_number, Arc::downgrade(log)) {
                     state.end_quiet(&earlier_log);
                 }
-                // The thread sleeps without a timeout, and must resume its periodic checks.
+                // If the thread is idle, it sleeps without a timeout. Wake it, so that it resumes its periodic checks.
                 if std::mem::take(&mut state.is_idle) {
                     self.watch().wake();
                 }
@@ -232,10 +243,12 @@ impl Watcher {
         Some(Arc::clone(&self.state.lock().quiet))
     }
 
-    /// Refreshes the logs that are not quiet, and watches them if there are many.
+    /// Refreshes `logs`, except the quiet ones: those that were up to date at a check, and for which the OS has
+    /// reported no change since.
     pub(crate) fn refresh_changed(self: &Arc<Self>, logs: &[Arc<Log>]) -> Result<()> {
         let quiet = self.quiet_logs().unwrap_or_default();
         for log in logs.iter().filter(|log| !quiet.contains(log)) {
+            // With many logs, have the OS watch each one, so that it can become quiet.
             if logs.len() > CHECKED_MAX {
                 self.announce(log);
             }
@@ -259,8 +272,9 @@ impl Watcher {
         }
     }
 
-    /// The loop of the thread: waits for reports, refreshes the changed logs, polls the unwatched ones, and checks the
-    /// watched ones every [`UNREPORTED_INTERVAL`].
+    /// The loop of `logstead-follow`: waits until the OS reports changes in watched directories, and refreshes the
+    /// changed logs. It also polls the logs that cannot be watched. Every `UNREPORTED_INTERVAL` it checks the watched
+    /// logs too, because some file systems report nothing.
     fn run(&self) {
         let mut checked_at = Instant::now();
         loop {
@@ -272,11 +286,13 @@ impl Watcher {
                     return;
                 }
                 let reported = state.take(changes);
+                // Readers skip quiet logs. A log with a report is no longer quiet.
                 for (log, _) in reported.iter() {
                     state.end_quiet(log);
                 }
                 reported
             };
+            // While reports are unhandled, readers do not trust the set of quiet logs. It is up to date again now.
             self.watch().set_handled();
             for (log, have_names_changed) in reported
                 .iter()
@@ -304,11 +320,12 @@ impl Watcher {
         check_for_waiters(log, if have_names_changed || must_be_polled { Duration::ZERO } else { NAMES_AGE });
     }
 
-    /// Checks the logs that are not watched and have waiting readers.
+    /// Polls the logs whose directories the OS cannot watch, if they have waiting readers.
     pub(crate) fn check_unwatched(&self) {
         let mut awaited = Vec::new();
         self.state.lock().polled.retain(|log| keep_if_awaited(log, &mut awaited));
         for log in awaited.iter() {
+            // `check_for_waiters` itself wakes the readers, also after an error.
             let _ = check_for_waiters(log, NAMES_AGE);
         }
         if self.has_no_thread()
@@ -318,8 +335,10 @@ impl Watcher {
         }
     }
 
-    /// Checks the watched logs that have waiting readers.
+    /// The periodic check of the watched logs, for changes that the OS has not reported.
     fn check_watched(&self) {
+        // With many logs, `check_many` can skip most of the quiet ones. If it cannot, all logs with waiting readers are
+        // checked below, and the other logs are no longer watched.
         if self.check_many() {
             return;
         }
@@ -328,17 +347,20 @@ impl Watcher {
             let mut state = self.state.lock();
             state.quiet = Arc::default();
             state.watched.retain(|_, log| keep_if_awaited(log, &mut awaited));
+            // With nothing to watch, the thread needs no periodic checks.
             state.is_idle = state.watched.is_empty();
         }
         for log in awaited.iter() {
+            // `check_for_waiters` itself wakes the readers, also after an error.
             let _ = check_for_waiters(log, NAMES_AGE_ASLEEP);
         }
     }
 
-    /// The periodic check for many logs: refreshes those that are not quiet and a rotating few of the quiet ones, and
-    /// marks the unchanged ones as quiet. Returns false if no logs can be quiet now, so that the caller must check all.
+    /// The periodic check for many logs. A log is quiet if it was up to date at a check, and the OS has reported no
+    /// change in its directory since. Refreshes all logs that are not quiet, and a rotating few of the quiet ones.
+    /// Returns false if no log can count as quiet now, so that the caller must check all.
     fn check_many(&self) -> bool {
-        // The counter advances each time, so that other quiet logs are checked.
+        // `quiet_checks` advances at each call, so that other quiet logs have their turn.
         let mut state = self.state.lock();
         state.quiet_checks = state.quiet_checks.wrapping_add(CHECKED_MAX);
         let logs = Vec::from_iter(state.watched.values().filter_map(Weak::upgrade));
@@ -355,7 +377,8 @@ impl Watcher {
         for (rank, log) in logs.iter().cycle().skip(first_index).take(logs.len()).enumerate() {
             if rank < CHECKED_MAX || !quiet.contains(log) {
                 let end = log.log_end();
-                // A log becomes quiet if it is up to date, has not grown, and its file system reports all changes.
+                // A log becomes quiet if it is up to date, has not grown, and its file system reports all changes. The
+                // age zero forces a listing of its directory.
                 if check_for_waiters(log, Duration::ZERO)
                     && log.log_end() == end
                     && self.watch().reports_all(&log.dir)
@@ -370,7 +393,8 @@ impl Watcher {
                 }
             }
         }
-        // Only this thread handles reports, so all of these are still watched.
+        // A report ends the watch of a log, but only this thread handles reports. So all logs in `now_quiet` are still
+        // watched.
         self.state.lock().quiet = Arc::new(now_quiet);
         true
     }
@@ -397,16 +421,17 @@ impl Watcher {
     }
 }
 
-/// Adds a log to `awaited` and returns true if it has waiting readers. Otherwise the next reader must
-/// announce it again.
+/// A filter for the lists of watched and polled logs. If `log` has waiting readers, adds it to `awaited` and returns
+/// true. If not, returns false and clears its flag `announced`, so that the next reader registers the log again.
 fn keep_if_awaited(log: &Weak<Log>, awaited: &mut Vec<Arc<Log>>) -> bool {
     let Some(log) = log.upgrade() else { return false };
     if let Some(follow) = &log.follow
         && !log.waiters.are_waiting()
     {
         follow.announced.store(false, Ordering::SeqCst);
-        // Check again: a reader that began to wait just now has seen `announced` set, and relies on the log staying in
-        // the list.
+        // Check again: a reader that began to wait just now may have seen `announced` set, and then relies on the log
+        // staying in the list. So the log is dropped only if no reader waits, or if a reader has set the flag again and
+        // so registers the log itself.
         if !log.waiters.are_waiting() || follow.announced.swap(true, Ordering::SeqCst) {
             return false;
         }

@@ -51,9 +51,10 @@ enum Lead<'c> {
 }
 
 impl FrameLog<'_> {
-    /// Publishes the batches once the frame is durable: writes `logstead-committed` unless that was done through its
-    /// map, and advances the journaled end and, if `commits` is set, the high watermark. `took` is the time of the
-    /// sync.
+    /// Publishes the batches of this log once the frame is durable: advances the offset up to which the log is durable
+    /// in the journal. If `commits` is set, as it is in a `Disk` topic, it also advances the high watermark and writes
+    /// `logstead-committed`. `has_written_maps` says that the caller has already written that file for each log that
+    /// has a memory map of it. `took` is the duration of the sync.
     fn publish(&self, took: Duration, has_written_maps: bool) {
         let log = self.log;
         let Journaled { segment, position, offset } = &self.end;
@@ -68,13 +69,17 @@ impl FrameLog<'_> {
         let publish = || log.publish_durable(&log.ends.journaled, *offset, committed);
         match self.lead {
             Lead::Own { .. } => publish(),
+            // The log's leader is another thread, which has lent this one its right to sync. Collect the wake-ups and
+            // delivery hooks, so that the leader runs them.
             Lead::Lent(lent) => lent.notifications.hold(publish),
         };
     }
 }
 
 impl LogEnv {
-    /// Commits what was written to these logs, as far as the journal can take it.
+    /// Commits the unsynced batches of these logs with one frame of the journal. A log is left out if another thread
+    /// leads its sync, or if the frame cannot take its batches. The caller has to sync the files of the logs that
+    /// remain uncommitted.
     pub(crate) fn commit_in_journal(&self, logs: &[Arc<Log>]) {
         // Readers and delivery hooks are notified only at the end, when the frame is unlocked.
         let _later = callback::DelayedNotifications::begin();
@@ -82,11 +87,13 @@ impl LogEnv {
         let Some(mut commit) = Commit::begin(self, logs.len()) else { return };
         for log in logs {
             if let Some(lead) = log.try_lead() {
-                // The empty slice means that no batches are to be appended. A log that cannot take part is left out.
+                // The empty slice means that no further batches are to be appended. `add` leaves out a log that the
+                // frame cannot take.
                 commit.add(log, Lead::Own { _guard: lead }, &mut []);
             }
         }
-        // For one log, the sync of its own file is as fast.
+        // `members` are the logs that were added. Write the frame only for two or more, because for one log the sync of
+        // its own file is as fast. If `write` has made the frame durable, it returns the time at which it began.
         if commit.members.len() >= 2
             && let Some(began) = commit.write()
         {
@@ -94,8 +101,9 @@ impl LogEnv {
         }
     }
 
-    /// Like [`LogEnv::commit_in_journal`], for logs whose leaders wait for this call. It writes a frame even for a
-    /// single log, because other logs queue up for the next one meanwhile.
+    /// Commits the unsynced batches of these logs with one frame of the journal. The leader of each log has lent this
+    /// thread its right to sync, and waits for this call. A frame is written even for a single log, because other logs
+    /// queue up for the next frame meanwhile.
     pub(super) fn commit_lent(&self, logs: &[Arc<LentLog>]) {
         let Some(mut commit) = Commit::begin(self, logs.len()) else { return };
         for lent in logs {
@@ -108,9 +116,9 @@ impl LogEnv {
         }
     }
 
-    /// Appends `final_batches` to `log`, and makes them durable in one frame with all that was written to `others`. No
-    /// crash leaves `final_batches` without those records. Returns `None`, and has appended nothing, if the journal
-    /// cannot take all of it.
+    /// Makes one frame durable that has all unsynced records of the logs in `others`, followed by `final_batches`,
+    /// which this call appends to `log`. So if `final_batches` survive a crash, the records of `others` survive it too.
+    /// Returns `None`, and has appended nothing, if the journal cannot take all of it.
     ///
     /// The OS may write a page back at any time. So zeros are appended in place of `final_batches`, and overwritten
     /// when the frame is durable. After an error `log` is poisoned, and `final_batches` are in doubt until the log is
@@ -121,8 +129,10 @@ impl LogEnv {
         log: &Arc<Log>,
         final_batches: &mut [Sealed],
     ) -> Option<Result<()>> {
+        // Readers and delivery hooks are notified only when `_later` is dropped, after the frame is unlocked.
         let _later = callback::DelayedNotifications::begin();
         let _frozen = self.freeze_clock();
+        // Load the producer state, which an append needs.
         log.producers.prepare_to_write().ok()?;
         let lead = log.lead_until(None)?;
         // From here on, each `?` drops the frame unwritten.
@@ -130,10 +140,13 @@ impl LogEnv {
         for other in others {
             other.check_writable().ok()?;
             if !other.is_durable(other.log_end()) {
+                // The empty slice means that no batches are appended to `other`.
                 commit.add(other, Lead::Own { _guard: other.try_lead()? }, &mut [])?;
             }
         }
+        // `added` is the segment and the position of the zeros, or `None` if `log` cannot take part.
         let added = commit.add(log, Lead::Own { _guard: lead }, final_batches);
+        // Wake the threads that wait for `log`, if the zeros were appended or the log has failed.
         log.notify_appended(added.is_some());
         let (segment, position) = added?;
         let overwrite_placeholders = || {
@@ -151,9 +164,11 @@ impl<'c> Commit<'c> {
         Some(Commit { env, place: env.journal.place()?, frame, members: Vec::with_capacity(logs) })
     }
 
-    /// Adds the bytes of a log that are not durable yet to the frame, followed by `final_batches`, for which it
-    /// appends placeholders. Returns the segment and the position of `final_batches`, or `None` if the log cannot take
-    /// part.
+    /// Adds the bytes of `log` that are not durable yet to the frame, followed by `final_batches`.
+    ///
+    /// `final_batches` are new batches that must not survive a crash without the rest of the frame, and most callers
+    /// have none. The log itself gets only placeholders for them: zeros, which the caller overwrites once the frame is
+    /// durable. Returns the segment and the position of the placeholders, or `None` if the log cannot take part.
     fn add(
         &mut self,
         log: &'c Arc<Log>,
@@ -173,18 +188,20 @@ impl<'c> Commit<'c> {
         let mut tail = log.writer.lock_end();
         let segment = Arc::clone(tail.active());
         let next_offset = tail.next_offset();
+        // The bytes come from the copies of its last batches that the log keeps in memory for the journal.
         let (position, bytes) = tail.copies().not_durable(&segment)?;
         let entry = Entry { tag, topic, partition, base: segment.base(), position, next_offset, bytes };
         let final_len: usize =
             final_batches.iter().map(|batch| Entry { bytes: batch.bytes(), ..entry }.encoded_len()).sum();
+        // `self.place` has the device of the journal, and the size limit of this frame.
         if !can_be_journaled(log, &segment, self.place.device)
             || self.frame.builder.len_with(entry.encoded_len() + final_len) > self.place.max_bytes
         {
             return None;
         }
         self.frame.builder.push(&entry);
-        // Each batch of `final_batches` gets an entry of its own. The empty entry only carries the position after the
-        // previous one.
+        // Each batch of `final_batches` gets an entry of its own, which begins where the previous entry ends. The empty
+        // entry below is not added to the frame: it only gives the first batch its position.
         let final_position = entry.end();
         let mut entry = Entry {
             tag,
@@ -204,9 +221,12 @@ impl<'c> Commit<'c> {
         }
         let end =
             Journaled { segment: Arc::clone(&segment), position: entry.end(), offset: entry.next_offset };
-        // From here on the frame, and no sync of the file, is responsible for the log's unsynced bytes.
+        // From here on the frame, and no sync of the file, is responsible for the log's unsynced bytes. `covered`
+        // stands for these bytes. If the frame is not written, it is put back, so that they wait for a sync again.
         let covered = log.flush.unsynced.cover_active();
+        // In a `Disk` topic the frame commits the batches. In a `PageCache` topic it only makes them durable.
         let commits = log.settings.on_disk();
+        // `map`, a memory map of `logstead-committed`, is looked up later if needed.
         self.members.push(FrameLog { log, end, covered, commits, map: None, lead });
         Some((segment, final_position))
     }
@@ -239,8 +259,9 @@ impl<'c> Commit<'c> {
         self.frame.ends.write(&self.env.root, ends)
     }
 
-    /// Writes the frame and commits its logs. `overwrite_placeholders` is called for the last log, once all else is
-    /// durable. If the frame fails, the logs' own files are synced instead, the last log after all others.
+    /// Writes the frame and commits its logs, the `members`. The last log has zeros in place of its final batches, and
+    /// `overwrite_placeholders` writes the real bytes there once all other records are durable. If the frame fails, the
+    /// logs' own files are synced instead, the last log after all others.
     fn finish_with(mut self, overwrite_placeholders: impl FnOnce() -> Result<()>) -> Result<()> {
         let written = self.write();
         let Some(last) = self.members.pop() else { return Ok(()) };
@@ -253,6 +274,8 @@ impl<'c> Commit<'c> {
                 overwrite_placeholders().map(|()| last.publish(began.elapsed(), has_written_maps))
             }
             None => {
+                // The frame has failed. `put_back` makes the bytes that it was to cover count as unsynced again, so
+                // that the sync of each log's own file includes them.
                 last.log.flush.unsynced.put_back(last.covered);
                 let others_synced =
                     each(self.members.drain(..).map(|FrameLog { log, covered, lead: _lead, .. }| {
@@ -288,8 +311,9 @@ impl Journal {
         not_durable <= JOURNAL_ENTRY_BYTES_MAX && can_be_journaled(log, &active, device)
     }
 
-    /// Writes and syncs a frame that fits into its [`FrameSpace`], switching files if the current one is full, and
-    /// records the `ends` of its logs. After a failure it returns false, and the journal takes no more frames.
+    /// Writes and syncs a frame that fits into its [`FrameSpace`], switching files if the current one is full. `ends`
+    /// has each log of the frame, with the place in that log where the frame's bytes end. After a failure it returns
+    /// false, and the journal takes no more frames.
     fn write<'l>(
         &self,
         env: &LogEnv,
@@ -297,7 +321,9 @@ impl Journal {
         ends: impl Iterator<Item = (&'l Arc<Log>, &'l Journaled)>,
     ) -> bool {
         let now = env.clock.monotonic();
-        // `files[0]` takes the new frames.
+        // The journal has two files. `files[0]` takes the new frames, at the byte position `end` and up to
+        // `frames_end`. `mark` is the random number with which all frames of that file begin. `len_with(0)` is the size
+        // of the frame with nothing more added.
         let (file, mark, frame_position, has_switched) = {
             let files = &mut self.state.lock().files;
             let is_full =
@@ -311,7 +337,9 @@ impl Journal {
         let written = file.write_at(bytes, frame_position as u64).and_then(|()| file.sync_data());
         env.failures.report(Work::Journal, "", &written);
         let is_durable = written.is_ok();
-        // Record the frame. A log is listed even if the frame has failed, but its `end` advances only if it is durable.
+        // Record the frame in the state of its file, whose `logs` lists the logs with entries in that file. A log gets
+        // its item (`member`) there even if the frame has failed. But `member.end`, how far the file has that log,
+        // advances only if the frame is durable.
         let mut state = self.state.lock();
         state.used_at = now;
         let current = &mut state.files[0];
@@ -336,8 +364,8 @@ impl Journal {
         }
         drop(state);
         drop(earlier_segments);
-        // Maintenance must empty the other file or close the journal at once, or empty this file when its first frame
-        // is old.
+        // Wake the maintenance at once after a switch, to empty the full file, and after a failure, to close the
+        // journal. After the first frame of a file, wake it within `FRAME_AGE`, to empty that file.
         if has_switched || !is_durable {
             env.flush.timer.wake();
         } else if frame_position == FIRST_FRAME {

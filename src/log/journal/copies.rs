@@ -22,14 +22,16 @@ impl Copies {
         usize::try_from(position.checked_sub(self.position)?).ok().filter(|count| *count <= self.bytes.len())
     }
 
-    /// Copies batches that were just written at `position`, and drops the copies that are durable by now. Does nothing
-    /// if more bytes are unsynced than an entry can hold.
+    /// Keeps a copy in memory of batches that were just written at `position` of the active segment, for the next frame
+    /// of the journal. Drops the copied bytes that are durable by now. Does nothing if the segment has more unsynced
+    /// bytes than a frame takes from one log.
     pub(in crate::log) fn add(&mut self, active: &Segment, position: u64, batches: &[Sealed]) {
         let durable = active.durable();
         if active.written().saturating_sub(durable) > JOURNAL_ENTRY_BYTES_MAX {
             return;
         }
-        // If the new batches do not continue the copied range, it starts anew.
+        // The copy is one range of the segment's file, from `self.position` on. If the new batches do not continue that
+        // range, it starts anew with them. If they do, its first `count` bytes, which are durable, are dropped.
         if self.end() != position {
             self.position = position;
             self.bytes.clear();

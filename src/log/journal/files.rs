@@ -40,7 +40,8 @@ pub(super) fn new_mark() -> Result<Mark> {
     Ok(mark)
 }
 
-/// Creates both files without frames, durably. Their blocks are written, so that a later sync changes no metadata.
+/// Creates both files with `len` bytes and without frames, durably. They are filled with zeros, so that the sync of a
+/// frame changes no metadata. `mark` is the random number with which each of their frames will begin.
 pub(super) fn create(
     storage: &dyn Storage,
     root: &Path,
@@ -60,9 +61,9 @@ pub(super) fn create(
     Ok(files)
 }
 
-/// Overwrites the frames up to `end` with zeros, durably. A power cut can leave any part of them. So the trailer is
-/// durable before the first byte of a frame changes, and recovery does not take the file for a
-/// [damaged](format::has_gap) one.
+/// Overwrites the frames up to `end` with zeros, durably. A power cut during that can leave any subset of the frames,
+/// and recovery takes a gap between frames for damage. So a trailer at `trailer_at`, which says that the file is being
+/// emptied, is made durable before the first byte of a frame changes.
 pub(super) fn clear(file: &dyn File, mark: Mark, end: usize, trailer_at: usize) -> Result<()> {
     if end <= FIRST_FRAME + ALIGNMENT {
         // A single frame can leave no gap.
@@ -71,8 +72,8 @@ pub(super) fn clear(file: &dyn File, mark: Mark, end: usize, trailer_at: usize) 
     let trailer = format::trailer(mark);
     file.write_at(&trailer, trailer_at as u64)?;
     file.sync_data()?;
-    // Earlier versions do not know the trailer. Zeroing from the end to the beginning leaves no gap for them after a
-    // kill.
+    // Earlier versions of this crate do not know the trailer. The zeros are written from the end to the beginning, so
+    // that these versions find no gap either after a kill.
     for at in (FIRST_FRAME..end).step_by(ZEROS_BYTES).rev() {
         write_zeros(file, at..end.min(at + ZEROS_BYTES))?;
     }
@@ -90,6 +91,8 @@ fn write_zeros(file: &dyn File, range: Range<usize>) -> Result<()> {
 
 /// Replaces the files, durably, by ones that have only these entries. Without entries this needs no free space.
 pub(super) fn keep_only(storage: &dyn Storage, root: &Path, entries: &[Entry<'_>]) -> Result<()> {
+    // The mark is a random number in the header, with which each frame begins. Files without frames get a constant
+    // instead.
     let mark = if entries.is_empty() { NO_MARK } else { new_mark()? };
     // A full disk has no space for a new file, so the old one is truncated then.
     let reduce_to_header = |path: &Path| match replace(storage, path, &Header::encode(mark, FIRST_FRAME)) {
@@ -112,8 +115,10 @@ pub(super) fn keep_only(storage: &dyn Storage, root: &Path, entries: &[Entry<'_>
     reduce_to_header(&second)
 }
 
-/// Truncates a file in place, durably. Its header gets the new length first. A hard-linked file is copied first.
+/// Truncates a journal file in place to `len`, durably. The header states the length, and a file that is shorter than
+/// that counts as damaged, so the header is rewritten first.
 fn shorten(storage: &dyn Storage, path: &Path, mark: Mark, len: usize) -> Result<()> {
+    // A file with other hard links is replaced by a copy first, so that they keep their content.
     let listed = storage.list(path.parent().unwrap_or(path))?;
     if let Some(shared) = listed.iter().find(|file| path.ends_with(&file.name) && file.links > 1) {
         detach(storage, path, shared.len)?;
@@ -146,18 +151,22 @@ pub(super) fn remove(storage: &dyn Storage, root: &Path) -> Result<()> {
 /// Returns the damaged or missing files of the journal, or its directory, if committed records may be lost. It changes
 /// nothing, and may run beside a writer.
 pub(crate) fn damage(storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>> {
-    // Checked before and after the read, because a writer may have started meanwhile.
+    // The files cannot be checked while a writer changes them. So `can_be_checked` is asked before the read, and again
+    // after it, because a writer may have started meanwhile.
     if can_be_checked(storage, root)? {
         let damaged = Content::read(storage, root, |file| file.drop_cache())?.judge(storage, root)?;
         if !damaged.is_empty() && can_be_checked(storage, root)? {
             return Ok(damaged);
         }
     }
+    // No damage was found now. Return the directory if an earlier run has found damage, and has left a note that it is
+    // not reported yet.
     noted_damage(storage, root)
 }
 
-/// Returns true if the store should have a journal, and its files can be checked for damage now. The files of a running
-/// writer change, so then only a missing directory counts.
+/// Returns true if the catalog says that the store has a journal (`is_named`), and the journal can be checked for
+/// damage now. A running writer changes the files, so beside one this returns true only if the journal's directory is
+/// missing.
 fn can_be_checked(storage: &dyn Storage, root: &Path) -> Result<bool> {
     if !is_named(storage, root)? {
         return Ok(false);
@@ -238,13 +247,15 @@ impl Content {
             content.modified_ms = content.modified_ms.max(file.modified_ms()?);
             let (mut bytes, mut is_whole) = read_all(file.as_ref(), &path)?;
             match Header::decode(&bytes) {
-                // `len` is the length that the file should have. A header of version 1 does not state it.
+                // `len` is the length that the file should have, which a header in version 1 of the format does not
+                // state.
                 Header::Valid { mark, len } => {
                     content.marks[number] = Some(mark);
                     is_whole &= bytes.len() >= len.unwrap_or(FIRST_FRAME);
                     bytes.truncate(len.unwrap_or(usize::MAX));
                 }
-                // Version 1 empties the second file when it keeps entries in the first.
+                // A file without a valid header is incomplete, with one exception: version 1 of the format truncates
+                // the second file to 0 bytes when it keeps entries in the first.
                 Header::Damaged => {
                     let first_header = Header::decode(&content.files[0]);
                     is_whole &= bytes.is_empty() && matches!(first_header, Header::Valid { len: None, .. });
@@ -284,9 +295,8 @@ impl Content {
         [0, 1].map(|n| self.mark(n).map(|mark| format::frames(&self.files[n], mark)).unwrap_or_default())
     }
 
-    /// Returns the files that may have lost a frame, or the directory if it is missing. No writer may have changed them
-    /// while they were read. A journal that is being created or removed is incomplete too, but does not count: it has
-    /// no frames, and the catalog does not name it.
+    /// Returns the journal files that may have lost a frame, or the directory if it is missing. The caller must make
+    /// sure that no writer has changed the files while they were read.
     pub(super) fn judge(&self, storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>> {
         let frames = self.frames();
         let has_gap = |number: usize| {
@@ -298,6 +308,8 @@ impl Content {
         if damaged.is_empty() {
             return Ok(Vec::new());
         }
+        // Files are also incomplete while a journal is created or removed, which is no damage. Such a journal has no
+        // frames, and the catalog does not name it.
         let is_being_created_or_removed = frames.iter().all(Vec::is_empty) && !is_named(storage, root)?;
         if is_being_created_or_removed {
             return Ok(Vec::new());

@@ -76,7 +76,7 @@ impl Header {
         Header::decode_intact(file).unwrap_or(Header::Damaged)
     }
 
-    /// Returns `None` if the header is too short, or has a wrong name or checksum.
+    /// Decodes the header of a journal file. Returns `None` if it is too short, or has a wrong name or checksum.
     fn decode_intact(file: &[u8]) -> Option<Header> {
         // Reads a checksum, and compares it with that of all bytes before it.
         let verify_checksum = |input: &mut Input<'_>| {
@@ -92,6 +92,7 @@ impl Header {
         if name != *NAME {
             return None;
         }
+        // From version 2 on, the header continues with the length of the file and a second checksum.
         match version {
             1 => Some(Header::Valid { mark, len: None }),
             2..=VERSION => {
@@ -167,9 +168,12 @@ impl FrameBuilder {
         (self.0.len() + more).next_multiple_of(ALIGNMENT)
     }
 
+    /// Appends an entry to the frame. Its optional tag is the beginning of the topic's id, which tells the topic from
+    /// others with the same name.
     pub(super) fn push(&mut self, entry: &Entry<'_>) {
         if let Some(tag) = entry.tag {
-            // The 0 announces the tag: no topic has a name of that length.
+            // A 0 announces the tag. An entry without a tag begins with the length of the topic's name, which is never
+            // 0.
             self.0.push(0);
             self.0.extend(tag);
         }
@@ -190,7 +194,8 @@ impl FrameBuilder {
         self.0.extend_from_slice(bytes);
     }
 
-    /// Fills in the header and returns the frame, padded with zeros to the alignment of the next one.
+    /// Fills in the header and returns the frame, padded with zeros to the alignment of the next one. `mark` is the
+    /// random number with which each frame of the file begins.
     pub(super) fn finish(&mut self, mark: Mark) -> &[u8] {
         let (header, entries) = self.0.split_at_mut(FRAME_HEADER_BYTES);
         header[..8].copy_from_slice(&mark);
@@ -198,6 +203,7 @@ impl FrameBuilder {
         header[12..16].copy_from_slice(&crc32fast::hash(entries).to_be_bytes());
         let sum = crc32fast::hash(&header[..16]);
         header[16..].copy_from_slice(&sum.to_be_bytes());
+        // `len_with(0)` is the padded length of the frame without further entries.
         self.0.resize(self.len_with(0), 0);
         &self.0
     }
@@ -212,7 +218,8 @@ pub(super) struct Frame<'b> {
     pub(super) entries: Vec<Entry<'b>>,
 }
 
-/// Returns the valid frames of a file, including those after a damaged one.
+/// Returns the valid frames of a file, including those after a damaged one. `mark` is the random number with which each
+/// frame of this file begins.
 pub(super) fn frames(file: &[u8], mark: Mark) -> Vec<Frame<'_>> {
     let mut frames = Vec::new();
     let mut position = FIRST_FRAME;
@@ -247,7 +254,8 @@ pub(super) fn has_trailer(file: &[u8], mark: Mark) -> bool {
 /// next one is written, so such a gap is damage, unless the file [has a trailer](has_trailer). Returns false if an
 /// earlier version was emptying the file.
 pub(super) fn has_gap(file: &[u8], frames: &[Frame<'_>]) -> bool {
-    // Earlier versions marked a file that they were emptying in place of its first frame: version 1 with zeros.
+    // Earlier versions had no trailer. They marked a file that they were emptying by overwriting the start of its first
+    // frame: with zeros in version 1 of the format, and later with `BEING_EMPTIED`.
     let is_first_version = matches!(Header::decode(file), Header::Valid { len: None, .. });
     let being_emptied = if is_first_version { &[0; size_of::<Mark>()] } else { BEING_EMPTIED };
     if file.get(FIRST_FRAME..).unwrap_or_default().starts_with(being_emptied) {

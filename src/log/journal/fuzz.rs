@@ -8,20 +8,25 @@ use crate::segment::name;
 use crate::storage::{SimDisk, Storage, read_small};
 use crate::sync::Arc;
 
-/// Uses the input first as the frames of a journal, and then as the entries of a frame with a valid checksum. Nothing
-/// may panic, and a view must return what a replay writes.
+/// The fuzz target for the journal. Uses the input first as the frames of a journal file, and then as the entries of
+/// one frame with a valid checksum. Nothing may panic, and a read-only store must see the same segment as a replay of
+/// the journal writes.
 pub(crate) fn journal(data: &[u8]) {
     const MARK: format::Mark = *b"MARKMARK";
     let file = |frames: &[u8]| [&Header::encode(MARK, FIRST_FRAME + frames.len()), frames].concat();
     let _ = Header::decode(data);
     check(&file(data));
     let mut frame = FrameBuilder::default();
+    // `clear` also reserves the space for the header of the frame.
     frame.clear();
     frame.push_encoded(data);
     check(&file(frame.finish(MARK)));
 }
 
+/// Puts a segment and a journal file with the content `journal` on a simulated disk. Checks that `JournalView`, through
+/// which read-only stores read, shows the segment as a replay leaves it.
 fn check(journal: &[u8]) {
+    // 1 is the seed of the simulation.
     let disk = SimDisk::new(1);
     let root = Path::new("/s");
     let segment = root.join("t-0").join(name::log(0));
@@ -30,11 +35,12 @@ fn check(journal: &[u8]) {
     let content = files::Content::read(&disk, root, |_| Ok(())).expect("read");
     let entries = content.entries();
     if entries.iter().any(|entry| entry.end() > 1 << 20) {
-        // The simulated disk would need memory for the gap.
+        // The replay would write at a high position, and the simulated disk would need memory for all bytes before it.
         return;
     }
     let view: Arc<dyn Storage> = JournalView::open(Arc::new(disk.clone()), root).expect("viewed");
     let viewed = read_small(view.as_ref(), &segment).expect("read");
+    // Replay with one thread.
     replay_all(&disk, root, 1).expect("replayed");
     let overlaps = |pair: &[Entry<'_>]| pair[0].end() > pair[1].position;
     if !entries.windows(2).any(overlaps) && entries.iter().all(|entry| !entry.bytes.is_empty()) {

@@ -17,7 +17,8 @@ const COUNTING_TIME: Duration = Duration::from_secs(5);
 const SPACE_SHARE: u64 = 16;
 
 impl Journal {
-    /// Counts the syncs that a journal would have saved a commit, and requests a journal once they are enough.
+    /// Called for a commit that needs `syncs` more syncs than it would with a journal. Adds them up, and asks the
+    /// maintenance to create a journal if they reach `SYNCS_TO_SAVE` within `COUNTING_TIME`.
     pub(crate) fn note_extra_syncs(&self, env: &LogEnv, syncs: usize) {
         let Some(options) = self.options else { return };
         if syncs == 0 || self.takes_frames() {
@@ -26,8 +27,9 @@ impl Journal {
         let now = env.clock.monotonic();
         let mut state = self.state.lock();
         let Phase::Absent { saved, since } = state.phase else { return };
-        // One commit counts for at most a tenth, so a few commits over many partitions are not enough.
+        // One commit counts for at most a tenth of the threshold, so a few commits over many partitions are not enough.
         let syncs = syncs.min(SYNCS_TO_SAVE / 10);
+        // `is_eager` is an option for tests, which want a journal at once.
         state.phase = match saved + syncs {
             _ if options.is_eager => Phase::Wanted,
             _ if now.saturating_sub(since) > COUNTING_TIME => Phase::Absent { saved: syncs, since: now },
@@ -50,7 +52,8 @@ impl Journal {
         let limits = [env.storage.free_bytes(&env.root), env.quota.limit()];
         let has_space = limits.into_iter().flatten().all(|bytes| bytes >= required_bytes);
         let create = || {
-            // A fixed mark, because tests compare the files of two runs.
+            // `mark` is the number with which each frame begins. It is random, except in tests (`is_eager`), which
+            // compare the files of two runs.
             let mark = if options.is_eager { *b"for test" } else { files::new_mark()? };
             let files = files::create(env.storage.as_ref(), &env.root, options.file_bytes(), mark)?;
             announce().map(|()| (files, mark))
@@ -75,7 +78,8 @@ impl Journal {
                 self.set_phase(&mut state, Phase::Open);
             }
             Some(Err(_)) => self.give_up(&mut state, now),
-            // Too little space: count the saved syncs anew, and wait before the next attempt.
+            // There is too little space. Reset the count of the syncs that a journal would save, and wait before the
+            // next attempt.
             None => {
                 state.phase = Phase::default();
                 state.not_before = now + IDLE_TIME;

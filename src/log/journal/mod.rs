@@ -261,13 +261,17 @@ impl Journal {
 
     // ───────── lifetime
 
-    /// Returns the next work, and when it is due.
+    /// Returns the next maintenance work for the journal, and when it is due. A turnover syncs the logs that have
+    /// entries in a file of the journal, and empties that file.
     pub(crate) fn next_work(&self) -> Option<(JournalWork, Duration)> {
         let state = self.state.lock();
         let (work, due) = match (state.phase, state.files.as_slice()) {
-            // Any work is due at once, because it ends with `report_poisoned`.
+            // A turnover has poisoned logs whose waiters are not notified yet. Each kind of work ends with that
+            // notification (`report_poisoned`), so one kind is returned as due at once.
             _ if !state.poisoned.is_empty() => return Some((JournalWork::Remove, Duration::ZERO)),
             (Phase::Wanted, _) => return Some((JournalWork::Create, Duration::ZERO)),
+            // The first file takes the new frames. The other one is emptied at once, and the first one when its oldest
+            // frame is `FRAME_AGE` old.
             (Phase::Open, [_, other]) if !other.logs.is_empty() => (JournalWork::TurnOver, Duration::ZERO),
             (Phase::Open, [current, _]) if !current.logs.is_empty() => {
                 (JournalWork::TurnOver, current.began_at + FRAME_AGE)
@@ -290,7 +294,9 @@ impl Journal {
         matches!(self.state.lock().phase, Phase::Open | Phase::Closing)
     }
 
-    /// Adopts the journal of an earlier process after its replay. It still has the entries of the partitions in `kept`.
+    /// Adopts the journal of an earlier process after its replay. The journal takes no new frames, and is removed once
+    /// it has no entries. `kept` are the partitions whose entries it must still keep, because the replay could not
+    /// write them to their files.
     pub(crate) fn take_over(&self, kept: Vec<(String, i32)>, now: Duration) {
         let kept = kept.into_iter().map(|(topic, partition)| KeptPartition {
             topic,

@@ -19,14 +19,17 @@ pub(crate) struct Replayed {
     pub(crate) failed: Vec<((String, i32), Error)>,
 }
 
-/// Replays the journal that an earlier process has left, and removes the entries from it. The store must be locked. The
-/// entries of a partition that cannot be written stay, and so do all if the disk is too full to rewrite the journal.
+/// Replays the journal that an earlier process has left, and removes the replayed entries from it. The store must be
+/// locked. The journal keeps the entries of each partition that cannot be written. It keeps all entries if the disk is
+/// too full to rewrite it.
 pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> Result<Replayed> {
     // A frame must not be used before it is durable, because a later replay has to find it again.
     let content = Content::read(storage, root, |file| file.sync_data().and_then(|()| file.drop_cache()))?;
+    // `judge` returns the files of the journal that may have lost a frame.
     let damaged = content.judge(storage, root)?;
     let entries = content.entries();
-    // An error of reading a topic id is ignored here: the write of that partition fails with it below.
+    // Refuse the store if the directory of a partition now belongs to another topic than its entries do. If the topic
+    // id cannot be read, that error is ignored here, because the write of that partition fails with it below.
     let is_foreign = |entries: &&[Entry<'_>]| is_of_other_topic(storage, root, entries).unwrap_or(false);
     if let Some(entries) = format::by_partition(&entries).find(is_foreign) {
         return Err(other_topic(root, &entries[0]));
@@ -141,6 +144,7 @@ pub(super) fn write_partition(
     }
     for entries in format::by_segment(entries) {
         let path = dir.join(name::log(entries[0].base));
+        // `target` returns the `.log` that the entries belong to, or `None` if it is missing or was compacted.
         match target(&listed, &entries[0]) {
             // The file is hard-linked. Replace it by a copy, so that the write does not change the other link.
             Some(log_file) if log_file.links > 1 => detach(storage, &path, log_file.len)?,
@@ -148,15 +152,18 @@ pub(super) fn write_partition(
             // The directory is empty, so its disk may not be mounted. The write below fails, and the journal keeps the
             // entries.
             None if listed.is_empty() => {}
+            // The segment is missing and no later one exists. The last segment is never deleted, so it was lost, and is
+            // created again.
             None if is_lost(&listed, &entries[0]) => {
                 storage.open(&path, Open::New).and_then(|_| storage.sync_dir(&dir))?
             }
+            // Retention or a compaction has removed or replaced the segment, so its entries are no longer needed.
             None => continue,
         }
         write_segment(storage, &path, entries, journal_ms)?;
     }
-    // Advance the committed end, so that recovery reports the records of a damaged frame as lost. It is only a hint, so
-    // errors are ignored.
+    // If `logstead-committed` is behind the last entry, advance it to that entry's end. Recovery then reports the
+    // records of a damaged frame before it as lost. The end is only a hint, so errors are ignored.
     if let Some(end) = later_end(storage, &dir, entries) {
         let _ = storage.open(&dir.join(committed_file::FILE_NAME), Open::Write).and_then(|file| {
             keeping_time(storage, file.as_ref(), journal_ms, || file.write_hint(&end.encode(), 0))
@@ -165,9 +172,12 @@ pub(super) fn write_partition(
     Ok(())
 }
 
+/// Writes the sorted entries of one segment to its `.log` at `path`, durably, and preserves the modification time of
+/// the file. `journal_ms` is when the journal was last written.
 fn write_segment(storage: &dyn Storage, path: &Path, entries: &[Entry<'_>], journal_ms: i64) -> Result<()> {
     let file = storage.open(path, Open::Write)?;
-    // After a failed write-back, the cache can have pages that the device lacks.
+    // After a failed write-back, the page cache can have pages that the device lacks. So sync the file and evict it
+    // from the cache before writing to it.
     file.sync_data()?;
     file.drop_cache()?;
     keeping_time(storage, file.as_ref(), journal_ms, || {
@@ -181,7 +191,7 @@ fn write_segment(storage: &dyn Storage, path: &Path, entries: &[Entry<'_>], jour
 }
 
 /// Calls `write`, and restores the file's modification time, from which recovery and readers determine whether the
-/// machine has rebooted since the last write.
+/// machine has rebooted since the last write. `journal_ms` is when the journal was last written.
 fn keeping_time(
     storage: &dyn Storage,
     file: &dyn File,
@@ -189,12 +199,14 @@ fn keeping_time(
     write: impl FnOnce() -> Result<()>,
 ) -> Result<()> {
     let modified_ms = match file.modified_ms()? {
-        // The file is newer than the reboot and the journal is older, so an interrupted replay has changed the time.
+        // The machine has rebooted since the journal was written, but the file was modified after that reboot. So an
+        // interrupted replay has changed the file's time, and the journal's time is used instead.
         ms if storage.has_restarted_since(journal_ms) && !storage.has_restarted_since(ms) => journal_ms,
         ms => ms,
     };
     write()?;
-    // Only the owner of a file may do this. Without it, recovery may take the effect of a crash for damage.
+    // Only the owner of a file may set its time, so an error is ignored. If the time is not restored, recovery may take
+    // the effect of a crash for damage.
     let _ = file.set_modified_ms(modified_ms);
     Ok(())
 }

@@ -63,8 +63,8 @@ impl<'l> Committing<'l> {
         Committing { log, others }
     }
 
-    /// Commits what was written to the log with a frame, if other logs are being committed too. Returns how long that
-    /// frame took, or `None` if the caller has to sync the file.
+    /// Commits what was written to the log with a journal frame that it shares with other logs, if those are being
+    /// committed too. Returns how long that frame took, or `None` if the caller has to sync the log's file.
     pub(in crate::log) fn share_frame(&self) -> Option<Duration> {
         let log = self.log;
         let journal = &log.env.journal;
@@ -79,7 +79,8 @@ impl<'l> Committing<'l> {
             return None;
         }
         if !journal.takes_frames() {
-            // Count the sync that a journal would have saved, so that the store gets one if this happens often.
+            // The store has no open journal. Count the sync that a journal would have saved: when there are enough of
+            // them, the store creates a journal.
             let saved_syncs = usize::from(is_contended);
             journal.note_extra_syncs(&log.env, saved_syncs);
             return None;
@@ -87,6 +88,8 @@ impl<'l> Committing<'l> {
         if !journal.can_take(log) {
             return None;
         }
+        // Lend the log to the thread that writes the frame. That thread collects the log's wake-ups and hooks in
+        // `notifications`, and this thread runs them.
         let lent = Arc::new(LentLog { log: Arc::clone(log), notifications: Notifications::default() });
         let took = journal.shared.wait_for_frame(&lent);
         lent.notifications.notify();
@@ -102,10 +105,12 @@ impl Drop for Committing<'_> {
 }
 
 impl SharedFrames {
-    /// Waits for the end of the next frame, and writes it if no other thread does. Returns how long it took.
+    /// Queues `lent`, a log that this thread lets another one commit, for the next frame of the journal. Waits for the
+    /// end of that frame, and writes it if no other thread does. Returns how long the frame took.
     fn wait_for_frame(&self, lent: &Arc<LentLog>) -> Duration {
         let env = &lent.log.env;
-        // The clock is user code, so it is read before other threads can be waiting for this one.
+        // Wakers and the clock are user code, which must not run while other threads wait for this one. So the
+        // notifications of this thread are delayed until the function returns, and the clock is read now.
         let _later = DelayedNotifications::begin();
         let _frozen = env.freeze_clock();
         let mut queue = self.queue.lock();
@@ -118,7 +123,8 @@ impl SharedFrames {
                 return queue.took;
             }
         }
-        // No other thread writes a frame, so this one does. It first waits briefly for the logs that are expected.
+        // No other thread writes a frame, so this one does. `gather` first waits briefly until as many logs are queued
+        // as the last frame suggests.
         queue.has_writer = true;
         let expected = queue.expected;
         let last_frame = queue.took;
@@ -148,6 +154,7 @@ impl Drop for SharedFrame<'_> {
         let mut queue = self.frames.queue.lock();
         queue.has_writer = false;
         queue.ended += 1;
+        // The next frame can expect the logs of this one again, and those that are already waiting.
         queue.expected = self.logs.len() + queue.waiting.len();
         queue.took = self.began.elapsed();
         self.frames.expects_several.store(queue.expected > 1, Ordering::Relaxed);

@@ -34,11 +34,12 @@ impl Journal {
         self.begin_turnover(env).empty_older()
     }
 
-    /// Truncates the logs that a turnover has poisoned, and wakes their waiters. This can run user code.
+    /// Truncates the logs whose sync has failed while the journal was being emptied, and wakes their waiters. That can
+    /// run code of the user.
     pub(crate) fn report_poisoned(&self) {
         let poisoned = std::mem::take(&mut self.state.lock().poisoned);
         for (log, error) in poisoned {
-            // The files of a closed log may belong to the next one.
+            // A closed log is left alone, because its files may already belong to the log that replaces it.
             if let Some(_lead) = log.lead_until(None)
                 && !log.is_closed()
             {
@@ -51,18 +52,19 @@ impl Journal {
     pub(super) fn stop(&self, env: &LogEnv) -> Result<bool> {
         let _frozen = env.freeze_clock();
         let turnover = self.begin_turnover(env);
-        // First case: the journal still has entries that could not be written to their partitions before. Second case:
-        // it has no open files, because it is left from an earlier process or was stopped before.
         if self.has_kept(|_| true) {
-            // The inner error is ignored: the users of a partition that cannot be written get it.
+            // The journal has kept entries that could not be written to their partitions before, so try that again. The
+            // inner error is ignored: the users of a partition that cannot be written get it.
             let _ = turnover.release_kept(|_| true)?;
         } else if self.state.lock().files.is_empty() {
-            // The disk may have been too full for the replay to record damage. Do it before the files are removed.
+            // The journal has no open files, because it is left from an earlier process or was stopped before. The disk
+            // may have been too full for the replay to record damage, so record it now, before the files are removed.
             let storage = env.storage.as_ref();
             let root = &env.root;
             let damaged = Content::read(storage, root, |_| Ok(()))?.judge(storage, root)?;
             files::note_damage(storage, root, &damaged)?;
         } else {
+            // The journal has open files: sync the logs that have entries in them, and empty the files.
             turnover.stop()?;
         }
         let is_empty = self.state.lock().kept.is_empty();
@@ -98,49 +100,57 @@ impl Journal {
         self.discard_kept(env, &is_selected)
     }
 
-    /// Removes the kept entries of the matching partitions without writing them, by marking them as written.
+    /// Discards the entries that the journal has kept for the matching partitions, such as those whose sync has failed.
+    /// The entries are not written to the partitions' files.
     fn discard_kept(&self, env: &LogEnv, is_selected: &dyn Fn(&KeptPartition) -> bool) -> Result<()> {
         if self.has_kept(is_selected) {
             let _turnover = self.begin_turnover(env);
             let mut state = self.state.lock();
             for kept in state.kept.iter_mut().filter(|kept| is_selected(kept)) {
+                // Any `Some` counts as written, so `release_kept` below only removes the entries.
                 kept.written_to = Some(0);
             }
         }
         self.release_kept(env, is_selected)
     }
 
-    /// Writes a partition's entries to its files, removes them from the journal, and then calls `open`. If the disk is
-    /// too full to remove them, the log is still opened, provided that its files have all their bytes.
+    /// Makes a partition's journal entries durable in its own files, removes them from the journal, and then calls
+    /// `open`. If the disk is too full to remove the entries, the log is still opened, provided that its files have all
+    /// bytes of the entries.
     pub(in crate::log) fn open_partition<T>(
         &self,
         env: &LogEnv,
         (topic, partition): (&str, i32),
         open: impl FnOnce() -> Result<(Arc<Log>, T)>,
     ) -> Result<(Arc<Log>, T)> {
+        // `release` handles the entries in the journal's open files, by syncing their logs. `release_kept` handles
+        // those that were kept after a failure, by writing them to the partition's files again.
         self.release(env, |member| member.log.partition() == partition && member.log.topic() == topic)?;
         let is_selected = |kept: &KeptPartition| kept.is(topic, partition);
         let full = match self.release_kept(env, is_selected) {
             Err(full) if full.is_full() => full,
             released => return released.and_then(|()| open()),
         };
-        // The entries can stay in the journal: they remain valid, unless recovery truncates some of their bytes.
+        // The disk is full. If the entries were written to the files, up to the offset `written_to`, they can stay in
+        // the journal: they remain valid, unless recovery truncates some of their bytes.
         let written_to =
             self.state.lock().kept.iter().find(|kept| is_selected(kept)).and_then(|kept| kept.written_to);
         let Some(written_to) = written_to else { return Err(full) };
         let opened = open()?;
-        // If the recovery of the log has cut off journaled records, they must be written again.
+        // The log can be used if its recovery has left all journaled records in place.
         let (log, _) = &opened;
         if log.log_end() >= written_to {
             return Ok(opened);
         }
+        // Recovery has cut off journaled records, so mark the entries as not written, and fail.
         for kept in self.state.lock().kept.iter_mut().filter(|kept| is_selected(kept)) {
             kept.written_to = None;
         }
         Err(full)
     }
 
-    /// Empties the files that have entries of the matching logs, which syncs all logs in these files.
+    /// Empties each journal file that has entries of the matching logs. That syncs all logs with entries in such a
+    /// file.
     fn release(&self, env: &LogEnv, is_selected: impl Fn(&JournaledLog) -> bool) -> Result<()> {
         let has_entries = || self.state.lock().files.iter().any(|file| file.logs.values().any(&is_selected));
         if !self.exists() {
@@ -151,7 +161,7 @@ impl Journal {
         if has_entries() {
             let _frozen = env.freeze_clock();
             let turnover = self.begin_turnover(env);
-            // There are two files.
+            // Each call empties the older of the journal's two files, so two calls reach both.
             for _ in 0..2 {
                 if has_entries() {
                     turnover.empty_older()?;
@@ -188,8 +198,9 @@ impl KeptPartition {
 }
 
 impl Turnover<'_> {
-    /// Syncs the logs with entries in the older file, and clears that file. If it is empty, the files are switched
-    /// first. If a sync or the clearing fails, the journal is stopped.
+    /// Syncs the logs with entries in the older of the journal's two files, and clears that file. If the older file has
+    /// no entries, the two files change roles first. If the clearing fails, or a sync fails with an error that is not
+    /// transient, the journal is stopped.
     fn empty_older(&self) -> Result<()> {
         // `files[0]` takes the new frames, and `files[1]` is the older file. No frame is in progress while they are
         // switched.
@@ -203,6 +214,7 @@ impl Turnover<'_> {
             let older = if is_open { state.files.get(1) } else { None };
             older.map(|older| {
                 let members = Vec::from_iter(older.logs.values().cloned());
+                // `mark` is the random number with which the file's frames begin, and `end` is where they end.
                 (Arc::clone(&older.file), older.mark, older.end, members)
             })
         };
@@ -211,7 +223,8 @@ impl Turnover<'_> {
             return self.stop();
         };
         if members.is_empty() {
-            // Another turnover came first. Commits may switch to an empty file at any time, so it is left alone.
+            // Another thread has emptied the file already. It is not cleared again, because commits may begin to write
+            // frames to an empty file at any time.
             return Ok(());
         }
         // `sync` returns the logs that could not be synced.
@@ -219,6 +232,7 @@ impl Turnover<'_> {
         let mut is_cleared = false;
         if is_all_synced {
             let cleared = files::clear(file.as_ref(), mark, end, options.frames_end);
+            // The empty string is the place of the failure: the whole store.
             self.env.failures.report(Work::Journal, "", &cleared);
             is_cleared = cleared.is_ok();
         }
@@ -237,14 +251,15 @@ impl Turnover<'_> {
         Ok(())
     }
 
-    /// Stops taking frames, and syncs all logs with entries. Then replaces the files by ones that have only the entries
-    /// of the logs whose sync has failed and that could not be rewritten either.
+    /// Stops taking frames, and syncs all logs with entries. If the sync of a log fails, its entries are written to its
+    /// files again. Then the journal's files are replaced by ones that have only the entries for which that has failed
+    /// too.
     fn stop(&self) -> Result<()> {
         let mut members = Vec::new();
         let mut file_ends = Vec::new();
         {
             let mut no_frame = self.journal.frame.lock();
-            // Waiting for the lock has ended a frame in progress. Its buffers are not needed any more.
+            // With this lock held, no frame is in progress. Free the buffers for building frames.
             *no_frame = Default::default();
             let mut state = self.journal.state.lock();
             self.journal.set_phase(&mut state, Phase::Closing);
@@ -256,6 +271,7 @@ impl Turnover<'_> {
                 file_ends.push((file.number, file.mark, file.end));
             }
         }
+        // Wake maintenance, which removes a journal that is closing.
         self.env.flush.timer.wake();
         // `sync` returns the logs that could not be synced. Their entries are kept.
         let mut kept = Vec::<KeptPartition>::new();
@@ -269,6 +285,7 @@ impl Turnover<'_> {
             files::keep_only(self.env.storage.as_ref(), &self.env.root, &[])?;
         } else {
             let now = self.env.clock.monotonic();
+            // After this failure, no new journal may be created for `IDLE_TIME`.
             self.journal.state.lock().not_before = now + IDLE_TIME;
             let mut content = Content::read(self.env.storage.as_ref(), &self.env.root, |_| Ok(()))?;
             // Cut off what follows the last durable frame, because a failed frame must not be used.
@@ -288,8 +305,9 @@ impl Turnover<'_> {
         Ok(())
     }
 
-    /// Writes the kept entries of the matching partitions to their files, and removes all entries that are written. The
-    /// outer error is the journal's, and the inner one that of a partition.
+    /// Handles the entries that the journal has kept after a failure: writes those of the matching partitions to the
+    /// partitions' own files, and then removes all written entries from the journal. The outer error is the journal's,
+    /// and the inner one that of a partition.
     fn release_kept(&self, is_selected: impl Fn(&KeptPartition) -> bool) -> Result<Result<()>> {
         let mut kept = self.journal.state.lock().kept.clone();
         let content = Content::read(self.env.storage.as_ref(), &self.env.root, |_| Ok(()))?;
@@ -308,8 +326,8 @@ impl Turnover<'_> {
         removed.map(|()| written)
     }
 
-    /// Writes the kept entries of the selected partitions to their segment files again, durably, and sets `written_to`
-    /// for each that succeeds.
+    /// Writes the entries that the journal has kept for the selected partitions to their segment files again, durably.
+    /// For each partition where that succeeds, sets `written_to` to the offset after its last entry.
     fn write_again(
         &self,
         content: &Content,
@@ -337,11 +355,13 @@ impl Turnover<'_> {
         }))
     }
 
-    /// Replaces the files by ones that have only the entries that are not written yet.
+    /// Replaces the journal's files by ones that have only the entries of those partitions in `kept` whose own files
+    /// still lack them. Removes the other partitions from `kept`.
     fn remove_written(&self, content: &Content, kept: &mut Vec<KeptPartition>) -> Result<()> {
         let storage = self.env.storage.as_ref();
         let root = &self.env.root;
         let entries = content.entries();
+        // Replacing the files would hide any damage to them, so it is recorded durably first.
         files::note_damage(storage, root, &content.judge(storage, root)?)?;
         let waiting = kept.iter().filter(|kept| kept.written_to.is_none());
         files::keep_only(
@@ -353,8 +373,8 @@ impl Turnover<'_> {
         Ok(())
     }
 
-    /// Syncs the files of these logs up to their last entries. Returns the logs that have failed or are closed, and so
-    /// cannot be synced. A transient error is returned as an error.
+    /// Syncs the files of these logs up to their last journal entries, so that the entries can be removed. Returns the
+    /// logs that have failed or are closed, and so cannot be synced. A transient error is returned as an error.
     fn sync(&self, members: Vec<JournaledLog>) -> Result<Vec<Arc<Log>>> {
         let failed = Mutex::new(Vec::new());
         let threads = members.len().div_ceil(LOGS_PER_THREAD).min(self.env.pool.threads_max());
@@ -372,14 +392,16 @@ impl Turnover<'_> {
             failed.lock().push(Arc::clone(log));
             Ok(())
         });
+        // The syncs have moved recovery points, so have the store's offset files written soon.
         self.env.ask_for_offset_files();
         synced.map(|()| std::mem::take(&mut *failed.lock()))
     }
 }
 
-/// Syncs the file up to the end of an entry, and moves the recovery point there. If the sync fails, the log is
-/// poisoned, and this returns the error of the sync.
+/// Syncs a log's segment file up to `end`, the end of a journal entry, and moves the recovery point there. If the sync
+/// fails, this returns its error, which poisons the log unless it is transient.
 fn sync_journaled(log: &Log, end: &Journaled) -> Result<()> {
+    // Free the copies of batches that the log keeps in memory for the journal, unless a frame still needs them.
     log.writer.lock_end().release_copies();
     let file_sync_turn = log.flush.file_sync.take_turn();
     if log.is_synced(end.offset) {
@@ -388,7 +410,8 @@ fn sync_journaled(log: &Log, end: &Journaled) -> Result<()> {
     log.sync_files(|| end.segment.sync_to(end.position))?;
     log.ends.recovery_point.fetch_max(end.offset, Ordering::AcqRel);
     drop(file_sync_turn);
-    // The frames were small syncs, so this one must not count as a bulk load.
+    // A large `synced_bytes` indicates a bulk load, and makes the log write its index less often. These records were
+    // committed in small frames, so pass 0.
     let synced_bytes = 0;
     log.write_recovery_hints(&end.segment, synced_bytes);
     Ok(())

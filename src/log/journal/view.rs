@@ -71,8 +71,8 @@ impl JournalView {
         Ok(Arc::new(view))
     }
 
-    /// Reads the journal and computes the patches. Called at the open, and again when a writer has exited or changed
-    /// the journal.
+    /// Reads the journal and computes the patches: for each file, the bytes that the journal has and the file lacks.
+    /// Called at the open, and again when a writer has exited or changed the journal.
     pub(crate) fn load(&self) -> Result<()> {
         let disk = self.disk.as_ref();
         let may_have_writer = || is_in_use(disk, &self.root);
@@ -83,11 +83,14 @@ impl JournalView {
         }
         let had_writer = may_have_writer();
         if had_writer && !is_being_recovered(disk, &self.root)? && !self.may_be_needed() {
-            // The files of a running writer are complete.
+            // The files of a running writer are complete, unless it is still recovering, or the journal has entries
+            // from before a reboot or entries that the writer could not write (`may_be_needed`).
             return Ok(());
         }
+        // Sync each file of the journal before it is read, because a writer that was killed may not have synced its
+        // last frame.
         let content = Content::read(disk, &self.root, |file| match file.sync_data() {
-            // A writer that was killed may not have synced its last frame. On a read-only disk, all frames are durable.
+            // Any error is returned, except the refusal of a read-only disk, on which all frames are durable.
             Err(error) if !error.is_not_permitted() => Err(error),
             _ => file.drop_cache(),
         })?;
@@ -103,13 +106,15 @@ impl JournalView {
                 return Err(other_topic(&self.root, &entries[0]));
             }
             match self.compare(entries, &witnesses, &mut patches) {
-                // Skipped: a reader of the partition gets the error, or finds that it is gone.
+                // The files of the partition are gone or cannot be read, so it is skipped. A reader of the partition
+                // gets the error itself, or finds that it is gone.
                 Err(error) if error.is_moved() || error.is_unreadable() => {}
                 compared => compared?,
             }
         }
         if had_writer || may_have_writer() {
-            // A writer publishes the ends itself, and its last frame may still fail.
+            // Beside a writer, drop the patches of `logstead-committed`. The writer publishes the committed ends
+            // itself, and its last frame may still fail.
             patches.retain(|_, patch| matches!(patch.content, PatchContent::Batches(_)));
         }
         self.patches.exist.store(!patches.is_empty(), Ordering::SeqCst);
@@ -126,7 +131,8 @@ impl JournalView {
             || files.iter().any(|file| file.len != files[0].len)
     }
 
-    /// Compares the entries of one partition with its files, and adds a patch for each file that lacks something.
+    /// Compares the entries of one partition with its files. For each file that lacks bytes which the journal has, adds
+    /// a patch with these bytes.
     fn compare(
         &self,
         entries: &[Entry<'_>],
@@ -135,13 +141,14 @@ impl JournalView {
     ) -> Result<()> {
         let dir = self.root.join(entries[0].dir_name());
         let listed = self.disk.list(&dir)?;
-        // A patch is tied to a witness: a frame with entries of the segment of `last`. It is valid while that frame
-        // exists.
+        // Each patch gets a witness: a frame of the journal with entries of the same segment as the entry `last`. The
+        // patch is valid while that frame exists.
         let mut add_patch = |name: &str, file, last: &Entry<'_>, content| {
             let witness = witnesses[&(last.topic, last.partition, last.base)];
             patches.insert(dir.join(name), Arc::new(Patch { file, witness, content }));
         };
         for entries in format::by_segment(entries) {
+            // `target` returns `None` if retention has removed the segment or it was compacted.
             let Some(log_file) = target(&listed, &entries[0]) else { continue };
             let file = self.disk.open(&dir.join(&log_file.name), Open::Read)?;
             // After a failed write-back, the cache can have pages that the device lacks.
@@ -158,6 +165,7 @@ impl JournalView {
             }
         }
         let committed_file = listed.iter().find(|file| file.name == committed_file::FILE_NAME);
+        // `later_end` is the end of the last entry, if `logstead-committed` is behind it.
         let later_end = later_end(self.disk.as_ref(), &dir, entries);
         if let (Some(file), Some(end)) = (committed_file, later_end) {
             add_patch(&file.name, file.file, &entries[entries.len() - 1], PatchContent::End(end));
@@ -165,8 +173,9 @@ impl JournalView {
         Ok(())
     }
 
-    /// Returns the patch of a file that was just opened or listed. If its witness frame is no longer in the journal,
-    /// the patches are computed again first.
+    /// Returns the patch of a file that was just opened or listed: the bytes that the journal has and the file lacks. A
+    /// patch is valid while its witness, a frame with entries of the file's segment, is in the journal. If that frame
+    /// is gone, the patches are computed again first.
     fn patch(&self, path: &Path, file: (u64, u64)) -> Result<Option<Arc<Patch>>> {
         let Some(patch) = self.patches.of(path, file) else { return Ok(None) };
         // The frame still exists if its header is at the same position of the journal. A missing journal leaves
@@ -178,7 +187,8 @@ impl JournalView {
             Err(error) if !error.is_moved() => Err(error),
             _ if on_disk == header => Ok(Some(patch)),
             _ => {
-                // The writer may have moved the entries of a partition that it could not write.
+                // The frame is gone, but the file may still need a patch: if the writer could not write the entries to
+                // the partition, it has moved them to a new frame.
                 self.patches.by_path.lock().remove(path);
                 self.load()?;
                 Ok(self.patches.of(path, file))
@@ -190,6 +200,8 @@ impl JournalView {
 /// A frame for each segment that has entries, by topic, partition and base.
 type Witnesses<'b> = SortedMap<(&'b str, i32, i64), Witness>;
 
+/// Returns the witness of each segment that has entries in the journal: the place and the header of one frame with such
+/// entries. A reader later looks for that frame to tell whether the journal still has them.
 fn witnesses(content: &Content) -> Witnesses<'_> {
     let mut witnesses = Witnesses::new();
     for (number, frames) in content.frames().iter().enumerate() {
@@ -235,6 +247,7 @@ fn lay_over(into: &mut [u8], position: u64, bytes: &[u8], at: u64) {
 }
 
 impl Storage for JournalView {
+    /// Lists a directory. A file that has a patch is listed with the length that it has with the patch.
     fn list(&self, dir: &Path) -> Result<Vec<storage::Entry>> {
         let mut entries = self.disk.list(dir)?;
         for entry in &mut entries {
@@ -242,7 +255,9 @@ impl Storage for JournalView {
                 continue;
             }
             if let Some(patch) = self.patches.of(&dir.join(&entry.name), entry.file) {
-                // If a writer has replayed the journal meanwhile, the length that was listed can be too old.
+                // `patches.of` has only looked the patch up, whereas `self.patch` also checks that the journal still
+                // has its bytes. If not, a writer has replayed the journal meanwhile, and the listed length can be too
+                // old, so it is read again.
                 entry.len = match self.patch(&dir.join(&entry.name), entry.file)? {
                     Some(_) => patch.len(entry.len),
                     None => self.disk.open(&dir.join(&entry.name), Open::Read)?.len()?,
@@ -259,7 +274,8 @@ impl Storage for JournalView {
         if how != Open::Read || !is_of_log || !path.starts_with(&self.root) {
             return Ok(file);
         }
-        // The result is not needed: the call discards or recomputes a patch whose frame is gone.
+        // `self.patch` is called only for its effect: it discards or recomputes a patch whose frame is no longer in the
+        // journal.
         self.patch(path, file.id())?;
         Ok(Arc::new(ViewedFile { file, path: path.to_owned(), patches: Arc::clone(&self.patches) }))
     }
@@ -312,13 +328,15 @@ impl File for ViewedFile {
         self.file.len().map(|len| patch.map_or(len, |patch| patch.len(len)))
     }
 
+    /// Reads from the file, and lays its patch over the result: the bytes that the journal has and the file lacks.
     fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
         let Some(patch) = self.patch() else { return self.file.read_at(into, position) };
         let read_len = self.file.read_at(into, position)?;
         match &patch.content {
             PatchContent::Batches(pieces) => {
-                // Patches can extend the file, and `patch.len(0)` is where the last one ends. The part of the read
-                // beyond the real file is zeroed, and then the patches that overlap the read are copied in.
+                // `pieces` are byte strings with their positions in the file, in order. They can extend the file, and
+                // `patch.len(0)` is where the last piece ends. The part of the read beyond the real file is zeroed, and
+                // then the pieces that overlap the read are copied in.
                 let wanted = position..position.saturating_add(into.len() as u64);
                 let end = patch.len(0).clamp(position + read_len as u64, wanted.end);
                 let into = &mut into[..(end - position) as usize];
@@ -329,7 +347,8 @@ impl File for ViewedFile {
                 }
                 Ok(into.len())
             }
-            // The journal's end replaces the stored one only if it is later, and the read includes the whole field.
+            // The file is `logstead-committed`. The journal's end replaces the stored one only if it is later, and if
+            // the read includes the whole field.
             PatchContent::End(end)
                 if position == 0
                     && into.len() >= Committed::BYTES

@@ -38,8 +38,11 @@ impl IndexSpec {
     }
 }
 
-/// Passes the entries of the committed records in `offsets` to `sink`. The last read can return later records too,
-/// which are indexed as far as they are below `limit`. Unreadable ranges get an entry of their own.
+/// Passes the index entries of the committed records in `offsets` to `sink`. The last read can return later records
+/// too, which are indexed as far as they are below `limit`. Unreadable ranges get an entry of their own.
+///
+/// With the entries, `sink` gets the offset below which the index is then complete, and a `Mark`: the base offset and
+/// CRC of the last batch that was read, by which the index can later check that the log still has that batch.
 pub(super) fn index_records(
     log: &Log,
     spec: &IndexSpec,
@@ -50,7 +53,8 @@ pub(super) fn index_records(
 ) -> Result<()> {
     let chunk_entries = log.env.index_memory.run_entries.min(CHUNK_ENTRIES);
     let mut entries = Vec::new();
-    // Keys are not encrypted.
+    // If no headers are indexed, only the keys are needed. Keys are not encrypted, so `without_values` saves the
+    // decryption.
     let options = if spec.by.headers.is_empty() {
         ReadOptions::for_replay().without_values()
     } else {

@@ -11,8 +11,10 @@ use crate::sync::{Arc, Ordering};
 use crate::types::Offset;
 
 impl KeyIndex<'_> {
-    /// Creates [`ERASURE_MARK`], durably. Called before an erasure replaces a segment.
+    /// Durably creates the file `ERASURE_MARK`, which says that the files of the index can have entries of erased
+    /// records. An index that is loaded while this file exists is rebuilt. Called before an erasure replaces a segment.
     pub(in crate::log) fn begin_erasure(&self) -> Result<()> {
+        // `load` returns false if the log has no index that this store writes.
         if !self.load()? {
             return Ok(());
         }
@@ -27,9 +29,11 @@ impl KeyIndex<'_> {
         Ok(())
     }
 
-    /// Rebuilds the runs whose segments were replaced, and removes [`ERASURE_MARK`]. It also completes an erasure that
-    /// has failed.
+    /// Removes the entries of erased records from the index: rebuilds the runs whose segments were replaced. Then
+    /// removes `ERASURE_MARK`, the file that says that such entries can exist. It also completes an earlier erasure
+    /// that has failed.
     pub(in crate::log) fn end_erasure(&self) -> Result<()> {
+        // `load` returns false if the log has no index that this store writes.
         if !self.load()? || !self.index().is_erasing.load(Ordering::Relaxed) {
             return Ok(());
         }

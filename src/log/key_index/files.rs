@@ -16,15 +16,18 @@ pub(super) fn may_write_index(log: &Log) -> bool {
     !log.env.is_read_only() && log.is_in_use()
 }
 
-/// Returns whether the log still has the records that a run was made of. The run names one batch, `last`, which must
-/// still have the same offset and checksum.
+/// Returns whether the log still has the records from which `run` was made. The run names the last batch that it has
+/// indexed, `last`, and the log must still have a batch with that offset and checksum.
 pub(super) fn matches_log(log: &Log, run: &Run) -> Result<bool> {
     let Head { to, last, .. } = run.head;
-    // A crash can lose the last records of a `PageCache` topic, and other records can get their offsets.
+    // A run that reaches beyond the part that was durable when the log was opened is not trusted: a crash can lose the
+    // last records of a `PageCache` topic, and other records can get their offsets. `Mark::NONE` means that the run has
+    // no batch to compare.
     if to > log.high_watermark().min(log.key_index.durable_when_opened) || last == Mark::NONE {
         return Ok(false);
     }
     let at = last.base_offset.max(log.log_start());
+    // Read the one batch at `at`. `unless_lost` gives `None` if its file is missing, damaged or inaccessible.
     let found = unless_lost(log.read(at, ReadOptions::max_bytes(1)))?;
     let is_same = |batch: BatchRef<'_>| (batch.base_offset(), batch.crc()) == (last.base_offset, last.crc);
     Ok(found.is_some_and(|records| records.batches().next().is_some_and(is_same)))
@@ -34,13 +37,14 @@ pub(super) fn write_run(log: &Log, spec: &IndexSpec, tail: &RecentEntries) -> Re
     write_entries(log, tail.head(spec), tail.recent.entries())
 }
 
-/// Creates a run: in a file if possible, and else in memory. Returns `IndexBehind` if it is in memory and the memory
-/// for indexes is used up.
+/// Creates a run: in a file if possible, and else in memory. Returns `IndexBehind` if the run is in memory and the
+/// memory for indexes is used up.
 pub(super) fn write_entries(
     log: &Log,
     head: Head,
     entries: impl ExactSizeIterator<Item = Entry> + Clone,
 ) -> Result<Run> {
+    // `Mark::NONE` means that the range has no batch, so a later open could not compare the file with the log.
     let goes_to_file = may_write_index(log) && head.last != Mark::NONE;
     let target = if goes_to_file { Some((log.env.storage.as_ref(), &*log.dir)) } else { None };
     let run = Run::write(target, head, entries)?;
@@ -67,11 +71,13 @@ pub(super) fn remove_runs(log: &Log, runs: &[Arc<Run>]) {
     }
 }
 
-/// Removes all files of the index but those of these runs, durably.
+/// Durably removes the files of all runs of the index by key, except those in `used`.
 pub(super) fn remove_unused(log: &Log, used: &[Arc<Run>]) -> Result<()> {
     let storage = log.env.storage.as_ref();
+    // A run that takes no memory is in a file.
     let used = Vec::from_iter(used.iter().filter(|run| run.memory_bytes() == 0).map(|run| run.head.name()));
     for file in storage.list(&log.dir)? {
+        // `range_of` returns `Some` for the name of a run's file.
         if range_of(&file.name).is_some() && !used.contains(&file.name) {
             storage.remove_file(&log.dir.join(&file.name))?;
         }

@@ -56,8 +56,9 @@ impl Visible {
             return Ok(true);
         }
         let offset = record.offset();
-        // Undecided transactions are checked first: one that is not among them already has an outcome for the lookup
-        // below.
+        // The undecided transactions are fetched before the outcome is looked up. If the record's transaction is not
+        // among them, its outcome is published already, and the lookup below finds it. `end` is the high watermark, and
+        // each entry of `undecided` is the first offset and the producer of a transaction.
         let (end, undecided) = log.undecided()?;
         if offset >= end
             || undecided.iter().any(|(first, producer)| *producer == producer_id && *first <= offset)
@@ -149,8 +150,9 @@ impl Locations {
         Ok(None)
     }
 
-    /// Returns the lowest remaining location: from the runs in order, then from the run that was opened from the back,
-    /// then from the recent entries.
+    /// Returns the lowest remaining location. The runs are followed by the recent entries in memory. `front` and `back`
+    /// have the remaining matches of the runs that the iteration has reached from either end, and `unsearched` are the
+    /// runs between these two. So the order is `front`, `unsearched`, `back`, `recent`.
     fn take_first(&mut self) -> Result<Option<RecordLocation>, Obstacle> {
         let from_back = false;
         loop {
@@ -172,8 +174,9 @@ impl Locations {
         Ok(self.recent.pop_front()?)
     }
 
-    /// Returns the highest remaining location: from the recent entries, then from the runs in reverse, then from the
-    /// run that was opened from the front.
+    /// Returns the highest remaining location. `front` and `back` have the remaining matches of the runs that the
+    /// iteration has reached from either end, and `unsearched` are the runs between these two. So the order is
+    /// `recent`, `back`, `unsearched` in reverse, `front`.
     fn take_last(&mut self) -> Result<Option<RecordLocation>, Obstacle> {
         if let Some(location) = self.recent.pop_back()? {
             return Ok(Some(location));
@@ -219,10 +222,11 @@ impl KeyIndex<'_> {
         self.last_visible(wanted, Visible::without_aborted(level))
     }
 
-    /// Returns the last record with this value that is `visible`.
+    /// Returns the last record that has the key or header `wanted` and is `visible`.
     fn last_visible(&self, wanted: SearchTerm, visible: Visible) -> Result<Option<SharedRecord>> {
-        // The newest in-memory entry with this hash. It is of no use if unreadable records follow it, which may match
-        // too.
+        // `latest` is the newest in-memory entry of the index with the hash of `wanted`. It is `None` if the index
+        // lacks later records because it could not read them (`spec.unread`), since one of those could be the last
+        // match.
         let latest = {
             let state = self.up_to_date()?;
             state.spec.as_ref().and_then(|spec| {
@@ -313,8 +317,8 @@ impl KeyIndex<'_> {
         Ok(KeyRecords { searches })
     }
 
-    /// Returns the number of entries for this value, without reading records. Counting may stop at `enough`, so a
-    /// result of `enough` or more is only a lower bound.
+    /// Returns the number of index entries in `offsets` with the hash of the key or header `wanted`, without reading
+    /// records. Counting may stop at `enough`, so a result of `enough` or more is only a lower bound.
     #[cfg(feature = "events")]
     pub(crate) fn count(&self, wanted: &SearchTerm, offsets: Range<Offset>, enough: usize) -> Result<usize> {
         self.check_indexed(wanted)?;
@@ -324,7 +328,7 @@ impl KeyIndex<'_> {
             let recent = state.tail.recent.back_within(hash, offsets.clone()).take(enough).count();
             (hash, Arc::clone(&state.runs), recent)
         };
-        // A damaged run is repaired by the search that needs it.
+        // A damaged run counts as `enough` entries. It is not repaired here, but by the search that needs it.
         let in_runs = runs.iter().map(|run| run.find(hash, &offsets).map_or(enough, |entries| entries.len()));
         Ok(recent + in_runs.sum::<usize>())
     }
@@ -357,9 +361,12 @@ fn read_at_location(
 }
 
 impl IndexState {
+    /// Returns a lazy iteration over the index entries in `offsets` that have the hash of `wanted`. They come from the
+    /// runs and from the recent entries in memory.
     fn locations(&self, wanted: &SearchTerm, offsets: Range<Offset>) -> Locations {
         let hash = self.spec.as_ref().map_or(0, |spec| wanted.hash(spec));
-        // Records that are indexed later do not belong to this search.
+        // `linked_to` is the offset up to which the index can be searched now. Records that are indexed later do not
+        // belong to this search.
         let offsets = offsets.start..offsets.end.min(self.tail.recent.linked_to());
         let recent = RecentMatches::new(&self.tail.recent, hash, &offsets);
         let runs = Arc::clone(&self.runs);
@@ -401,8 +408,9 @@ impl Search {
     fn take(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
         self.log.refresh()?;
         let mark = ReadMark::of(&self.log);
-        // Segments were replaced, so the cached batch is stale. The old mark is kept as long as buffered results have
-        // to be checked against it.
+        // A `ReadMark` changes when segments of the log are replaced, which makes the cached batch stale. `self.mark`
+        // is renewed only if `scanned`, the buffer of results that were read ahead, is empty, because these results
+        // have to be checked against the mark from before their read.
         if mark != self.mark && self.scanned.is_empty() {
             self.batch = None;
             self.mark = mark;
@@ -418,6 +426,8 @@ impl Search {
 
     /// Returns the next matching record, without checking its transaction. Repairs damaged runs on the way.
     fn take_next(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
+        // `unread` are offsets that the index lacks. They are scanned in the log once, and the matches are buffered in
+        // `scanned`.
         if !self.unread.is_empty() {
             let unread = std::mem::take(&mut self.unread);
             self.scanned = search_unread(&self.log, &self.wanted, unread, self.visible.level());
@@ -431,13 +441,16 @@ impl Search {
                     self.repair(&run)?;
                     continue;
                 }
+                // The matches among the in-memory entries of the index are fetched in portions, and the next one is
+                // needed.
                 Err(Obstacle::Unlisted) => {
                     self.list_more(from_back)?;
                     continue;
                 }
             };
             let Some(record) = self.read(location)? else { continue };
-            // The record may have been decrypted with an earlier one of its batch, and its key deleted since.
+            // The record may have been decrypted together with an earlier one of its batch, and its encryption key may
+            // have been deleted since. In that case `forgotten` returns the record in its erased form.
             match record.forgotten(&self.log.env.keyring)? {
                 None => return Ok(Some(record)),
                 // An erased record has lost its headers, so it may no longer match.
@@ -447,7 +460,8 @@ impl Search {
         }
     }
 
-    /// Continues with an index in which the range of the damaged run was indexed again.
+    /// Removes a damaged run and restarts the search, which first indexes the offsets of that run again. Returns an
+    /// error after `REPAIRS_MAX` repairs in this search.
     fn repair(&mut self, damaged: &Arc<Run>) -> Result<()> {
         self.repairs += 1;
         if self.repairs > REPAIRS_MAX {
@@ -476,7 +490,8 @@ impl Search {
         let offsets = self.locations.offsets.start.max(self.log.log_start())..self.locations.offsets.end;
         let state = self.log.key_index().up_to_date()?;
         if state.spec.as_ref().is_some_and(|spec| !spec.unread.within(&offsets).is_empty()) {
-            // The records are damaged too, so the rest of the range is searched without the index.
+            // The index lacks some of these offsets, because it could not read their records (`spec.unread`). So all
+            // remaining offsets are scanned in the log, and `locations` gets an empty range.
             self.locations = state.locations(&self.wanted, 0..0);
             drop(state);
             self.scanned = search_unread(&self.log, &self.wanted, offsets, self.visible.level());
@@ -503,7 +518,9 @@ impl Search {
                 }
             };
             let record = matches.as_ref().and_then(|matches| matches.get(offset));
-            // A read ends at a record that cannot be decrypted, so those after it are read one by one.
+            // In an unencrypted log the result is final, even if it is `None`. In an encrypted log, the read of the
+            // batch ends at a record that cannot be decrypted. So a record that is missing from `matches` is read on
+            // its own below.
             if record.is_some() || self.log.encryption.is_none() {
                 return Ok(record);
             }
@@ -518,8 +535,9 @@ impl Search {
     }
 }
 
-/// Reads the batch at `base_offset` and the byte `position` from its first record on, and returns the records that
-/// match. Returns `None` if the log no longer has that batch, or if the log is encrypted and the read fails.
+/// Reads a whole batch, which has this base offset and lies at the byte `position` of its segment, and returns its
+/// records that match `wanted`. Returns `None` if the log no longer has that batch. In an encrypted log a failed read
+/// also gives `None`, because the caller then reads the records one by one.
 fn matches_in_batch(
     log: &Log,
     wanted: &SearchTerm,
@@ -574,10 +592,11 @@ struct MergedSearch {
 }
 
 impl MergedSearch {
-    /// Returns the slot with the next record at one end, which is `None` if there is none. Buffered records are first
-    /// checked again for removal and erasure.
+    /// Returns the slot with the next record at the front or the back. The slot holds `None` if no record is left.
     fn head(&mut self, from_back: bool) -> Result<&mut Option<SharedRecord>> {
         let MergedSearch { records, log, mark, front, back } = self;
+        // Check the buffered records again. One that was removed from the log since `mark`, the state of the log before
+        // the search, is dropped. One whose encryption key was deleted is replaced by its erased form.
         for buffered in [&mut *front, &mut *back] {
             let Some(record) = buffered else { continue };
             log.refresh()?;
@@ -636,6 +655,8 @@ impl KeyRecords {
             Err(all) => {
                 let mut merged = Vec::new();
                 for records in all {
+                    // The first search of each partition gives its log, and the `mark` against which buffered records
+                    // are later checked for removal. A partition without a search has no records, and is left out.
                     let Some(SearchSource::One(first)) = records.searches.front() else { continue };
                     let log = Arc::clone(&first.log);
                     let mark = first.mark;

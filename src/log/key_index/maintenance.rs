@@ -34,8 +34,8 @@ pub(crate) struct MaintenanceResult {
 }
 
 impl KeyIndex<'_> {
-    /// Does one step of maintenance: indexes new records, removes runs of deleted ones, and rebuilds or merges runs.
-    /// Only one maintenance thread may call it at a time.
+    /// Does one step of maintenance: indexes new records, removes the runs of deleted records, and rebuilds or merges
+    /// runs. Only one maintenance thread may call this at a time.
     pub(crate) fn maintain(&self) -> Result<MaintenanceResult> {
         let config = self.log.config();
         if !may_write_index(self.log) {
@@ -49,8 +49,8 @@ impl KeyIndex<'_> {
         }
         let index = self.index();
         let end = self.log.high_watermark();
-        // Steps are bounded, because a search may have to wait for one. A backlog below half a run is left to the next
-        // search.
+        // One call indexes at most `step` offsets, because a search may have to wait until that is done. A backlog of
+        // less than half a run is not indexed here, but by the next search.
         let run_entries = index.memory.run_entries as Offset;
         let backlog_min = run_entries / 2;
         let step = run_entries * 4;
@@ -71,6 +71,7 @@ impl KeyIndex<'_> {
             index.indexed_to(&config.index).map_or(Offset::MAX, |to| self.log.high_watermark() - to);
         let may_merge = backlog < backlog_min || index.state.read().runs.len() > RUNS_MAX;
         let runs = Arc::clone(&index.state.read().runs);
+        // The final runs are all except a small last one, to which new entries may still be added.
         let final_runs = runs.get(..index.final_run_count(&runs)).unwrap_or_default();
         let has_worked = index.rebuild_compacted(self.log, final_runs)? || may_merge && index.merge(self.log);
         let is_still_behind = is_behind && backlog >= backlog_min;
@@ -105,7 +106,7 @@ impl KeyIndex<'_> {
 }
 
 impl LoadedIndex {
-    /// Removes the runs of records that retention has deleted.
+    /// Removes the runs that cover only records below the start of the log, which retention has deleted.
     pub(super) fn remove_deleted(&self, log: &Log) {
         let start = log.log_start();
         if self.state.read().runs.first().is_none_or(|run| run.head.to > start) {
@@ -118,6 +119,7 @@ impl LoadedIndex {
             gone
         };
         remove_runs(log, &gone);
+        // Report the new size of the index to the memory accounting and the metrics.
         self.count();
     }
 
@@ -134,8 +136,9 @@ impl LoadedIndex {
         exchanged.push(offsets);
     }
 
-    /// Indexes the records of replaced segments again, so that searches do not look for those that were removed.
-    /// `runs` are the first runs, which no other thread extends. Returns `false` if there is nothing to do in them.
+    /// Indexes the records of one range of exchanged segments again, so that searches do not look for records that were
+    /// removed. `runs` are the leading runs of the index, to which no other thread adds entries. Returns `false` if no
+    /// exchanged range begins before their end.
     pub(super) fn rebuild_compacted(&self, log: &Arc<Log>, runs: &[Arc<Run>]) -> Result<bool> {
         let Some(end) = runs.last().map(|run| run.head.to) else { return Ok(false) };
         // Take one replaced range that begins within `runs` off the list. If the rebuild fails, it is put back.
@@ -145,7 +148,7 @@ impl LoadedIndex {
                 return Ok(false);
             };
             let offsets = exchanged.swap_remove(position);
-            // The rest waits until its entries are in a full run.
+            // The offsets beyond `runs` stay on the list until a final run covers them.
             if offsets.end > end {
                 exchanged.push(end..offsets.end);
             }
@@ -171,14 +174,16 @@ impl LoadedIndex {
         Ok(true)
     }
 
-    /// Replaces adjacent runs by rebuilt ones. With `part`, `old` is a single run, and only these offsets are indexed
-    /// again if possible.
+    /// Replaces the adjacent runs `old` by runs that are built again from the records. With `part`, `old` is a single
+    /// run, and if possible only the offsets in `part` are indexed again.
     fn rebuild(&self, log: &Arc<Log>, old: &[Arc<Run>], part: Option<Range<Offset>>) -> Result<()> {
         let (Some(first), Some(last)) = (old.first(), old.last()) else { return Ok(()) };
         let spec = self.spec()?;
         let offsets = first.head.from.max(log.log_start())..last.head.to;
-        // Try to copy the old run with only `part` replaced by new entries. The runs in `runs_of_part` are temporary.
-        // If that is not possible, all offsets are indexed again.
+        // Try to copy the old run with new entries for `part` only. That requires that the run covers no offsets that
+        // could not be read (`spec.unread`), and that the old and the new entries are hashed with the same secret. The
+        // new entries are first written to temporary runs, `runs_of_part`. If `patched` stays `None`, all offsets are
+        // indexed again.
         let mut patched = None;
         if let Some(part) = part
             && spec.unread.within(&offsets).is_empty()
@@ -198,8 +203,8 @@ impl LoadedIndex {
         Ok(())
     }
 
-    /// Merges the first [`MERGED`] adjacent runs of the same size tier. Returns `false` if there are none, or if they
-    /// cannot be merged now.
+    /// Merges the first [`MERGED`] adjacent runs of the same size tier. Returns `false` if there are no such runs, or
+    /// if they cannot be merged now.
     fn merge(&self, log: &Log) -> bool {
         let runs = Arc::clone(&self.state.read().runs);
         // The runs of a tier are about `MERGED` times as large as those of the tier below.
@@ -213,6 +218,7 @@ impl LoadedIndex {
                 && runs.iter().all(|run| tier(run) == tier(&runs[0]))
                 && runs.windows(2).all(|pair| pair[0].head.to == pair[1].head.from)
         };
+        // The final runs are all except a small last one, to which new entries may still be added.
         let final_runs = runs.get(..self.final_run_count(&runs)).unwrap_or_default();
         let Some(old) = final_runs.windows(MERGED).find(can_merge) else { return false };
         let sync = true;
@@ -227,8 +233,8 @@ impl LoadedIndex {
         runs.len() - usize::from(is_small)
     }
 
-    /// Replaces neighbouring runs, if they are still in use, and removes the files that are not needed any more.
-    /// Returns `false` if another thread has changed them in the meantime.
+    /// Replaces the adjacent runs `old` by `new`, and removes the files of `old`. If another thread has changed one of
+    /// `old` in the meantime, removes the files of `new` instead and returns `false`.
     fn replace(&self, log: &Log, old: &[Arc<Run>], new: Vec<Arc<Run>>) -> bool {
         let is_replaced = {
             let mut state = self.state.write();
@@ -244,24 +250,28 @@ impl LoadedIndex {
             }
             are_current
         };
-        // A new file can have taken the name of an old one.
+        // A new run can have the file name of an old one. A file whose name belongs to a run that stays is not removed.
         let (obsolete, live) = if is_replaced { (old, &*new) } else { (&*new, old) };
         let live_names: Vec<String> = live.iter().map(|run| run.head.name()).collect();
         let obsolete: Vec<Arc<Run>> =
             obsolete.iter().filter(|run| !live_names.contains(&run.head.name())).cloned().collect();
         remove_runs(log, &obsolete);
+        // Report the new size of the index to the memory accounting and the metrics.
         self.count();
         is_replaced
     }
 
     /// Removes the whole index, because it was switched off.
     fn discard(&self, log: &Log) {
+        // `merging` excludes the thread that replaces index files, and `work` the one that indexes new records. `work`
+        // holds the position up to which that thread has read the log.
         let _merging = self.merging.lock();
         let mut cursor = self.work.lock();
         if log.config().index.is_on() || !may_write_index(log) || self.is_discarded.load(Ordering::Relaxed) {
             return;
         }
         *cursor = None;
+        // Unload the index from memory, and then remove its files, which are those whose names `range_of` can parse.
         self.forget();
         let storage = log.env.storage.as_ref();
         let files = storage.list(&log.dir).unwrap_or_default();

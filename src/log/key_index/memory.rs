@@ -50,10 +50,12 @@ impl IndexMemory {
         self.used() > self.bytes_max
     }
 
-    /// Called after entries of a log were added. While too much memory is in use, evicts the recent entries of the
-    /// least recently grown indexes to files. The caller has locked `work` of the index of `log`.
+    /// Limits the memory of the indexes by key, after entries were added to the index of `log`. While too much is in
+    /// use, it writes the entries that are only in memory to files, beginning with the index that grew least recently.
+    /// The caller holds `work`, the lock for updating the index of `log`.
     pub(super) fn bound(&self, log: &Arc<Log>) {
         let is_log = |other: &Weak<Log>| std::ptr::eq(other.as_ptr(), Arc::as_ptr(log));
+        // Move `log` to the back of the list, where the index that grew last is.
         {
             let mut logs = self.logs.lock();
             if !logs.back().is_some_and(is_log) {
@@ -65,7 +67,8 @@ impl IndexMemory {
             let oldest_log = self.logs.lock().pop_front();
             let Some(oldest_log) = oldest_log.and_then(|oldest_log| oldest_log.upgrade()) else { break };
             let Some(index) = oldest_log.key_index.loaded.get() else { continue };
-            // The caller already holds `work` of this index. `release` has to lock it, and skips an index that is busy.
+            // Both calls write the entries to a file and free their memory. `release_tail` expects `work` to be locked,
+            // which it is for `log`. `release` tries to lock it, and skips an index on which another thread works.
             if Arc::ptr_eq(&oldest_log, log) {
                 index.release_tail(log);
             } else {

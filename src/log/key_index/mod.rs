@@ -187,7 +187,8 @@ struct IndexSpec {
 }
 
 impl IndexState {
-    /// Returns the first offsets that neither a run nor the recent entries cover.
+    /// Returns the first range of offsets from `log_start` on that is not indexed although later offsets are, in a run
+    /// or in the recent entries in memory.
     fn gap(&self, log_start: Offset) -> Option<Range<Offset>> {
         let mut next = log_start;
         let ranges = self.runs.iter().map(|run| run.head.from..run.head.to);
@@ -231,21 +232,26 @@ impl IndexState {
 }
 
 impl LoadedIndex {
-    /// Indexes everything that is committed and below `end`. `by` are the current settings.
+    /// Indexes everything that is committed and below `end`. `by` are the current settings, which say whether keys and
+    /// which headers are indexed.
     fn update(&self, log: &Arc<Log>, by: &IndexedBy, end: Offset) -> Result<()> {
         if !self.stale.load(Ordering::Acquire) && self.state.read().is_ready(by, end) {
             return Ok(());
         }
-        // The user's clock may be called while the log is read, but not while a lock is held.
+        // Reading the log can call the user's clock, which is not allowed under the lock that is taken next. So the
+        // time is fixed first.
         let _frozen = log.env.freeze_clock();
         let mut cursor = self.work.lock();
-        // In a read-only store the log can end earlier than before.
+        // In a read-only store the log can be truncated. Then `stale` is set, or the index reaches beyond the high
+        // watermark. Load the index from its files again in that case, and also if it was not loaded for the current
+        // settings.
         let is_cut = self.stale.swap(false, Ordering::AcqRel)
             || self.state.read().tail.recent.to() > log.high_watermark();
         if (is_cut && log.env.is_read_only()) || !self.state.read().is_for(by) {
             *cursor = None;
             self.load(log, by)?;
         }
+        // Load it again if the writer has meanwhile written files that can replace entries in this store's memory.
         if log.env.is_read_only() && self.has_newer_files(log)? {
             *cursor = None;
             self.load(log, by)?;
@@ -254,8 +260,11 @@ impl LoadedIndex {
         self.follow(log, &mut cursor, end)
     }
 
-    /// In a read-only store, returns true if the writer has written index files for records whose entries are in memory
-    /// here. It lists the directory only if half a run is in memory, and at most once for each half run.
+    /// In a read-only store, returns true if the writer has written index files for records whose entries this store
+    /// keeps in memory.
+    ///
+    /// A full run has `run_entries` entries. The directory is listed only if at least half a run is in memory, and at
+    /// most once for each advance by `run_entries / 2` offsets.
     fn has_newer_files(&self, log: &Log) -> Result<bool> {
         let state = self.state.read();
         // A run that uses no memory is in a file.
@@ -283,7 +292,7 @@ impl LoadedIndex {
     }
 
     /// Loads the index from the files that still match the log and the settings, and removes the others. After an
-    /// interrupted erasure all are removed. No entries are read yet.
+    /// interrupted erasure all files are removed. No entries are read yet.
     fn load(&self, log: &Log, by: &IndexedBy) -> Result<()> {
         self.is_discarded.store(false, Ordering::Relaxed);
         self.exchanged.lock().clear();
@@ -291,10 +300,13 @@ impl LoadedIndex {
         let log_start = log.log_start();
         let checksum = by.checksum();
         let mut entries = retried(log, || storage.list(&log.dir))?;
-        // The mark says that the files can have entries of erased records, so none of them is used.
+        // An erasure creates the file `ERASURE_MARK` while index files can have entries of erased records. If it
+        // exists, a store that writes the index uses none of them.
         if may_write_index(log) && entries.iter().any(|entry| entry.name == ERASURE_MARK) {
             entries.clear();
-            // After an error the mark stays, and the next erasure retries the removal and returns the error.
+            // Remove all index files (`&[]` keeps none), and then `ERASURE_MARK`, unless an erasure of this process
+            // still needs it. After an error that file stays, and the next erasure retries the removal and returns the
+            // error.
             let is_removed = remove_unused(log, &[]).is_ok()
                 && !self.is_erasing.load(Ordering::Relaxed)
                 && storage.remove_file(&log.dir.join(ERASURE_MARK)).is_ok();
@@ -302,7 +314,8 @@ impl LoadedIndex {
         }
         let mut files: Vec<_> =
             entries.into_iter().filter_map(|entry| Some((range_of(&entry.name)?, entry.name))).collect();
-        // If a merge was interrupted, its result begins where its first part does, and is longer.
+        // An interrupted merge leaves both its input files and its result, which begins at the same offset as the first
+        // input. Sort longer ranges first, so that the result is chosen.
         sort_by_key(&mut files, |(range, _)| (range.start, std::cmp::Reverse(range.end)));
         // Choose the runs in the order of their offsets. Each must come after the previous one.
         let mut runs: Vec<Arc<Run>> = Vec::new();
@@ -344,7 +357,8 @@ impl LoadedIndex {
         self.state.read().spec.clone().ok_or_else(|| ErrorKind::Closed.into())
     }
 
-    /// Indexes the ranges again whose files were lost or damaged.
+    /// Rebuilds the missing parts of the index: a lost or damaged run leaves a gap. `is_whole` says that there is no
+    /// gap.
     fn fill_gaps(&self, log: &Arc<Log>) -> Result<()> {
         if self.state.read().is_whole {
             return Ok(());
@@ -359,10 +373,12 @@ impl LoadedIndex {
         Ok(())
     }
 
-    /// Returns new runs for a range of offsets.
+    /// Indexes the records in `offsets`, and returns the entries as new runs.
     fn build(&self, log: &Arc<Log>, spec: &IndexSpec, offsets: Range<Offset>) -> Result<Vec<Arc<Run>>> {
         let mut tail = RecentEntries::new(offsets.start, self.memory.backlog_entries);
         let mut runs = Vec::new();
+        // `&mut None` means that there is no cursor of an earlier read. The closure gets the entries of the records
+        // below `to`, and in `mark` the batch by which a later open checks that the run still matches the log.
         index_records(log, spec, &mut None, offsets.clone(), offsets.end, &mut |entries, to, mark| {
             // `add` returns true when a run is full, and leaves in `entries` what it could not take.
             while tail.add(entries, to, mark) {
@@ -371,6 +387,7 @@ impl LoadedIndex {
             }
             Ok(())
         })?;
+        // Extend the last run to the end of the range, even if the last offsets have no entries.
         tail.recent.cover(offsets.end);
         if !tail.is_empty() {
             runs.push(Arc::new(write_run(log, spec, &tail)?));
@@ -378,19 +395,25 @@ impl LoadedIndex {
         Ok(runs)
     }
 
-    /// Indexes the records up to `end`, and those that are read together with them.
+    /// Indexes the records up to `end`. If the last read also returns records beyond `end`, these are indexed too.
     fn follow(&self, log: &Arc<Log>, cursor: &mut Option<ReadCursor>, end: Offset) -> Result<()> {
         let spec = self.spec()?;
+        // Index a large backlog in bulk first. That does not move the cursor, so the cursor is discarded.
         while self.catch_up(log, &spec, end)? {
             *cursor = None;
         }
         let from = self.state.read().tail.recent.to().max(log.log_start());
+        // Add the rest to the recent entries in memory. `Offset::MAX` sets no limit for the records beyond `end`. The
+        // closure gets the entries of the records below `to`, and in `mark` the batch by which a later open checks that
+        // the index still matches the log.
         index_records(log, &spec, cursor, from..end, Offset::MAX, &mut |entries, to, mark| {
-            // `add` returns true when the recent entries must be written to a run, and leaves in `entries` what it
-            // could not take.
+            // `add` returns true when the recent entries must be written to an index file, and leaves in `entries` what
+            // it could not take.
             while self.state.write().tail.add(entries, to, mark) {
                 self.write_tail(log, &spec)?;
             }
+            // Report the new size. If the indexes of the store now use too much memory, `bound` writes some of their
+            // recent entries to files.
             self.count();
             self.memory.bound(log);
             Ok(())
@@ -401,18 +424,19 @@ impl LoadedIndex {
         Ok(())
     }
 
-    /// Bulk indexing: if many records are outstanding, builds runs for the first of them on several threads. Returns
-    /// `false` if there are few.
+    /// Bulk indexing: if many records below `end` are not indexed, builds runs for the first of them on several
+    /// threads, and returns `true`. Returns `false`, and does nothing, if there are few such records.
     fn catch_up(&self, log: &Arc<Log>, spec: &IndexSpec, end: Offset) -> Result<bool> {
         let run_len = self.memory.backlog_entries as Offset;
         let from = self.state.read().tail.recent.to().max(log.log_start());
         // The number of offsets that are not indexed.
         let backlog = end.saturating_sub(from);
-        // A compacted log can have far more offsets than records. If it is too small for that many records, the backlog
-        // is unknown.
+        // Do nothing if the backlog is less than half a run. Also do nothing if the log has too few bytes for that many
+        // records: a compacted log can have far more offsets than records, so the real backlog is unknown then.
         if backlog < (run_len / 2).max(1) || log.size_bytes() / RECORD_BYTES_MIN < backlog as u64 {
             return Ok(false);
         }
+        // The new runs must follow all earlier entries, so first turn the recent entries in memory into a run.
         self.write_tail(log, spec)?;
         // Split the beginning of the backlog into at most one part for each thread, each of at most `run_len` offsets.
         // The divisions round up.
@@ -438,10 +462,10 @@ impl LoadedIndex {
         Ok(true)
     }
 
-    /// Writes the recent entries to a file, together with those of the last file if both are small. The caller
-    /// has locked `work`.
+    /// Writes the recent entries, which are in memory, to a new run. If the previous run and the new one together fit
+    /// into one run, they are joined. The caller has locked `self.work`.
     fn write_tail(&self, log: &Log, spec: &IndexSpec) -> Result<()> {
-        // Copy the header and the entries, so that the file is written without the lock.
+        // Copy the header and the entries, so that the file is written without the lock of `self.state`.
         let (head, entries) = {
             let state = self.state.read();
             if state.tail.is_empty() {
@@ -488,7 +512,8 @@ impl LoadedIndex {
         Ok(())
     }
 
-    /// Removes a damaged run. The next search indexes its range again.
+    /// Removes a damaged run from the index and from the disk. That clears `is_whole`, so the next search indexes the
+    /// range again.
     fn drop_run(&self, log: &Log, run: &Arc<Run>) {
         let _work = self.work.lock();
         let was_in_index = {
@@ -523,7 +548,8 @@ impl LoadedIndex {
         self.count();
     }
 
-    /// Reports the current size of the index to [`IndexMemory`] and to the metrics.
+    /// Reports the current size of the index to the metrics, and to [`IndexMemory`], which limits the memory of all
+    /// indexes of the store.
     fn count(&self) {
         let (bytes, stats) = {
             let state = self.state.read();
@@ -531,13 +557,17 @@ impl LoadedIndex {
         };
         self.entries.store(stats.entries, Ordering::Relaxed);
         self.file_bytes.store(stats.bytes, Ordering::Relaxed);
+        // `counted` is the size that was reported last, which the new size replaces in the total.
         let before = self.counted.swap(bytes, Ordering::Relaxed);
         self.memory.count(before, bytes);
     }
 }
 
-/// Opens the run in the file `name`, if it was made with the settings that have this checksum, uses the hash secret of
-/// `first_run`, and still matches the log. Its ranges of unreadable records are added to `unread`.
+/// Opens the run in the file `name`. Returns `None` unless the run was made with the settings that have this checksum,
+/// uses the hash secret of `first_run`, and still matches the log.
+///
+/// A run also lists the records that could not be read when it was built. `take_over` adds these to `unread`, or
+/// rejects the run if they have become readable.
 fn open_usable_run(
     log: &Log,
     name: &str,
@@ -637,7 +667,8 @@ impl<'l> KeyIndex<'l> {
         let state = index.state.read();
         let recent = &state.tail.recent;
         let parts = state.runs.iter().map(|run| (run.head.from..run.head.to, u64::from(run.head.count)));
-        // Count the entries from the log start on, assuming that they are spread evenly within each run. The records
+        // `parts` are the offset ranges and entry counts of the runs. The recent entries in memory are one more part.
+        // Count the entries from the log start on, assuming that they are spread evenly within each part. The records
         // that are not indexed yet are estimated at the rate of the last part.
         let mut entries = 0.0;
         let mut per_record = (usize::from(by.keys) + by.headers.len()) as f64;
@@ -658,16 +689,17 @@ impl<'l> KeyIndex<'l> {
         loop {
             index.update(self.log, &config.index, self.log.high_watermark())?;
             let state = index.state.read();
-            // Another thread may have dropped a damaged run since the update.
-            // The 0 asks only for an index without gaps, however far it reaches.
+            // Another thread may have removed a damaged index file since the update, which leaves a gap. Then the
+            // update is repeated. The end 0 makes `is_ready` ask only for an index without gaps, however far it
+            // reaches.
             if state.is_ready(&config.index, 0) {
                 return Ok(state);
             }
         }
     }
 
-    /// Writes the recent entries to a file, so that the next open does not have to index them again. For a log
-    /// that is about to be closed.
+    /// Writes the index entries that are only in memory to a file, so that the next open does not have to index their
+    /// records again. It is called for a log that is about to be closed.
     pub(super) fn save(&self) {
         let config = self.log.config();
         if !may_write_index(self.log) || !config.index.is_on() {
@@ -675,14 +707,19 @@ impl<'l> KeyIndex<'l> {
         }
         let Some(index) = self.log.key_index.loaded.get() else { return };
         let saved_to = index.state.read().runs.last().map(|last| last.head.to);
+        // If only a few bytes of records follow the last index file, reading them again is quicker than saving their
+        // entries.
         if saved_to.is_some_and(|to| super::bytes_from(self.log, to) <= UNSAVED_BYTES_MAX) {
             return;
         }
-        // Only committed records are indexed. If this fails, closing the log returns the error.
+        // Index the outstanding records too, unless they are many. Only committed records can be indexed, so the log is
+        // synced first. If the sync fails, closing the log returns the error. If the update fails, the records are
+        // indexed after the next open.
         let backlog = self.log.log_end() - index.state.read().tail.recent.to();
         if backlog <= BEHIND_MAX && self.log.sync_all().is_ok() {
             let _ = index.update(self.log, &config.index, self.log.high_watermark());
         }
+        // Write the entries in memory to a file.
         let _frozen = self.log.env.freeze_clock();
         let _work = index.work.lock();
         index.release_tail(self.log);

@@ -28,6 +28,9 @@ pub(super) struct RecentMatches {
 }
 
 impl RecentMatches {
+    /// Begins a search for the entries with `hash` within `offsets`, among the index entries that are still in memory
+    /// (`recent`). Matches are collected a few at a time, from either end, into `front` and `back`. `unlisted` is the
+    /// range of offsets between the two that is not searched yet. The last few matches are collected at once.
     pub(super) fn new(recent: &Recent, hash: u64, offsets: &Range<Offset>) -> RecentMatches {
         let front = VecDeque::new();
         let back = VecDeque::new();
@@ -53,8 +56,11 @@ impl RecentMatches {
         }
     }
 
-    /// Lists the next part at one end. Returns `false` if `recent` does not cover the unlisted offsets any more.
+    /// Collects more matches of `hash` from `unlisted`, the range of offsets that is not searched yet: from its end if
+    /// `from_back`, and else from its start. Each call takes twice as large a step as the last, up to `PART_MAX`.
+    /// Returns `false` if the in-memory index `recent` cannot answer for that range any more.
     pub(super) fn list_more(&mut self, recent: &Recent, hash: u64, from_back: bool) -> bool {
+        // `recent` can be searched by hash only for the offsets from `from()` to `linked_to()`.
         if self.unlisted.start < recent.from() || recent.linked_to() < self.unlisted.end {
             return false;
         }
@@ -67,12 +73,15 @@ impl RecentMatches {
         true
     }
 
+    /// Moves the last `part_len` matches of `hash` from `unlisted`, the range of offsets that is not searched yet, to
+    /// the front of `back`, and shrinks the range accordingly.
     fn list_back(&mut self, recent: &Recent, hash: u64) {
         let mut entries = recent.back_within(hash, self.unlisted.clone());
         for entry in entries.by_ref().take(self.part_len) {
             self.back.push_front((entry.offset, entry.position));
             self.unlisted.end = entry.offset;
         }
+        // If no match is left, the whole range is searched.
         if entries.next().is_none() {
             self.unlisted.end = self.unlisted.start;
         }

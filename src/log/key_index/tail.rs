@@ -19,8 +19,12 @@ impl RecentEntries {
         RecentEntries { recent: Recent::new(from), mark: Mark::NONE, entries_max }
     }
 
-    /// Moves entries from `entries` into the future run, as far as their offsets fit into its 32-bit range. `entries`
-    /// is complete for the records below `to`. Returns `true` if a run must be written before more is added.
+    /// Moves entries from the front of `entries` into this buffer, which is later written as one run. A run stores
+    /// offsets as 32-bit deltas, so entries that are too far from its first offset stay in `entries`. Returns `true` if
+    /// the run must be written before more is added.
+    ///
+    /// `entries` has all new entries of the records below `to`. `mark` identifies the last batch that was indexed, or
+    /// is `Mark::NONE`.
     pub(super) fn add(&mut self, entries: &mut Vec<Entry>, to: Offset, mark: Mark) -> bool {
         let first = self.recent.from();
         let fitting = entries.partition_point(|entry| entry.offset - first <= Offset::from(u32::MAX));
@@ -30,7 +34,8 @@ impl RecentEntries {
         if mark != Mark::NONE {
             self.mark = mark;
         }
-        // A compacted log can have huge gaps between its offsets. A run may cover any gap after its entries.
+        // The run now covers the offsets up to the first entry that did not fit, or up to `to` if all did. That end may
+        // be beyond the 32-bit range, because a compacted log can have huge gaps without entries.
         self.recent.cover(entries.first().map_or(to, |next| next.offset));
         !entries.is_empty() || self.recent.len() >= self.entries_max
     }
@@ -48,6 +53,8 @@ impl RecentEntries {
         self.mark = Mark::NONE;
     }
 
+    /// Returns the header for the run that these entries will become. Its `count` is 0 until the writer of the run
+    /// fills it in.
     pub(super) fn head(&self, spec: &IndexSpec) -> Head {
         Head {
             from: self.recent.from(),

@@ -38,9 +38,12 @@ impl UnreadRanges {
         self.0.read().iter().map(part).filter(|part| !part.is_empty()).collect()
     }
 
-    /// Loads the unread ranges that a run has recorded. Returns `false` if the run must be rebuilt: it is damaged, or
-    /// the records have become readable again.
+    /// Loads the unread ranges that a run has recorded: the offsets whose records were damaged or could not be
+    /// decrypted when it was built. Returns `false` if the run must be rebuilt, because it is damaged or the records
+    /// have become readable again.
     pub(super) fn take_over(&self, log: &Log, run: &Run) -> bool {
+        // The run stores each range as an entry with a reserved hash. The entry's `offset` is the start of the range,
+        // and its `position` is the number of offsets.
         let positions = run.find(Hasher::new(run.head.secret).unread(), &(0..Offset::MAX));
         let entries = positions
             .and_then(|positions| positions.map(|index| run.entry(index)).collect::<Result<Vec<_>>>());
@@ -90,7 +93,8 @@ pub(super) fn search_unread(
         up_to: offsets.end,
         ..ReadOptions::for_replay()
     };
-    // Keys are not encrypted, so a changed value of another key is no reason to fail.
+    // A search by key needs no values, and keys are not encrypted. So it reads without values, and does not fail at a
+    // record of another key whose value cannot be decrypted.
     if matches!(wanted, SearchTerm::Key(_)) {
         options = options.without_values();
     }

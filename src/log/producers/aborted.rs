@@ -118,13 +118,15 @@ impl SegmentTransactions {
             self.doubts
                 .retain(|doubt| (doubt.producer_id, doubt.epoch) != (producer_id, header.producer_epoch));
         }
+        // A segment that is not contiguous may have been compacted, so a transaction may have lost its first records.
         if !segment.is_contiguous() {
             // The transaction cannot begin before the producer's previous marker, or before the segment.
             let previous_marker = self.markers.insert(producer_id, marker_offset);
             let earliest_start = previous_marker.map_or(segment.base(), |previous| previous + 1);
             if marker.is_abort {
-                // The segment is compacted. Its stored index entry can be older than a compaction that removed the
-                // transaction's first records, and so begin earlier. It is kept if it hides the same records.
+                // The stored index entry can be older than a compaction that removed the transaction's first records.
+                // It then begins earlier than the entry that was just computed. The stored entry is preferred if both
+                // hide the same records. The 0 is passed as the log start, so that no open transaction is left out.
                 let last_stable_offset =
                     state.open_transactions(0).next().map_or(marker_offset + 1, |(first, _)| first);
                 let first_remaining = index_entry.map_or(marker_offset, |entry| entry.first_offset);
@@ -192,9 +194,10 @@ impl Producers {
         self.collect_ends(offsets, is_read_once).map(|(aborted, doubts)| TxnEnds::new(&aborted, doubts))
     }
 
-    /// Returns the transactions that overlap these offsets and are aborted, and those that are in doubt. Verifies the
-    /// index of each segment first if that was not done yet. `is_read_once` says that no reader is going to need the
-    /// segments that are scanned for that.
+    /// Returns the transactions that overlap these offsets and are aborted, and those that are in doubt because their
+    /// marker may be lost. Before the `.txnindex` of a segment is first used, it is verified by a scan of the segment's
+    /// batches. `is_read_once` says that no reader is going to need the scanned bytes, so they are evicted from the
+    /// page cache.
     fn collect_ends(
         &self,
         offsets: Range<Offset>,
@@ -202,7 +205,8 @@ impl Producers {
     ) -> Result<(Vec<AbortedTxn>, Vec<InDoubtTransaction>)> {
         self.prepare()?;
         let overlaps = |range: Range<Offset>| range.start < offsets.end && range.end > offsets.start;
-        // A segment can be skipped if it is known to have neither aborted nor in-doubt transactions.
+        // Findings are the other results of such a scan: the transactions in doubt, and those open at the end of the
+        // segment. A segment must be visited unless it is known to have neither aborted nor in-doubt transactions.
         let must_be_visited =
             |segment: &Segment| segment.may_have_aborted() || !segment.has_no_findings_from(offsets.start);
         let mut aborted = Vec::new();
@@ -211,8 +215,8 @@ impl Producers {
         for located in &self.segments.overlapping_where(offsets.start..Offset::MAX, must_be_visited) {
             let segment = &located.segment;
             let mut collect = || segment.collect_aborted(offsets.start, offsets.end, &mut aborted);
-            // `None` means that the index has to be verified first. `Some(true)` means that later segments can add
-            // nothing.
+            // `is_compared_from` says whether the index is verified from this offset on. `None` means that it has to be
+            // verified first. `Some(true)` means that later segments can add nothing.
             let mut is_complete = if segment.is_compared_from(offsets.start) { collect()? } else { None };
             if is_complete.is_none() {
                 self.verify_index(located, is_read_once)?;
@@ -228,6 +232,7 @@ impl Producers {
                 break;
             }
         }
+        // A read-only store also has open transactions that it presumes to be aborted, although they have no marker.
         if self.env.is_read_only() {
             let presumed = self.presumed.lock();
             aborted.extend(presumed.iter().filter(|txn| overlaps(txn.first_offset..txn.last_offset)));
@@ -243,8 +248,8 @@ impl Producers {
         let mut state = self.open_at(segment.base())?;
         let is_closed = located.next_base != Offset::MAX;
         self.walk_batches(located, &mut state, Offset::MAX, &mut transactions)?;
-        // Appends add entries under this lock. The scan above ran without it, so only the batches that were appended
-        // meanwhile are read with it held.
+        // In the active segment, appends add aborted transactions under this lock. The scan above ran without the lock,
+        // so a second scan reads the batches that were appended meanwhile, with the lock held.
         let append_lock = if is_closed { None } else { Some(self.cache.lock()) };
         if append_lock.is_some() && state.end() < self.ends.log_end() {
             transactions.is_read_once = false;
@@ -252,6 +257,8 @@ impl Producers {
         }
         segment.set_aborted(&transactions.aborted)?;
         let open = if is_closed { Some(open_in(&state)) } else { None };
+        // Mark the whole index as verified. Keep the other findings of the scan: the transactions that are open at the
+        // end of a closed segment, and those that are in doubt because their marker may be lost.
         segment.set_compared(segment.base(), Some(Findings { open, doubts: transactions.doubts }));
         drop(append_lock);
         self.store_aborted(located);
@@ -260,8 +267,9 @@ impl Producers {
 
     /// Returns a state with the transactions that are open at the base of a segment.
     fn open_at(&self, base: Offset) -> Result<ProducerState> {
-        // Prefer what the scan of the previous segment has left open: without snapshots, `state_at` replays all earlier
-        // batches.
+        // If the previous segment was scanned, its findings list the transactions that are open at its end. Use that
+        // list unless the scan has left a transaction in doubt, because without snapshots, `state_at` replays all
+        // earlier batches.
         let previous = self.segments.of(base - 1).filter(|previous| previous.next_base == base);
         let findings = previous
             .and_then(|previous| previous.segment.findings())
@@ -283,7 +291,8 @@ impl Producers {
     ) -> Result<()> {
         let segment = &located.segment;
         let from = state.end();
-        // If the replay begins inside the segment, what is known about its earlier part is kept.
+        // If the replay begins inside the segment, what is known about the earlier part is kept: its aborted
+        // transactions, and those that an earlier scan has found to be in doubt because their marker may be lost.
         let begins_inside = from > segment.base();
         let mut transactions = SegmentTransactions::default();
         if begins_inside && let Some(findings) = segment.findings() {
@@ -297,6 +306,8 @@ impl Producers {
             segment.set_aborted(&aborted)?;
             self.store_aborted(located);
         }
+        // Mark the index of aborted transactions as verified from `from` on, and store the doubts with the segment.
+        // `open: None` says that the transactions that are open at the end of the segment are not known.
         let findings = if transactions.doubts.is_empty() {
             None
         } else {
@@ -335,6 +346,7 @@ impl Producers {
             Err(error) if error.is_not_found() && bytes == 0 => return Ok(()),
             file => file?,
         };
+        // If no reader is going to need the bytes, `read_once` evicts them from the page cache behind the scan.
         let mut read_once = if transactions.is_read_once {
             Some(ReadOnce::begin(file.as_ref(), position..bytes))
         } else {
@@ -375,6 +387,7 @@ impl Producers {
                         }
                     }
                     end_of_last_batch = header.next_offset();
+                    // Forget old producers if the state has too many.
                     self.bound(state);
                 }
                 BatchOrDamage::Damage { position, .. } => {
@@ -415,13 +428,16 @@ impl ScanStart {
             return Ok(first_batch);
         }
         match segment.find(from) {
+            // The search knows which offset the batch must have if no records are missing before it.
             Ok(Some(FoundBatch { position, expected_base: Some(expected), .. })) => {
                 Ok(ScanStart { position, next_offset: expected, follows_previous: true })
             }
+            // The search gives no such offset, so only the batch's own header does.
             Ok(Some(FoundBatch { position, header, .. })) => {
                 Ok(ScanStart { position, next_offset: header.base_offset, follows_previous: false })
             }
-            // Batches that are not committed yet cannot be found.
+            // The search covers only the bytes that readers may see. The batch is not committed yet, so the scan begins
+            // after them.
             Ok(None) => {
                 let position = segment.visible().min(written_bytes);
                 Ok(ScanStart { position, next_offset: from, follows_previous: false })

@@ -14,8 +14,9 @@ impl Producers {
         self.with(|state| state.clone())
     }
 
-    /// Adds the batches of these segments up to `end` to an earlier state, and returns its snapshot. The log need not
-    /// have the segments any more.
+    /// Advances `state`, an earlier state of the producers, over the batches of `segments` up to the offset `end`.
+    /// Returns the result as the content of a `.snapshot` file. The segments may have been removed from the log
+    /// meanwhile.
     pub(in crate::log) fn snapshot_after(
         &self,
         mut state: ProducerState,

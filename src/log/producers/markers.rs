@@ -35,7 +35,9 @@ impl Markers {
         markers.end
     }
 
-    /// Like [`Markers::append`], but does not publish the outcome.
+    /// Appends a commit or abort marker for each of these producers (ids and epochs). Readers still treat the
+    /// transactions as open until the result is passed to `publish_outcomes`. An error of the append is returned in the
+    /// field `end` of the result.
     pub(crate) fn write(
         log: &Arc<Log>,
         producers: &[(i64, i16)],
@@ -69,6 +71,7 @@ pub(crate) fn marker(
         ..BatchFields::default()
     });
     builder.push_end_marker(now_ms, kind, coordinator_epoch).map_err(Error::from)?;
+    // `None` is the compression level, and the vector is a scratch buffer that is not used again.
     Ok(builder.seal(Compression::None, None, &mut Vec::new())?)
 }
 
@@ -80,9 +83,9 @@ pub(crate) fn publish_outcomes(markers: &[Markers]) {
     }
 }
 
-/// Like [`publish_outcomes`], and in the same atomic step publishes the transactions of `producers` (ids and epochs) as
-/// committed in all their partitions, even where no marker is written yet. Then wakes the readers of the logs with
-/// markers.
+/// Lets readers see, in one atomic step, the end of two kinds of transactions: those that `markers` have committed or
+/// aborted, and those of `producers` (ids and epochs). The latter count as committed in all their partitions, even
+/// where no marker is written yet. Then wakes the readers of the logs in `markers`.
 pub(crate) fn publish_commits(
     env: &LogEnv,
     producers: impl IntoIterator<Item = (i64, i16)>,
@@ -98,6 +101,7 @@ pub(crate) fn publish_commits(
         env.producers.outcomes.publish(producers, publish_markers);
     }
     for markers in markers {
+        // The argument says whether any marker was appended to this log.
         markers.log.notify_appended(!markers.offsets.is_empty());
     }
 }

@@ -80,7 +80,9 @@ pub(super) struct ProducerCache {
 }
 
 impl ProducerCache {
-    /// Creates the state of a log that was just opened.
+    /// Creates the cache for a log that was just opened. The producer state itself is loaded on first use. `snapshots`
+    /// are the offsets of the snapshot files, and `clean` says that the log was closed cleanly. From the offset
+    /// `unproven` on, a crash may have lost entries of the transaction indexes, so the load has to read those batches.
     pub(super) fn new(snapshots: SortedSet<Offset>, unproven: Offset, clean: bool) -> Self {
         ProducerCache {
             state: None,
@@ -155,14 +157,18 @@ impl Producers {
     /// recovered end is checkpointed, because the next recovery trusts the indexes below that end.
     pub(super) fn recover_aborted(&self) -> Result<()> {
         self.prepare()?;
+        // `unproven` is the offset from which a crash may have lost entries of these indexes.
         let unproven = self.cache.lock().unproven;
         for segment in self.segments.all().iter().filter(|segment| segment.base() >= unproven) {
             if segment.written() == 0 {
-                // The index is synced before the segment, so it may list markers that were lost.
+                // The segment is empty, so empty its index too. An index is synced before its segment, so it can list
+                // abort markers that the crash has lost.
                 segment.set_aborted(&[])?;
             }
             match segment.rewrite_aborted() {
-                // The log stays readable, and the next recovery rebuilds this index, as long as no segment follows.
+                // A full disk is tolerated for the active segment, so that the log stays readable. `prepare_to_write`
+                // writes the index before the next append or roll. Until then the segment stays the last one, whose
+                // index the next recovery rebuilds.
                 Err(error) if error.is_full() && !segment.is_sealed() => {
                     self.lacks_aborted.store(true, Ordering::Release)
                 }
@@ -215,9 +221,11 @@ impl Producers {
         Ok(cache.state.get_or_insert_default())
     }
 
-    /// Loads the state at `end`: from the restart point, or else from the newest valid snapshot that is not beyond
-    /// `unproven`, and replays the batches after it.
+    /// Loads the producer state at the offset `end`. Starts from the restart point, or else from the newest valid
+    /// snapshot, and replays the batches after it.
     fn read(&self, cache: &mut ProducerCache, end: Offset) -> Result<ProducerState> {
+        // From `cache.unproven` on, a crash may have lost entries of the transaction indexes. The replay finds them
+        // again, so it must not start after that offset.
         let newest_trusted = end.min(cache.unproven);
         if let Some(mut state) = self.resume(cache, newest_trusted, end)? {
             return self.replay(&mut state, end).map(|()| state);
@@ -226,8 +234,9 @@ impl Producers {
         let (snapshot, invalid_offsets) = self.newest_snapshot(candidates)?;
         cache.snapshots.retain(|offset| !invalid_offsets.contains(offset));
         let first_base = self.segments.first_base().unwrap_or(0);
-        // A clean close leaves no transaction open, and does not always sync the snapshot. So if there is none, earlier
-        // segments matter only to named producers, and the replay can be skipped if the last segment has no producers.
+        // A clean close leaves no transaction open, but does not always sync its snapshot. If no snapshot is found
+        // after such a close, only named producers need the segments before the last one. So the replay is skipped if
+        // the store has no named producers and the last segment has no batch with a producer id.
         let may_skip_replay = cache.clean && self.is_created_here && self.env.producers.names.is_empty();
         if snapshot.is_none() && may_skip_replay && !self.last_has_producers()? {
             return Ok(ProducerState::new(end, []));
@@ -244,8 +253,10 @@ impl Producers {
         Ok(state)
     }
 
-    /// Returns the state in the first of these snapshots that is valid, and the invalid ones before it, whose
-    /// files are removed. The caller must remove those from its list, so that new ones can be written.
+    /// Tries the snapshots at the offsets `candidates`, which are ordered newest first. Returns the state in the first
+    /// valid one, and the offsets of the invalid ones that were tried before it. A writable store removes the invalid
+    /// files. The caller must remove their offsets from `ProducerCache::snapshots`, so that new snapshots can be
+    /// written there.
     fn newest_snapshot(&self, candidates: Vec<Offset>) -> Result<(Option<ProducerState>, Vec<Offset>)> {
         let mut invalid_offsets = Vec::new();
         for offset in candidates {
@@ -259,7 +270,7 @@ impl Producers {
             }
             invalid_offsets.push(offset);
             if !self.env.is_read_only() {
-                // If this fails, the file is only read once more.
+                // A failure is harmless: the invalid file is then read and rejected again at the next open.
                 let _ = self.env.storage.remove_file(&path);
             }
         }
@@ -287,9 +298,11 @@ impl Producers {
         Ok(())
     }
 
-    /// Returns the state at an earlier end, from the files alone.
+    /// Returns the producer state as it was when the log ended at `end`. It is rebuilt from a snapshot file and the
+    /// segments, without the state in memory.
     pub(super) fn state_at(&self, end: Offset) -> Result<ProducerState> {
-        // Reads the files without the lock, because appends wait for it.
+        // Lock the cache only to copy the offsets of the snapshots. Appends need this lock, so no file is read under
+        // it.
         let candidates = self.cache.lock().snapshots.range(..=end).rev().copied().collect();
         let (snapshot, invalid_offsets) = self.newest_snapshot(candidates)?;
         if !invalid_offsets.is_empty() {
@@ -354,7 +367,8 @@ impl Producers {
         is_aborted: impl Fn(i64, i16, Offset) -> bool,
     ) -> Result<()> {
         let aborted: Vec<AbortedTxn> = self.with(|state| {
-            // No transaction is left out for being below the log start.
+            // `open_transactions` skips the transactions that lie completely below the log start that it is given. With
+            // 0 it skips none.
             let log_start = 0;
             let open = state.open_transactions(log_start).filter(|(first, id)| {
                 *first < end && state.get(*id).is_some_and(|entry| is_aborted(*id, entry.epoch, *first))
@@ -454,10 +468,13 @@ impl Producers {
         let expired_until = now.checked_sub(Duration::from_millis(self.env.producers.expiration_ms));
         let mut cache = self.cache.lock();
         let ProducerCache { state: Some(state), ends: end_samples, .. } = &mut *cache else { return };
+        // Each sample is a time and the end offset that the log had then. Add one if the log has grown since the last.
         if end_samples.back().is_none_or(|(_, end)| *end < state.end()) {
             end_samples.push_back((now, state.end()));
         }
-        // Keep the newest sample that is old enough. Producers that have not written since its offset have expired.
+        // Of the samples that are older than the expiration time, keep only the newest. A producer that has not written
+        // since the offset of that sample has expired, unless it is named, is still open in this store, or has an open
+        // transaction.
         let old_sample_count =
             end_samples.partition_point(|(sampled_at, _)| Some(*sampled_at) <= expired_until);
         end_samples.drain(..old_sample_count.saturating_sub(1));
@@ -466,13 +483,14 @@ impl Producers {
         {
             state.expire_below(*end, |id| self.env.producers.names.is_in_use(id));
         }
+        // Also evict producers that can never write again, except for a limited number of the most recent ones.
         state.forget_closed(|id| self.env.producers.names.may_write(id));
     }
 
     // ───────── snapshots
 
-    /// Writes a snapshot of the state at the end of the log, which must not grow meanwhile. If there is one
-    /// already, this does nothing.
+    /// Writes a snapshot of the producer state at the end of the log, which must not grow meanwhile. Does nothing if
+    /// the state is not loaded, if a snapshot at that offset exists already, or if the log is empty.
     pub(super) fn take_snapshot(&self, sync: bool) -> Result<()> {
         let (offset, bytes) = {
             let mut cache = self.cache.lock();
@@ -481,6 +499,8 @@ impl Producers {
             if state.end() <= newest {
                 return Ok(());
             }
+            // Keep the snapshot small: evict producers that can never write again, except for a limited number of the
+            // most recent ones.
             state.forget_closed(|id| self.env.producers.names.may_write(id));
             (state.end(), snapshot::encode(state))
         };
@@ -544,15 +564,16 @@ impl Producers {
         cache.state.as_ref().is_some_and(|state| state.entries().any(must_survive))
     }
 
-    /// Writes the snapshot of a log that is being closed, and removes that of the last close.
+    /// Writes the producer snapshot of a log that is being closed, and removes the snapshot of the previous close.
     pub(super) fn take_last_snapshot(&self) -> Result<()> {
         let clean = self.cache.lock().clean;
-        // A log whose state was not needed since a clean stop has not changed.
+        // Load the state if the previous stop was not clean. After a clean stop that is unnecessary: any append would
+        // have loaded the state, and without an append the log needs no new snapshot.
         if !clean {
             self.prepare()?;
         }
         self.take_snapshot(self.needs_durable_snapshot())?;
-        // The snapshot of the last close is obsolete now, and `to_remove` finds it.
+        // The snapshot of the previous close is obsolete now, and is among those that `to_remove` returns.
         let bases = self.segments.all().iter().map(|segment| segment.base()).collect();
         let obsolete = snapshot::to_remove(
             &self.cache.lock().snapshots,
@@ -568,7 +589,8 @@ impl Producers {
         Ok(())
     }
 
-    /// Returns the encoded state at an earlier end, or `None` if the state was not needed since a clean stop.
+    /// Returns the producer state as it was when the log ended at `end`, encoded as a snapshot. Returns `None` if the
+    /// log was closed cleanly before this run and the state was never loaded since, so nothing was appended.
     pub(super) fn snapshot_at(&self, end: Offset) -> Result<Option<Vec<u8>>> {
         let mut cache = self.cache.lock();
         if cache.state.is_none() && cache.clean {
@@ -622,20 +644,24 @@ impl Appending<'_> {
         })
     }
 
-    /// Adds batches that were written to the active segment and are not published yet.
+    /// Updates the producer state with batches that were just written to the active segment, and that readers cannot
+    /// see yet.
     pub(super) fn apply(&mut self, active: &Segment, batches: &[Sealed]) {
         let Some(state) = &mut self.cache.state else { return };
         for batch in batches {
             let header = batch.header();
             let marker = if header.is_control() { EndMarker::of(header, batch.bytes()) } else { None };
-            // Readers see the outcome of a marker only when it is published.
+            // A marker ends its transaction in the state now, but readers see the commit or abort only after
+            // `publish_outcomes`.
             let is_published = false;
             if let Some(aborted) = state.apply(header, marker.as_ref(), is_published) {
                 active.add_aborted(&aborted);
             }
         }
+        // If the state has too many entries, evict producers that can never write again.
         self.producers.bound(state);
         let bytes: u64 = batches.iter().map(|batch| batch.bytes().len() as u64).sum();
+        // `active.written()` does not include these batches yet, so the sum is the byte position after them.
         self.producers.note_restart_point(&mut self.cache, active, active.written() + bytes);
     }
 }

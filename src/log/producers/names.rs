@@ -167,11 +167,12 @@ impl NameTable {
 }
 
 impl ProducerNames {
-    /// Reads the file. If it is damaged, or missing although there were names, loads the names from [`SPARE_NAME`] if
-    /// that exists, and returns an error.
+    /// Loads the names from the main file. If that file is damaged, or is missing although the spare file
+    /// [`SPARE_NAME`] has names, loads the names of the spare file instead, and returns an error.
     pub(crate) fn read(&self, storage: &dyn Storage, root: &Path) -> Result<()> {
         let mut files = self.files.lock();
-        // There is no error to keep if the file is missing.
+        // Return if the main file can be read. If it is damaged, keep the error for the end. If it is missing,
+        // `damage_error` is `None`.
         let damage_error = match read(&mut files.main, storage, root, FILE_NAME) {
             Ok(Some(table)) => {
                 *self.table.lock() = table;
@@ -301,7 +302,8 @@ impl ProducerNames {
 
     /// Returns the next identity of a transactional id. `last` is the id and the epoch with which it was last used.
     pub(crate) fn for_transactions(&self, last: Option<(i64, i16)>) -> Result<Identity> {
-        // The largest epoch is kept free for the marker that aborts a transaction of the epoch before it.
+        // The id is reused only if its next epoch is below `i16::MAX`, because the marker that aborts a transaction
+        // needs an epoch one higher. In any other case a new id is chosen.
         let reusable = last.filter(|(_, epoch)| (0..i16::MAX - 1).contains(epoch));
         let identity = match reusable {
             Some((id, epoch)) => Identity { id, epoch: epoch + 1, earlier_ids: Vec::new(), open: None },

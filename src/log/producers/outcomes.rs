@@ -144,7 +144,8 @@ impl DecisionWindow {
     }
 
     /// Returns the outcome of a producer's open transaction in `log`. `first` is the offset at which it begins there,
-    /// if known.
+    /// if known. `self.before` and `self.after` are the commit decisions that a reader found before and after it read
+    /// the ends of the partitions.
     pub(super) fn outcome(
         &self,
         log: &LogCore,
@@ -153,10 +154,11 @@ impl DecisionWindow {
         first: Option<Offset>,
     ) -> Outcome {
         let is_about_this_log = |decision: &&Decision| decision.epoch == epoch && decision.includes(log);
-        // Without a writer, and with no change of the decisions during the read, none can come any more.
+        // No further decision can come if the writer had exited (`before.is_final`), and the decisions did not change
+        // while the ends were read. A transaction of this crate without a decision is then aborted.
         let is_final = self.before.is_final && Arc::ptr_eq(&self.before, &self.after);
-        // The decision must be about this transaction, and not an earlier one of the producer: it names the same first
-        // offset, or it is still the producer's last one after the read.
+        // The decision must be about this transaction, and not an earlier one of the producer. That is certain if it
+        // names the same first offset, or if it is still the producer's last decision in `after`.
         match self.before.commits.get(&producer_id).filter(is_about_this_log) {
             Some(decision) if first.is_some() && decision.first_in(log) == first => Outcome::Committed,
             Some(decision) if self.after.commits.get(&producer_id) == Some(decision) => Outcome::Committed,

@@ -42,8 +42,9 @@ impl Producers {
         self.env.producers.restart_interval_bytes
     }
 
-    /// Queues a copy of the state as a restart point at `position`, the end of an append, if that is at least one
-    /// interval after the last point.
+    /// Queues a copy of the producers' state as a restart point at `position`, the end of an append in the active
+    /// segment. It does so only in a log that this crate has created, and if `position` is at least `interval_bytes`
+    /// after the last point. The point waits in `waiting` until its records are synced, and is written then.
     #[inline]
     pub(super) fn note_restart_point(&self, cache: &mut ProducerCache, active: &Segment, position: u64) {
         let RestartPoints { last_base, last_position, waiting } = &mut cache.restart;
@@ -53,14 +54,16 @@ impl Producers {
         if is_due && self.is_created_here {
             *last_base = active.base();
             *last_position = position;
-            // Keep only the first waiting point, and none of an earlier segment. The new one becomes the last.
+            // Keep the oldest waiting point, which a sync reaches first, or none if the waiting points are of an
+            // earlier segment. Then add the new point.
             waiting.truncate(usize::from(is_same_segment));
             waiting.extend(cache.state.clone());
             self.has_restart_point.store(true, Ordering::Release);
         }
     }
 
-    /// Writes the latest restart point whose records are synced. The caller holds `file_sync`.
+    /// Writes the latest restart point whose records are synced. The caller must hold `file_sync`, the right to sync
+    /// the files of this log.
     pub(in crate::log) fn write_restart_point(&self) {
         if !self.has_restart_point() {
             return;
@@ -96,11 +99,14 @@ impl Producers {
 
     /// Writes `state` as the restart point of the active segment, without a sync.
     fn store_point(&self, active: &Segment, state: &ProducerState) -> Result<()> {
-        // No point is written while a transaction is in doubt, so that a restart finds the damage again.
+        // No point is written while a transaction is in doubt because its marker may have been in a damaged part of the
+        // segment. A restart then reads the segment, and finds the damage again.
         if active.findings().is_some_and(|findings| !findings.doubts.is_empty()) {
             return Ok(());
         }
+        // From this offset on, the segment's list of aborted transactions is known to agree with its markers.
         let compared_from = active.compared_from();
+        // The checksum lets a restart verify that the segment still has the content for which the point was written.
         let Some(Fingerprint { sum, .. }) = fingerprint(active, state.end())? else { return Ok(()) };
         let fields = [
             &state.end().to_be_bytes()[..],
@@ -123,6 +129,7 @@ impl Producers {
     ) -> Result<Option<ProducerState>> {
         let Some(located) = self.segments.of(from) else { return Ok(None) };
         let segment = located.segment;
+        // Only a contiguous segment that is at least one interval long can have a restart point.
         if !segment.is_contiguous() || segment.written() < self.interval_bytes() {
             return Ok(None);
         }
@@ -136,11 +143,14 @@ impl Producers {
         if state.end() > end {
             return Ok(None);
         }
+        // The fingerprint is a checksum over the last batch before the point and the aborted transactions up to there.
         let Some(fingerprint) = fingerprint(&segment, state.end())? else { return Ok(None) };
         if fingerprint.sum != stored_sum {
             return Ok(None);
         }
         segment.set_aborted(&fingerprint.aborted)?;
+        // From `compared_from` on, the aborted transactions are known to agree with the markers in the log. `None` says
+        // that there are no findings of a scan.
         segment.set_compared(compared_from, None);
         cache.restart.last_base = segment.base();
         cache.restart.last_position = fingerprint.position;
@@ -169,7 +179,9 @@ struct Fingerprint {
     aborted: Vec<AbortedTxn>,
 }
 
-/// Computes the fingerprint of a segment's content before `end`. Returns `None` if no batch ends at this offset.
+/// Computes the fingerprint by which a restart point is matched with its segment: a checksum over the segment's base,
+/// the position and the CRC of the batch that ends at `end`, and the transactions that were aborted before `end`.
+/// Returns `None` if no batch ends at this offset.
 fn fingerprint(segment: &Segment, end: Offset) -> Result<Option<Fingerprint>> {
     if end <= segment.base() {
         return Ok(None);

@@ -67,6 +67,8 @@ pub(crate) fn decode(bytes: &[u8], offset: Offset) -> Result<ProducerState, &'st
     Ok(ProducerState::new(offset, entries))
 }
 
+/// Reads the entry of one producer in Kafka's snapshot format, from the field after the producer id on. Returns `None`
+/// if the input ends early.
 fn entry(fields: &mut Input<'_>) -> Option<ProducerEntry> {
     let epoch = fields.number()?;
     let last_sequence = fields.number()?;
@@ -76,6 +78,8 @@ fn entry(fields: &mut Input<'_>) -> Option<ProducerEntry> {
     let coordinator_epoch = fields.number()?;
     let txn_first = fields.number()?;
     let last = BatchMeta { last_sequence, last_offset, offset_delta: offset_delta.max(0), timestamp };
+    // A negative `txn_first` means that no transaction is open, and a negative `last_offset` that no last batch is
+    // known.
     let entry = ProducerEntry {
         coordinator_epoch,
         last_timestamp: timestamp,
@@ -85,10 +89,12 @@ fn entry(fields: &mut Input<'_>) -> Option<ProducerEntry> {
     Some(entry.with_last((last_offset >= 0).then_some(last)))
 }
 
-/// Returns which of these snapshots must be removed when a log is opened that has these segments, start and
-/// end (Kafka's `removeStraySnapshots` and `truncateAndReload`). The newest one at or below the base of the first
-/// segment stays: it knows producers whose records are deleted, and later ones may be damaged or belong to an unproven
-/// part.
+/// Returns the offsets of the producer snapshots that must be removed, like Kafka's `removeStraySnapshots` and
+/// `truncateAndReload`. `bases` are the base offsets of the log's segments, and `end` is its end offset.
+///
+/// Of the snapshots at or below the base of the segment with the log start, the newest one that is at the base of a
+/// segment stays. It has the producers whose records were deleted, and the later snapshots may be damaged or lie beyond
+/// the proven end.
 pub(crate) fn to_remove(
     snapshots: &SortedSet<Offset>,
     bases: &SortedSet<Offset>,
@@ -98,7 +104,8 @@ pub(crate) fn to_remove(
     let first_base = bases.range(..=log_start).next_back().copied().unwrap_or(log_start);
     let last_base = bases.last().copied().unwrap_or(NO_OFFSET);
     let is_within_log = |offset: &&Offset| **offset <= end;
-    // The snapshot of a clean shutdown is the only one that need not be at the base of a segment.
+    // A snapshot belongs to the log if it is at the base of a segment, or if the last clean shutdown has written it.
+    // The latter is the newest snapshot inside the last segment.
     let snapshot_of_close = snapshots.iter().filter(is_within_log).rfind(|offset| !bases.contains(offset));
     let snapshot_of_close = snapshot_of_close.filter(|offset| **offset > last_base);
     let belongs_to_log = |offset: &&Offset| {

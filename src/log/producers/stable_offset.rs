@@ -23,23 +23,27 @@ use crate::types::Offset;
 /// in all. An entry is `None` if the offset is not known; a read of that log returns the reason.
 pub(crate) fn stable_ends(env: &LogEnv, logs: &[Option<Arc<Log>>]) -> Vec<Option<Offset>> {
     let open_logs = || logs.iter().flatten();
+    // A `window` has the transaction decisions of the writing process, read once before and once after the logs were
+    // refreshed. A writable store knows its own decisions, and passes `None`.
     let end_of = |log: &Log, window: Option<&DecisionWindow>| retried(log, || log.stable_end_after(window));
     let ends_after = |window: Option<&DecisionWindow>| {
         logs.iter().map(|log| end_of(log.as_ref()?, window).ok()).collect::<Vec<_>>()
     };
     if !env.is_read_only() {
-        // Load the producer states before taking the lock, because that can take long, and commits would wait for it.
+        // Load the producer states before `at_one_moment` takes its lock, because loading can take long, and commits
+        // would wait for it. After an error, `ends_after` below tries again.
         for log in open_logs() {
             let _ = log.producers.prepare();
         }
+        // No transaction publishes its outcome during `at_one_moment`, so all ends belong to the same moment.
         let _frozen = env.freeze_clock();
         return env.producers.outcomes.at_one_moment(|| ends_after(None));
     }
     let window = env.decisions_around(|| each(open_logs().map(|log| log.refresh())));
     let Ok(Some(window)) = window else { return vec![None; logs.len()] };
     let mut ends = ends_after(Some(&window));
-    // A transaction that was decided during the refresh may have its markers in only some partitions. Stop before it in
-    // all.
+    // A transaction that was decided during the refresh may have its markers in only some partitions. So lower the end
+    // of each log to the first offset of every such transaction.
     let later_decisions =
         env.hooks().and_then(|store| store.decided_after(&window.before).ok()).unwrap_or_default();
     for (log, end) in logs.iter().zip(&mut ends) {
@@ -52,13 +56,16 @@ pub(crate) fn stable_ends(env: &LogEnv, logs: &[Option<Arc<Log>>]) -> Vec<Option
 }
 
 impl Log {
-    /// Returns the last stable offset, where readers of committed records stop. A read-only store reads the writer's
-    /// decisions only if a transaction is open.
+    /// Returns the last stable offset, where readers of committed records stop.
     pub(in crate::log) fn stable_end(&self) -> Result<Offset> {
+        // First compute the offset without the decisions of another process (`None`). That is enough in a writable
+        // store, and if no transaction is open.
         let end = self.stable_end_after(None)?;
         if !self.env.is_read_only() || end == self.high_watermark() {
             return Ok(end);
         }
+        // A transaction that looks open may be decided and only lack its marker. So refresh the log, and compute the
+        // offset again with `window`: the writer's decisions, read before and after the refresh.
         match self.env.decisions_around(|| self.refresh())? {
             Some(window) => self.stable_end_after(Some(&window)),
             None => Ok(end),
@@ -81,20 +88,23 @@ impl Log {
         Ok(first.map_or(end, |first| first.min(end)))
     }
 
-    /// Returns the high watermark and the result of `ask`. `ask` gets a predicate that says whether an open transaction
-    /// (producer id, epoch, first offset) is decided.
+    /// Returns the high watermark and the result of `ask`. `ask` gets a predicate that says whether a transaction
+    /// without a marker (producer id, epoch, first offset) is decided. In a read-only store, `window` has the decisions
+    /// of the writing process, read before and after the log was refreshed.
     fn with_decisions<T>(
         &self,
         window: Option<&DecisionWindow>,
         ask: impl FnOnce(&dyn Fn(i64, i16, Offset) -> bool) -> Result<T>,
     ) -> Result<(Offset, T)> {
-        // Read before the state of the producers, which may then be newer but not older.
+        // Read the high watermark before `ask` reads the state of the producers, so that this state is at least as new
+        // as `end`.
         let end = self.high_watermark();
         let outcome = |id, epoch, first| {
             window.map_or(Outcome::Unknown, |window| window.outcome(self, id, epoch, Some(first)))
         };
         if window.is_some_and(|window| window.before.is_final) {
-            // The writer has exited, so undecided transactions count as aborted, and reads must skip their records.
+            // `is_final` means that the writer had exited before the refresh. So its undecided transactions count as
+            // aborted, and reads must skip their records.
             self.producers
                 .presume_aborted(end, |id, epoch, first| outcome(id, epoch, first) == Outcome::Aborted)?;
         }

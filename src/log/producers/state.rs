@@ -285,7 +285,9 @@ impl ProducerState {
         None
     }
 
-    /// Applies a transaction marker. Returns the entry for the transaction index if it aborts an open transaction.
+    /// Applies a transaction marker. Returns the entry for the transaction index if the marker aborts an open
+    /// transaction. If `is_published` is false, the marker has no effect for readers until `publish_outcomes` is
+    /// called.
     fn end_transaction(
         &mut self,
         header: &BatchHeader,
@@ -298,7 +300,8 @@ impl ProducerState {
         entry.set_epoch(header.producer_epoch);
         entry.coordinator_epoch = marker.coordinator_epoch;
         entry.last_timestamp = marker.timestamp;
-        // Without an open transaction, there is none to end.
+        // `txn_first` is the first offset of the producer's open transaction. If it has none, the marker only updates
+        // the fields above.
         let first_offset = entry.txn_first.take()?;
         self.open.remove(&first_offset);
         if !is_published {
@@ -380,8 +383,8 @@ impl ProducerState {
             .retain(|id, entry| entry.txn_first.is_some() || entry.last_offset() >= offset || keep(*id));
     }
 
-    /// Removes producers that can no longer write (`may_write` returns false), except the [`CLOSED_MAX`] that
-    /// wrote last and those with an open transaction.
+    /// Removes closed producers, which are those for which `may_write` returns false. It keeps a closed producer that
+    /// has an open transaction, and of the other closed ones the `CLOSED_MAX` that wrote last.
     pub(crate) fn forget_closed(&mut self, may_write: impl Fn(i64) -> bool) {
         let closed =
             self.producers.iter().filter(|(id, entry)| entry.txn_first.is_none() && !may_write(**id));
@@ -393,6 +396,7 @@ impl ProducerState {
                 self.producers.remove(id);
             }
         }
+        // The next removal is due when the number of producers exceeds this threshold.
         self.threshold = EvictionThreshold(2 * self.producers.len().max(CLOSED_MAX));
     }
 

@@ -101,7 +101,8 @@ pub enum RecoveryEvent {
 }
 
 impl RecoveryEvent {
-    /// Returns false if the event is only a cleanup, which loses no records.
+    /// Returns true unless the event is a mere cleanup, which loses no records. A segment that was set aside without a
+    /// quarantine file was empty, so that is a cleanup too.
     pub(crate) fn is_loss(&self) -> bool {
         use RecoveryEvent::{LeftoverRemoved, SegmentSetAside, SwapFinished, SwapUndone};
         !matches!(
@@ -185,8 +186,10 @@ pub(in crate::log) enum Verdict {
     Rot,
 }
 
-/// Classifies invalid bytes. They are rot if the offset `expected` there is below the synced end (`proven`), or if
-/// valid batches reach further after them (`valid_after`, in bytes) than a crash can leave unsynced (`window`).
+/// Decides whether invalid bytes are damage to committed records (`Rot`) or were left by a crash (`Residue`). They are
+/// damage if `expected`, the offset that should be there, is below the synced end `proven`. They are also damage if
+/// valid batches reach further after them (`valid_after`, in bytes) than a crash can leave unsynced (`window`, which is
+/// `None` without a limit).
 pub(in crate::log) fn classify(
     expected: Offset,
     proven: Offset,
@@ -200,9 +203,10 @@ pub(in crate::log) fn classify(
     if expected < proven || beyond_window { Verdict::Rot } else { Verdict::Residue }
 }
 
-/// Returns how many bytes of valid batches a crash can leave after the start of the invalid bytes, or `None` for any
-/// number. `bad` is the byte range from where the offset `expected` should be to the end of the segment.
-/// `unsynced_window` is that of the topic, and `None` in a `PageCache` topic.
+/// Returns how many bytes of valid batches a crash can leave after the start of invalid bytes, or `None` if there is no
+/// limit. The invalid bytes are at the start of `bad`, which reaches to the end of the segment, and a batch with the
+/// offset `expected` should be there. `unsynced_window` is the limit on unsynced bytes of a `Disk` topic, and `None` in
+/// a `PageCache` topic.
 pub(in crate::log) fn crash_window(
     storage: &dyn Storage,
     unsynced_window: Option<u64>,
@@ -213,6 +217,8 @@ pub(in crate::log) fn crash_window(
     if unsynced_window.is_some() {
         return Ok(unsynced_window);
     }
+    // In a `PageCache` topic a power cut can lose any page. One may have happened if the machine has restarted since
+    // the file was written, or if a page of the batch is missing.
     if storage.has_restarted_since(file.modified_ms()?) || lacks_page(file, bad, expected)? {
         return Ok(None);
     }
@@ -271,9 +277,11 @@ pub(in crate::log) struct ValidBatches {
     pub(in crate::log) next_offset: Offset,
 }
 
-/// Returns the distance in bytes from the start of `bad` to the end of the log's last valid batch, or `None` if none
-/// follows. `bad` ends with its segment, and `here` describes the valid batches in it. `last_valid_in` finds those of a
-/// `later` segment, by its base and length. Zeros after the data of a segment do not count.
+/// Returns the distance in bytes from the start of `bad` to the end of the log's last valid batch, or `None` if no
+/// valid batch follows. `bad` reaches from an invalid byte to the end of its segment, and `here` says where the last
+/// valid batch in that range ends. `later` has the bases and lengths of the later segments, and `last_valid_in` finds
+/// the last valid batch of one of them. The bytes after the last valid batch of a segment, such as preallocated zeros,
+/// do not count.
 pub(in crate::log) fn distance_to_last_valid(
     bad: Range<u64>,
     here: Option<ValidBatches>,
@@ -305,8 +313,9 @@ pub(in crate::log) fn last_valid_after(
     last_valid(segment.scan(file.as_ref(), bad.start, bad.end), segment.base(), expected)
 }
 
-/// Returns the last whole batch that `scan` finds and that can belong to the segment with this base, after the
-/// batches below `expected`. A crash can also leave copies of older batches, which do not count.
+/// Returns where the last whole batch ends that `scan` finds, skipping invalid bytes. A batch counts only if its
+/// offsets are at least `expected` and fit into the segment with this base, because a crash can also leave copies of
+/// older batches.
 pub(in crate::log) fn last_valid(
     mut scan: Scan<'_>,
     base: Offset,

@@ -16,8 +16,10 @@ use crate::sync::Arc;
 use crate::types::Offset;
 
 impl Opening<'_> {
-    /// Compares the `.log` files with their digests and indexes, and records missing or changed segments in
-    /// `compacted`. Returns the bases of the missing ones, whose other files must be kept.
+    /// Looks for lost records in the compacted part of the log, where a gap between offsets proves no loss. Compares
+    /// the `.log` files with their digests, which have the length that a compaction wrote, and with their indexes.
+    /// Records missing or changed segments in `compacted`. Returns the bases of the segments that have lost their
+    /// `.log`, whose other files must be kept.
     pub(super) fn survey_compacted(&mut self) -> Result<SortedSet<Offset>> {
         if !self.hints.is_created_here {
             return Ok(SortedSet::new());
@@ -29,6 +31,8 @@ impl Opening<'_> {
         let Marks { entries, logs, cleaned, .. } = &mut self.marks;
         let names: SortedSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
         let mut part = CompactedPart::default();
+        // A broker does not update the files of this crate, so they are trusted only if no broker has taken the store
+        // over.
         if sparse_below > 0 && origin::is_of_ours(storage, &self.env.root)? {
             part.missing.extend(&lost);
             // The compacted part always ends at the base of a segment, so that segment must exist.
@@ -37,7 +41,7 @@ impl Opening<'_> {
             }
             let swap = cleaned.swap;
             let is_exchanged = |base| swap.is_some_and(|swap| (swap.base..swap.end).contains(&base));
-            // Compare each segment that has a digest with it.
+            // Compare each segment that has a digest file with that file, unless the segment is being exchanged.
             for (i, &(base, len)) in logs.iter().enumerate() {
                 if is_exchanged(base) || !names.contains(name::digest(base).as_str()) {
                     continue;
@@ -45,21 +49,26 @@ impl Opening<'_> {
                 let next_base = bases.get(i + 1);
                 match (Digested::read(storage, &self.dir, base, len)?, next_base) {
                     (None, _) => {}
+                    // The file is only a marker, which says that the segment was never compacted.
                     (Some(Digested::WithoutGaps), _) => drop(part.without_gaps.insert(base)),
                     (Some(Digested::Compacted(compacted_len)), Some(next_base)) => {
                         if compacted_len != len {
                             part.changed.insert(base, compacted_len);
                         }
                         if base >= sparse_below {
-                            // The manifest is older than this compacted segment, so extend the compacted part over it.
+                            // `logstead-cleaned` is older than this compacted segment, so extend the compacted part
+                            // over the segment.
                             cleaned.sparse_below = *next_base;
                         }
                     }
+                    // A compaction has written the last segment. It never writes the active one, so the segment after
+                    // this one is missing.
                     (Some(Digested::Compacted(compacted_len)), None) if compacted_len == len => {
                         part.has_last = true
                     }
                     (Some(Digested::Compacted(_)), None) if self.env.is_read_only() => {}
-                    // The last segment is going to be appended to, so its digest would never match.
+                    // The last segment has another length than its digest, and is going to be appended to, so the
+                    // digest would never match.
                     (Some(Digested::Compacted(_)), None) => {
                         storage.remove_file(&self.dir.join(name::digest(base)))?
                     }
@@ -85,8 +94,9 @@ impl Opening<'_> {
         Ok(lost)
     }
 
-    /// Marks the segments that were truncated or replaced, or are followed by a missing one, so that reads return
-    /// errors there. Reports each as rot.
+    /// Marks the segments in which `survey_compacted` has found losses, so that reads return errors there, and reports
+    /// each as damage to committed records (`Rot`). Such a segment has another length than a compaction gave it
+    /// (`changed`), or is followed by a segment whose `.log` is gone (`missing`).
     pub(super) fn record_losses(&mut self, segments: &[Arc<Segment>]) -> Result<()> {
         for (segment, next) in segments.iter().zip(segments.iter().skip(1)) {
             let file = segment.path();
@@ -98,8 +108,10 @@ impl Opening<'_> {
                 self.compacted.missing.range(segment.base() + 1..next.base()).next_back()
                 && !segment.is_contiguous()
             {
+                // A segment with the base `base` is missing, and the one before it may have gaps, so reads would not
+                // notice the loss by themselves.
                 match segment.find(base) {
-                    // The missing segment was merged into this one.
+                    // A compaction has merged the missing segment into this one, so nothing is lost.
                     Ok(Some(_)) => continue,
                     Ok(None) | Err(Fault::Bytes { .. }) => segment.set_lost_from(base),
                     Err(Fault::Disk(error)) => return Err(error),

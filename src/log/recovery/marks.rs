@@ -119,8 +119,9 @@ impl Marks {
                     marks.read_cleaned(storage)?;
                 }
             }
-            // The committed end is read before the listing and the start after it, because a writer publishes an end
-            // after it has created the segment, and a start before it removes one.
+            // The committed end is read before the listing, because a writer publishes an end only after it has created
+            // the segment. The start of the log is read after the listing, at the end of this function, because a
+            // writer publishes a start before it removes a segment.
             Listing::BesideWriter => {
                 marks.read_end(storage)?;
                 marks.read_cleaned(storage)?;
@@ -128,6 +129,8 @@ impl Marks {
             }
         }
         marks.find_logs();
+        // Ignore the recorded stop if an empty segment follows it, because the record of a later stop may have been
+        // lost.
         marks.forget_outdated_stop();
         let epochs = marks.keep_error(LEADER_EPOCHS, read_epochs(storage, &dir.join(LEADER_EPOCHS)))?;
         marks.epochs = epochs.filter(|epochs| !epochs.is_empty());
@@ -227,6 +230,8 @@ impl Marks {
         }
     }
 
+    /// Reads `logstead-committed`: sets `committed`, and after a clean shutdown also `stop`. The file is ignored in a
+    /// topic that a broker has created. If it is damaged, its error is kept in `unreadable`.
     fn read_end(&mut self, storage: &dyn Storage) -> Result<()> {
         if !self.hints.is_created_here {
             return Ok(());
@@ -247,8 +252,8 @@ impl Marks {
     }
 
     /// Lists a directory that a writer may be changing. If files are created during a listing, it may contain later
-    /// ones and miss earlier ones. So there are two: the second one has every segment up to the newest of the first
-    /// one, and the final lengths of the closed ones.
+    /// ones and miss earlier ones. So the directory is listed twice. The second listing has every segment up to the
+    /// newest segment of the first listing, and the final lengths of the closed segments.
     fn list_beside_writer(&mut self, storage: &dyn Storage) -> Result<()> {
         let mut first_listing = storage.list(&self.dir)?;
         self.entries = storage.list(&self.dir)?;
@@ -258,11 +263,15 @@ impl Marks {
         {
             first_listing = std::mem::replace(&mut self.entries, storage.list(&self.dir)?);
         }
-        // Files that are renamed during a listing may appear twice or not at all.
+        // `is_moving` is set if an exchange of segments may have made the listing incomplete, because files that are
+        // renamed during a listing may appear twice or not at all. One sign is that the two listings differ during an
+        // exchange.
         let names = |entries: &[Entry]| -> SortedSet<_> {
             entries.iter().map(|entry| (entry.name.clone(), entry.file)).collect()
         };
         self.is_moving = self.cleaned.swap.is_some() && names(&first_listing) != names(&self.entries);
+        // The other sign is that `logstead-cleaned` has changed since it was read. It is not read again if the first
+        // read has failed for another reason than damage.
         if self.error_of(compact::FILE_NAME).is_none_or(Error::is_corrupt) {
             self.is_moving |= compact::readable(storage, &self.dir)? != self.cleaned;
         }
@@ -272,14 +281,16 @@ impl Marks {
         Ok(())
     }
 
-    /// Fills `logs` from the listing, as if an exchange in progress were complete.
+    /// Fills `logs` from the listing, as if an exchange in progress were complete. Sets `stand_in` to the base of the
+    /// exchange's new segment and the name that its `.log` has at the moment.
     fn find_logs(&mut self) {
         if let Some(swap) = self.cleaned.swap {
             let log = name::log(swap.base);
             if let Some(moving) = compact::apply_exchange_to_listing(swap, &mut self.entries) {
                 self.stand_in = Some((swap.base, moving.into()));
             } else if !self.has(&format!("{log}{}", compact::CLEANED)) {
-                // The other new files get their regular names after the `.log`.
+                // The new `.log` has neither of its temporary names, so it has its regular name. `stand_in` is set
+                // nevertheless, because the other files of the new segment are renamed after the `.log`.
                 self.stand_in = Some((swap.base, log.into()));
             }
         }
@@ -298,7 +309,9 @@ impl Marks {
         }
     }
 
-    /// Sets `start` from the three files that name it, and records one that contradicts the others in `wrong`.
+    /// Sets `start` from the three files that name it: `log-start-offset-checkpoint` (`offset_file`),
+    /// `leader-epoch-checkpoint` (`epochs`) and `logstead-start` (`own_start`). If one file contradicts the others, it
+    /// is recorded in `wrong`.
     fn find_start(&mut self) {
         let offset_file = self.hints.log_start;
         if !self.hints.is_created_here {
@@ -308,7 +321,8 @@ impl Marks {
         let bases = self.bases();
         let sources = StartSources { own: self.own_start, offset_file, epochs: self.epochs.as_deref() };
         self.start = sources.start(&bases);
-        // A file that alone says that more was deleted may be right, so the user has to decide.
+        // `unconfirmed` finds a file that names a higher start than the others. That file may be right, so the user has
+        // to decide.
         let mut wrong = sources.unconfirmed(&bases);
         let needs_decision = wrong.is_some();
         // A mere difference counts only after a clean shutdown: the files also differ while a writer changes them, and
@@ -322,8 +336,9 @@ impl Marks {
         }
     }
 
-    /// Sets `proven_end` to the higher of the recovery point and the committed end, unless a checksummed end that
-    /// matches the last segment overrides a higher recovery point.
+    /// Sets `proven_end`, normally to the higher of the recovery point and the committed end. The recovery point has no
+    /// checksum, so two marks with a checksum override it: the end of the last clean stop, and else a lower committed
+    /// end at which the last segment really ends. `prefer_end` reports a recovery point beyond such an end as wrong.
     fn find_proven_end(&mut self, storage: &dyn Storage) -> Result<()> {
         self.proven_end = self.hints.recovery_point.max(self.committed.map(|end| end.end_offset));
         if let Some(stop) = self.stop {
@@ -337,8 +352,8 @@ impl Marks {
         Ok(())
     }
 
-    /// Returns true if nothing follows a committed end, apart from preallocated zeros. If something does, the end may
-    /// just be stale after a power cut.
+    /// Returns true if `end` lies in the last segment, and only preallocated zeros follow it. If other bytes follow,
+    /// `end` need not be the end of the log: a power cut can leave an older value in `logstead-committed`.
     fn is_last_byte(&self, storage: &dyn Storage, end: Committed) -> Result<bool> {
         let position = u64::from(end.position);
         let Some(&(base, len)) = self.logs.last() else { return Ok(false) };
@@ -369,9 +384,10 @@ impl Marks {
 pub(crate) const WITHOUT_LOG: &str = "the file is missing, and with it its records; restore it, or delete the other \
                                       files with its number to go on without them";
 
-/// Returns the bases of segments whose `.log` is missing, although their digest or a non-empty time index exists. Those
-/// below `start` do not count, because a deletion also removes the `.log` first. `bases` are those of the existing
-/// `.log` files, in increasing order.
+/// Returns the bases of segments whose `.log` is missing, although their digest (`seg-<base>.sum`) or their time index
+/// exists. Segments below `start` do not count, because an interrupted deletion leaves the same files: it removes the
+/// `.log` first. Without a `start` the result is empty. `bases` are those of the existing `.log` files, in increasing
+/// order.
 pub(crate) fn without_log(
     entries: &[Entry],
     bases: &[Offset],
@@ -384,7 +400,8 @@ pub(crate) fn without_log(
     };
     let bases_with_traces = entries.iter().filter_map(|entry| match SegmentFile::parse(&entry.name)? {
         SegmentFile::Digest(base) => Some(base),
-        // A segment that could not be created leaves empty indexes.
+        // An empty time index does not count, because a segment that could not be created leaves one. The base must
+        // also be at most the end of the compacted part, and lie between the first and the last existing segment.
         SegmentFile::TimeIndex(base) if entry.len > 0 && base <= sparse_below && is_inside(base) => {
             Some(base)
         }

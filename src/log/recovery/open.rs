@@ -111,6 +111,7 @@ fn read_marks(
 ) -> Result<Marks, SwapRecoveryError> {
     let storage = env.storage.as_ref();
     if env.is_read_only() {
+        // A read-only store holds no lock, so `hints.now` checks again whether the store has the mark of a clean stop.
         let marks = Marks::read(storage, dir, &hints.now(env)?, Listing::BesideWriter)?;
         check_readable(&marks)?;
         return Ok(marks);
@@ -123,10 +124,12 @@ fn read_marks(
     }
     check_readable(&marks)?;
     if marks.has_exchange() || marks.deleted_logs() > 0 {
-        // Files are about to be removed because of a mark. Sync its directory entry first, which a killed writer may
-        // not have done.
+        // Files are about to be removed because a mark records an exchange or a later log start. A killed writer may
+        // not have synced the directory entry of that mark, so sync the directory first.
         storage.sync_dir(dir)?;
     }
+    // `compact::FILE_NAME` is `logstead-cleaned`, which records the exchange. If that file is damaged, `recover_swaps`
+    // reports it.
     if marks.has_exchange() || marks.error_of(compact::FILE_NAME).is_some() {
         compact::recover_swaps(storage, dir, hints.is_created_here, events)?;
         marks = Marks::read(storage, dir, hints, Listing::Once)?;
@@ -134,8 +137,8 @@ fn read_marks(
     Ok(marks)
 }
 
-/// Returns the error of an unreadable mark, unless recovery can do without it: the leader epochs, or a corrupt file
-/// other than `logstead-committed`.
+/// Returns an error if a mark that recovery needs could not be read. Recovery can do without the file of leader epochs,
+/// whatever its error. It can also do without any file whose content is corrupt, except `logstead-committed`.
 fn check_readable(marks: &Marks) -> Result<()> {
     for (name, error) in &marks.unreadable {
         let is_dispensable =
@@ -166,12 +169,13 @@ impl<'c> Opening<'c> {
         let mut events = Vec::new();
         let marks = read_marks(env, &dir, &hints, &mut events).map_err(|failure| match failure {
             SwapRecoveryError::Disk(error) => error,
+            // An exchange was interrupted, and neither its old nor its new segments are complete.
             SwapRecoveryError::Neither(why) => {
                 ErrorKind::Damaged { topic: topic.to_string(), partition, why }.into()
             }
         })?;
         let proven = match marks.proven_end {
-            // A close syncs everything.
+            // No mark has the end, but a clean close has synced everything. `Offset::MAX` stands for that.
             None if hints.clean => Offset::MAX,
             // Everything before the start was synced before the start moved.
             end if hints.is_created_here => end.max(marks.start).unwrap_or(0),
@@ -183,9 +187,9 @@ impl<'c> Opening<'c> {
         let may_be_stale = has_committed_end && may_lack_commits;
         let mut limit = None;
         if has_committed_end && !may_be_stale {
-            // `needed_to` is the end of the records that replace those which a compaction has removed. The limit must
-            // include them, although the end that was read may be from before a crash, and so older than that
-            // compaction.
+            // The end in `logstead-committed` may be from before a crash, and so older than the last compaction. The
+            // limit is therefore at least `needed_to`: the end of the records that replace those which compactions have
+            // removed.
             limit = Some(proven.max(marks.cleaned.needed_to));
         }
         Ok(Opening {
@@ -225,11 +229,15 @@ impl<'c> Opening<'c> {
     pub(in crate::log) fn segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
         let (segments, next_offset) = self.find_segments()?;
         self.record_losses(&segments)?;
+        // `self.may_be_stale` is set in a read-only store if `logstead-committed` may have lacked the last commits when
+        // the open began. The scan may then have read beyond the committed end, so those records are synced before a
+        // power cut can remove them.
         if self.may_be_stale {
             sync_unproven(self.env.storage.as_ref(), &self.dir, (&segments, next_offset), self.proven)?;
         }
         if self.may_be_stale && !may_be_stale(self.env.storage.as_ref(), &self.dir)? {
-            // Another process has opened the store for writing meanwhile, and may have appended records.
+            // The file has become current, so another process has opened the store for writing meanwhile, and may have
+            // appended records. Setting `in_flux` makes the reader discard the segments and try again.
             self.in_flux = Some(committed_file::FILE_NAME.to_owned());
         }
         Ok((segments, next_offset))
@@ -239,11 +247,12 @@ impl<'c> Opening<'c> {
     /// others are scanned in order, up to the first one in which the log ends; later ones are quarantined.
     fn find_segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
         self.survey()?;
+        // Each element of `log_files` is the base and the length of a `.log` file.
         let log_files = self.without_deleted()?;
-        // Each element is the base and the length of a `.log` file.
         let Some(last_index) = log_files.len().checked_sub(1) else {
-            // The whole directory is empty, although the log has had records. A new segment would hide the loss, as if
-            // retention had deleted them.
+            // There is no segment. If the marks are missing too although the log has had records, the whole directory
+            // was lost. Return an error then, because a new segment would hide the loss, as if retention had deleted
+            // the records.
             let has_no_files =
                 self.hints.is_created_here && self.marks.epochs.is_none() && self.marks.committed.is_none();
             if has_no_files && let Some(end @ 1..) = self.hints.recovery_point {
@@ -273,6 +282,8 @@ impl<'c> Opening<'c> {
             next_offset = scanned.next_offset;
             segment.set_end(scanned.end);
             segment.set_next_offset(next_offset);
+            // After a contiguous segment, the next one must begin exactly at its end. If it does not, decide whether
+            // the log ends here.
             if !scanned.ends_log
                 && next_base.is_some_and(|next| segment.is_contiguous() && next != next_offset)
             {
@@ -311,13 +322,14 @@ impl<'c> Opening<'c> {
         self.finish(segments, next_offset)
     }
 
-    /// Returns the index of the first of `log_files` (bases and lengths) that has to be scanned. The last one always
-    /// is.
+    /// Returns the index of the first of `log_files` (bases and lengths) that has to be scanned. The last file is
+    /// always scanned, so the result is at most `last_index`.
     fn first_unproven_index(&self, log_files: &[(Offset, u64)], last_index: usize) -> usize {
         if self.hints.clean {
             return last_index;
         }
-        // Compacted segments were synced, whatever the offset file says.
+        // Compacted segments, which may have gaps, were synced by their compaction. So they need no scan, even if they
+        // are beyond `proven`.
         let compacted_count =
             log_files.partition_point(|(base, _)| self.may_have_gaps(*base)).min(last_index);
         // A segment that ends exactly at `proven` is scanned too: it may still have preallocated zeros after its data
@@ -334,16 +346,18 @@ impl<'c> Opening<'c> {
         }
         segment.seal();
         if self.may_lack_index(segment.base(), next_base) {
-            // The last proven segment may have had its index syncs deferred (`flush::late_index`), so its indexes are
-            // rebuilt. Errors are ignored: they recur when the indexes are needed, and are reported then.
+            // The sync of the indexes of a small segment can be deferred (`flush::late_index`), and the recovery point
+            // stays before the segment's end meanwhile. Only the last proven segment can be such a one. `renew_index`
+            // rebuilds its indexes in any case, whereas `repair_index` rebuilds only those that are damaged. Errors are
+            // ignored: they recur when the indexes are needed, and are reported then.
             let may_be_deferred =
                 is_last_proven && len <= LATE_BYTES_MAX && next_base > self.hints.recovery_point;
             let _ = if may_be_deferred { segment.renew_index() } else { segment.repair_index() };
         }
     }
 
-    /// Syncs the segments that recovery will read, several at once, because there may be thousands of small
-    /// ones.
+    /// Syncs the segments that recovery will scan, because a killed writer may have left their bytes only in the page
+    /// cache. Several are synced at once, because there may be thousands of small ones.
     fn sync_logs(&self, unproven: &[(Offset, u64)]) -> Result<()> {
         if self.env.is_read_only() || self.hints.clean {
             return Ok(());
@@ -351,7 +365,8 @@ impl<'c> Opening<'c> {
         let storage = &self.env.storage;
         let dir = &self.dir;
         in_parallel(self.threads(), unproven, |(base, _)| {
-            // Opening a file for writing would copy it if a checkpoint shares it.
+            // The file is opened for reading, which is enough for a sync. Opening it for writing would copy it if a
+            // checkpoint shares it.
             storage.open(&dir.join(name::log(*base)), Open::Read)?.sync_data()
         })
     }
@@ -392,10 +407,13 @@ impl<'c> Opening<'c> {
         next_offset: Offset,
     ) -> Result<(Vec<Arc<Segment>>, Offset)> {
         if let Some(start) = self.hints.log_start.filter(|start| next_offset < *start) {
+            // The log ends before its start. In a broker's log, delete-records can cause that: all segments count as
+            // deleted, and an empty one begins at the start.
             if !self.hints.is_created_here {
                 return self.all_below_start(&segments, start);
             }
-            // Nothing can be deleted beyond the end, so the offset file, which has no checksum, is wrong.
+            // This crate syncs the records below a new start before it moves the start. So a start beyond the end in
+            // Kafka's files, which have no checksum, is ignored. One in `logstead-start` still counts.
             self.hints.log_start = None;
         }
         // A `proven` of `Offset::MAX` stands for a clean stop whose end is unknown.
@@ -426,7 +444,8 @@ impl<'c> Opening<'c> {
             && !self.env.is_read_only()
             && let Some(last) = segments.last()
         {
-            // The last segment was compacted, and its digest would not cover new batches. Begin a new one.
+            // A compaction has written the last segment, and its digest would not cover new batches. So `skip_damage`
+            // begins a new segment after it, as it does after a damaged one.
             last.seal();
             return self.skip_damage(segments, next_offset.max(self.marks.cleaned.sparse_below));
         }
@@ -487,8 +506,8 @@ impl<'c> Opening<'c> {
     }
 
     /// Scans and indexes the batches of a segment after the proven part, and determines where it ends. Invalid bytes
-    /// are truncated if a crash has left them, and reported as rot otherwise. `later` has the bases and lengths of the
-    /// following segments.
+    /// are truncated if a crash has left them. Any others are reported as rot, which is damage to committed records.
+    /// `later` has the bases and lengths of the following segments.
     fn scan_segment(
         &mut self,
         segment: &Segment,
@@ -498,6 +517,8 @@ impl<'c> Opening<'c> {
         let file = self.open_for_scan(segment, len)?;
         let is_recovering = self.is_recovering();
         let next_base = later.first().map(|(next_base, _)| *next_base);
+        // A closed segment ends at the base of the next one. The end of the last segment may be known from
+        // `logstead-committed` or from a clean stop.
         if let Some(end) = next_base.or_else(|| self.known_end(segment, len)) {
             segment.set_next_offset(end);
         }
@@ -518,6 +539,8 @@ impl<'c> Opening<'c> {
         let mut has_rot = false;
         // The last whole batch after the first damage.
         let mut last_valid = None;
+        // The bytes from the latest damage to the end of the file. The range is empty once the scan has continued with
+        // a valid batch.
         let mut bad_end = 0..0;
         loop {
             // A read-only store stops at the committed end that the writer has published.
@@ -557,8 +580,9 @@ impl<'c> Opening<'c> {
                     bad_end = position..len;
                 }
                 BatchOrDamage::End => {
-                    // A valid batch after the damage may really have the offsets that it claims, even if that cannot be
-                    // confirmed. So they are not reused.
+                    // If the segment ends in damage, a batch in those bytes can have a valid checksum although the scan
+                    // could not confirm its offsets. It may really have them, so the next offset is placed after that
+                    // batch.
                     let claimed_end = match last_valid {
                         Some(last) if !bad_end.is_empty() => last.next_offset,
                         _ => 0,
@@ -602,7 +626,8 @@ impl<'c> Opening<'c> {
         };
         if is_recovering || self.may_be_stale && len > proven_bytes {
             // Evict the unproven part from the page cache: after a failed sync, the cache has bytes that the device
-            // lacks and that no later sync writes.
+            // lacks and that no later sync writes. The cache evicts only whole groups of pages, so the start is rounded
+            // down to a multiple of `CACHE_UNIT_BYTES`. `drop_cache` evicts the whole file, and `release` only a range.
             match proven_bytes.min(len) / CACHE_UNIT_BYTES * CACHE_UNIT_BYTES {
                 0 => file.drop_cache()?,
                 from => file.release(from..len + CACHE_UNIT_BYTES),
@@ -665,9 +690,10 @@ impl<'c> Opening<'c> {
         last_valid_after(&self.segment(base), 0..len, base)
     }
 
-    /// Returns true if the log ends with this segment, because the next one does not follow it: a crash has
-    /// lost what was between them, or an earlier recovery was interrupted after a cut. If committed records
-    /// are missing, this is rot, and the later segments remain available.
+    /// Decides about a gap between the end of this segment and the base of the next one. Returns true if the log ends
+    /// with this segment: a crash has lost what was in the gap, or an earlier recovery was interrupted after a cut.
+    /// Returns false if the gap had committed records. That is reported as rot (damage), and the later segments remain
+    /// available.
     fn ends_before_gap(
         &mut self,
         segment: &Segment,
@@ -675,9 +701,11 @@ impl<'c> Opening<'c> {
         later: &[(Offset, u64)],
     ) -> Result<bool> {
         let next_offset = scanned.next_offset;
-        // The range is empty, because the distance is measured from the start of the next segment.
+        // The distance in bytes from the start of the next segment to the end of the log's last valid batch. `0..0` and
+        // `None` say that no bytes and no batches of this segment count.
         let distance_to_valid =
             distance_to_last_valid(0..0, None, later, |base, len| self.last_valid_in(base, len))?;
+        // `window` is how many bytes of valid batches a crash can leave after a gap, or `None` for any number.
         let window = self.window(segment, scanned.bad_end.clone(), next_offset)?;
         match classify(next_offset, self.proven, distance_to_valid, window) {
             Verdict::Residue => Ok(true),
@@ -710,12 +738,15 @@ impl<'c> Opening<'c> {
         crash_window(self.env.storage.as_ref(), self.config.unsynced_window(), file.as_ref(), bad, expected)
     }
 
-    /// Leaves a damaged last segment as it is, and starts a new one after everything that was committed.
+    /// Leaves the last segment as it is, because it is damaged or must not be appended to, and starts a new one after
+    /// everything that was committed.
     fn skip_damage(
         &mut self,
         mut segments: Vec<Arc<Segment>>,
         next_offset: Offset,
     ) -> Result<(Vec<Arc<Segment>>, Offset)> {
+        // The committed end is `proven`, but only in a log of this crate. A `proven` of `Offset::MAX` stands for a
+        // clean stop whose end is unknown.
         let committed =
             if self.hints.is_created_here && self.proven != Offset::MAX { self.proven } else { 0 };
         // Never the base of the damaged segment, because creating that again would empty it.

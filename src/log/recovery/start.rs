@@ -105,13 +105,15 @@ impl StartSources<'_> {
         confirmed(self.offset_file, self.epochs, bases.iter().copied()).max(self.own)
     }
 
-    /// Returns the file that alone says that more was deleted, and the reason to report it. It may be right:
-    /// the others may be damaged, or older than the deletion.
+    /// Returns the name of one of Kafka's two files if it claims a later log start than the files confirm together, and
+    /// the reason to report it. The claim may be right, because the other files may be damaged, or older than the
+    /// deletion. `bases` are the bases of the segments.
     pub(super) fn unconfirmed(&self, bases: &[Offset]) -> Option<(&'static str, String)> {
         let start = self.start(bases).unwrap_or(0);
         let files = [(LEADER_EPOCHS, first_of(self.epochs)), (LOG_STARTS, self.offset_file)];
         let (file, claimed) = files.into_iter().find_map(|(file, claimed)| {
-            // A start at a segment's base was left by a deletion that a crash has interrupted.
+            // Look for a claim beyond the confirmed start. A claim at a segment's base is not reported, because it was
+            // left by a deletion that a crash has interrupted.
             let claimed = claimed.filter(|claimed| *claimed > start && !bases.contains(claimed))?;
             Some((file, claimed))
         })?;
@@ -119,7 +121,8 @@ impl StartSources<'_> {
             "only this file says that the log starts at {claimed}, so it is ignored and the log starts at {start}; \
              if the records before {claimed} were deleted, delete them again, otherwise delete this file"
         );
-        // `logstead-start` has a checksum. If it exists, it settles the matter, and there is nothing to decide.
+        // Report the file only if there is no `logstead-start` (`self.own`). That file has a checksum, so it settles
+        // where the log starts, and the user has nothing to decide.
         self.own.is_none().then_some((file, why))
     }
 
@@ -136,9 +139,10 @@ impl StartSources<'_> {
 }
 
 impl Opening<'_> {
-    /// Returns the bases and lengths of the segments that count. Removes those that an interrupted deletion has
-    /// left below the start.
+    /// Returns the bases and lengths of the segments, without those that an interrupted deletion has left below the log
+    /// start. A writable store removes the files of those segments.
     pub(in crate::log) fn without_deleted(&mut self) -> Result<Vec<(Offset, u64)>> {
+        // Report each file that alone claims that more records were deleted. It may be right, so the user must decide.
         for wrong in self.marks.wrong.iter().filter(|wrong| wrong.needs_decision) {
             self.events.push(RecoveryEvent::Rot {
                 file: wrong.file.clone(),
@@ -176,8 +180,9 @@ impl Opening<'_> {
             return lost.start;
         }
         let stored_start = self.marks.own_start;
-        // Recovery ignores a start after the log's end, because Kafka's files may be wrong. But `logstead-start` is
-        // trusted even then: all remaining records were deleted.
+        // In a log that this crate has created, recovery has already cleared `hints.log_start` if it was after the
+        // log's end, because Kafka's files may be wrong. `stored_start` is from `logstead-start`, which has a checksum,
+        // so it counts even after the log's end: all remaining records were deleted then.
         let start = self.hints.log_start.max(stored_start).unwrap_or(0).max(first);
         if !self.env.is_read_only() {
             self.repair_starts(segments, stored_start, start);
@@ -196,7 +201,8 @@ impl Opening<'_> {
     fn repair_starts(&mut self, segments: &[Arc<Segment>], stored_start: Option<Offset>, start: Offset) {
         let is_segment_base = |offset| segments.iter().any(|segment| segment.base() == offset);
         let storage = self.env.storage.as_ref();
-        // `stored_start` is the start in `logstead-start`. The empty range records no offsets as being without records.
+        // `stored_start` is the start in `logstead-start`. Only a start inside a segment needs that file. The file can
+        // also name a range of offsets before the start that had no records, and `start..start` names none.
         if !is_segment_base(start) && stored_start != Some(start) {
             let _ = write_start(storage, &self.dir, start..start);
         }
@@ -204,7 +210,8 @@ impl Opening<'_> {
             return;
         }
         let epochs = match &self.marks.epochs {
-            // This file may be right, so it is kept until the user decides.
+            // Only the file of leader epochs claims a later start. It may be right, so it is left as it is until the
+            // user decides.
             Some(epochs)
                 if stored_start.is_none()
                     && first_of(Some(epochs))
@@ -212,7 +219,8 @@ impl Opening<'_> {
             {
                 return;
             }
-            // The file's only epoch is not the one that recovery has seen, so prefer that of the batches.
+            // The file has a single epoch, which differs from `seen_epoch`, the highest epoch of the batches that
+            // recovery has read. Prefer the epoch of the batches, if they all have the same.
             Some(epochs)
                 if epochs.len() == 1 && epochs.iter().all(|(epoch, _)| *epoch != self.seen_epoch) =>
             {
@@ -221,6 +229,7 @@ impl Opening<'_> {
                 epoch.map(|epoch| (epoch, start)).into_iter().collect()
             }
             Some(epochs) => epochs_from(epochs, start),
+            // Without a file, the epoch is known only if the log is empty, or if all batches have the same one.
             None if segments.iter().all(|segment| segment.written() == 0) => vec![(self.seen_epoch, start)],
             None => self.only_epoch(segments, start).map(|epoch| (epoch, start)).into_iter().collect(),
         };
@@ -238,14 +247,16 @@ impl Opening<'_> {
         }
     }
 
-    /// Returns the leader epoch of all batches from the start on. Returns `None` if there are several epochs
-    /// or no batches, or if damage hides them.
+    /// Returns the leader epoch that all batches from the offset `start` on have. Returns `None` if there are several
+    /// epochs or no batches, or if damage hides them.
     fn only_epoch(&self, segments: &[Arc<Segment>], start: Offset) -> Option<i32> {
         let epoch_of = |segment: &Arc<Segment>| {
             let first = segment.find(segment.base().max(start)).ok()??;
             Some(first.header.leader_epoch)
         };
-        // Epochs never decrease, so if the first and the last are the same, all are.
+        // Epochs never decrease, so if the first and the last are the same, all are. `epoch_of` reads only the first
+        // batch of a segment. Later batches count through `seen_epoch`, the highest epoch of the batches that recovery
+        // has read.
         let first = segments.iter().find_map(epoch_of)?;
         let last = segments.iter().rev().find_map(epoch_of)?.max(self.seen_epoch);
         (first == last).then_some(first)
@@ -256,11 +267,13 @@ pub(in crate::log) fn first_of(epochs: Option<&[(i32, Offset)]>) -> Option<Offse
     epochs.and_then(|epochs| epochs.first()).map(|(_, start)| *start)
 }
 
-/// Returns the start that Kafka's two files prove, in a log that this crate has created, or `None` if nothing is known
-/// to be deleted. `checkpointed` is from the offset file of log starts, and `bases` are the bases of the segments in
-/// increasing order.
+/// Returns the log start that Kafka's two files prove, in a log that this crate has created, or `None` if nothing is
+/// known to be deleted. `checkpointed` is the start in `log-start-offset-checkpoint`. `epochs` are the entries of
+/// `leader-epoch-checkpoint`, whose first one begins at the start. `bases` are the bases of the segments in increasing
+/// order.
 ///
-/// The leader epochs change first. So if the two files differ, the lower start is the one that was reached.
+/// A deletion writes the leader epochs first, and the offset file of log starts after them. So if the two files differ,
+/// only the lower start is confirmed by both.
 fn confirmed(
     checkpointed: Option<Offset>,
     epochs: Option<&[(i32, Offset)]>,

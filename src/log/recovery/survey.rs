@@ -20,9 +20,11 @@ use crate::types::Offset;
 
 impl Opening<'_> {
     /// Classifies the files in the directory: records the indexes, snapshots and hard-linked segments, and removes what
-    /// interrupted operations have left. Sets `in_flux` if a read-only store finds an exchange in progress.
+    /// interrupted operations have left. If a read-only store finds an exchange in progress, this only sets `in_flux`
+    /// to the name of the file that shows it, and no segment is opened.
     pub(in crate::log) fn survey(&mut self) -> Result<()> {
         let storage = Arc::clone(&self.env.storage);
+        // `is_moving` means that a writer exchanged segments while the directory was being listed.
         if self.marks.is_moving {
             self.in_flux = Some(compact::FILE_NAME.to_owned());
         }
@@ -64,8 +66,9 @@ impl Opening<'_> {
                 }
                 Some(SegmentFile::Snapshot(offset)) => drop(self.snapshots.insert(offset)),
                 Some(SegmentFile::Deleted | SegmentFile::Cleaned) => leftovers.push(entry.name.clone()),
-                // A writer has already recovered the exchanges that it can, so it must not find a `.swap` file. For a
-                // reader, one that the manifest does not explain means that some other exchange is unfinished.
+                // A writer has already recovered the exchanges that it can, so a `.swap` file is an error for it. For a
+                // reader, a `.swap` file that belongs to no exchange in `logstead-cleaned` shows that some other
+                // exchange is unfinished.
                 Some(SegmentFile::Swap) if !self.env.is_read_only() => {
                     return Err(self.interrupted(&entry.name));
                 }
@@ -81,7 +84,8 @@ impl Opening<'_> {
             return Ok(());
         }
         if self.marks.cleaned.sparse_below == Offset::MAX {
-            // The manifest is damaged, so it is not known which segments were compacted. Assume all but the active one.
+            // `Offset::MAX` means that `logstead-cleaned` is damaged, so it is not known which segments were compacted.
+            // Assume that all but the active one were.
             self.marks.cleaned.sparse_below = self.marks.logs.last().map_or(0, |(base, _)| *base);
             if !self.env.is_read_only() {
                 self.marks.cleaned.write(storage.as_ref(), &self.dir)?;
@@ -109,7 +113,9 @@ impl Opening<'_> {
         self.env.storage.sync_dir(&self.dir)
     }
 
-    /// Returns the unloaded producer state with the list of valid snapshots. Removes stray and torn snapshots.
+    /// Returns the cache of the producer state, which has only the list of valid snapshots and loads the state later.
+    /// Removes the snapshots that are torn, and the stray ones: those that are outside of the log or are no longer
+    /// needed.
     pub(in crate::log) fn producers(
         &mut self,
         segments: &[Arc<Segment>],
@@ -135,8 +141,9 @@ impl Opening<'_> {
         if !self.env.is_read_only() {
             snapshots.retain(|offset| self.keeps_snapshot(*offset));
         }
-        // From this offset on, the indexes of aborted transactions may be lost: after a crash, from the segment that
-        // contains the proven end.
+        // To load the state, the log must be read from `unproven` on, because the indexes of aborted transactions may
+        // be lost there. After a clean stop none is lost. After a crash, they may be lost from the segment that
+        // contains the proven end on.
         let unproven = if self.hints.clean {
             end
         } else {
@@ -145,8 +152,8 @@ impl Opening<'_> {
         Ok(ProducerCache::new(snapshots, unproven, self.hints.clean))
     }
 
-    /// Removes a snapshot that a crash has damaged, and returns false then. This is done even for snapshots
-    /// that are not needed, because a broker reports damaged ones.
+    /// Returns whether the snapshot at `offset` stays. One that a crash has damaged is removed, even if it is not
+    /// needed, because a broker reports damaged snapshots.
     fn keeps_snapshot(&self, offset: Offset) -> bool {
         let storage = self.env.storage.as_ref();
         let path = self.dir.join(name::snapshot(offset));
@@ -196,6 +203,8 @@ impl Opening<'_> {
         let storage = &self.env.storage;
         for &(base, len) in later {
             let file = self.dir.join(name::log(base));
+            // The name of a quarantine file has the byte position at which its data began, which is 0 for a whole
+            // segment.
             let quarantine = if len > 0 { Some(self.dir.join(name::quarantine(base, 0))) } else { None };
             match &quarantine {
                 Some(to) => storage.rename(&file, to)?,

@@ -23,12 +23,14 @@ pub(crate) const CHECKED_PARTITIONS_MAX: usize = 64;
 /// also have a committed end.
 const NEW_PARTITION_FILES: usize = 5;
 
-/// Returns a checksum of the names, lengths, inodes and times of `files`. It includes `offsets`, the recovery point and
-/// the log start, because the store's offset files are written later and may be stale.
+/// Returns a checksum of the names, lengths, inodes and times of `files`, and of `offsets`: the recovery point and the
+/// log start. The store's offset files are written after the checksum, so with stale values from there it does not
+/// match.
 fn listing_sum(mut files: Vec<Entry>, offsets: [Option<Offset>; 2]) -> [u8; 4] {
     sort_by(&mut files, |one, other| one.name.cmp(&other.name));
     let mut sum = crc32fast::Hasher::new();
     sum.update(offsets.map(|offset| offset.unwrap_or(-1).to_be_bytes()).as_flattened());
+    // `FILE_NAME` is `logstead-committed`. It is left out, because the checksum itself is written to it.
     for file in files.iter().filter(|file| file.name != FILE_NAME) {
         sum.update(file.name.as_bytes());
         let (_device, inode) = file.file;
@@ -51,11 +53,13 @@ pub(in crate::log) fn note_listing(log: &LogCore) -> Result<()> {
 pub(crate) fn is_unchanged(storage: &dyn Storage, dir: &Path, hints: &OpenHints) -> Result<bool> {
     let files = storage.list(dir)?;
     let is_empty = |name: &String| files.iter().any(|file| file.name == *name && file.len == 0);
-    // No records are known to have been synced, so the directory must look as it did when it was created.
+    // No records are known to have been synced, so the directory must look as it did when it was created. `FILE_NAME`
+    // is `logstead-committed`, which a new partition may or may not have.
     if hints.recovery_point.is_none_or(|end| end == 0) {
         let count = files.iter().filter(|file| file.name != FILE_NAME).count();
         return Ok(count == NEW_PARTITION_FILES && first_segment_files().iter().all(is_empty));
     }
+    // The last close has stored the checksum in `logstead-committed`, at the byte position `LISTING_AT`.
     let mut stored = [0; 4];
     let read = storage.open(&dir.join(FILE_NAME), Open::Read)?.read_at(&mut stored, LISTING_AT)?;
     Ok(read == stored.len() && stored == listing_sum(files, [hints.recovery_point, hints.log_start]))

@@ -107,18 +107,19 @@ impl<'l> Retention<'l> {
         Retention { log }
     }
 
-    /// Captures the segments, offsets and limits on which the decisions depend. `held` is the slowest group of the
-    /// hold.
+    /// Captures the segments, offsets and limits on which the decisions of retention depend. If the topic has a hold,
+    /// which keeps records until certain groups have read them, `held` is the group that is furthest behind.
     pub(crate) fn input(&self, now: CheckedTime, held: Option<Held>) -> RetentionInput {
-        // The group's position is advanced over markers and aborted records. These must not fill a queue whose group
-        // has had no reason to commit.
+        // `read_up_to` advances the group's position over transaction markers and aborted records. A group has no
+        // reason to commit for those, so they could fill a queue if the hold kept them. In a queue, a position below
+        // the log start is first raised to the start.
         let lowest_position =
             if self.log.queue_bytes().is_some() { self.log.log_start() } else { Offset::MIN };
         let held = held.map(|held| Held {
             position: read_up_to(self.log, held.position.max(lowest_position), IsolationLevel::ReadCommitted),
             ..held
         });
-        // Read in this order, so that the committed end is not beyond the log's end.
+        // Read the high watermark before the segments and the log end, so that it is not beyond that end.
         let start_and_high_watermark = (self.log.log_start(), self.log.high_watermark());
         let segments = self.log.segments.all();
         let ends = segments.iter().skip(1).map(|next| next.base()).chain([self.log.log_end()]);
@@ -148,9 +149,12 @@ impl<'l> Retention<'l> {
         self.decide(input, true)
     }
 
-    /// Decides about the segments up to the first one that stays or, if `all` is set, about each.
+    /// Decides for each segment, from the oldest on, whether retention deletes or keeps it. Stops after the first
+    /// segment that is kept, unless `all` is set.
     fn decide(&self, input: &RetentionInput, all: bool) -> Result<Vec<SegmentDecision>> {
         let ages = Ages::new(&self.log.env, &self.log.dir, input.now);
+        // The closure returns the time from which the age of segment `i` counts, which is normally that of its youngest
+        // record.
         retention::decide(&input.rules, &input.views, all, |i| {
             let segment = input.segments.get(i).ok_or(ErrorKind::Closed)?;
             let stamp = ages.youngest(segment)?;
@@ -160,8 +164,10 @@ impl<'l> Retention<'l> {
             if !input.keeps_new || !has_expired {
                 return Ok(stamp);
             }
-            // Make the segment expire `NEW_RECORDS_MS` after its last write instead, unless the file's time is in the
-            // future.
+            // The segment has expired, but `keeps_new` grants a grace period to records that were too old when they
+            // arrived. Return a later time, with which the segment expires `NEW_RECORDS_MS` after the last write to its
+            // file, or `retention.ms` after it if that is shorter. There is no grace period if the file's time is in
+            // the future.
             let written_ms = segment.modified_ms()?;
             if written_ms > now_ms.saturating_add(1_000) {
                 return Ok(stamp);
@@ -205,11 +211,14 @@ impl<'l> Retention<'l> {
             // After a power cut, the log must not end before its start.
             self.log.sync_all()?;
         }
+        // `records_end` is the offset after the last record below `to`, so a reader from there on misses nothing.
         let records_end = records_end(self.log, to, IsolationLevel::ReadCommitted);
         let is_at_end = to == self.log.log_end();
         let synced_below = self.sync_closed()?;
-        // The base of the segment that contains `to`, unless `to` is that base itself.
+        // `base` is the base of the segment that contains `to`, or `None` if `to` is that base itself.
         let base = self.log.segments.of(to).map(|located| located.segment.base()).filter(|base| *base < to);
+        // `is_inside`: the new start lies inside the first segment of a log of this crate. No segment is removed then,
+        // and Kafka's files get the new start later.
         let is_inside = self.log.is_created_here && base.is_some() && base == self.log.segments.first_base();
         Ok(LogStartMove { to, records_end, synced_below, is_inside, is_at_end, held_at: None })
     }
@@ -220,7 +229,8 @@ impl<'l> Retention<'l> {
         if released > 0 && self.check_deletable().is_ok() { released } else { 0 }
     }
 
-    /// Lets retention delete the records before this offset, and asks for a check if that frees a file.
+    /// Releases the records before the offset `before`, which lets retention delete them. Asks maintenance for a check
+    /// of the partition if that can free a file.
     pub(crate) fn release_before(&self, before: Offset) -> Result<()> {
         self.log.check_writable()?;
         self.check_deletable()?;
@@ -228,13 +238,13 @@ impl<'l> Retention<'l> {
         if !(0..=end).contains(&before) {
             return Err(self.log.out_of_range(before, self.log.log_start()..end));
         }
-        // Like a commit, a release can make records deletable, so it is counted as one.
+        // A release can make records deletable, as the commit of a group can. So the quota counts it as a commit.
         if self.log.ends.released.fetch_max(before, Ordering::AcqRel) < before {
             self.log.env.quota.note_commit();
         }
         let segments = &self.log.segments;
-        // A check is worthwhile if the first segment is released completely, or if the active one should be closed for
-        // it.
+        // A check is worthwhile if all records of the first segment are released, or if the active segment has released
+        // records and is large enough to be closed.
         let first_end = segments.first_base().and_then(|first| segments.next_base(first));
         if first_end.is_some_and(|end| end <= before) || self.is_worth_closing(before) {
             self.log.env.cleaner.request_check(self.log.key(), RELEASE_PAUSE);
@@ -295,28 +305,31 @@ impl<'l> Retention<'l> {
         on_disk.into_iter().chain(env.quota.remaining_capacity()).any(|free_bytes| free_bytes < needed_bytes)
     }
 
-    /// Rolls the active segment if records before this offset are to be deleted from it, so that its space can be
-    /// freed. It stays active if the program has set the segment size. So does a small one, unless all its records are
-    /// deleted and space is short.
+    /// Rolls the active segment if records below `before` are to be deleted from it, so that its space can be freed. A
+    /// large segment is always rolled, and a small one only if all its records are deleted and space is short. Does
+    /// nothing if the program has set the segment size.
     pub(crate) fn close_before_deleting(&self, before: Offset) -> Result<()> {
         if !self.log.has_automatic_sizes(&self.log.config()) {
             return Ok(());
         }
         let must_free_all = before == self.log.log_end() && self.is_space_needed();
+        // `end` is the log end at the moment of the roll. It differs from `before` if records were appended meanwhile.
         let roll =
             || self.log.roll_active_if(|end| must_free_all && end == before || self.is_worth_closing(before));
         match self.log.env.reserve.write(Purpose::Commit, roll) {
-            // Deleting must work on a full disk.
+            // If there is no space for a new segment, the deletion goes on without the roll, because it must work on a
+            // full disk.
             Err(error) if error.is_full() => Ok(()),
             rolled => rolled.map(drop),
         }
     }
 
-    /// Syncs closed segments and the name of the active one. Returns the base of the active segment: no sync
-    /// uses the earlier ones any more.
+    /// Syncs the closed segments, and the directory entry of the active one. Returns the base of the active segment: no
+    /// sync uses the segments before it any more.
     fn sync_closed(&self) -> Result<Offset> {
         let lead = self.log.lead_until(None).ok_or(ErrorKind::Closed)?;
-        // As with every commit, written data is either covered by this sync or still waits for its own.
+        // In a `Disk` topic this sync is a commit like any other, so it includes the active segment. Each write is then
+        // either covered by it, or came later and still waits for its own sync.
         let is_on_disk = self.log.config().durability == Durability::Disk;
         let (active, ..) = self.log.sync(if is_on_disk { SyncScope::All } else { SyncScope::Sealed })?;
         drop(lead);
@@ -353,31 +366,36 @@ impl<'l> Retention<'l> {
         segments
     }
 
-    /// The first step of a move: makes durable what must precede the new start in the store's offset file. That is the
-    /// state of producers that only the removed segments contain, `logstead-start` for a start inside a segment, and
-    /// the leader epochs. The caller has locked `file_names`.
+    /// Begins a move of the log start to `plan.to`: makes durable what must be on disk before
+    /// `log-start-offset-checkpoint` gets the new start. That is a snapshot of the producers that only the removed
+    /// segments contain, `logstead-start` for a start inside a segment, and the leader epochs. The caller has locked
+    /// `file_names`.
     pub(crate) fn begin_move(&self, plan: LogStartMove) -> Result<()> {
         if plan.to > self.log.log_start() && self.log.config().append_only {
             // The topic has become append-only since the move was planned.
             self.check_deletable()?;
         }
+        // `producers.keep` writes a durable snapshot of the producers at an offset, if one may be needed. Here that is
+        // the base of the first segment that remains.
         let last_removed_base = self.segments_to_remove(plan).last().map(|last| last.base());
         if let Some(first) = last_removed_base.and_then(|last| self.log.segments.next_base(last)) {
             self.log.producers.keep(first)?;
         }
         if plan.is_inside && plan.is_at_end {
-            // Another thread can roll before it sees the new start, and would then write no durable snapshot there.
+            // Another thread can begin a segment at `plan.to` before it sees the new start, and would then write no
+            // durable snapshot at that offset.
             self.log.producers.keep(plan.to)?;
         }
         if plan.is_inside && plan.to <= self.log.log_start() {
             // Another thread has moved the start further meanwhile.
             return Ok(());
         }
+        // From here on the new start may be on disk, even if this move fails.
         self.log.ends.written_start.fetch_max(plan.to, Ordering::AcqRel);
         let begins_segment = !plan.is_inside
             && self.log.segments.of(plan.to).is_some_and(|located| located.segment.base() == plan.to);
-        // `logstead-start` is needed for a start inside a segment, and to record that the last deleted offsets had no
-        // records.
+        // `logstead-start` is needed for a start that is not the base of a segment, and to record that the last deleted
+        // offsets, those from `records_end` on, had no records.
         if !begins_segment || plan.records_end < plan.to {
             match write_start(self.log.env.storage.as_ref(), &self.log.dir, plan.records_end..plan.to) {
                 // Deleting must work on a full disk. Without the file, readers only assume that all deleted offsets had
@@ -386,6 +404,7 @@ impl<'l> Retention<'l> {
                 written => written?,
             }
         }
+        // For a start inside the first segment, the leader epochs are written later, by `update_epochs`.
         if plan.is_inside { Ok(()) } else { self.move_epochs(plan.to) }
     }
 
@@ -398,21 +417,23 @@ impl<'l> Retention<'l> {
         Ok(())
     }
 
-    /// Like [`Retention::write_epochs`], for a log that is in use. If `file_names` is locked, it is retried with the
-    /// next write of the offset files.
+    /// Writes the log start to `leader-epoch-checkpoint` if that file is behind. The log may be in use, so this does
+    /// not wait if another thread has locked `file_names`. It then asks for another write of the store's offset files,
+    /// which calls this function again.
     pub(crate) fn update_epochs(&self) -> Result<()> {
         if self.log.epochs_are_due.load(Ordering::SeqCst) {
             match self.log.try_lock_file_names() {
                 Ok(Some(_names)) => self.write_epochs()?,
                 Ok(None) => self.log.env.ask_for_offset_files(),
-                // The next open of the log writes them.
+                // The log has failed or was closed. Its next open writes the file.
                 Err(_) => {}
             }
         }
         Ok(())
     }
 
-    /// Moves the start in the leader epochs, durably. This is the first of Kafka's two files that contain it.
+    /// Durably changes `leader-epoch-checkpoint` so that it begins at the new log start `to`. Kafka has the log start
+    /// in two files: this one is written first, and `log-start-offset-checkpoint` after it.
     fn move_epochs(&self, to: Offset) -> Result<()> {
         let path = self.log.dir.join(LEADER_EPOCHS);
         let epochs = match read_epochs(self.log.env.storage.as_ref(), &path) {
@@ -431,8 +452,9 @@ impl<'l> Retention<'l> {
         replace(self.log.env.storage.as_ref(), &path, epochs_text(&moved).as_bytes())
     }
 
-    /// Publishes the new start, which must be durable, to readers. Logs a warning if it passes records that a hold's
-    /// group has not read.
+    /// Publishes the new log start, which must be durable, to readers. Logs a warning if that deletes records which a
+    /// hold should have kept: `held_at` is the position of the hold's slowest group, and `records_end` the offset after
+    /// the last deleted record.
     pub(crate) fn publish_start(
         &self,
         LogStartMove { to, records_end, held_at, is_inside, .. }: LogStartMove,
@@ -451,16 +473,18 @@ impl<'l> Retention<'l> {
         }
         // Count the deleted offsets. Their bytes are counted when the segments are removed.
         self.log.counters.deleted.add(u64::try_from(to - old_start).unwrap_or(0), 0);
-        // For a start inside a segment, the leader epochs were not written yet.
+        // If the start lies inside a segment, `begin_move` has not written the leader epochs, so they are due now.
         self.log.epochs_are_due.fetch_or(is_inside, Ordering::SeqCst);
-        // There is nothing to recover below the start.
+        // There is nothing to recover below the start, so raise the recovery point to it. The store's offset files are
+        // behind if that has moved the recovery point, or if the start lies inside a segment.
         if self.log.ends.recovery_point.fetch_max(to, Ordering::AcqRel) < to || is_inside {
             self.log.env.ask_for_offset_files();
         }
     }
 
-    /// Removes the segments of a published move from the log, and their files. What cannot be removed now is
-    /// tried again later. The caller has locked `file_names`.
+    /// Removes the segments below the new log start from the log, and deletes their files. `publish_start` must have
+    /// been called with `plan`. Files that cannot be removed now are tried again later. The caller has locked
+    /// `file_names`.
     pub(crate) fn remove_segments(&self, plan: LogStartMove) -> (RemovedSegments, Result<()>) {
         let segments_to_remove = self.segments_to_remove(plan);
         if segments_to_remove.is_empty() {
@@ -472,15 +496,18 @@ impl<'l> Retention<'l> {
             bytes: segments_to_remove.iter().map(|segment| segment.written()).sum(),
         };
         let delay = Duration::from_millis(self.log.config().retention.file_delete_delay_ms);
-        // Each segment is dropped before the next one is opened. This closes its files, unless readers have them.
+        // The closure drops each segment before the next one is opened. That closes its files, unless readers still
+        // hold the segment.
         let removed = each(segments_to_remove.into_iter().map(|segment| {
-            // Opens the files, even if their names are removed at once: the space of a large file is freed when
-            // its last descriptor is closed, and this must not happen under a lock of the disk. If this fails,
-            // readers get the error that the log starts later.
+            // `hold_files` opens the files and keeps them open in `segment`, even if their names are removed at once.
+            // The space of a large file is freed when its last descriptor is closed, and that must not happen under a
+            // lock of the disk. An error is ignored: a reader of the segment then gets the error that the log starts
+            // later.
             drop(segment.hold_files());
             self.remove_segment(segment.base(), segment.written(), delay)
         }));
         let synced = self.log.env.storage.sync_dir(&self.log.dir);
+        // Count only the bytes. `publish_start` has counted the deleted offsets.
         self.log.counters.deleted.add(0, gone.bytes);
         self.log.env.storage.empty_trash();
         // The space is freed only now that the files are closed.
@@ -508,9 +535,11 @@ impl<'l> Retention<'l> {
         }
     }
 
-    /// Schedules the removal of files. Files with records count as used space until then.
+    /// Schedules the removal of the files `names` after `pause`. `bytes` is the size of their segment's records, which
+    /// count as used space until the `.log` is removed.
     fn schedule_delete(&self, names: Vec<String>, bytes: u64, pause: Duration) {
         let has_records = names.iter().any(|name| name.contains(name::LOG_SUFFIX));
+        // If no `.log` is among the files, it is gone already, and its bytes are free now.
         if !has_records {
             self.log.env.quota.subtract(bytes);
         }
@@ -556,15 +585,17 @@ impl<'l> Retention<'l> {
         (pending, result)
     }
 
-    /// Removes files that are due. Those that cannot be removed are scheduled again.
+    /// Removes files whose scheduled removal is due. Those that cannot be removed are scheduled again.
     pub(crate) fn remove_files(&self, files: PendingDelete) -> Result<()> {
         let _frozen = self.log.env.freeze_clock();
         let _names = self.log.file_names.lock();
-        // The directory may already belong to another log, which removes what is left when it is opened.
+        // If this log is closed, a new log may own the directory by now. That one removes the remaining files when it
+        // is opened.
         if self.log.is_closed() {
             return Ok(());
         }
         let (left, result) = self.unlink(files.names);
+        // If no `.log` is left, this also subtracts `files.bytes` from the used space, which waiting senders may need.
         self.schedule_delete(left, files.bytes, RETRY);
         self.log.env.senders.wake();
         result.and(self.log.env.storage.sync_dir(&self.log.dir))

@@ -256,6 +256,7 @@ fn decide_one(
     let leaves_at_least =
         |limit: u64| remaining_bytes.checked_sub(limit).is_some_and(|over| over >= segment.bytes);
     let over_bytes = rules.retention_bytes.is_some_and(leaves_at_least);
+    // The program has released the records below `rules.released`, which lets their segments be deleted.
     let is_released = segment.end <= rules.released;
     // A hold matters only if its group has not read the segment to its end.
     let held = rules.held.as_ref().filter(|held| held.position < segment.end);
@@ -265,15 +266,16 @@ fn decide_one(
     let is_past = |end: Option<i64>| end.is_some_and(|end| rules.now_ms > end);
     let expires_at = rules.retention_ms.and_then(time_at_age);
     let timed = |fate, until_ms: Option<i64>| {
-        // It is deleted after that time, not at that time.
+        // A segment is deleted only after `end`, so `until_ms` is one millisecond later.
         Ok(SegmentDecision { fate, stamp, until_ms: until_ms.map(|end| end.saturating_add(1)) })
     };
-    // A hold keeps nothing beyond its size limit.
+    // Keep the hold only if it is within its size limit, which means that less than `max_bytes` would remain without
+    // this segment.
     let held = held.filter(|held| !held.max_bytes.is_some_and(leaves_at_least));
     // `None` if there is no hold, or it has no time limit.
     let hold_ends_at = held.and_then(|held| held.max_ms).and_then(time_at_age);
-    // Neither its age, nor the size limit, nor a release lets it go yet. It stays until both it and its hold have
-    // expired.
+    // The segment is younger than `retention.ms`, and neither `retention.bytes` nor a release deletes it. It stays
+    // until it has expired and its hold, if it has one, has ended.
     if let Some(expires_at) = expires_at
         && !over_bytes
         && !is_released

@@ -104,7 +104,8 @@ impl fmt::Display for VerifyReport {
     }
 }
 
-/// Adds a small file that is damaged to the report. Other errors are returned.
+/// Returns the value of `result`, which comes from reading the small file `file`. If the file is damaged, adds it to
+/// the report and returns `None`. Other errors are returned.
 pub(crate) fn readable<T>(
     result: Result<T>,
     file: &Path,
@@ -112,6 +113,7 @@ pub(crate) fn readable<T>(
 ) -> Result<Option<T>, Error> {
     match result {
         Err(error) if error.is_corrupt() => {
+            // The place of the damage is not known, so it is reported at byte 0.
             report.damage(file, 0, error.to_string());
             Ok(None)
         }

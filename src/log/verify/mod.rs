@@ -106,7 +106,9 @@ pub(crate) fn verify(
 ) -> Result<()> {
     let storage = disk.as_ref();
     let mut marks = Marks::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
-    // A checkpoint whose last segment is not the recorded one is treated as after a crash.
+    // `claims.tail` is set if the store is a checkpoint (a backup copy), and has the base and the length that were
+    // recorded for its last segment. If the last segment differs, a refresh of the checkpoint is running or was
+    // interrupted, so the files are treated as after a crash.
     if claims.hints.clean && claims.tail.is_some_and(|tail| marks.logs.last() != Some(&tail)) {
         claims.hints.clean = false;
         marks = Marks::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
@@ -136,8 +138,10 @@ fn verify_after_swap_recovery(
     let storage = DryRun::new(Arc::clone(disk));
     match compact::recover_swaps(&storage, dir, claims.hints.is_created_here, &mut Vec::new()) {
         Ok(_) => {}
+        // An I/O error is returned, unless the device could not read a file, which is reported as damage below.
         Err(SwapRecoveryError::Disk(error)) if !error.is_unreadable() => return Err(error),
         Err(SwapRecoveryError::Disk(error)) => report.damage(dir, 0, error.to_string()),
+        // Neither the old nor the new segments are complete.
         Err(SwapRecoveryError::Neither(why)) => report.damage(dir, 0, why),
     }
     let marks = Marks::read(&storage, dir, &claims.hints, Listing::Once)?;
@@ -156,8 +160,10 @@ fn verify_files(
     let first_base = logs.first().map_or(0, |(base, _)| *base);
     let cleaned = marks.cleaned;
     let proven = marks.proven_end.unwrap_or(0);
-    // A topic that was a `Disk` one before still has the committed end of that time. After a crash it may be
-    // older than the checkpoint, which is synced, or than a compaction.
+    // The published committed end is used only in a `Disk` topic, which has an `unsynced_window`: a topic that was
+    // changed to `PageCache` still has the end from before the change. The end must also reach the proven end and
+    // `needed_to`, because after a crash it may be older than the recovery point or than a compaction. Finally, its
+    // byte position must not refer to a segment that a compaction has replaced.
     let is_current = |committed_end: &Committed| {
         claims.unsynced_window.is_some()
             && committed_end.end_offset >= proven.max(cleaned.needed_to)
@@ -217,7 +223,9 @@ impl Verifying<'_> {
         }
         let mut missing = missing_start(self.dir, &self.marks);
         let mut is_moving = self.marks.is_moving;
-        // A listing can miss the segment that a compaction is renaming, so only one without an exchange counts.
+        // `is_moving` says that a writer has exchanged segments during the listing, which can then have missed a
+        // segment that was being renamed. So while the start seems to be missing in such a listing, the directory is
+        // listed again.
         for _ in 0..LISTINGS_MAX {
             if missing.is_none() || !is_moving {
                 break;
@@ -240,6 +248,7 @@ impl Verifying<'_> {
         }
         // A writer changes one file after the other, so only a contradiction that stays is damage.
         let new_marks = self.read_marks()?;
+        // Missing `.log` files are not reported while an exchange is under way, because it renames and removes them.
         if new_marks.cleaned.swap.is_none() {
             for base in new_marks.lost_logs().iter().filter(|base| lost.contains(*base)) {
                 self.report.damage(&self.dir.join(name::log(*base)), 0, WITHOUT_LOG);
@@ -263,22 +272,24 @@ impl Verifying<'_> {
         while let Some(&(base, len)) = logs.get(next_index) {
             let later = logs.get(next_index + 1..).unwrap_or_default();
             let next_base = later.first().map(|(next_base, _)| *next_base);
+            // The real value of `contiguous` is computed below.
             let segment = ListedSegment { base, len, next_base, contiguous: false, later };
             next_index += 1;
             if !self.claims.hints.clean
                 && let Some(committed_end) = self.committed_end
                 && committed_end.segment_base < base
             {
-                // This segment is newer than the committed end, so nothing in it is committed.
-                // If the batches have reached the committed end, nothing more is expected. Otherwise the lack is
-                // reported below.
+                // The segment is newer than the committed end, so nothing in it is committed. If the batches so far
+                // have reached the committed end, `expected` becomes `None`. If they have not, it stays, and
+                // `check_committed_end` reports the missing offsets after the loop.
                 self.expected = self.expected.filter(|expected| *expected != committed_end.end_offset);
                 self.report.uncommitted_bytes += len;
                 continue;
             }
             let file = self.open(base);
             if compact::readable(self.storage, self.dir)? != self.cleaned {
-                // A compaction has replaced these segments, so the current ones are read instead.
+                // A compaction has exchanged segments since the listing, so the verification continues with a new
+                // listing. The committed end is dropped if its byte position refers to a segment that was replaced.
                 let marks = self.read_marks()?;
                 self.committed_end = self
                     .committed_end
@@ -304,6 +315,8 @@ impl Verifying<'_> {
             };
             // The segment may have grown since it was listed. If there is a later one, it is closed now.
             let len = if later.is_empty() { len } else { file.len()? };
+            // In a topic of this crate, a segment has no gaps if it lies after the compacted part, or if its digest
+            // file says that it was never rewritten (`was_skipped`).
             let contiguous = self.claims.hints.is_created_here
                 && (base >= self.cleaned.sparse_below || self.was_skipped(base, len)?);
             let segment = ListedSegment { len, contiguous, ..segment };
@@ -317,7 +330,9 @@ impl Verifying<'_> {
                 // The first records of a transaction may be gone, and only the index says where it began.
                 self.transactions = None;
             }
-            // Verify the segment. Its findings are withdrawn if a writer has deleted or replaced it meanwhile.
+            // Verify the segment. The log ends in it if the committed end is there, or if a power cut has taken its
+            // last records (`ends_before_gap`). The findings are withdrawn if a writer has deleted or replaced the
+            // segment meanwhile.
             let earlier_findings = self.report.findings();
             let log_continues =
                 self.verify_segment(segment, &file)? && !self.ends_before_gap(segment, file.as_ref())?;
@@ -351,15 +366,18 @@ impl Verifying<'_> {
         }
     }
 
-    /// Returns true if a writer has deleted or replaced a segment since its `.log` was opened. Its other files are
-    /// opened later, so they may have been missing, or those of its successor.
+    /// Returns true if a writer has deleted or replaced the segment with this base since `file`, its `.log`, was
+    /// opened. The other files of the segment are opened after the `.log`, so in that case they may have been missing,
+    /// or may have belonged to the replacement.
     fn is_superseded(&self, base: Offset, file: &dyn File) -> Result<bool> {
+        // Read the manifest of compactions again. It may now name an exchange that covers this segment.
         let cleaned = compact::readable(self.storage, self.dir)?;
         if cleaned != self.cleaned && cleaned.swap.is_some_and(|swap| (swap.base..swap.end).contains(&base)) {
             return Ok(true);
         }
         match self.open(base) {
             Err(error) if error.is_not_found() => Ok(true),
+            // The error has nothing to do with the file, such as a lack of descriptors, so it allows no conclusion.
             Err(error) if error.is_passing() => Err(error),
             now => Ok(now.is_ok_and(|now| now.id() != file.id())),
         }
@@ -415,7 +433,8 @@ impl Verifying<'_> {
             && self.is_residue(segment, file, segment.len..segment.len)?)
     }
 
-    /// Checks that the next segment begins where this one ended.
+    /// Checks that the next segment begins at the offset where the batches of `segment` have ended. The check is left
+    /// out if `segment` is not contiguous, or if all later segments are empty.
     fn check_next_base(&mut self, segment: ListedSegment<'_>) {
         if let (Some(next), Some(expected)) = (segment.next_base, self.expected)
             && segment.contiguous
@@ -479,6 +498,7 @@ impl Verifying<'_> {
         let mut batches = self.batches(segment, file.as_ref(), end)?;
         loop {
             read_once.reach(batches.position());
+            // A read error is reported as damage, and the verification continues with the next segment.
             let scanned = match batches.next() {
                 Err(error) if matches!(error.kind(), ErrorKind::Io { .. }) => {
                     self.report.damage(&path, batches.position(), error.to_string());
@@ -515,8 +535,11 @@ impl Verifying<'_> {
             // After damage, the rest of the indexes and the transactions cannot be compared.
             indexes = None;
             self.transactions = None;
-            // Invalid bytes are no damage if they were never committed, the log can end here, and a crash can have left
-            // them.
+            // Invalid bytes are accepted as the end of the log, and not reported as damage, if three conditions hold.
+            // First, they are not known to be committed, as they are after a clean stop, below the committed or the
+            // proven end, and in a segment that a compaction has written. Second, the log can end here: the later
+            // segments are empty, or a power cut can have left a gap. Third, a crash can have left such bytes
+            // (`is_residue`).
             let is_committed = self.claims.hints.clean
                 || committed_end.is_some()
                 || self.was_exchanged(segment.base)
@@ -580,8 +603,8 @@ impl Verifying<'_> {
         file: &'f dyn File,
         end: u64,
     ) -> Result<Batches<'f>> {
-        // The offset at which the segment must end is the base of the next one, or else the committed end or that of
-        // the clean stop.
+        // The batches must end at the base of the next segment. For the last segment they must end at the committed
+        // end, if the scan stops there, or else at the proven end, if the store was stopped cleanly.
         let committed_end_here = self.committed_end.filter(|committed_end| {
             committed_end.segment_base == segment.base && u64::from(committed_end.position) == end
         });
@@ -599,22 +622,26 @@ impl Verifying<'_> {
         let digest_check =
             self.digest(segment)?.map(|digest_check| -> BatchCheck<'f> { Box::new(digest_check) });
         let scan = self.scan(segment.base, file, 0..end).reading_ahead();
+        // `floor` is the lowest offset that the first batch may have.
         let floor = self.floor.max(segment.base);
-        // The offset that the first batch is expected to have. If it is unknown, `floor` is only a lower bound.
+        // `first_expected` is the offset that the first batch is expected to have. If that is unknown, the scan gets
+        // `floor` in its place, and `false` to say that it is only a lower bound.
         let first_expected =
             self.expected.filter(|expected| !segment.contiguous || *expected >= segment.base);
         Ok(Batches::new(scan, range, digest_check, first_expected.unwrap_or(floor), first_expected.is_some()))
     }
 
-    /// Returns the check for the headers of a segment that was compacted. A damaged digest is reported.
+    /// Returns a function that compares a batch header with the digest of the segment. Returns `None` if there is no
+    /// usable digest, and reports a damaged one.
     fn digest(&mut self, segment: ListedSegment<'_>) -> Result<Option<impl Fn(u64, &[u8]) -> bool + use<>>> {
-        // During an exchange, the digest can be that of the other segment with this base.
+        // A contiguous segment of this crate is not compared with a digest. Neither is a segment that is being
+        // exchanged, because the digest can then belong to the old or to the new segment with this base.
         if self.claims.hints.is_created_here && segment.contiguous || self.is_being_exchanged(segment.base) {
             return Ok(None);
         }
         let digest = digest_reader(self.storage, self.dir, segment.base, segment.len)?;
         let path = self.dir.join(name::digest(segment.base));
-        // A missing digest is not damage: its check is left out.
+        // A digest file that exists but cannot be used is damage. A missing one is not.
         if digest.is_none() && self.storage.open(&path, Open::Read).is_ok() {
             self.report.damage(&path, 0, "it is damaged, or it does not belong to the current segment file");
         }
@@ -625,7 +652,8 @@ impl Verifying<'_> {
     /// or the segment is being exchanged.
     fn open_indexes(&mut self, segment: ListedSegment<'_>) -> Result<Option<IndexCheck>> {
         let end = segment.next_base.unwrap_or(Offset::MAX);
-        // Only the segment just before the one with the committed end can have deferred indexes.
+        // The indexes of a closed segment may be written late, but only while it directly precedes the segment with the
+        // committed end. So those of any earlier segment are complete.
         let is_far_behind = self.committed_end.is_some_and(|committed_end| end < committed_end.segment_base);
         let is_complete = self.claims.hints.has_durable_indexes(end) || is_far_behind;
         if !is_complete || self.is_being_exchanged(segment.base) {
@@ -692,7 +720,8 @@ impl Verifying<'_> {
     /// Checks the header fields outside Kafka's checksum that the scan has not checked.
     fn check_header(&self, header: &BatchHeader) -> Result<(), Invalid> {
         if header.base_offset < self.floor {
-            // For a wrapper (old message formats), this is only known after unpacking.
+            // The scan cannot check this for a compressed legacy batch, whose first offset is only known after
+            // unpacking.
             return Err(Invalid::Field {
                 name: "base offset",
                 why: "it is smaller than that of the previous batch",

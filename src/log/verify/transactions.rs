@@ -65,7 +65,8 @@ impl Ended {
         if valid_prefix.len() / txn_index::ENTRY_BYTES != bytes.len() / txn_index::ENTRY_BYTES {
             report(valid_prefix.len(), "its entries are invalid or not in ascending order".to_owned());
         }
-        // Compare in both directions: each entry needs an abort marker, and each aborted transaction an entry.
+        // Compare in both directions. Each entry of the index needs an abort marker in the segment (`markers`). Each
+        // aborted transaction of which a record was read (`aborted`) needs an entry.
         let entries: Vec<(i64, Offset)> =
             txn_index::entries(valid_prefix).map(|entry| (entry.producer_id, entry.last_offset)).collect();
         for (entry_index, (id, offset)) in entries.iter().enumerate() {

@@ -67,6 +67,9 @@ impl Headroom {
         free_bytes.saturating_sub(self.chosen_bytes.unwrap_or(BYTES_MAX)) < SCALE_MAX
     }
 
+    /// Returns the size limit that the disk sets, as of the last measurement of its free space. Returns `None` if the
+    /// free space is not near the headroom, so that the disk sets no limit. `record_bytes` returns the present size of
+    /// the records.
     #[inline]
     pub(super) fn limit(&self, record_bytes: impl FnOnce() -> u64) -> Option<Limit> {
         if !self.is_near() {
@@ -91,11 +94,15 @@ impl Headroom {
         let all_bytes = record_bytes.saturating_add(free_bytes);
         let headroom_bytes = self.chosen_bytes.unwrap_or((all_bytes / PARTS).min(BYTES_MAX));
         let end = all_bytes.saturating_sub(headroom_bytes);
+        // The margin and the largest segment are shares of `scale`.
         let scale = end.max(record_bytes).min(SCALE_MAX);
 
         let mut last = self.last.lock();
         *last = Measurement { free_bytes, kept_bytes: headroom_bytes };
-        // Bytes that are written into the margin must not move its start up.
+        // The margin for tombstones and results of jobs begins at `end`, or at the size of the records if that is
+        // already greater. That size is capped by the earlier start of the margin, so that writing into the margin does
+        // not move the margin up. `is_near` says whether the disk has set a limit before, and so whether there is an
+        // earlier start.
         let earlier_start = if self.is_near() { self.margin_start.load(Ordering::Relaxed) } else { u64::MAX };
         let margin_start = end.max(record_bytes.min(earlier_start));
         self.end.store(end, Ordering::Relaxed);

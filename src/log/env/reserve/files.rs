@@ -52,13 +52,15 @@ impl ReserveFiles {
         (0..PARTS).map(|part| bytes.saturating_sub(self.len(part).unwrap_or(0))).sum()
     }
 
-    /// Grows a part to at least `bytes`, and returns true if it was smaller. After an error the partial file is kept,
-    /// because another program could take its space.
+    /// Grows `part`, one of the two files of the reserve, to at least `bytes`, and returns true if it was smaller.
+    /// After an error the partial file is kept, because another program could take its space.
     pub(super) fn fill(&self, part: u64, bytes: u64) -> Result<bool> {
         let is_smaller = bytes > 0 && self.len(part)? < bytes;
         if is_smaller {
             self.grow(part, bytes)?;
         }
+        // If the file system is short of inodes, the part also has empty files, which reserve some. Create those that
+        // are missing.
         if self.has_few_inodes() {
             for number in empty_files_of(part) {
                 match self.storage.open(&self.empty_file(number), Open::New) {
@@ -77,6 +79,8 @@ impl ReserveFiles {
         }
     }
 
+    /// Extends `part` to `bytes`. It is filled with pseudorandom bytes, because some file systems store no blocks for
+    /// zeros.
     fn grow(&self, part: u64, bytes: u64) -> Result<()> {
         let file = self.open_or_create(part)?;
         let mut position = file.len()?;
@@ -118,7 +122,8 @@ impl ReserveFiles {
         self.give_up_part(PARTS).is_some()
     }
 
-    /// Removes the files of a part. Returns true if there was one.
+    /// Removes `part`, one of the two files of the reserve, and the empty files that reserve inodes with it. Returns
+    /// true if any file was removed.
     fn remove(&self, part: u64) -> bool {
         let mut has_removed = false;
         if self.has_few_inodes() {
@@ -127,7 +132,7 @@ impl ReserveFiles {
             }
         }
         has_removed |= self.remove_file(&self.path(part));
-        // Without files of its own, part 0 can still exist under the name that earlier versions used.
+        // If nothing was removed for part 0, try the file that earlier versions of this crate kept under another name.
         has_removed || part == 0 && self.remove_file(&self.root.join(EARLIER_NAME))
     }
 
