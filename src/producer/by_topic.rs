@@ -56,8 +56,9 @@ impl TopicQueues {
         })
     }
 
-    /// Adds a record to the open batch of a partition, or of the sticky one: see
-    /// [`PartitionQueue::try_send_to_open_batch`].
+    /// The fast path of a send: adds a record to the open batch of `partition`, or of the sticky partition if none is
+    /// given. Returns `None`, and adds nothing, unless there is an open batch with space for the record and nothing
+    /// else is due. The caller then takes the slow path.
     #[inline(always)]
     pub(super) fn try_send_to_open_batch(
         &self,
@@ -104,6 +105,8 @@ impl TopicQueues {
         for step in 1..partitions {
             let partition = (current + step) % partitions;
             let Some(queue) = self.queue(partition) else { continue };
+            // Without a `sticky` argument (`None`), the queue opens a new batch if necessary instead of moving on to
+            // another partition.
             match queue.send(record, None) {
                 Ok(Some(delivery)) => {
                     self.sticky.move_to(partition);
@@ -111,7 +114,8 @@ impl TopicQueues {
                     return Ok(delivery);
                 }
                 Err(error) if !is_queue_full(&error) => return Err(error),
-                // This partition is full too, so try the next one.
+                // The partition is full too, or `Ok(None)` says that it has not taken the record because the topic is
+                // growing. Try the next one.
                 Ok(None) | Err(_) => {}
             }
         }
@@ -173,7 +177,11 @@ impl ByTopic {
             .map(|queues| &**queues)
     }
 
-    /// Returns the queues to a topic that [`ByTopic::get`] does not find. Creates them if necessary.
+    /// Returns the queues for a topic that the fast lookup `ByTopic::get` does not find, and creates them if necessary.
+    ///
+    /// A topic has two numbers. `table_index` is small, and is reused after the topic is deleted, while `index` is
+    /// never reused. `by_table_index` has the queues of the first topic with each `table_index`, and `later` has those
+    /// of all other topics, by `index`.
     pub(super) fn get_or_make(
         &self,
         shared: &Arc<ProducerShared>,

@@ -35,11 +35,15 @@ impl Producer {
         let wait = CapacityWait::of_task(shared.config.space_wait());
         let mut is_first_attempt = true;
         poll_fn(|cx| {
+            // Before a later attempt, register the waker again, so that space which is freed during the attempt wakes
+            // the task. At the first attempt this does nothing.
             wait.prepare_task(cx.waker());
             let full = match self.send_as(&record, Some(&wait)) {
                 Err(full) if full.is_full() => full,
                 sent => return Poll::Ready(sent),
             };
+            // After a refusal, `park_task` has maintenance free space, and registers the waker if this was the first
+            // attempt. It returns false if the task must not wait.
             let is_parked = wait.park_task(cx.waker(), is_first_attempt);
             if !is_parked {
                 return Poll::Ready(Err(full));
@@ -53,9 +57,9 @@ impl Producer {
 }
 
 impl PartitionQueue {
-    /// Makes one attempt to claim capacity for a new batch of `bytes` that holds only `record`. If a limit is reached
-    /// and the sender is prepared to wait (`record.wait`), this appends the producer's lingering batches and tries
-    /// again. The caller does the waiting.
+    /// Claims capacity for a new batch of `bytes` that holds only `record`, without waiting. If a limit is reached and
+    /// the sender is prepared to wait (`record.wait`), this appends the producer's lingering batches and tries once
+    /// more. The caller does the waiting.
     pub(super) fn claim_capacity(
         &self,
         log: &Arc<Log>,
@@ -63,6 +67,7 @@ impl PartitionQueue {
         record: &Incoming<'_>,
     ) -> Result<CapacityClaim> {
         let space = log.space();
+        // The most that a batch of 1 record can take when it is stored, including the overhead of encryption.
         let bytes = space.stored_bound(bytes, 1);
         space.check_fits_queue(bytes)?;
         // An async task must not block, so maintenance frees the space of a queue for it.
@@ -77,6 +82,8 @@ impl PartitionQueue {
         }
         let Some(wait) = record.wait else { return Err(space.refuse(bytes)) };
         self.shared.append_lingering();
+        // Unlike `try_claim`, `attempt` also frees space, and adds the sender to the waiters of the log if waiting can
+        // help.
         let claimed = space.attempt(bytes, record.purpose, wait);
         if claimed.as_ref().is_err_and(Error::is_full) {
             // The limit is still reached. If waiting is pointless, the sender stops being a waiter of the log and gets
@@ -119,8 +126,8 @@ impl PartitionQueue {
 }
 
 impl ProducerShared {
-    /// Calls `send`. If a size limit refuses a thread's first attempt, this frees space or waits for it, and calls
-    /// `send` again.
+    /// Calls `send`. If a size limit refuses the record, this frees space or waits for it, and calls `send` again. That
+    /// is not done if `record.wait` is set, because the caller then does the waiting itself.
     #[inline(always)]
     pub(super) fn send_or_wait<T>(
         &self,
@@ -146,12 +153,15 @@ impl ProducerShared {
     /// Appends all lingering batches, without a sync, to help a sender that needs capacity. Until they are appended,
     /// they claim more capacity than they need, and consumers cannot read them.
     fn append_lingering(&self) {
+        // Draining can wait for other threads. A thread that is itself syncing, draining or calling the user's code
+        // must not do that.
         if !callback::may_wait() {
             return;
         }
         let queues = self.lingering.lock().clone();
         for queue in &queues {
-            // A batch that cannot be appended now stays in its queue.
+            // `All(None)` selects all batches, and waits without a deadline for another thread that drains. A batch
+            // that cannot be appended now stays in its queue.
             let _ = queue.try_drain(Batches::All(None));
         }
     }

@@ -186,6 +186,8 @@ impl BatchCell {
         match self.outcome.get() {
             None => Arc::clone(&self.queue).append_soon(),
             Some(Ok(appended)) if !self.is_delivered(appended) => {
+                // `follow_log` returns true only for its first caller, so the wake-up and the sync are requested only
+                // once.
                 if self.tasks.follow_log() {
                     appended.log.when_committed(appended.offsets.end, Arc::new(WakeTasks(Arc::clone(self))));
                     appended.log.ask_for_sync();
@@ -277,6 +279,8 @@ impl Delivery {
 
     /// Builds the receipt of this record. `appended` is `None` with `acks=0`, where the offset is not known.
     fn receipt(&self, appended: Option<&AppendedBatch>, durability: Option<Durability>) -> Receipt {
+        // A delivery stores its timestamp as a 32-bit difference from the batch's first one. `FAR` means that the
+        // difference did not fit, and that `far_timestamps` has the timestamp under the record's index.
         let sent_timestamp = || match self.timestamp_delta {
             FAR => {
                 let far_timestamps = self.cell.far_timestamps.lock();

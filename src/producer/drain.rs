@@ -65,8 +65,8 @@ impl PartitionQueue {
     ) -> Result<bool> {
         let deadline = if let Batches::All(deadline) = which { deadline } else { None };
         let mut first_attempt = Some(first_attempt);
-        // The first call returns the result of the attempt already made, unless the disk was full and space has been
-        // freed since.
+        // The first call of this closure returns the result of `first_attempt`, and later calls drain again. If
+        // `first_attempt` has failed for lack of space and space has been freed since, the first call drains again too.
         let mut drain = || match first_attempt.take() {
             Some(Err(full)) if !self.has_more_space() => Err(full),
             Some(Ok(outcome)) => Ok(outcome),
@@ -77,7 +77,8 @@ impl PartitionQueue {
                 Ok(Drained::Done) => return Ok(true),
                 Ok(Drained::NotBegun) => return Ok(false),
                 Ok(Drained::NeedsSync) => {
-                    // If the log cannot be opened, the next attempt fails the batches with the reason.
+                    // Sync the log, or wait for the thread that does, so that it accepts appends again. If the log
+                    // cannot be opened, the next attempt fails the batches with the reason.
                     if let Ok(log) = self.log()
                         && !log.wait_for_sync_window(deadline)?
                     {
@@ -100,11 +101,13 @@ impl PartitionQueue {
     /// Appends everything that was sent, when the producer is dropped or shut down. Batches that cannot be appended
     /// fail. An error that no delivery has returned is kept for `Store::close`.
     pub(super) fn final_drain(self: &Arc<Self>) {
-        // Setting `refused` makes the next drain fail the sealed batches with this error, so the loop ends.
+        // `None` means no deadline. After an error, setting `refused` makes the next drain fail the sealed batches with
+        // that error, so the loop ends.
         while let Err(error) = self.drain_all(None) {
             self.state.lock().refused = Some(error);
         }
-        // The records of a transaction are lost only with its abort, so their errors are not kept.
+        // Only a producer outside of a transaction keeps the error. A transaction loses records only when it is aborted
+        // as a whole. `slot` is the producer's transactional id, if it has one.
         let is_in_transaction = self.shared.slot.is_some();
         if let Some(failure) = self.state.lock().failure.unreported()
             && !is_in_transaction
@@ -113,19 +116,22 @@ impl PartitionQueue {
         }
     }
 
-    /// Appends batches, the oldest first, until no full or requested batch is left, or until one needs a sync or free
-    /// space. No other thread may be draining. Each round takes the batches out of `state`, appends them with the queue
-    /// unlocked, and stores the results back.
+    /// Appends the full batches, the oldest first, and the open batch if a thread has asked for that (`open_wanted`).
+    /// Returns when none is left, or when a batch needs a sync or free space. No other thread may be draining. Each
+    /// round of the loop takes the batches out of `state`, appends them with the queue unlocked, and stores the results
+    /// back.
     pub(super) fn drain_locked<'s>(
         self: &'s Arc<Self>,
         mut state: MutexGuard<'s, QueueState>,
     ) -> Result<Drained> {
         state.draining = true;
+        // Remember how often the store has freed space. If this drain finds the disk full, `finish_drain` tells by that
+        // count whether space has been freed since.
         state.removals_at_drain = self.shared.env.quota.removals();
         let _busy = callback::Busy::begin();
         let mut panic = None;
         let outcome = loop {
-            // Take the work out of the queue.
+            // Take the work out of the queue. If the open batch is wanted, it first joins the full ones.
             if std::mem::take(&mut state.open_wanted) {
                 self.queue_open(&mut state);
             }
@@ -134,6 +140,8 @@ impl PartitionQueue {
             if std::mem::take(&mut state.is_ahead) {
                 self.drained.notify_all();
             }
+            // `refused` is set if an earlier drain has given up on the sealed batches. `append` fails them with that
+            // error.
             let sealed_error = state.refused.take();
             if state.full.is_empty() && state.appender.is_empty() {
                 break Ok(Drained::Done);
@@ -196,7 +204,9 @@ impl PartitionQueue {
         Ok(Drained::Done)
     }
 
-    /// Seals batches, appends all sealed ones in order, and completes their deliveries.
+    /// Seals `batches`, appends all sealed batches in order, and completes their deliveries. `work.appender` has the
+    /// sealed batches, each with its owner: the deliveries of the batch and its claims. `last_log` is the log of the
+    /// previous append, if it is still in use.
     fn append(
         &self,
         batches: &mut VecDeque<OpenBatch>,
@@ -205,12 +215,15 @@ impl PartitionQueue {
     ) -> Result<Drained> {
         // `log` is a `Result`. Its error is handled in the loop, where it fails the sealed batches.
         let log = self.log_to_append_to(work, last_log);
+        // If an earlier drain has given up on the batches that it had sealed, fail those before the new ones are
+        // sealed.
         if let Some(error) = work.sealed_error.take() {
             self.fail_sealed(&error, work);
         }
         self.seal(batches, work);
         while !work.appender.is_empty() {
             let purpose = common_purpose(work.appender.owners());
+            // The argument `None` says that the append does not require the log to end at a certain offset.
             let appended = match &log {
                 Ok(log) => work
                     .appender
@@ -222,6 +235,7 @@ impl PartitionQueue {
                 // No batch was appended, because the log needs a sync first.
                 Ok((_, 0)) => return Ok(Drained::NeedsSync),
                 Ok((log, count)) => {
+                    // Reporting success removes an earlier failure of a delivery from the store's list of failures.
                     log.report(Work::Delivery, &Ok(()));
                     for (batch, mut owner) in work.appender.take(count) {
                         let end = batch.header().next_offset();
@@ -263,7 +277,8 @@ impl PartitionQueue {
         if self.is_named() && work.stopped.is_none() {
             work.stopped = Some(self.stopped_error(&error));
         }
-        // The commit of a transaction returns the error.
+        // Report the error only for a producer outside of a transaction, which has no `slot`. In a transaction, the
+        // commit returns the error.
         if self.shared.slot.is_none() {
             let site =
                 FailureSite::Partition { topic: self.topic.name.as_str(), partition: self.partition() };
@@ -327,7 +342,8 @@ impl PartitionQueue {
         self.shared.config.name.is_some()
     }
 
-    /// Seals batches and queues them after the waiting ones. A batch that cannot be sealed fails.
+    /// Seals `batches`, and adds them to `work.appender` after the sealed batches that already wait there. A batch that
+    /// cannot be sealed fails.
     fn seal(&self, batches: &mut VecDeque<OpenBatch>, work: &mut DrainState) {
         for mut batch in batches.drain(..) {
             if batch.builder.is_empty() {
@@ -335,16 +351,20 @@ impl PartitionQueue {
                 self.shared.release(batch.owner.claimed_bytes);
                 continue;
             }
-            // `unsealed` is the owner and the error of a batch that is not sealed: the queue is stopped, or sealing has
-            // failed.
+            // `unsealed` is `Some` if the batch is not sealed, because an earlier error has stopped the queue or
+            // sealing has failed. It then has the error and the batch's owner, which holds its deliveries and its
+            // claims.
             let unsealed = match work.stopped.clone() {
                 Some(stopped) => Some((batch.owner, stopped)),
                 None => {
                     let identity = self.shared.identity.as_ref();
+                    // Only the producer of a transaction has a `slot`.
                     if self.shared.slot.is_some() {
                         batch.builder.transactional();
                     }
                     let sealed = work.appender.seal(&mut batch.builder, batch.codec, identity, batch.owner);
+                    // `accept_last` records in the sealed batch the size limit that applied when its records were
+                    // accepted.
                     sealed.map(|()| work.appender.accept_last(batch.limit)).err()
                 }
             };
@@ -374,10 +394,13 @@ impl QueueState {
         self.appender = work.appender;
         self.stopped = work.stopped;
         if let Some((log, end)) = work.end {
+            // If the partition was reopened since the previous append, and the old log has failed before it committed
+            // that append, record the old log's error.
             if let Err(lost) = self.appended.forget_if_reopened(&log) {
                 self.failure.note(Refused::new(lost));
             }
             self.appended.note(log, end);
+            // If the topic has been deleted, drop the reference to its log again, so that the files can be closed.
             self.leave_deleted();
         }
         for refused in work.failed {

@@ -36,8 +36,8 @@ impl Lingering {
             }
         }
         if !delisted.is_empty() {
-            // Each producer is removed only once. One that was added again in the meantime is in the list
-            // twice.
+            // Remove only the first entry of each delisted producer. If a producer has got a new batch meanwhile, it
+            // has a second entry, which must stay.
             self.0.lock().retain(|producer| !delisted.remove(&producer));
         }
         due
@@ -61,8 +61,9 @@ impl ProducerShared {
         lingering.is_empty() && self.listed.swap(false, Ordering::Relaxed)
     }
 
-    /// Adds a queue to the producer's list, and the producer to the store's, and makes the timer wake by `due`. Called
-    /// with the queue locked.
+    /// Registers a queue that has got a lingering batch: adds it to the producer's list of such queues, and adds the
+    /// producer to the store's list of producers with such queues. Makes the timer wake by `due`. Called with the queue
+    /// locked.
     pub(super) fn list(&self, queue: &Arc<PartitionQueue>, now: Duration, due: Duration) {
         {
             let mut lingering = self.lingering.lock();
@@ -112,8 +113,8 @@ impl ProducerShared {
         self.due_or_delist(&queues)
     }
 
-    /// Returns when the first batch of these queues is due. Queues without a batch are removed from the list.
-    /// Their next batch adds them again and wakes the timer.
+    /// Returns when the first batch of these queues is due. Queues without a batch are removed from `self.lingering`,
+    /// the producer's list of queues with lingering batches. Their next batch adds them again and wakes the timer.
     fn due_or_delist(&self, queues: &VecDeque<Arc<PartitionQueue>>) -> Option<Duration> {
         let mut earliest_due = None;
         let mut delisted = HashSet::new();
@@ -127,7 +128,8 @@ impl ProducerShared {
             }
         }
         if !delisted.is_empty() {
-            // Each queue is removed only once. One that was added again in the meantime is in the list twice.
+            // Remove only the first entry of each delisted queue. If a queue has got a new batch meanwhile, it has a
+            // second entry, which must stay.
             self.lingering.lock().retain(|queue| !delisted.remove(&Arc::as_ptr(queue)));
         }
         earliest_due

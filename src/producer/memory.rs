@@ -106,7 +106,8 @@ impl ProducerShared {
         let batch_bytes = batch.bytes().len();
         let mut buffer = batch.into_buffer();
         // The buffer's cache lines now belong to the CPU that appended the batch, so the next sender would miss on each
-        // in turn. A builder fills an empty buffer with zeros first, which fetches all lines at once.
+        // line in turn. After a large batch the buffer is therefore cleared: the next builder fills an empty buffer
+        // with zeros before it writes, which fetches all lines at once.
         if batch_bytes >= REFILLED_BYTES {
             buffer.clear();
         }

@@ -226,8 +226,9 @@ impl Producer {
     fn send_as(&self, record: &Record<'_>, task: Option<&CapacityWait>) -> Result<Delivery> {
         let Producer(inner, first_send) = self;
         inner.shared.env.check_process()?;
-        // If this is the first send of this clone since its last flush, record how many errors flushes have returned so
-        // far. Its next flush then also returns errors that other flushes have taken meanwhile.
+        // All clones of a producer fill the same batches, so the flush of one clone can take an error that concerns the
+        // records of another. At the first send of this clone since its last flush, note in `first_send` how many
+        // errors flushes have taken so far. The next flush of this clone can then tell whether one was taken meanwhile.
         inner.shared.taken.note_send(first_send);
         let topic_by_name;
         let topic = match record.to {
@@ -394,8 +395,9 @@ impl Producer {
         Ok(queues)
     }
 
-    /// Turns the `outcome` of a flush of `queues` into its result: the first timeout, failed batch or failed commit, or
-    /// else an error that another flush has taken since this clone's first send.
+    /// Turns the `outcome` of a flush of `queues` into its result: the first timeout, failed batch or failed commit. If
+    /// there is none, it returns an error that another flush has reported since this clone of the producer began to
+    /// send the flushed records, because all clones fill the same batches.
     fn end_flush(&self, queues: &[Arc<PartitionQueue>], outcome: FlushOutcome, start: Instant) -> Result<()> {
         let FlushOutcome { drained_in_time, appended, request } = outcome;
         // For each queue, `drained_in_time` says whether its batches were appended in time, and `appended` where they
@@ -405,15 +407,19 @@ impl Producer {
                 if !drained_in_time? {
                     return Err(timed_out(start));
                 }
-                // The appended batches are committed even if another one failed.
+                // Return the error of a batch that has failed in this queue. The batches that were appended are
+                // committed nevertheless.
                 queue.take_failure()?;
-                // If the last batch is not committed, the sync has failed or timed out.
+                // The flush has succeeded if nothing was appended, or if the last batch is committed.
                 let Some((log, end)) = appended else { return Ok(()) };
                 if log.high_watermark() >= end {
                     return Ok(());
                 }
+                // The last batch is not committed, so the sync has failed or timed out.
                 let failure = request.failure_of(&log).or_else(|| log.failure()).cloned();
                 if failure.is_some() {
+                    // If the partition was reopened, the next flush of this thread must not return the same error
+                    // again.
                     queue.forget_failed_log();
                 }
                 Err(failure.unwrap_or_else(|| timed_out(start)))
@@ -493,6 +499,8 @@ impl fmt::Debug for Producer {
 }
 
 impl ProducerInner {
+    /// Checks a record, chooses its partition, and adds it to a batch. `task` is the wait state of an async sender, or
+    /// `None` for a thread, which blocks if it has to wait for space.
     #[inline(always)]
     fn send(
         &self,
@@ -529,8 +537,9 @@ impl ProducerInner {
         }
     }
 
-    /// The slow path of a send. If the topic has begun to grow since `partition` was chosen, this chooses again.
-    // Inlined, the loop would make each send compute in advance what all of its branches need.
+    /// The slow path of a send, which can open a batch and wait for space. `queues.send` returns `None` if the topic
+    /// has begun to grow since `partition` was chosen, and the partition is then chosen again.
+    // If the loop were inlined, each send would compute in advance what all branches of the loop need.
     #[inline(never)]
     fn send_with_retries(
         &self,
@@ -558,6 +567,8 @@ impl ProducerInner {
     ) -> Result<Option<i32>> {
         let shared = &*self.shared;
         let record = incoming.record;
+        // `partition_counts.check` returns `KeysMoved` if the producer resumes earlier work (the program has called
+        // `last_offset`), and the topic has got more partitions since the producer first stored a record.
         match (record.partition, record.key) {
             (Some(partition), _) => Ok(Some(partition)),
             _ if shared.config.partitioner.is_some() => {
@@ -585,8 +596,9 @@ impl ProducerInner {
 
 impl Drop for ProducerInner {
     fn drop(&mut self) {
-        // Inside a callback this thread may be draining one of these queues, and must not wait for itself. The
-        // remaining batches are then appended by that drain, by the timer, or when the store is closed.
+        // A forked process must leave the queues alone. And a thread that is inside a callback must not wait, because
+        // it may be draining one of these queues itself. In that case the remaining batches are appended by that drain,
+        // after `linger.ms`, or when the store is closed.
         let is_forked = || self.shared.env.check_process().is_err();
         if !callback::may_wait() || is_forked() {
             return;
@@ -594,7 +606,7 @@ impl Drop for ProducerInner {
         for queue in self.by_topic.queues() {
             queue.final_drain();
         }
-        // The queues refer to the producer and would keep it in memory.
+        // The queues refer to `shared`, and would keep it in memory.
         self.shared.lingering.lock().clear();
         if self.shared.hook.get().is_set() {
             self.end_hook();

@@ -151,7 +151,8 @@ impl OpenBatch {
         if let Some(claim) = &self.owner.capacity_claim
             && self.builder.is_empty()
         {
-            // The claim was made for this first record, which may exceed `batch_size`. It must not wait a second time.
+            // The batch is empty, and its capacity was claimed for its first record, which may exceed `batch_size`. So
+            // only check that the claim covers this 1 record. The sender must not wait for capacity a second time.
             return claim.holds(bytes, 1);
         }
         if bytes > self.batch_size {
@@ -254,6 +255,7 @@ impl PartitionQueue {
         }
         let state = &mut *self.state.lock();
         let shared = &*self.shared;
+        // The ticket of a record is outdated if the topic has begun to grow since its partition was chosen.
         if self.topic.is_outdated(record.ticket)
             || shared.is_closed()
             || state.is_worth_a_write(shared.gather_bytes)
@@ -266,6 +268,7 @@ impl PartitionQueue {
         if may_fill_batch || !open.fits(record, shared) {
             return None;
         }
+        // Register this thread, so that its next flush gets the errors of the queue.
         self.note_sender(&mut state.senders);
         let index = try_encode(&mut open.builder, record.record, record.timestamp)?;
         Some(open.accept(record, index))
@@ -281,10 +284,13 @@ impl PartitionQueue {
 
     /// Adds a record to the open batch. When the batch is full, it is queued and appended with others.
     ///
-    /// `sticky` is given for a record that may go to any partition. If the record does not fit into the
-    /// batch, it is not added, this returns `None`, and `sticky` moves to another partition. The same happens
-    /// before a new batch if the earlier ones add up to `batch.size`. `sticky` also moves when the record fills the
-    /// batch. A record whose ticket is outdated is not added either.
+    /// `sticky` chooses the partition for records that may go to any, and is given only for such a record. It is moved
+    /// to another partition when the record fills the batch.
+    ///
+    /// Returns `None`, and adds nothing, if the caller must choose the partition again. With `sticky`, that happens if
+    /// the record does not fit into the open batch, or if there is no open batch and the partition has already got
+    /// `batch.size` bytes; `sticky` is then moved too. For any record, it happens if the topic has begun to grow since
+    /// the partition was chosen, which makes `record.ticket` outdated.
     pub(super) fn send(
         self: &Arc<Self>,
         record: &Incoming<'_>,
@@ -349,8 +355,8 @@ impl PartitionQueue {
             return;
         }
         let is_drain_behind = state.draining && state.full_bytes >= AHEAD_BYTES;
-        // Only the first sender waits, until the draining thread takes the batches and clears `is_ahead`. A callback
-        // must not block.
+        // Slow this sender down, unless it is inside a callback, which must not block. `is_ahead` lets only one sender
+        // wait, until the draining thread takes the full batches and clears the flag.
         if is_drain_behind && !callback::is_inside() && !state.is_ahead {
             state.is_ahead = true;
             self.drained.wait_until(&mut state, Instant::now() + AHEAD_TIME);
@@ -387,6 +393,8 @@ impl PartitionQueue {
     /// begun to grow since the record's partition was chosen.
     #[cold]
     fn open_batch(self: &Arc<Self>, record: &Incoming<'_>) -> Result<Option<MutexGuard<'_, QueueState>>> {
+        // The records of a named producer must be stored without gaps. So after one has failed, the queue is stopped
+        // and takes no more.
         if self.is_named()
             && let Some(stopped) = &self.state.lock().stopped
         {
@@ -398,7 +406,8 @@ impl PartitionQueue {
         let (codec, safe_batch_bytes) = self.topic.codec_and_largest_batch(&self.shared.config);
         let batch_size = self.shared.config.batch_size.min(safe_batch_bytes);
         let single_record_bytes = record.bytes + BATCH_HEADER_BYTES;
-        // The hook is read before the check whether the producer is closed, because closing removes the hook.
+        // Read the user's delivery hook before the check whether the producer is closed, because closing removes the
+        // hook.
         let hook = self.shared.hook.get();
         // The queue is not locked here: the first use of a partition opens it, which may require a recovery.
         let log = self.log()?;
@@ -438,7 +447,8 @@ impl PartitionQueue {
             drop(state);
             self.shared.wait_for_memory(bytes)?;
         };
-        // A new buffer is filled with zeros, and with many partitions or transactions most batches are small.
+        // Allocate at most twice the size of the last batch. A new buffer has to be zeroed, and with many partitions or
+        // transactions most batches stay far below `batch_size`.
         let capacity = batch_size.min(2 * state.last_batch_bytes).min(claimed_bytes);
         let builder = self.shared.builder(capacity, claimed_bytes);
         let cell =
@@ -560,11 +570,13 @@ impl PartitionQueue {
         state.full_bytes + state.open.as_ref().map_or(0, |open| open.builder.bytes())
     }
 
-    /// Returns `true` if a flush would have something to do. Otherwise all that was sent is committed, and flushes skip
-    /// the queue until its next batch.
+    /// Returns `true` if a flush would have something to do. If all that was sent is already committed, removes the
+    /// queue from the producer's list of unflushed queues, so that flushes skip it until its next batch.
     pub(super) fn needs_flush(&self) -> bool {
         let mut state = self.state.lock();
         let is_needed = state.needs_flush();
+        // `is_unflushed` says that the queue is on that list. `senders` has the threads that are registered for its
+        // errors.
         if !is_needed && std::mem::take(&mut state.is_unflushed) {
             state.senders.clear();
             // Free the memory of the empty deque.
@@ -618,8 +630,9 @@ impl BatchQueue for PartitionQueue {
         Duration::from_millis(self.shared.config.delivery_timeout_ms)
     }
 
-    /// With `acks=all` on a `Disk` log this takes part in group commit: the thread leads the next sync if it can, and
-    /// otherwise appends or waits for the current leader.
+    /// Does one step towards appending and committing the queued batches, and returns `false` on timeout. With
+    /// `acks=all` on a `Disk` log, the thread takes part in group commit. It leads the next sync if it can. If another
+    /// thread leads, this one appends the batches or waits for that leader.
     fn drive(self: Arc<Self>, log: &Arc<Log>, deadline: Option<Instant>) -> Result<bool> {
         // After a recovery the partition has a new log.
         let log = if log.is_in_use() { Arc::clone(log) } else { self.log()? };
@@ -628,12 +641,13 @@ impl BatchQueue for PartitionQueue {
             return self.drain_all(deadline);
         }
         if let Some(lead) = log.try_lead() {
+            // Give other threads a moment to append, so that this sync covers their records too.
             lead.gather();
             let outcome = self.try_drain(Batches::All(deadline));
             if matches!(outcome, Ok(Drained::NotBegun)) {
                 return Ok(false);
             }
-            // The delivery returns the result of the sync.
+            // Sync the log. The result is ignored here, because the deliveries of the batches return it.
             let _ = lead.commit();
             return match outcome {
                 Ok(Drained::Done) => Ok(true),

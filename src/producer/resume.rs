@@ -35,8 +35,9 @@ impl PartitionCounts {
         self.resumes.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the number of partitions over which this producer distributes keys. A named producer that a growth of
-    /// the topic has recorded keeps the earlier number. All others use the current one.
+    /// Returns the number of partitions over which this producer distributes keys. When a topic gets more partitions,
+    /// it records the named producers that have written to it, and these keep the earlier number. All other producers
+    /// use the current number.
     pub(super) fn for_keys(&self, shared: &ProducerShared, topic: &TopicInner) -> Result<u32> {
         let partitions = topic.partitions();
         let (Some(identity), Some(_name)) = (&shared.identity, &shared.config.name) else {
@@ -49,7 +50,8 @@ impl PartitionCounts {
             return Ok(for_keys);
         }
         let history = topic.history()?;
-        // `history.producers` has the number of partitions that each recorded producer id keeps.
+        // `history.producers` has the number of partitions that each recorded producer id keeps. A named producer can
+        // have written under several ids, and the newest one that is recorded counts.
         let for_keys = identity.ids().iter().find_map(|id| history.producers.get(id).copied());
         let for_keys = for_keys.map_or(partitions, |for_keys| for_keys.clamp(1, partitions.max(1)));
         *cached = Some((partitions, for_keys));
@@ -117,6 +119,8 @@ impl Producer {
         };
         let topic = self.0.topics.get(topic)?;
         let log = topic.log(partition)?;
+        // Note that the program resumes in this topic. If the topic has grown since this name first wrote to it, `send`
+        // then returns `KeysMoved` for records that name no partition.
         if shared.config.name.is_some() && topic.name.as_str() != OFFSETS_TOPIC {
             self.0.by_topic.get_or_make(shared, &topic)?.partition_counts.record_resumes();
         }
@@ -153,8 +157,9 @@ impl Producer {
         let shared = &self.0.shared;
         let queues = self.0.by_topic.get_or_make(shared, &topic)?;
         let partition = partition_of(key.as_ref(), queues.partition_counts.for_keys(shared, &topic)?);
-        // The result must stay valid even if the topic gets more partitions before the record is sent.
-        // Creating the queue tells `named_producers_of` about this producer.
+        // The result must stay valid even if the topic gets more partitions before the record is sent. A growth lets
+        // each named producer that has a `PartitionQueue` for the topic keep its number of partitions, so create that
+        // queue now.
         queues.queue(partition);
         Ok(partition as i32)
     }

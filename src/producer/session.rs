@@ -39,13 +39,13 @@ struct Queues {
 }
 
 impl IdleSessions {
-    /// Writes `CompleteCommit` for some sessions whose markers are synced.
+    /// Writes `CompleteCommit` for some idle sessions whose markers are synced.
     fn complete_some(&self) -> Result<()> {
         let count = self.0.lock().committed.len();
         for _ in 0..count.min(TRIED_MAX) {
             let Some(session) = self.0.lock().committed.pop_front() else { break };
-            // Sort the session by what it still waits for. One that is ready goes to the front, where it is taken
-            // first.
+            // `prepare_next` writes the record if it can, and returns the sync that the session still waits for. A
+            // session that is ready goes to the front, where it is taken first.
             match session.slot.prepare_next()? {
                 Awaits::Markers => self.0.lock().committed.push_back(session),
                 Awaits::Completion => self.0.lock().complete.push_back(session),
@@ -55,8 +55,9 @@ impl IdleSessions {
         Ok(())
     }
 
-    /// Takes the first idle session if its id is ready for a new transaction, and otherwise puts it back. With
-    /// `IDLE_MAX` or more idle sessions, this first does the syncs that the id waits for.
+    /// Takes the first idle session if its transactional id is ready for a new transaction, and otherwise puts it back.
+    /// An id waits for the sync of its markers (in `committed`), and then for the sync of `CompleteCommit` (in
+    /// `complete`). With `IDLE_MAX` or more idle sessions, these syncs are done here instead of being waited for.
     fn take_first(&self) -> Result<Option<Session>> {
         let mut queues = self.0.lock();
         let has_too_many_idle = queues.committed.len() + queues.complete.len() >= IDLE_MAX;
@@ -88,7 +89,7 @@ impl Session {
     pub(crate) fn write(&self) -> Result<()> {
         let mut queues = self.producer.0.by_topic.queues();
         queues.retain(|queue| queue.needs_flush());
-        // Enlist all partitions at once, so that one `Ongoing` record lists them.
+        // Add all partitions to the transaction at once, so that one `Ongoing` record lists them.
         let logs = queues.iter().map(|queue| queue.log()).collect::<Result<Vec<_>>>()?;
         self.slot.enlist(&logs)?;
         for queue in &queues {

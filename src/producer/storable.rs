@@ -22,7 +22,8 @@ pub(crate) fn check_storable(topic: &Topic, partition: i32, record: &Record<'_>)
     let mut builder = BatchBuilder::new(bytes);
     // 0 stands in for the timestamp.
     builder.push(0, key, value, headers).map_err(Error::from)?;
-    // Only a large record has to be compressed to know its size.
+    // A record of at most half the largest batch is sure to fit. A larger one is sealed with the topic's own
+    // compression, if it has any, to learn its stored size.
     if builder.bytes() <= topic.config().largest_batch() / 2 {
         return Ok(());
     }

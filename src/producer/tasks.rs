@@ -33,8 +33,9 @@ impl Tasks {
         if let Some(replaced) = replaced {
             callback::drop_user_value(replaced);
         }
-        // A swap and not a store: it pairs with the read-modify-write in `any`, so that this task sees an earlier
-        // outcome.
+        // The thread that completes the batch first stores its outcome, and then reads this flag with a
+        // read-modify-write (`Tasks::any`). A swap, unlike a store, synchronizes with that read. So if that thread has
+        // found no task to wake, this task sees the outcome.
         self.any.swap(true, Ordering::AcqRel);
     }
 

@@ -66,8 +66,8 @@ impl Partition {
     ///
     /// # Errors
     /// Returns [`ErrorKind::InvalidConfig`] if the settings are invalid or contain a name,
-    /// [`ErrorKind::InvalidTopic`] for the topic of committed offsets, [`ErrorKind::CodecMissing`],
-    /// [`ErrorKind::Closed`] or [`ErrorKind::ReadOnly`].
+    /// [`ErrorKind::InvalidTopic`] for the topics of committed offsets and of transaction states,
+    /// [`ErrorKind::CodecMissing`], [`ErrorKind::Closed`] or [`ErrorKind::ReadOnly`].
     pub fn writer(&self, config: ProducerConfig) -> Result<Writer> {
         config.validate()?;
         if let Some(name) = &config.name {
@@ -80,6 +80,7 @@ impl Partition {
         let log = self.log()?;
         log.check_writable()?;
         let names = &self.topic().inner.env.producers.names;
+        // An idempotent writer gets a random producer id.
         let identity = if config.is_idempotent() { Some(names.unnamed()?) } else { None };
         let end = log.log_end();
         let (codec, largest) = self.topic().inner.codec_and_largest_batch(&config);
@@ -87,6 +88,7 @@ impl Partition {
             partition: self.clone(),
             clock: Arc::clone(self.topic().clock()),
             batch_size: config.batch_size.min(largest),
+            // `begin_batch` sets the size limit for each batch.
             limit: 0,
             codec,
             discarded: None,
@@ -133,6 +135,7 @@ impl Writer {
         }
         let timestamp = record.timestamp_ms.unwrap_or_else(|| self.clock.now_ms());
         if let Err(error) = self.builder.push(timestamp, record.key, record.value, record.all_headers()) {
+            // `begin_batch` has marked the writer as unflushed. Undo that unless other records are waiting.
             self.note_flushed();
             return Err(error.into());
         }
@@ -151,6 +154,8 @@ impl Writer {
             self.note_flushed();
             return Err(error);
         }
+        // `limit` is the topic's limit for a stored batch. `largest` is the size up to which the batch may be filled,
+        // which leaves room for the overhead of compression and encryption.
         self.limit = self.partition.topic().inner.batch_limit();
         let (codec, largest) = self.partition.topic().inner.codec_and_largest_batch(&self.config);
         self.codec = codec;
@@ -163,7 +168,9 @@ impl Writer {
     fn claim_capacity(&mut self, log: &Arc<Log>, bytes: usize, purpose: Purpose<'_>) -> Result<()> {
         self.capacity_claim = None;
         if log.space().is_limited() {
+            // The stored size of a batch with this one record, including the overhead of encryption.
             let bytes = log.space().stored_bound(bytes + BATCH_HEADER_BYTES, 1);
+            // The first attempt does not wait, and `None` says that no wait for capacity is under way.
             self.capacity_claim = log.space().try_claim(bytes, purpose, None);
             if self.capacity_claim.is_none() {
                 // Consumers free space only by reading records, so append the sealed batches before waiting.
@@ -251,15 +258,18 @@ impl Writer {
         self.partition.topic().inner.env.check_process()?;
         while !self.appender.is_empty() {
             let log = self.partition.log()?;
-            // If the partition was reopened, this returns the error of an old log that has lost the last batch, once.
+            // If the partition was reopened, forget the old log. If that log has failed before it committed the last
+            // batch of this writer, its error is returned, once.
             self.appended.forget_if_reopened(&log)?;
             // Adjust the sequence numbers of the sealed batches to this log.
             self.appender.follow(&log, self.identity.as_ref())?;
+            // `None`: the append has no condition on the end of the log.
             let appended =
                 self.appender.append(|batches| log.append_blocking(batches, None, Purpose::Records));
             let count = match appended {
                 Err(error) if concerns_one(&error) => {
-                    // This batch will never be accepted, and would block all later ones.
+                    // The first batch is too large. It will never be accepted, and would block all later ones, so it is
+                    // discarded. The next flush returns the error.
                     self.appender.give_up_first();
                     self.discarded.get_or_insert(error);
                     continue;
@@ -271,6 +281,7 @@ impl Writer {
                 self.appender.recycle(batch);
             }
             self.appended.note(Arc::clone(&log), self.end);
+            // Wait for a sync if the log now has too many unsynced bytes.
             log.bound_unsynced()?;
         }
         Ok(())
