@@ -99,8 +99,9 @@ impl Assignment {
         }
     }
 
-    /// Counts a pass over the partitions. Every `PASSES_BETWEEN_SWEEPS` passes, makes those idle that are at their end.
-    /// The consumer must not be armed.
+    /// Counts a pass over the partitions. Every `PASSES_BETWEEN_SWEEPS` passes, the partitions that are read to their
+    /// end become idle, so that polls skip them. The consumer must not be registered as a waiter of its partitions (see
+    /// `Consumer::arm`).
     pub(super) fn sweep_if_due(&mut self) {
         if self.active_len() <= FEW_PARTITIONS {
             return;

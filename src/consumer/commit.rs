@@ -81,7 +81,8 @@ impl Consumer {
 
     /// Returns the known positions, except those in deleted topics.
     fn positions(&self) -> Vec<NewOffset> {
-        // In a forked process no lock may be taken, and the commit returns the error.
+        // In a forked process no lock may be taken, so the list is empty. The commit for which the caller needs the
+        // positions then returns the error of `check_process`.
         if self.topics.env.check_process().is_err() {
             return Vec::new();
         }
@@ -114,7 +115,11 @@ impl Consumer {
         }
         let groups = Arc::clone(&member.groups);
         let cell = Arc::clone(&member.cell);
+        // `read` has the topics that the program has assigned with `assign`. Their offsets must not go to later topics
+        // with the same names.
         let read = self.assigned_by_hand().into();
+        // `losses` records when the consumer has lost each partition, and `taken` is the present moment in the same
+        // order of events. A commit compares them to detect that a partition was lost after its records were read.
         let taken = groups.moment();
         Ok(GroupMetadata {
             groups,

@@ -129,8 +129,9 @@ impl Membership {
         self.handle.as_ref().map(|_| if by_pattern { Route::Pattern } else { Route::Names })
     }
 
-    /// Returns the subscribed topics that do not exist yet. For a pattern it returns the topic of offsets, which stands
-    /// for all topics that will match.
+    /// Returns the subscribed topics that do not exist yet, for which the group stores a start at offset 0. The names
+    /// that will match a pattern are unknown, so for a pattern it returns `__consumer_offsets`, as a placeholder for
+    /// all of them.
     pub(super) fn awaited(&self, topics: &Topics) -> Vec<Arc<str>> {
         match self.route() {
             Some(Route::Pattern) => vec![OFFSETS_TOPIC.into()],
@@ -352,7 +353,8 @@ impl Consumer {
         self.set_subscription(Subscription::Matching(Arc::new(wanted)), Arc::default())
     }
 
-    /// Replaces the subscription, and drops the partitions of `assign`. The coordinator learns of it in the next poll.
+    /// Replaces the subscription. If the consumer had partitions from `assign` or `assign_all`, it drops them. The
+    /// coordinator learns of the new subscription in the next poll or seek.
     fn set_subscription(&mut self, wanted: Subscription, list: Arc<[Arc<str>]>) -> Result<()> {
         let Some(member) = &mut self.member else { return Err(ErrorKind::NoGroup.into()) };
         let was_assigned_by_hand = !member.is_subscribed();
@@ -360,6 +362,7 @@ impl Consumer {
         member.wanted = wanted;
         member.list = list;
         member.list_changed = true;
+        // Stop picking up the partitions that are added to the topics of `assign_all`.
         self.forget_whole_topics();
         // Remove first, so that the consumer is not registered twice.
         self.topics.changes().remove(&self.notify);
@@ -384,7 +387,9 @@ impl Consumer {
         if !member.is_subscribed() {
             return Ok(());
         }
-        // Transactions are checked against the loss of the partitions by this moment.
+        // Take a reading of the store's logical clock before the listener runs, because the listener may end one
+        // transaction and begin the next. `remove_lost` records it with the loss of the partitions, by which
+        // transactions with uncommitted records of them are refused.
         let before_listener = self.next_moment();
         let outcome = if member.handle.is_some() { self.revoke_all() } else { Ok(()) };
         self.remove_lost(before_listener, |_| true);
@@ -404,12 +409,14 @@ impl Consumer {
     /// Commits automatically, and then reports all partitions to the listener: as lost if the consumer turns out to
     /// have been removed from the group, and as revoked if it is still a member.
     fn revoke_all(&mut self) -> Result<()> {
-        // An empty commit returns an error if the consumer is no longer a member.
+        // Without automatic commits, commit no offsets and without a sync (`false`). Such an empty commit only serves
+        // to get an error if the consumer is no longer a member.
         let committed =
             if self.config.enable_auto_commit { self.commit() } else { self.commit_all(&[], false) };
         match committed {
             Err(error) if is_membership_lost(&error) => Err(self.handle_membership_error(error)),
             committed => {
+                // The listener is told only about partitions whose assignment it has accepted before.
                 let all = self.accepted(self.owned());
                 let listener_result =
                     self.call_listener(&all, |listener, consumer, all| listener.revoked(consumer, all));
@@ -545,8 +552,11 @@ impl Consumer {
     /// Gives revoked partitions back: commits automatically, calls the listener, unassigns them, and confirms that to
     /// the coordinator. The partitions are released even if the commit or the listener fails.
     fn give_back(&mut self, handle: &MemberHandle, revoked: &[AssignedPartition]) -> Result<()> {
+        // The listener is told only about partitions whose assignment it has accepted before.
         let partitions = self.accepted(names(revoked));
-        // Transactions are checked against the loss of the partitions by this moment.
+        // Take a reading of the store's logical clock before the listener runs, because the listener may end one
+        // transaction and begin the next. `remove_lost` records it with the loss of the partitions, by which
+        // transactions with uncommitted records of them are refused.
         let before_listener = self.next_moment();
         let committed = if self.config.enable_auto_commit { self.commit() } else { Ok(()) };
         let listener_result =
@@ -690,8 +700,9 @@ impl Consumer {
         Some((member.auto_commit_from? + interval).saturating_sub(member.groups.now()))
     }
 
-    /// Commits the positions, if `enable.auto.commit` is set and `when` says so. The first call only starts the
-    /// interval. The current poll must not have taken records, because their positions would be committed too.
+    /// Commits the positions if `enable.auto.commit` is set: at once with `AutoCommit::Now`, and with `IfDue` only if
+    /// the commit interval has passed. The first call only starts that interval. The current poll must not have taken
+    /// records, because their positions would be committed too.
     pub(super) fn auto_commit(&mut self, when: AutoCommit) -> Result<()> {
         if !self.config.enable_auto_commit {
             return Ok(());
@@ -725,7 +736,9 @@ impl Consumer {
         self.end_poll_as(false);
     }
 
-    /// Like `end_poll`. If `parked`, an async task sleeps, and the interval starts only when the group wakes it.
+    /// Tells the group that the poll has ended, and shares the consumer's positions with it. `max.poll.interval.ms`
+    /// starts now, unless `parked` is true. An async task then goes to sleep, and that interval starts only when the
+    /// group wakes it.
     pub(super) fn end_poll_as(&self, parked: bool) {
         if let Some(member) = &self.member
             && let Some(handle) = &member.handle

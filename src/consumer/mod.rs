@@ -113,7 +113,8 @@ impl Waker {
 }
 
 impl Consumer {
-    /// `assignor` is the user's assignor, which replaces the strategies of the configuration.
+    /// Creates a consumer without partitions. `assignor` is the user's assignor, which replaces the strategies of the
+    /// configuration. `store` is held only to keep the store open.
     pub(crate) fn new(
         config: ConsumerConfig,
         topics: &Arc<Topics>,
@@ -163,7 +164,7 @@ impl Consumer {
         self.replace_assignment(wanted)
     }
 
-    /// Replaces the assignment by `wanted`. Partitions that stay assigned keep their positions and their turn.
+    /// Replaces the assignment by `wanted`. Partitions that stay assigned keep their positions.
     fn replace_assignment(&mut self, wanted: Vec<(Arc<TopicInner>, i32)>) -> Result<()> {
         self.unsubscribe()?;
         self.forget_whole_topics();
@@ -178,10 +179,12 @@ impl Consumer {
             self.assigned.all_mut().push(retained.unwrap_or_else(|| Assigned::new(topic, partition)));
         }
         self.has_unstarted = true;
-        // Keep the turn with its partition, so that none starves if the program assigns the same partitions before each
-        // poll.
+        // Polls read the partitions round-robin, and `turn` is the index of the next one. Keep it pointing to the same
+        // partition, so that none starves if the program assigns the same partitions before each poll.
         let turn = self.assigned.iter().position(|assigned| Some(key(assigned)) == key_in_turn);
         self.turn = turn.unwrap_or(0);
+        // `is_in_turn` says that this partition has fetched records left to return, which ends if it is no longer
+        // assigned.
         self.is_in_turn &= turn.is_some();
         Ok(())
     }
@@ -284,8 +287,10 @@ impl Consumer {
     /// it has the committed offsets.
     pub fn seek_to_committed(&mut self) -> Result<()> {
         self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
-        // Start first, so that a seek before the first poll still decides where the group starts.
+        // `start` gives a first position to each partition that has none. This first call is for a consumer that has
+        // not polled yet: if it has made a seek, that offset must become the group's start before it is discarded.
         let started = self.start();
+        // Discard all positions. The second call of `start` then sets them to the committed offsets.
         for assigned in self.assigned.all_mut() {
             assigned.await_committed();
         }
@@ -514,10 +519,12 @@ impl Consumer {
         }
         let has_parked = matches!(next, Ok(PollAction::Park));
         self.end_poll_as(has_parked);
+        // Drop the logs and the fetched records of deleted topics, which would keep their files open.
         if next.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::TopicDeleted { .. })) {
             self.assigned.all_mut().iter_mut().for_each(Assigned::release_if_deleted);
         }
-        // The positions have moved past these records, so they are returned even after an error.
+        // An error (`next?`) is returned only if there are no records. Records are returned even after an error,
+        // because the positions have already moved past them.
         if records.is_empty() && next? == PollAction::Park {
             return Ok(None);
         }
@@ -526,9 +533,11 @@ impl Consumer {
     }
 
     /// One iteration of a poll. It applies the group's changes and adds the records that can be read now. If these are
-    /// not enough, it commits pending records or offsets, or waits: a thread sleeps here, and a task is registered for
-    /// a wake-up.
+    /// not enough, it makes more records readable by committing those above the high watermark, commits offsets, or
+    /// waits. A blocking caller (`Caller::Thread`) sleeps here, and an async one (`Caller::Task`) is registered for a
+    /// wake-up.
     fn step(&mut self, records: &mut Records, caller: &mut Caller<'_>) -> Result<PollAction> {
+        // End the registration for wake-ups that an earlier step has left when its async task parked.
         self.disarm();
         // A wake-up and a rebalance are handled only while the poll has no records. Otherwise they wait for the next
         // poll.
@@ -538,7 +547,8 @@ impl Consumer {
             }
             self.reconcile()?;
         }
-        // A consumer that the library drives also returns when a position moves without records, so note the positions.
+        // `is_driven` means that a part of this crate, such as a worker pool, polls this consumer. Such a poll also
+        // returns when a position moves without records, so note the positions.
         let positions_before = self.is_driven.then(|| self.sum_of_positions());
         let gathered = self.gather(records)?;
         let is_empty = records.is_empty();
@@ -562,7 +572,7 @@ impl Consumer {
                 if may_commit && self.commit_pending(until)? {
                     return Ok(PollAction::Step);
                 }
-                // The library polls without a timeout, so return to it when its partitions have changed.
+                // The poll of a driven consumer also returns when the number of its partitions has changed.
                 let has_new_assignment = self.is_driven && self.assigned.len() != *partitions;
                 if Instant::now() >= until || has_new_assignment {
                     return Ok(PollAction::Return);
@@ -608,8 +618,9 @@ impl Consumer {
         self.notify.wait_until(wake_at);
     }
 
-    /// Hands over the work that a parked task cannot do: the maintenance syncs its pending records, and the watcher
-    /// wakes it for the check for new partitions.
+    /// Hands over the work that an async task cannot do while it is suspended (parked). The maintenance is asked to
+    /// sync the written records that the task waits for, which are above the high watermark. In a read-only store, the
+    /// thread that watches the files is asked to wake the task later, so that it can check for new partitions.
     fn prepare_to_park(&self, growth_check_at: Option<Instant>) {
         for log in self.pending_logs() {
             log.ask_for_sync_once();
@@ -637,21 +648,24 @@ impl Consumer {
     /// everything that was fetched from it is returned or discarded, so at most one fetch is buffered. With
     /// `ReadCommitted` and several partitions, all are read up to the ends that they had at one moment.
     fn gather(&mut self, records: &mut Records) -> Result<Gathered> {
+        // From time to time, make the partitions that are read to their end idle, so that polls skip them.
         self.assigned.sweep_if_due();
         if self.topics.is_closed() {
             // Make all partitions active, because a closed log does not flag the idle ones.
             self.assigned.all_mut();
         }
         self.assigned.activate_changed();
+        // In a read-only store, mark as quiet the partitions that are read to their end and whose files the watcher
+        // reports as unchanged.
         self.note_quiet();
         let needs_consistent_ends =
             self.config.get_isolation_level() == IsolationLevel::ReadCommitted && self.assigned.len() > 1;
-        // Set the offset at which each partition stops in this poll. A *quiet* partition, in a read-only store, is read
-        // to its end and unchanged.
+        // Set the offset at which each partition stops in this poll. If all are quiet, there is nothing to read.
         if needs_consistent_ends && self.assigned.iter().all(|assigned| assigned.is_quiet) {
             return Ok(Gathered::Nothing);
         } else if needs_consistent_ends {
-            // The ends are read after the watcher was asked, so its answer may be outdated for them.
+            // A quiet partition can get records between the watcher's report and the reading of the ends. So no
+            // partition counts as quiet in this poll.
             for number in 0..self.assigned.active_len() {
                 self.assigned.active_mut(number).is_quiet = false;
             }
@@ -668,8 +682,12 @@ impl Consumer {
         self.read_in_turn(records, needs_consistent_ends)
     }
 
-    /// Visits the active partitions in turn, and adds their records until `records` is full or each was visited. With
-    /// `needs_consistent_ends`, each partition is read up to the end that was recorded for this poll.
+    /// Visits the active partitions round-robin, beginning at the index `self.turn`, and adds their records until
+    /// `records` is full or each was visited. With `needs_consistent_ends`, each partition is read up to the end that
+    /// `record_ends` has set for this poll.
+    ///
+    /// A fetch is one read from a log, whose records are buffered until polls have returned them all. `is_in_turn` is
+    /// true while the partition at `turn` has such records left.
     fn read_in_turn(&mut self, records: &mut Records, needs_consistent_ends: bool) -> Result<Gathered> {
         let partitions = self.assigned.len();
         let mut gathered = Gathered::Nothing;
@@ -694,11 +712,13 @@ impl Consumer {
             }
             let Some(assigned) = self.assigned.in_place().get_mut(self.turn) else { break };
             visits_left -= 1;
+            // A quiet partition, in a read-only store, is read to its end and has unchanged files.
             let is_at_end = assigned.is_at_end() || assigned.is_quiet;
             if !is_at_end {
                 gathered = Gathered::Something;
             }
             if is_at_end || assigned.paused {
+                // Drop its buffered records if some of them may have been removed from the log since the fetch.
                 assigned.discard_deleted();
                 self.turn += 1;
                 self.is_in_turn = false;
@@ -721,8 +741,8 @@ impl Consumer {
                 Err(error) if self.is_subscribed_to_deleted(&error) => break,
                 Err(error) => return Err(error),
             }
-            // A fetch of an earlier poll can end before the recorded end. Then the partition gets another turn, after
-            // all others.
+            // If this visit has returned the rest of an earlier poll's fetch, it may have stopped before the end that
+            // was set for this poll. So all partitions are visited once more, this one last.
             if needs_consistent_ends && has_earlier_fetch {
                 visits_left = partitions;
                 must_merge = true;
@@ -737,13 +757,14 @@ impl Consumer {
         let Some(first) = self.assigned.first() else { return };
         let env = Arc::clone(&first.topic.env);
         let publishes_before = env.producers.outcomes.publish_count();
-        // A partition that is read to its end keeps its position as its end, without asking the log. That is right if
-        // no commit is published until the other ends are read: the markers of every published transaction are then
-        // below all ends, and the records of all others are above them. If one is published meanwhile, ask every log.
+        // As a shortcut, a partition that is read to its end gets its position as its end, and only the other logs are
+        // asked. These ends are consistent if no transaction becomes visible to readers (is published) meanwhile: each
+        // published transaction is then below all ends, and every other one is above them.
         self.assigned.activate_changed();
         self.record_ends_of(&env, |assigned| !assigned.is_at_end());
         if env.producers.outcomes.publish_count() != publishes_before {
-            // Make all partitions active.
+            // A transaction was published meanwhile, so ask every log. `all_mut` is called only because it makes the
+            // idle partitions active.
             self.assigned.all_mut();
             self.record_ends_of(&env, |_| true);
         }
@@ -805,6 +826,8 @@ impl Consumer {
     /// has already stored its new high watermark, so the check that follows this call finds the new records.
     fn arm(&mut self) -> Result<()> {
         self.armed = true;
+        // A consumer in a group, or one that reads whole topics (`assign_all`), also waits for changes of topics and
+        // their partitions.
         if self.member.is_some() || !self.whole.is_empty() {
             self.topics.changes().begin_wait();
         }
@@ -814,7 +837,8 @@ impl Consumer {
             assigned.is_armed = true;
         }
         self.note_quiet();
-        // In a read-only store, ask the watcher to report changes of the partitions that are not quiet.
+        // In a read-only store, ask the thread that watches the files to report changes. Quiet partitions are watched
+        // already.
         if let Some(watcher) = self.topics.env.watcher() {
             for assigned in self.assigned.iter() {
                 if !assigned.is_quiet
@@ -902,11 +926,14 @@ impl Consumer {
         at.ok_or_else(|| ErrorKind::NotAssigned { topic: topic.to_owned(), partition }.into())
     }
 
-    /// Seeks in all partitions. `positions` gets their logs.
+    /// Seeks in all assigned partitions. The function `positions` is called with their logs, and returns the new
+    /// position for each, in the same order.
     fn seek_each(
         &mut self,
         positions: impl FnOnce(&Self, Vec<Arc<Log>>) -> Result<Vec<Offset>>,
     ) -> Result<()> {
+        // First bring the assignment up to date: join the group after a new subscription, and add the new partitions of
+        // topics that are read as a whole.
         self.join_for_seek()?;
         self.follow_topics()?;
         let positions = positions(self, self.assigned.iter().map(Assigned::log).collect::<Result<_>>()?)?;
@@ -918,6 +945,7 @@ impl Consumer {
 
     /// Unassigns the partitions that `should_remove` accepts. Returns `true` if there were any.
     fn unassign(&mut self, should_remove: impl Fn(&Assigned) -> bool) -> bool {
+        // End the registration for wake-ups while all partitions that have one are still assigned.
         self.disarm();
         let count_before = self.assigned.len();
         let turn = self.turn;
@@ -927,7 +955,8 @@ impl Consumer {
             if is_removed && let Ok(waiters) = assigned.topic.waiters(assigned.partition) {
                 waiters.remove(&self.notify);
             }
-            // The turn stays with its partition, or goes to the next one.
+            // `turn` is the index of the partition that a poll reads next. It keeps pointing to the same partition, or
+            // to the following one if that partition is removed.
             self.turn -= usize::from(is_removed && index < turn);
             self.is_in_turn &= !(is_removed && index == turn);
             index += 1;

@@ -98,10 +98,12 @@ impl Assigned {
     ) -> Offset {
         let log_start = log.log_start();
         if config.auto_offset_reset.is_none() {
-            // Start at `wanted_from` even if it is deleted. The next read then reports the gap, also in a later run.
+            // The program has not set `auto.offset.reset`. Start at `wanted_from` even if it is deleted: the next read
+            // then reports the gap, also in a later run.
             return wanted_from;
         }
-        // There is a gap only if the deleted offsets may have had records.
+        // Record a gap if the deleted offsets may have had records. `read_up_to` skips only the offsets that are known
+        // to have none for this reader.
         if wanted_from < log_start && read_up_to(log, wanted_from, config.get_isolation_level()) < log_start {
             self.record_gap(log, wanted_from..log_start, gaps);
         }
@@ -135,8 +137,8 @@ impl Assigned {
         self.position
     }
 
-    /// Returns the position if it is known. If the log was reopened since the last read and has lost records, the
-    /// position is moved back to its end.
+    /// Returns the position if it is known. If the log was reopened since the last read and then ended below the
+    /// position, returns that log end instead. The stored position is not changed.
     pub(super) fn valid_position(&self) -> Option<Offset> {
         let was_closed = self.read_from.as_ref().is_some_and(|log| !log.is_in_use());
         if was_closed
@@ -236,15 +238,18 @@ impl Assigned {
         (self.position? > end).then_some(end)
     }
 
-    /// Makes the position refer to this log, which may have been reopened since the last read.
+    /// Notes `log` as the log from which the partition is read. If the partition was reopened since the last read and
+    /// has lost records below the position, moves the position back to where the reopened log ended.
     fn follow(&mut self, log: &Arc<Log>) {
         if self.read_from.as_ref().is_some_and(|previous_log| Arc::ptr_eq(previous_log, log)) {
             return;
         }
         if let Some(end) = self.moved_back_in(log) {
             self.seek(end);
+            // `began_at` is where the group started without a committed offset. It must not lie beyond that end either.
             self.began_at = self.began_at.map(|began_at| began_at.min(end));
         }
+        // A read-only store does not remember the log, because there every read may find new records.
         self.read_from = if self.is_written_here() { Some(Arc::clone(log)) } else { None };
     }
 
@@ -298,7 +303,8 @@ impl Assigned {
         gaps: &mut Gaps,
     ) -> Result<Records> {
         self.discard_deleted();
-        // Decrypted records must not be returned if their key may have been deleted since the fetch.
+        // If an encryption key was deleted since the fetch, the decrypted records may be erased by now and must not be
+        // returned. They are read again.
         if self.fetched.may_be_forgotten(&self.topic.env.keyring)? {
             self.discard_fetched();
         }
@@ -311,6 +317,8 @@ impl Assigned {
         }
         if !records.is_empty() {
             self.returned_to = self.position;
+            // `mark` is the state of the log before the fetch. Keep that of the earliest returned records, until
+            // `take_origin` collects it.
             self.returned_since.get_or_insert(self.mark);
         }
         Ok(records)
@@ -370,10 +378,12 @@ impl Assigned {
     fn reset(&self, log: &Log, position: Offset, config: &ConsumerConfig, gaps: &mut Gaps) -> Option<Offset> {
         let start = log.log_start();
         let is_deleted = position < start;
-        // The offsets between the position and the log start had no records, so nothing was missed.
+        // If `read_up_to` reaches the log start, the deleted offsets after the position had no records for this reader.
+        // It has missed nothing then, and continues at the log start without a gap.
         if is_deleted && read_up_to(log, position, config.get_isolation_level()) >= start {
             return Some(start);
         }
+        // `None` means that the program has not set `auto.offset.reset`.
         let reset = match config.auto_offset_reset {
             Some(reset) => reset,
             None if is_deleted => AutoOffsetReset::Earliest,

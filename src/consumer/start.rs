@@ -27,8 +27,12 @@ impl Consumer {
         if self.has_unstarted { self.choose_starts() } else { Ok(()) }
     }
 
-    /// Chooses the first position of each partition that has none, by the rules at the top of this file. In a group, it
-    /// also stores the starts that are new.
+    /// Chooses the first position of each partition that has none. That is the offset of a seek, the group's committed
+    /// offset, the offset at which an earlier consumer of the group began (the group's start), or what
+    /// `auto.offset.reset` says. In a group, it also stores the starts that are new.
+    ///
+    /// Where no consumer has begun, `GroupStart` says why: the partition is new to the group (`New`), the group has
+    /// read or waited for the topic before (`Added`), or the group has no history in the topic (`Open`).
     fn choose_starts(&mut self) -> Result<()> {
         use AutoOffsetReset::{Earliest, Latest};
         use GroupStart::{Added, Committed, New, Open, Stored};
@@ -37,6 +41,8 @@ impl Consumer {
         let reset = config.auto_offset_reset.unwrap_or_default();
         // `wants_added`: partitions and topics that are new to the group are read from their first record.
         let wants_added = matches!(config.auto_offset_reset, None | Some(Earliest));
+        // `route` says how the consumer gets its partitions: by a subscription, or else by `assign` (`Partitions`) or
+        // `assign_all` (`WholeTopics`). `self.whole` has the topics of `assign_all`.
         let assigned_route = if self.whole.is_empty() { Route::Partitions } else { Route::WholeTopics };
         let route = member.and_then(|member| member.route()).unwrap_or(assigned_route);
         let unstarted = || self.assigned.iter().filter(|assigned| !assigned.is_started);
@@ -67,9 +73,10 @@ impl Consumer {
         for ((assigned, group_start), end) in unstarted.zip(group_starts).zip(ends) {
             let sought = assigned.known_position();
             assigned.committed = if let Ok(Committed(offset)) = group_start { Some(offset) } else { None };
-            // A committed offset decides, unless the program has sought. `New` marks a partition of which the reader
-            // should get every record.
+            // A partition with a committed offset or an error is finished in this match. For the other partitions, it
+            // turns `Open` and `Added` into `New` where the reader should get every record.
             let (group_start, log) = match (group_start, assigned.log()) {
+                // After a seek, the partition keeps the sought position.
                 (Ok(Committed(_)) | Err(_), _) if sought.is_some() => {
                     assigned.is_started = true;
                     continue;
@@ -84,10 +91,11 @@ impl Consumer {
                 }
                 // The log cannot be opened. The partition stays without a start, and its read returns the error.
                 (_, Err(_)) => continue,
+                // `was_added`: the partition was added to a topic that this consumer was reading as a whole.
                 (Ok(Open | Added), Ok(log)) if assigned.was_added => (New, log),
                 (Ok(Added), Ok(log)) if wants_added => (New, log),
-                // The topic holds its records for this group, so the group starts at the beginning and gets a gap for
-                // deleted ones.
+                // The topic has a hold for this group, so the group starts at the beginning, and is told of records
+                // that were deleted nevertheless.
                 (Ok(Open), Ok(log)) if wants_added && is_held_for_group(&log) => (New, log),
                 (Ok(group_start), Ok(log)) => (group_start, log),
             };
@@ -98,7 +106,8 @@ impl Consumer {
             assigned.began_at = Some(start);
             let topic = Arc::clone(&assigned.topic);
             let partition = assigned.partition;
-            // A member shares its position for the lag, and its start with later owners of the partition.
+            // A member of the group shares its position, from which the lag is computed, and its start, which later
+            // owners of the partition use.
             if let Some((member, handle)) = member.and_then(|member| Some((member, member.handle.as_ref()?)))
             {
                 member.signal.positions.lock().insert((topic.index, partition), assigned.share_position());
@@ -143,6 +152,9 @@ impl Consumer {
 impl Assigned {
     /// Returns where a group without a committed offset begins in this partition, or `None` if that cannot be
     /// determined now. `latest_end` is the end that was read for `auto.offset.reset=latest`.
+    ///
+    /// `group_start` is what the group knows. `Stored` and `Noted` have the offset at which an earlier consumer began,
+    /// from the log or from memory. `New` means that the partition is new to the group.
     fn choose_group_start(
         &self,
         group_start: GroupStart,
@@ -156,13 +168,20 @@ impl Assigned {
         let reset = config.auto_offset_reset.unwrap_or_default();
         // The position of a seek before the first poll.
         let sought = self.known_position();
-        // A start that this consumer has chosen before replaces what the group knows.
+        // If this consumer has chosen a start before (`began_at`), that start counts as `Noted`, and replaces
+        // `group_start`.
         match (self.began_at.map_or(group_start, Noted), reset) {
+            // With `earliest`, begin at the first record. The reader should get all records from `at` on. If some of
+            // them were deleted, `first_from` sees to it that the reader is told, through `gaps` or by its next read.
             (Stored(at) | Noted(at), Earliest) if sought.is_none() => {
                 Some(self.first_from(at, log, config, gaps))
             }
+            // The partition is new to the group, so the reader should get all records from offset 0 on, even with
+            // `latest`.
             (New, Earliest | Latest) if sought.is_none() => Some(self.first_from(0, log, config, gaps)),
             (_, Earliest) => Some(log.log_start()),
+            // With any other setting, begin where an earlier consumer began, or else at the sought offset, or else as
+            // the setting says.
             (Stored(at) | Noted(at), _) => Some(at),
             _ if sought.is_some() => sought,
             (_, Latest) => latest_end,

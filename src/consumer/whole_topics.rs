@@ -78,12 +78,13 @@ impl Consumer {
 
     /// Assigns all partitions that were added up to now, also by another process.
     pub(super) fn follow_topics(&mut self) -> Result<()> {
+        // `next_check` is set only in a read-only store, where another process adds the partitions.
         if let Some(next_check) = &mut self.whole.next_check {
             *next_check = Instant::now() + TOPIC_CHECK_INTERVAL;
             for (topic, _) in &self.whole.topics {
                 // In a read-only store, `get` updates the topic from the writer's files. Only that effect is needed.
                 match self.topics.get(topic.name.as_str()) {
-                    // The partitions of a deleted topic return an error themselves.
+                    // If the topic was deleted, reading its partitions reports that.
                     Err(error) if !matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {
                         return Err(error);
                     }
@@ -94,11 +95,13 @@ impl Consumer {
         self.assign_added()
     }
 
-    /// Assigns the partitions that the whole topics have gained, as far as this store knows them.
+    /// Assigns the partitions that were added to the topics of `assign_all` (the *whole* topics), as far as this store
+    /// knows them.
     fn assign_added(&mut self) -> Result<()> {
         if !self.whole.have_grown() {
             return Ok(());
         }
+        // End this consumer's registration as a sleeping waiter before its list of partitions changes.
         self.disarm();
         for (topic, assigned_count) in &mut self.whole.topics {
             while *assigned_count < topic.partitions() {
