@@ -130,6 +130,8 @@ impl ClosedStore {
     pub(crate) fn begin_restore(&self, wanted: &mut SortedSet<PathBuf>) -> Result<Box<dyn LockGuard>> {
         let storage = self.storage.as_ref();
         let root = &self.root;
+        // Tell the storage that `root` is the target of a restore, where a file system that cannot sync directories is
+        // tolerated.
         storage.use_for_copy(root);
         let restoring = Marker { is_restoring: true, ..Marker::default() };
         // The directory is checked before anything is written to it, including the lock file.
@@ -162,6 +164,7 @@ impl ClosedStore {
         }
         *wanted = reusable;
         restoring.write(storage, root)?;
+        // Sync all parent directories, so that the name of `root` is durable.
         sync_above(storage, root)?;
         Ok(lock)
     }
@@ -171,6 +174,8 @@ impl ClosedStore {
     fn list_leftovers(&self, restoring: &Marker) -> Result<Vec<Entry>> {
         let storage = self.storage.as_ref();
         let mut entries = list_root(storage, &self.root)?;
+        // Ignore the *neutral* entries: hidden, temporary and system files. The mark of a clean stop is hidden too, but
+        // belongs to a store, so it counts.
         entries.retain(|entry| !is_neutral(&entry.name) || entry.name == CLEAN_SHUTDOWN);
         let Some(first) = entries.first() else { return Ok(entries) };
         let stored_marker = Marker::read(storage, &self.root).ok().flatten();

@@ -105,8 +105,9 @@ struct DirClassifier<'a> {
 }
 
 impl DirClassifier<'_> {
-    /// Trusts the catalog for the partitions that this crate has created, and goes by the files for all other
-    /// directories. `is_consecutive` says that this is partition 0, or that the partition before it was found.
+    /// Returns whether the directory `<topic>-<partition>` is a partition. Trusts the catalog for the partitions that
+    /// this crate has created, and goes by the files for all other directories. `is_consecutive` says that this is
+    /// partition 0, or that the partition before it was found.
     fn is_partition(&self, topic: &TopicName, partition: u32, is_consecutive: bool) -> Result<bool> {
         let entry = self.catalog.topics.get(topic);
         let is_in_catalog = entry.is_some_and(|entry| partition < entry.config.partitions);
@@ -120,7 +121,8 @@ impl DirClassifier<'_> {
             Err(error) if error.is_not_found() => return Ok(false),
             // A transient error, such as a lack of file descriptors, says nothing about the directory.
             Err(error) if error.is_passing() => return Err(error),
-            // An unreadable directory counts if it is likely to be a partition. Reading it then returns the error.
+            // An unreadable directory counts if it is likely to be a partition, for example because
+            // `recovery-point-offset-checkpoint` lists it. Reading the partition then returns the error.
             Err(_) => {
                 return Ok(is_in_catalog || is_consecutive || self.has_recovery_point(topic, partition)?);
             }
@@ -136,11 +138,14 @@ impl DirClassifier<'_> {
         if is_in_catalog || !self.is_created_here()? {
             return Ok(true);
         }
-        // An interrupted call that added partitions leaves directories without records beyond the catalog's count.
+        // The catalog has the topic, but with fewer partitions. A directory without records counts, because an
+        // interrupted call that added partitions leaves such directories.
         if entry.is_some() && !holds_records(&files) {
             return Ok(true);
         }
-        // The catalog lacks this directory, although it has the files of a partition. It may be a user's copy of one.
+        // The catalog lacks this directory, although it has the files of a partition, so it may be a user's copy of
+        // one. It counts if it continues the numbering and does not have the id of another topic, or if
+        // `recovery-point-offset-checkpoint` lists it.
         if is_consecutive && !self.is_copy_of_other_topic(topic, &dir)? {
             return Ok(true);
         }
@@ -182,8 +187,9 @@ pub(super) fn holds_log(name: &str) -> bool {
     name.strip_suffix(DELETED_SUFFIX).unwrap_or(name).ends_with(LOG_SUFFIX)
 }
 
-/// Removes a partition's directory, or as much of it as possible. The first result is the size of the removed
-/// `.log` files. A folder in it belongs to another program, so it stays, and the directory with it.
+/// Removes a partition's directory, or as much of it as possible. Returns the size of the removed `.log` files, and the
+/// first error. A subdirectory belongs to another program, so it is not removed, and the partition's directory then
+/// stays too.
 pub(super) fn remove_partition_dir(storage: &dyn Storage, dir: &Path) -> (u64, Result<()>) {
     let entries = match storage.list(dir) {
         Ok(entries) => entries,

@@ -90,6 +90,7 @@ impl Store {
     pub fn keys_in_use(&self) -> Result<BTreeMap<KeyId, Vec<String>>> {
         callback::check_outside("Store::keys_in_use")?;
         self.shared().check_open()?;
+        // In a read-only store, pick up the changes that the writer has made to any topic.
         self.shared().follow_topics(None)?;
         let mut topics_by_key: BTreeMap<KeyId, Vec<String>> = BTreeMap::new();
         for topic in self.encrypted_topics() {
@@ -126,7 +127,8 @@ fn reencrypt_topic(topic: &TopicInner) -> Result<()> {
     topic.log(0)?.check_keyring()?;
     // Record the newest key, so that the topic no longer refers to an older one.
     match topic_keys::record_newest(&topic.env, &topic.name) {
-        // The keyring has no key for records without a record key.
+        // To find the newest key, `record_newest` asks the keyring which encryption key a record without a record key
+        // would get. A keyring that chooses by the record key may refuse that. Nothing is recorded then.
         Err(error) if matches!(error.kind(), ErrorKind::KeyringFailed { .. }) => Ok(()),
         recorded => recorded,
     }

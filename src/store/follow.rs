@@ -26,13 +26,13 @@ impl StoreInner {
     }
 
     /// Reads the topics of a read-only store again if the writer has changed them. Unlike `follow_topics`, this also
-    /// works once the store is marked as closed, which an archiver's last round needs. That round ends before the
-    /// topics are closed.
+    /// works once the store is marked as closed, which an archiver's last round needs. The topics are still open then,
+    /// because the close waits for that round before it closes them.
     pub(super) fn follow_topics_while_closing(&self, name: Option<&str>) -> Result<()> {
         let mut catalog = self.catalog.lock();
         let current = open::read_catalog(&self.env, &mut RecoveryReport::default())?;
-        // An unchanged catalog is not enough. Without a `name`, the directories must be unchanged too. With one, that
-        // topic must be ready and already known.
+        // An unchanged catalog is not enough to return early. Without a `name`, the directories must be unchanged too.
+        // With a `name`, that topic must be known already, and have the state `Ready` in the catalog.
         if current.topics == catalog.topics {
             let is_unchanged = match name {
                 Some(name) => self.is_up_to_date(&current, name),

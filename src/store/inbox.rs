@@ -106,9 +106,12 @@ impl InboxRole {
         holder.contains(STAND_IN_NOTE)
     }
 
-    /// Retries `open` while the store is locked: for `lock_timeout`, or for at least `VISIT_TIME` if the holder is a
-    /// visitor or a stand-in that will release the lock. The argument of `open` is how long it may itself wait for the
-    /// lock.
+    /// Retries `open` while another process holds the lock of the store. The argument of `open` is how long it may
+    /// itself wait for the lock.
+    ///
+    /// The retries last for `lock_timeout`, or for at least `VISIT_TIME` if the holder will release the lock soon. Such
+    /// a holder is a visitor, which has opened the store for one call, or a stand-in, which holds it until its program
+    /// starts. A server is a program that serves the requests of an inbox.
     pub(super) fn open_in_turn<T>(
         self,
         env: &LogEnv,
@@ -123,7 +126,8 @@ impl InboxRole {
         let mut waited_for_visitors = Duration::ZERO;
         let mut asking = dir.asking();
         let mut has_warned = false;
-        // The first attempt does not wait, because the holder of the lock decides how long to wait.
+        // The first attempt does not wait, because the length of the wait depends on who holds the lock, which only the
+        // error tells.
         let mut timeout = Duration::ZERO;
         loop {
             if must_exist && StoreState::of(env.storage.as_ref(), &env.root)? == StoreState::NoStore {
@@ -135,7 +139,8 @@ impl InboxRole {
             let Err(ErrorKind::Locked { path, holder }) = opened.as_ref().map_err(Error::kind) else {
                 return opened;
             };
-            // `holder` is the text of the lock file. Its *note* says whether the holder will release the lock soon.
+            // `holder` is the text of the lock file: the name of the process, followed by a note that says whether it
+            // is a visitor or a stand-in.
             let is_leaving = self.waits_for_release_by(holder);
             if !is_leaving {
                 // A server waits a little longer, because the holder may be a visitor that has not written its note
@@ -191,7 +196,8 @@ pub(crate) struct Asking<'d> {
 }
 
 impl Asking<'_> {
-    /// Creates the file `wanted`. Call this repeatedly, because each new holder of the lock removes the file.
+    /// Asks the process that holds the store to close it, by creating the file `wanted` in the inbox. Call this
+    /// repeatedly, because each new holder of the lock removes the file.
     pub(crate) fn ask(&mut self) -> Result<()> {
         if !self.has_asked {
             // The owner of the store must be able to remove the file, whoever has started this process.
@@ -269,8 +275,8 @@ impl InboxDir {
         Ok(unless_not_found(self.storage.remove_file(&self.file(id, stage)))?.is_some())
     }
 
-    /// Lists the markers and the requests in the folder. Ignores files with other names, and requests with several hard
-    /// links.
+    /// Lists the requests in the folder, the oldest first, and says which of the special files exist. Ignores files
+    /// with other names, and requests with several hard links.
     pub(crate) fn list(&self) -> Result<Listing> {
         let mut entries = unless_not_found(self.storage.list(&self.path))?.unwrap_or_default();
         entries.retain(|entry| entry.kind == EntryKind::File);
@@ -280,6 +286,8 @@ impl InboxDir {
             .filter(|entry| entry.links <= 1)
             .filter_map(|entry| Self::parse_request_name(&entry.name));
         let has = |name| entries.iter().any(|entry| entry.name == name);
+        // `MARKER` exists while the writer takes requests, and `WANTED` while a process asks for the store to be
+        // closed. `EARLIER_SPARE` is the file in which earlier versions reserved space for a full disk.
         Ok(Listing {
             is_open: has(MARKER),
             is_wanted: has(WANTED),
@@ -343,7 +351,9 @@ impl InboxDir {
         unless_not_found(self.storage.remove_file(&self.path.join(MARKER))).map(drop)
     }
 
-    /// Removes the markers and all requests. The spare file of an earlier version becomes a reserve file if possible.
+    /// Removes all requests, the marker that says that the writer takes requests, and the file that asks for the store
+    /// to be closed. The spare file, in which earlier versions reserved disk space, becomes a file of the store's
+    /// reserve if possible, and is removed if not.
     fn clear(&self) -> Result<()> {
         let listing = self.list()?;
         // Remove the marker even if it is not listed: a link or a pipe with its name would prevent creating it.
@@ -361,9 +371,11 @@ impl InboxDir {
     /// Removes the folder if it exists, because a broker would not start beside it. It stays if it has files of other
     /// programs, and after an error.
     pub(crate) fn delete(&self) {
-        // Retry, because a caller can add a request before it sees that the marker is gone.
+        // Try several times: `clear` removes the marker that says that the writer takes requests, but a caller can add
+        // a request before it notices that.
         for _ in 0..3 {
-            // This is also the exit after a successful removal.
+            // Stop if the folder cannot be listed, usually because it never existed or the previous attempt has removed
+            // it.
             if self.storage.list(&self.path).is_err() {
                 return;
             }

@@ -35,7 +35,8 @@ pub(super) fn replay(env: &LogEnv, entries: &[Entry]) -> Result<Vec<PathBuf>> {
     let root = &env.root;
     let has = |name: &str| entries.iter().any(|entry| entry.name == name);
     let mut damaged = Vec::new();
-    // The catalog can list a journal whose directory is lost. That is damage too.
+    // `is_named` returns true if the catalog says that the store has a journal. If the journal's directory is missing
+    // then, the replay reports that as damage.
     if has(DIR_NAME) || is_named(storage, root)? {
         // Only crash tests turn the replay off.
         let replayed = if env.journal.replays() {
@@ -43,7 +44,8 @@ pub(super) fn replay(env: &LogEnv, entries: &[Entry]) -> Result<Vec<PathBuf>> {
         } else {
             Default::default()
         };
-        // The journal keeps the entries of the partitions that could not be written.
+        // Hand the journal's files to this process. They still have the entries of the partitions that the replay could
+        // not write.
         let unreplayed = replayed.failed.into_iter().map(|(partition, _)| partition).collect();
         env.journal.take_over(unreplayed, env.clock.monotonic());
         damaged = replayed.damaged;
@@ -99,8 +101,9 @@ impl StoreInner {
             Some((JournalWork::Remove, _)) => self.remove_journal(),
             None => Ok(()),
         });
-        // After an error the journal is removed, and the store then works without it. So a success is reported, which
-        // clears an earlier failure, only if the journal takes frames again or is gone.
+        // An error is always reported. Reporting a success clears an earlier failure, so a success is reported only if
+        // the journal takes frames or is gone. A journal that has failed is in neither state until a later call removes
+        // it.
         if outcome.is_err() || env.journal.takes_frames() || !env.journal.exists() {
             env.failures.report(Work::Journal, "", &outcome);
         }
@@ -133,8 +136,11 @@ impl StoreInner {
             let _lock = self.journal_lock.0.lock();
             work()
         };
-        // `journal_due` returned `None` while the lock was held, so the timer must compute its deadline again.
+        // The timer gets no deadline for the journal while the lock is held (`journal_due` returns `None`), so it must
+        // compute its deadline again now.
         self.env.flush.timer.wake();
+        // If `work` has poisoned logs because their sync failed, truncate them and wake their waiters. That can run the
+        // user's code, so it happens after the lock is released.
         self.env.journal.report_poisoned();
         outcome
     }

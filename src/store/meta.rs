@@ -12,8 +12,9 @@ pub(super) use crate::log::origin::{FILE_NAME, is_of_ours};
 /// The first line of the file if the directory already contained topics.
 const FOR_OTHERS: &str = "# The first topics of this directory were not made by logstead.\n";
 
-/// Creates the file if it is missing or has no version. A broker that takes over the directory replaces it
-/// with its own. `has_foreign_topics` is `true` if there are topics, but no catalog.
+/// Creates `meta.properties` if it is missing or has no version. A broker that takes over the directory replaces it
+/// with its own. `has_foreign_topics` is `true` if there are topics, but no catalog. The file then begins with a
+/// comment that says that this crate has not created them.
 pub(super) fn ensure(storage: &dyn Storage, root: &Path, has_foreign_topics: bool) -> Result<()> {
     let path = root.join(FILE_NAME);
     if read_small(storage, &path)?.is_some_and(|text| has_version(&text)) {

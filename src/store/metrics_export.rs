@@ -128,7 +128,8 @@ impl MetricsExporter {
             let before = exported.stats.replace(stats.clone());
             (stats, before)
         };
-        // This is repeated each time, because the recorder may be installed after the store was opened.
+        // The descriptions of the metrics are sent with each export, because the recorder may be installed after the
+        // store was opened.
         describe();
         let root = Label::new("store", store.env.root.display().to_string());
         export_changed_partitions(&stats, before.as_ref(), &root);

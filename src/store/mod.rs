@@ -232,6 +232,7 @@ pub struct Store(Arc<StoreHandle>);
 
 /// Returns what the logs of a store share. This takes no lock of the store and changes no file.
 fn new_env(options: &StoreOptions, dir: &Path, read_only: bool) -> Result<Arc<LogEnv>> {
+    // The note is written into the lock file, and tells other processes which role this one has for the inbox.
     let disk = options.storage_with_note(options.inbox.note());
     // The path is resolved once, because the process may change its current directory later.
     let root = absolute(disk.as_ref(), dir)?;
@@ -352,7 +353,8 @@ impl Store {
     /// Opens a store: locks and recovers its directory, ends the transactions that the last process left open, applies
     /// the size limits, and starts the maintenance and the inbox.
     fn open_with(options: StoreOptions, dir: &Path, read_only: bool) -> Result<Store> {
-        // Count the store first: this fails in a forked child, which must not take any lock.
+        // Register the store as open in this process first. That fails in a child that was forked while a store was
+        // open, which must not take any lock.
         let registration = OpenStore::count(dir)?;
         let env = new_env(&options, dir, read_only)?;
         span!("open", dir = %env.root.display(), read_only);
@@ -371,7 +373,8 @@ impl Store {
             LeftTransactions::Listed => coordinator.recover_listed(),
             LeftTransactions::Anywhere => coordinator.recover(&opened.unchanged),
         };
-        // The coordinator retries what it could not end, so a full disk does not prevent opening the store.
+        // Remove the transactions that have ended from the report. An error in `ended` is ignored, because the
+        // coordinator retries what it could not end. So a full disk does not prevent opening the store.
         opened.report.forget_transactions(&ended.unwrap_or_default());
         let groups = Arc::new(Groups::new(&env, &topics, options.offsets_retention));
         // Move back the committed offsets that are beyond the ends of the recovered logs, and report them.
@@ -421,7 +424,8 @@ impl Store {
             // On a full disk the store opens nevertheless. The files are written again later.
             let _ = shared.offset_files.write();
         }
-        // Only tests begin with a journal. Other stores create it when it would save syncs.
+        // Creates the journal now if the settings of a test ask for that. Other stores create it later, when it would
+        // save syncs.
         shared.begin_with_journal();
         let threads = start_threads(&shared, &options)?;
         let open = OpenState {
@@ -627,7 +631,9 @@ impl StoreHandle {
         callback::check_outside("Store::close")?;
         // Pass the queued messages to the logger before the close, because the logger may write to this store.
         self.shared.env.failures.flush();
-        // Closing calls delivery hooks, which may use other stores. They cannot close this one.
+        // Closing calls delivery hooks while `open` is locked, and they may use other stores. So `lock_unordered`
+        // exempts this lock from the check of the lock order. A hook cannot close this store and wait for the lock,
+        // because `check_outside` above refuses that.
         let mut open = self.open.lock_unordered();
         if let Some(resources) = open.resources.take() {
             open.outcome = resources.close(&self.shared);
@@ -672,7 +678,9 @@ impl OwnedResources {
             return Err(error);
         }
         if self.is_visit {
-            // A process that asked this visitor to close the store may have died and left its file in the inbox.
+            // The store was opened by a command or an inbox call, and not by its program. Another process may have
+            // asked for its close with a file in the inbox, and died without removing that file. So remove the inbox
+            // directory.
             inbox::InboxDir::new(&shared.env.storage, &shared.env.root).delete();
         }
         // Only a store with maintenance threads runs retention and compaction at its close. Without threads, the
@@ -724,14 +732,15 @@ impl StoreInner {
         let bytes_before = measure_bytes();
         let recovered = reopen(&handle);
         if let Ok(log) = handle.log_without_offset_check(partition) {
-            // The coordinator retries after an error.
+            // The reopened log may have lost markers or decisions, which the coordinator now resolves. Its error is
+            // ignored, because it retries by itself.
             let _ = self.coordinator.reopened(&log);
         }
         quota.subtract(bytes_before);
         quota.add(measure_bytes());
         let mut report = RecoveryReport::default();
-        // Groups may have read records that are lost now.
         report.add(recovered?);
+        // Groups may have read records that are lost now. Their committed offsets are moved back, and reported.
         let moved_back = self.groups.moved_back(topic, partition);
         log_recovery_events(&self.env, &moved_back);
         report.add(moved_back);
@@ -798,9 +807,10 @@ impl StoreInner {
 
     /// Closes all logs, removes the journal, and writes the offset files and the clean-shutdown marker.
     fn close_partitions(&self) -> Result<()> {
-        // Rewrite the catalog and the names of producers without their appended changes. With the catalog locked, no
-        // topic can be created any more, and one that is being created is finished first. An error is only logged: this
-        // version can also read the files as they are.
+        // Changes of the catalog and of the names of producers are appended to their files as lines that older versions
+        // cannot read. So rewrite both files with these changes merged in. Once the catalog is locked, a topic that was
+        // being created is finished, and no further one can be created. An error is only logged, because this version
+        // can read the appended lines.
         let LogEnv { storage, root, failures, producers, .. } = &*self.env;
         failures.report(
             Work::Close,
@@ -834,14 +844,16 @@ impl StoreInner {
     fn mark_as_clean(&self, is_complete: bool) -> Result<()> {
         self.offset_files.write_last()?;
         let are_topics_sound = self.topics.sorted().iter().all(|topic| topic.is_sound());
-        // A damaged partition must be checked again, and a remaining journal must be replayed.
+        // A damaged partition must be checked again, and a remaining journal must be replayed. `may_count_as_clean` is
+        // false if a broker would need a snapshot of producers that is still missing after a crash.
         let may_skip_recovery =
             is_complete && are_topics_sound && !self.env.journal.exists() && self.may_count_as_clean();
         if !may_skip_recovery {
             return self.env.clean_mark.remove();
         }
-        // If the report still cannot be saved, force a recovery, so that the program at least learns of an unclean
-        // shutdown.
+        // A command or an inbox call saves the report of its recovery in a file, for the program that owns the store.
+        // If that failed at the open and fails again now, force a recovery, so that the program at least learns of an
+        // unclean shutdown.
         if self.has_unsaved_report && !kept_report::keep(&self.env, &self.report) {
             return self.env.clean_mark.remove();
         }

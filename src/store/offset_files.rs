@@ -74,7 +74,8 @@ impl OffsetFiles {
         let _frozen = self.env.freeze_clock();
         let is_due = &self.env.flush.offset_files_due;
         let (saved, written_at) = &mut *self.saved.lock();
-        // Clear the flag before the logs are read, so that later changes cause another write.
+        // Reset the count of committed bytes and the flag `is_due` before the logs are read, so that later changes
+        // cause another write.
         self.env.flush.committed_bytes.store(0, Ordering::SeqCst);
         is_due.store(false, Ordering::SeqCst);
         let written = self.write_changed(saved, is_last);
@@ -84,7 +85,8 @@ impl OffsetFiles {
     }
 
     /// Collects the offsets of the open logs, replaces the files that differ from `saved`, syncs the directory once,
-    /// and updates `saved`. The high watermarks are brought up to date only if `is_last`, at the close.
+    /// and updates `saved`. The file of high watermarks gets current values only at the close (`is_last`). Before that
+    /// it is only created if it is missing, with the recovery points as its values.
     fn write_changed(&self, saved: &mut SavedOffsets, is_last: bool) -> Result<()> {
         let storage = self.env.storage.as_ref();
         let root = &self.env.root;
@@ -97,7 +99,8 @@ impl OffsetFiles {
             log.close_late_index();
             new.update_from(log);
         }
-        // Replace the files that differ. `replace_name` does not sync the directory.
+        // Replace the files that differ. `replace_name` does not sync the directory. After a failure, `is_uncertain`
+        // records that the files may be newer than `saved`.
         let mut has_written = false;
         let mut write = |file, offsets: &Offsets| -> Result<()> {
             replace_name(storage, &root.join(file), offsets_text(offsets).as_bytes())?;
@@ -120,7 +123,8 @@ impl OffsetFiles {
             high_watermarks.extend(logs.iter().map(|(_, log)| (log.key(), log.high_watermark())));
             let is_current = || match read_offsets(storage, &root.join(HIGH_WATERMARKS)) {
                 Ok(stored) => stored == high_watermarks,
-                // If the file cannot be read now but the store is unchanged, the last close has left it current.
+                // `is_passing`: the error has nothing to do with the file, such as a lack of descriptors. The file then
+                // counts as current if the store is unchanged since its last clean close, which wrote it.
                 Err(error) => error.is_passing() && self.env.clean_mark.is_kept(),
             };
             if !saved.has_high_watermarks || !is_current() {
@@ -176,12 +180,14 @@ impl OffsetFiles {
 }
 
 impl SavedOffsets {
-    /// Takes over the recovery point, the cleaner offset and the start of a log.
+    /// Sets the entries of `log` to the values that the offset files should have: its recovery point, its cleaner
+    /// offset and its start.
     fn update_from(&mut self, log: &Log) {
         self.recovery_points.insert(log.key(), log.recovery_point_to_remember());
         if let Some(cleaned_to) = log.compaction.cleaned_to() {
             self.cleaned.insert(log.key(), cleaned_to);
         }
+        // A log that starts at 0 returns `None`, and has no entry.
         match log.log_start_to_remember() {
             Some(start) => self.log_starts.insert(log.key(), start),
             None => self.log_starts.remove(&log.key()),

@@ -93,6 +93,7 @@ fn open_read_only(env: &Arc<LogEnv>) -> Result<OpenedStore> {
     // A reader cannot complete an interrupted refresh of a checkpoint, so the closure does nothing.
     let checkpoint_marker = read_marker(env, &mut report, |_| Ok(()))?;
     let mut catalog = read_catalog(env, &mut report)?;
+    // List the root again, until the listing and the catalog are of the same moment. A writer may be changing both.
     let entries = list_with_catalog(env, &mut catalog)?;
     let are_names_intact = read_names(env)?;
     if !are_names_intact {
@@ -100,8 +101,9 @@ fn open_read_only(env: &Arc<LogEnv>) -> Result<OpenedStore> {
     }
     let mut opened = OpenedStore::read(env, &entries, catalog, report)?;
     let mut topic_dirs = partition_dirs(storage, root, &entries, &opened.catalog)?;
-    // In a checkpoint, the directories that an interrupted refresh has left are only taken out of `topic_dirs`. They
-    // stay on disk.
+    // In a checkpoint, the directories that an interrupted refresh has left are only taken out of `topic_dirs`, and
+    // stay on disk. Any other store remembers its directories in `opened.dirs`, to notice later whether a writer has
+    // changed them.
     match checkpoint_marker {
         Some(marker) => drop(take_leftovers(env, &marker, &opened.catalog, &mut topic_dirs)),
         None => opened.dirs = Some(topic_dirs.clone()),
@@ -118,22 +120,25 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     let (lock, recovery_mark) = lock_within(storage, root, lock_timeout)?;
     let entries = list_root(storage, root)?;
     sync_root(env, &entries)?;
-    // Find out how the store was closed. `marker` is the marker of a checkpoint, if the directory is one. `stop_mark`
-    // is the content of the marker of a clean shutdown.
+    // Find out how the store was closed. Two different files are read: `marker` is `logstead-checkpoint`, which exists
+    // only if the directory is a checkpoint, and `stop_mark` is the content of the mark of a clean stop.
     let mut report = new_report(&entries);
     let marker = read_marker(env, &mut report, |marker| renames::complete(storage, root, marker))?;
     let is_clean = has(&entries, CLEAN_SHUTDOWN);
     let stop_mark = if is_clean { StopMark::read(storage, root)? } else { None };
-    // A broker's producers may have left open transactions, which only a recovery can end.
+    // `Foreign` means that a broker may have written the mark. Its producers may have left open transactions, which
+    // only a recovery can end.
     let needs_recovery = !is_clean || stop_mark == Some(StopMark::Foreign);
-    // After a clean shutdown its marker stays until the first change. A recovery removes it at once.
+    // `keep` records that the mark of a clean stop exists, so that the first change removes it. If a recovery is needed
+    // nevertheless, the mark is removed at once.
     if is_clean {
         env.clean_mark.keep();
     }
     if needs_recovery {
         env.clean_mark.remove()?;
     }
-    // Replay the journal, and repair the files in the root.
+    // Replay the journal, and repair the files in the root. If `meta.properties` has to be created, it notes whether
+    // the directory already had topics that this crate has not made.
     let has_foreign_topics = has_topics_without_catalog(storage, root, &entries)?;
     meta::ensure(storage, root, has_foreign_topics)?;
     report.unreadable_files.extend(journal::replay(env, &entries)?);
@@ -157,11 +162,12 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     env.failures.report(Work::Files, "deleted topics", &removed);
     finish_topic_changes(env, &mut opened, &mut topic_dirs)?;
     add_topics(env, &mut opened, topic_dirs);
-    // Decide where transactions may be open. A plain marker does not vouch that all of them have ended.
+    // Decide where transactions may be open. A `Plain` mark of a clean stop says only that the logs were closed, so the
+    // transactions that `__transaction_state` lists may still be open.
     if stop_mark == Some(StopMark::Plain) && opened.topics.contains(STATE_TOPIC) {
         opened.left_transactions = LeftTransactions::Listed;
-        // Remove the marker, so that the close writes one that vouches for the transactions and saves later opens this
-        // check.
+        // Remove the mark, so that the close writes one that says that all transactions have ended. Later opens then
+        // skip this check.
         env.clean_mark.remove()?;
     }
     // A copy has the transactions that were open when it was made.
@@ -216,14 +222,16 @@ fn create_or_check_root(storage: &dyn Storage, root: &Path) -> Result<()> {
 fn sync_root(env: &LogEnv, entries: &[Entry]) -> Result<()> {
     const APPENDED: [&str; 4] = [catalog::FILE_NAME, catalog::COPY_NAME, names::FILE_NAME, names::SPARE_NAME];
     let storage = env.storage.as_ref();
-    // A checkpoint has the mark of a clean stop also while it is refreshed.
+    // The root needs no sync after a clean stop. In a checkpoint the mark of a clean stop does not prove that, because
+    // it stays in place while a refresh changes the files.
     let was_closed = has(entries, CLEAN_SHUTDOWN) && !has(entries, marker::FILE_NAME);
     let is_empty = entries.iter().all(|entry| dirs::is_neutral(&entry.name));
     if !was_closed && !is_empty {
         storage.sync_dir(&env.root)?;
     }
     for entry in entries.iter().filter(|entry| APPENDED.contains(&entry.name.as_str())) {
-        // A close replaces these files, but it may have failed to.
+        // Sync the lines that were appended to the file, if it has any. That is done after a clean stop too: a close
+        // rewrites these files without such lines, but the rewrite may have failed.
         Ledger::sync_changes(storage, &env.root.join(&entry.name), entry.len)?;
     }
     Ok(())
@@ -416,7 +424,7 @@ fn read_marker(
 }
 
 /// Returns the partition directories that an interrupted refresh of a checkpoint has left, and removes them from
-/// `topic_dirs`.
+/// `topic_dirs`. These are the directories that neither the catalog nor the checkpoint's marker lists.
 fn take_leftovers(
     env: &LogEnv,
     marker: &Marker,
@@ -424,6 +432,8 @@ fn take_leftovers(
     topic_dirs: &mut PartitionDirs,
 ) -> Vec<PathBuf> {
     let mut leftovers = Vec::new();
+    // Only a complete marker lists the partitions. The stand-in for a damaged marker is not complete, and then no
+    // directory counts as a leftover.
     if !marker.complete {
         return leftovers;
     }
@@ -447,8 +457,11 @@ fn leave_checkpoint(
     opened: &mut OpenedStore,
     topic_dirs: &mut PartitionDirs,
 ) -> Result<()> {
+    // `leftovers` are the partition directories that an interrupted refresh has left. `adopt` deletes them, gives the
+    // store a new directory id, and removes the checkpoint's marker.
     let leftovers = take_leftovers(env, marker, &opened.catalog, topic_dirs);
     marker::adopt(env.storage.as_ref(), &env.root, &leftovers)?;
+    // `is_mixed` means that a refresh has not finished, so some partitions may have a transaction that others lack.
     if marker.is_mixed {
         let events = vec![RecoveryEvent::RefreshUnfinished];
         // The event concerns transactions in any topic, so it is listed under `__transaction_state`.
@@ -476,7 +489,8 @@ fn read_offset_file(env: &LogEnv, name: &str, report: &mut RecoveryReport) -> Re
 }
 
 impl OpenedStore {
-    /// Reads the offset files. The result has no topics yet, and is not locked.
+    /// Reads the offset files in the root, and builds the initial state of the store. The caller adds the topics and,
+    /// for a writer, the lock of the directory.
     fn read(
         env: &Arc<LogEnv>,
         entries: &[Entry],
@@ -515,7 +529,9 @@ impl OpenedStore {
         );
         let has_few_partitions = partitions.len() <= CHECKED_PARTITIONS_MAX;
         let has_damaged_file = !self.report.unreadable_files.is_empty();
-        // A journal that still exists, or was damaged, has records that the partitions' files lack.
+        // Leave `unchanged` empty, so that all partitions are recovered, if there are few or if their directories prove
+        // nothing. The latter holds if the journal still exists or is among the damaged files, because it can have
+        // records that the partitions lack. Any other damaged file in the root is treated alike.
         if has_few_partitions || env.journal.exists() || has_damaged_file {
             return;
         }
@@ -575,7 +591,8 @@ fn finish_topic_changes(env: &LogEnv, opened: &mut OpenedStore, on_disk: &mut Pa
             TopicState::Ready => {
                 // Directories beyond the catalog's count are left from an interrupted call that added partitions.
                 for surplus in on_disk.get(name).iter().flat_map(|dirs| dirs.range(count..)) {
-                    // If such a directory contains records, it belongs to someone else and is kept.
+                    // An error is ignored. `unmake_partitions` keeps a directory with records, which belongs to someone
+                    // else.
                     let _ = unmake_partitions(env, name, &entry.id, *surplus..surplus + 1);
                 }
             }
@@ -637,8 +654,9 @@ fn foreign_config() -> TopicConfig {
     TopicConfig::default().retention_ms(None)
 }
 
-/// Adds a topic that a broker created. Some of its partitions may be in other directories, so the highest one in `dirs`
-/// gives their number. The topic is left out if its settings are invalid with that number.
+/// Adds a topic that a broker created. `dirs` has the numbers of its partitions in this store. The broker may have kept
+/// further partitions elsewhere, so the highest number in `dirs` determines the number of partitions. The topic is left
+/// out if its settings are invalid with that number.
 fn add_foreign(
     env: &Arc<LogEnv>,
     opened: &OpenedStore,
@@ -655,6 +673,7 @@ fn add_foreign(
         if dirs.contains(&partition) { Some(opened.hints(&name, partition, Creator::Broker)) } else { None }
     };
     let hints = (0..=*last).map(hints_of).collect();
+    // `None`: the topic is registered without a topic id.
     opened.insert(env, name, None, config, hints);
 }
 
@@ -713,7 +732,8 @@ fn recover_all(env: &LogEnv, opened: &mut OpenedStore) -> Result<()> {
     Ok(())
 }
 
-/// Opens a partition, which recovers it, and returns the findings. Damage and I/O errors become a `Damaged` event.
+/// Opens a partition, which recovers it, and returns the findings, or `None` if there are none. Damage and I/O errors
+/// become a `Damaged` event. Any other error is not reported here, and is left to the first use of the partition.
 fn recover_partition(topic: &TopicInner, partition: i32) -> Option<PartitionReport> {
     let error = match topic.open(partition) {
         Ok((_, report)) => return report,

@@ -461,6 +461,7 @@ impl StoreOptions {
                 ErrorKind::InvalidConfig { name: "file_mode", value: format!("{mode:#o}"), why }.into()
             );
         }
+        // The last argument is `read_only`.
         Store::open_with(self, dir.as_ref(), false)
     }
 

@@ -40,11 +40,14 @@ pub(super) fn measure(env: &LogEnv, topics: &Topics) {
             derived_bytes += partition_derived_bytes;
         }
     }
+    // `SEGMENTS_BYTES` is an allowance for the small files of segments, such as their offset indexes. Only the excess
+    // counts for the limit.
     let beyond_allowance = small_file_bytes.saturating_sub(SEGMENTS_BYTES);
     env.quota.set_other_files(beyond_allowance + derived_bytes + env.reserve.wanted_bytes());
 }
 
-/// Returns the space that a partition needs for its small files, and for its index by keys and its database.
+/// Returns two sizes of a partition. The first is the space of its small files, as far as it exceeds the allowance
+/// `PARTITION_BYTES` that every partition has. The second is the space of its index by key and its database together.
 fn overhead_bytes(topic: &TopicInner, partition: i32) -> (u64, u64) {
     // An index is written long after its records, so prefer its expected size to the size of its files.
     let expected_index_bytes = topic.opened_log(partition).map(|log| log.key_index().expected_bytes());
@@ -70,8 +73,9 @@ fn overhead_bytes(topic: &TopicInner, partition: i32) -> (u64, u64) {
             _ => small_file_bytes += allocated_bytes,
         }
     }
-    // After a compaction, and in a partition that is not open, the index may have entries of removed records. So it
-    // then counts at most twice the size of the remaining records.
+    // The size of the index is exact if the topic is append-only, or if the partition is open and not compacted. In all
+    // other cases the index may have entries of removed records, so it counts at most twice the size of the remaining
+    // records.
     let config = topic.config();
     let is_exact = config.append_only || (expected_index_bytes.is_some() && !config.cleanup.compact);
     let index_bytes_max = if is_exact { u64::MAX } else { 2 * record_bytes };

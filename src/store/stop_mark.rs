@@ -43,8 +43,9 @@ impl StopMark {
     }
 }
 
-/// Reports the transactions that a close with [`StopMark::Plain`] has left open in the partition in `dir`. They are
-/// read from the producer snapshot at the log end, which a log syncs if it is closed with an open transaction.
+/// Reports it if the partition in `dir` was closed with an open transaction. That is possible if the mark of the clean
+/// stop is `StopMark::Plain`, which does not vouch that all transactions have ended. The open transactions are read
+/// from the producer snapshot at the log end, which a log syncs if it is closed with one.
 pub(super) fn report_open_transactions(
     storage: &dyn Storage,
     dir: &Path,
@@ -63,6 +64,7 @@ pub(super) fn report_open_transactions(
     let mut open_transactions = producer_state.open_transactions(hints.log_start.unwrap_or(0));
     // Only the transactions of this crate count, not those that a broker has left.
     if open_transactions.any(|(_, producer_id)| is_for_transactions(producer_id)) {
+        // The finding is about the whole directory, so its byte position is 0.
         report.damage(dir, 0, LEFT_OPEN);
     }
     Ok(())

@@ -52,7 +52,8 @@ impl Store {
         let inner = self.shared().create_topic(name, config)?;
         #[cfg(feature = "encryption")]
         if inner.config().encrypted {
-            // If this fails, for example without a keyring, the first record decides which key the topic has.
+            // Record in a file of the topic which key its records get, so that a wrong keyring is recognized later. If
+            // that fails, for example without a keyring, the first record decides which key the topic has.
             let _ = crate::log::encryption::topic_keys::record_newest(&inner.env, &inner.name);
         }
         self.shared().topics.notify_change();
@@ -63,7 +64,8 @@ impl Store {
     ///
     /// If the topic exists, only the settings that `config` names are compared with those of the topic. So
     /// [`TopicConfig::default`] opens a topic with any settings, and `TopicConfig::default().partitions(4)` opens
-    /// only a topic with four partitions. This never changes an existing topic; [`Store::update_topic`] does.
+    /// only a topic with four partitions. [`Store::update_topic`] changes the settings of an existing topic. This call
+    /// changes none, except that naming `flush.ms` with its default value starts the timed sync of a `PageCache` topic.
     ///
     /// ```
     /// use logstead::{ErrorKind, Store, TopicConfig};
@@ -98,6 +100,9 @@ impl Store {
             let wanted = effective_config(&topic.inner.name, config);
             let current = topic.config().partitions(topic.partitions());
             let Some(differences) = wanted.difference(&current) else {
+                // No setting differs. But in a `PageCache` topic, `flush.ms` takes effect only if it was set
+                // explicitly, even to its default value. So if `config` names it and the topic has no timed sync yet,
+                // the topic is updated.
                 self.apply_flush_ms(&topic, &wanted);
                 return Ok(topic);
             };
@@ -216,8 +221,9 @@ impl Store {
         if bytes <= config.largest_batch() {
             return Ok(());
         }
-        // Raise the limit by more than is needed, so that the settings change only a few times.
-        // An encrypted topic accepts only an eighth of its limit, so 16 doubles the size there too.
+        // Set the limit so that the topic accepts batches of twice the requested size, and the settings change only a
+        // few times. An encrypted topic accepts batches of only an eighth of its limit, so it needs the factor 16 for
+        // that.
         let factor = if config.encrypted { 16 } else { 2 };
         let new_limit = bytes.saturating_mul(factor).min(TopicConfig::SEGMENT_BYTES as usize);
         let new_limit = new_limit.max(config.max_message_bytes);
@@ -466,8 +472,9 @@ impl StoreInner {
         let old_entry = self.entry_of(&catalog, &topic)?;
         let id = old_entry.id;
         let new_entry = CatalogEntry { config: config.clone(), ..old_entry.clone() };
-        // Recovery takes the limit of unsynced bytes from the file, so the file's limit must never be below that of the
-        // logs. A lower limit is therefore applied to the logs first.
+        // Recovery computes the limit of unsynced bytes (`unsynced_window`) from the settings in the catalog file, so
+        // the limit in that file must never be below the one that the logs apply. A lower limit is therefore applied to
+        // the logs before the file is written.
         let lowers_unsynced_limit = !covers(config.unsynced_window(), before.unsynced_window());
         if lowers_unsynced_limit {
             // Syncing all logs together first leaves little to sync for each log when its settings change.
@@ -480,7 +487,8 @@ impl StoreInner {
         let written = synced.and_then(|()| {
             dirs::make_partitions(&self.env, &topic.name, &id, added.clone())?;
             if !added.is_empty() {
-                // Record where the old partitions end, because keys move to other partitions from here on.
+                // Record where the old partitions end, because keys move to other partitions from here on. Also record
+                // the named producers of the topic, which keep using the old number of partitions.
                 let live_producers = self.live_producers();
                 let named_producers = named_producers_of(&topic, &live_producers)?;
                 topic.record_growth(added.end, &named_producers)?;
@@ -585,6 +593,8 @@ impl StoreInner {
     ) -> Result<Vec<std::path::PathBuf>> {
         let Some(entry) = catalog.topics.get(name).cloned() else { return Ok(Vec::new()) };
         let renamed_dirs = open::rename_for_deletion(&self.env, name, &entry)?;
+        // Remove the topic from the offset files, such as that of the recovery points, and then from the catalog file.
+        // Both writes go through a `write_for_deletion`, which lets them use the reserve on a full disk.
         self.offset_files.write_for_deletion(|| self.offset_files.forget(name))?;
         catalog.topics.remove(name);
         let written = self.write_for_deletion(catalog, name);

@@ -112,6 +112,8 @@ impl Producer {
         callback::check_outside("Producer::begin")?;
         self.check_open()?;
         let store = Store::of(self.store_handle());
+        // Make sure that `__transaction_state` can be written: free space for its records, and reopen it if it has
+        // failed.
         store.shared().prepare_for_states();
         // A session is a transactional id with an internal producer. Reuse one of an earlier transaction if possible.
         let session = match self.take_session()? {
@@ -127,6 +129,8 @@ impl Producer {
         }
         let producer = self.clone();
         let store = Arc::clone(store.shared());
+        // `began` is a logical time. When offsets are added, it tells whether their consumer has lost a partition
+        // during the transaction.
         Ok(Transaction {
             session: Some(session),
             producer,
@@ -172,14 +176,16 @@ impl Transaction {
         self.session()?.write()
     }
 
-    /// Returns this transaction's deferred records of type `T` with this key. `make` creates them at the first call.
-    /// Returns an error if the transaction does not belong to `store`.
+    /// Returns this transaction's deferred records of type `T`, which are kept in memory and sent only when the
+    /// transaction commits. `key` tells several collections of one type apart, and `make` creates a collection at the
+    /// first call for it. Returns an error if the transaction does not belong to `store`.
     pub(crate) fn deferred<T: Deferred>(
         &self,
         store: &Store,
         key: usize,
         make: impl FnOnce() -> T,
     ) -> Result<Arc<T>> {
+        // Fail if the transaction has ended or was aborted.
         self.session()?;
         if !Arc::ptr_eq(store.shared(), &self.store) {
             let why = "the transaction belongs to another store; begin it with a producer of this store";
@@ -269,8 +275,9 @@ impl Transaction {
         self.add_offsets(TxnOffsets::named(member.clone(), member.named(offsets)))
     }
 
-    /// Adds offsets to commit, and merges them with earlier ones of the same membership. Aborts the transaction if the
-    /// member may no longer commit them.
+    /// Adds offsets to commit, and merges them with earlier ones of the same membership, that is, of the same
+    /// consumer's stay in the same group. Aborts the transaction if the consumer may no longer commit the offsets, for
+    /// example because it has lost a partition since the transaction began.
     fn add_offsets(&self, offsets: TxnOffsets) -> Result<()> {
         offsets.check_store(&self.store.groups)?;
         if let Err(refused) = offsets.check(self.began) {
@@ -364,11 +371,11 @@ impl Transaction {
         }
     }
 
-    /// Appends the deferred records, the records that were sent, and the offsets of the transaction, without syncing
-    /// them.
+    /// Appends the deferred records (those that are sent only at the commit), the records that were sent before, and
+    /// the offsets of the transaction, without syncing them.
     fn write(&self, session: &Session, offsets: Vec<PendingOffsets>) -> Result<()> {
-        // Wait for the member's earlier queued commits first. Sending deferred records can take exclusive rights
-        // (turns) that those transactions need in order to finish.
+        // First wait until the earlier commits that are queued for the same groups are written. Sending deferred
+        // records can take turns that those commits need in order to finish.
         for pending in &offsets {
             pending.wait_for_turn();
         }
@@ -456,8 +463,8 @@ impl AwaitedCommit for QueuedCommit {
 
     fn end(self: Box<Self>, outcome: Result<()>) {
         let QueuedCommit { session, transaction, mut reply, .. } = *self;
-        // If the future was dropped, no caller gets the error, so it goes to the store's failures. A success clears
-        // that entry.
+        // If the future was dropped, no caller gets the error, so it is added to the store's list of failures. A
+        // success is reported too, because that removes an earlier error of this kind from the list.
         let is_future_dropped = Arc::strong_count(&reply.to) == 1;
         if outcome.is_ok() || is_future_dropped {
             transaction.store.env.failures.report(
@@ -466,8 +473,8 @@ impl AwaitedCommit for QueuedCommit {
                 &outcome,
             );
         }
-        // `reply` wakes the task when it is dropped. The transaction keeps the store open, so `end_commit` drops it
-        // first.
+        // `reply` wakes the task when it is dropped, at the end of this function. The transaction keeps the store open,
+        // so it must be dropped before the task wakes: `end_commit` consumes it.
         let outcome = reply.outcome.insert(outcome);
         transaction.end_commit(session, outcome);
     }
@@ -610,8 +617,8 @@ impl Store {
         shared.check_writable()?;
         let (config, identity) = parent.origin();
         let mut config = config.clone();
-        // Check the sizes of records if the parent has a name. As outside of a transaction, a record that can never be
-        // stored must not block that name.
+        // A named producer refuses a record that can never be stored already in `send`, so that the record does not
+        // block its name. The internal producer has no name, so it gets this check through `checks_sizes`.
         config.checks_sizes |= config.name.is_some();
         // The name becomes the owner of the transactional id. The internal producer has no name.
         let owner = match (config.name.take(), identity) {
@@ -628,6 +635,7 @@ impl Store {
         let lingering = &shared.lingering;
         let (producer, producer_state) =
             Producer::new(config, env, topics, self.keep(), identity, in_slot, lingering);
+        // Register the internal producer with the store, without a name (`None`).
         shared.producers.lock().push(None, &producer_state);
         Ok(Session::new(slot, producer))
     }

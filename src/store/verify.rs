@@ -123,15 +123,16 @@ impl StoreVerifier<'_> {
         }
         let root_files = self.read_root_files(marker)?;
         let empty_catalog = Catalog::empty(root);
-        // List the root again, after the catalog was read. The loop below removes the topics of the catalog from
-        // `unlisted`.
         let catalog = root_files.catalog.as_ref().unwrap_or(&empty_catalog);
+        // List the root again, now that the catalog has been read. The loop below removes the catalog's topics from
+        // `unlisted`, except those that a broker created (`Foreign`).
         let mut unlisted = partition_dirs(storage, root, &list_root(storage, root)?, catalog)?;
         let topics: Vec<(TopicName, CatalogEntry)> =
             root_files.catalog.iter().flat_map(|catalog| catalog.topics.clone()).collect();
         for (name, entry) in topics.iter().filter(|(_, entry)| entry.state != TopicState::Foreign) {
-            // Topics that are being created or deleted contain no records that anyone has read or will read.
             unlisted.remove(name);
+            // Only topics that are ready are verified. One that is being created or deleted has no records that anyone
+            // has read or will read.
             if entry.state == TopicState::Ready {
                 for partition in 0..entry.config.partitions {
                     self.partition(name, partition, Some(entry), &root_files)?;
@@ -151,7 +152,8 @@ impl StoreVerifier<'_> {
         if !marker.complete {
             return Err(marker.unfinished(self.root));
         }
-        // A running refresh has set `is_mixed` too, so it is damage only if the checkpoint is not locked.
+        // `is_mixed` means that some partitions may have a transaction that others lack. It is also set while the
+        // checkpoint is being refreshed from its source. So it is damage only if no process has locked the checkpoint.
         if marker.is_mixed && !is_in_use(self.storage, self.root) {
             let why = "the last refresh did not finish, so a transaction can be here in part; refresh the checkpoint";
             self.report.damage(&path, 0, why);
@@ -163,12 +165,14 @@ impl StoreVerifier<'_> {
     fn verify_unlisted(&mut self, unlisted: PartitionDirs, root_files: &RootFiles) -> Result<()> {
         for (name, partitions) in unlisted {
             for partition in partitions {
-                // Skip the directories that an interrupted refresh has left in a checkpoint.
+                // Skip a directory that neither the catalog nor the checkpoint's marker lists. An interrupted update of
+                // the checkpoint has left it.
                 let is_leftover = match (&root_files.marker, &root_files.catalog) {
                     (Some(marker), Some(catalog)) => marker.is_leftover(catalog, &name, partition),
                     _ => false,
                 };
                 if !is_leftover {
+                    // `None`: the topic has no catalog entry that this crate created.
                     self.partition(&name, partition, None, root_files)?;
                 }
             }
@@ -176,11 +180,13 @@ impl StoreVerifier<'_> {
         Ok(())
     }
 
-    /// Reads the files in the store's root, and reports those that are damaged.
+    /// Reads the files in the store's root, and reports those that are damaged. `marker` is the content of
+    /// `logstead-checkpoint`, if the directory is a checkpoint.
     fn read_root_files(&mut self, marker: Option<Marker>) -> Result<RootFiles> {
         let storage = self.storage;
         let root = self.root;
-        // Open the marker of a clean shutdown first and keep it open, so that `is_clean` notices any later writer.
+        // Open the mark of a clean stop first and keep it open, so that `is_clean` notices any later writer. `is_moved`
+        // means that the file is missing or was just replaced, so the store does not count as clean.
         let opened = storage.open(&root.join(CLEAN_SHUTDOWN), Open::Read);
         let clean_mark = match opened.and_then(|mark| mark.stay_open().map(|()| mark)) {
             Err(error) if error.is_moved() => None,
@@ -213,8 +219,9 @@ impl StoreVerifier<'_> {
         let has_state_topic = catalog
             .as_ref()
             .is_some_and(|catalog| catalog.topics.keys().any(|name| name.as_str() == STATE_TOPIC));
-        // A plain mark of a clean stop does not vouch that all transactions have ended. In a checkpoint they are no
-        // damage, because it has those that were open in its source.
+        // The plain form of the mark of a clean stop does not vouch that all transactions have ended, so the partitions
+        // must be searched for open ones. A checkpoint is exempt: it legitimately has the transactions that were open
+        // in its source.
         let may_have_transactions = has_state_topic
             && marker.is_none()
             && matches!(StopMark::read(storage, root), Ok(Some(StopMark::Plain)));
@@ -244,7 +251,8 @@ impl StoreVerifier<'_> {
         if clean && root_files.may_have_transactions {
             report_open_transactions(self.storage, &dir, &hints, self.report)?;
         }
-        // In a checkpoint, the marker has the base offset and the length of the last segment.
+        // If the store is a checkpoint, its marker file has the base offset and the length of the partition's last
+        // segment.
         let tail =
             root_files.marker.as_ref().and_then(|marker| marker.tails.get(&format!("{name}-{partition}")));
         // `verify` compares the segments with what the other files say about the log.
@@ -261,8 +269,8 @@ impl StoreVerifier<'_> {
         if let Some(report) = report_before
             && !root_files.is_clean(self.storage, self.root)
         {
-            // A writer has opened the store meanwhile, so the stricter rules for a closed store did not apply. Discard
-            // the findings and verify again.
+            // The partition was verified by the stricter rules for a closed store, but a writer has opened the store
+            // meanwhile. Discard the findings and verify again.
             *self.report = report;
             return self.partition(name, partition, entry, root_files);
         }

@@ -69,10 +69,14 @@ impl StoreInner {
     /// Returns a summary of the store's state to compare with `before`, the previous one. Returns `None` if a change
     /// could go unnoticed, or if taking a cut is as cheap as computing the summary.
     pub(super) fn revision(&self, before: Option<&Revision>) -> Option<Revision> {
+        // `writer` is what a read-only store can see of the writing process: its lock, and the stamps of the files with
+        // topics and producer names.
         let writer = if self.env.is_read_only() { Some(self.writer()) } else { None };
-        // Only a read-only store has a watcher. It reads the topics again if the writer's lock or files have changed.
+        // Only a read-only store has a watcher.
         if let Some(watcher) = self.env.watcher() {
             let has_writer_changed = before.is_none_or(|before| before.writer != writer);
+            // If the writer's lock or files have changed, read the topics again. With `None`, `follow_topics` compares
+            // both the catalog and the directories.
             if has_writer_changed {
                 self.follow_topics(None).ok()?;
             }
@@ -86,8 +90,8 @@ impl StoreInner {
         for topic in &topics {
             for partition in 0..topic.partitions().cast_signed() {
                 let log = topic.opened_log(partition).or_else(|| topic.log(partition).ok())?;
-                // A log that is no longer in use, or that a broker has created, gives no revision: a broker can add
-                // topics without changing the catalog.
+                // There is no summary if a log is no longer in use. Nor is there one if a broker has created the log,
+                // because a broker can add topics without changing the catalog.
                 if !log.is_in_use() || !log.is_created_here() {
                     return None;
                 }

@@ -117,7 +117,8 @@ fn compact_string(topic: &TopicName) -> Vec<u8> {
 /// Applies the metadata record `value` to the state of the topic with the encoded `name`. Returns `None` if the record
 /// is about something else.
 fn apply_record(before: InCluster, name: &[u8], value: &[u8]) -> Option<InCluster> {
-    // A value begins with three bytes: 1, the type of the record, and the version of that type.
+    // A value begins with three bytes: the version of Kafka's framing, which must be 1, the type of the record, and the
+    // version of that type.
     let ([1, kind, _], fields) = value.split_first_chunk()? else { return None };
     let leading_id = |bytes: &[u8]| bytes.first_chunk().copied().map(TopicId::of_bytes);
     // A topic record begins with the name and the id, a partition record with the number and the topic id, and a

@@ -229,7 +229,6 @@ impl Broker<'_> {
         }
         let dir = self.dir(partition);
         let LogSnapshot { sealed, last, position: last_len, log_start, .. } = &snapshot;
-        // After a compaction, offsets have gaps.
         let contiguous = log.is_created_here() && sealed.iter().all(|segment| segment.is_contiguous());
         let mut copier = SegmentCopier { broker: self, contiguous, expected: None, done };
         let mut bases = Vec::new();
@@ -262,14 +261,15 @@ impl Broker<'_> {
         // Without the marker of a clean shutdown, the broker checks all files when it starts.
         remove_if_exists(self.storage, &self.root.join(CLEAN_SHUTDOWN))?;
         self.storage.sync_dir(&self.root)?;
-        // A broker takes the base offset of the first segment for the log start, unless its offset file has a later
-        // one.
+        // Collect the log starts that lie inside a segment. Only these need an entry in the broker's offset file,
+        // because without one a broker takes the base offset of the first segment.
         let starts = prepared.iter().filter(|partition_copy| partition_copy.starts_inside_segment);
         let starts = starts
             .map(|partition_copy| {
                 ((self.topic.to_string(), partition_copy.partition as i32), partition_copy.start)
             })
             .collect();
+        // Remove the topic's old entries from the broker's offset files, and add these starts.
         self.forget_offsets(&starts)?;
         for partition_copy in prepared {
             self.exchange_one(partition_copy)?;
@@ -277,8 +277,8 @@ impl Broker<'_> {
         Ok(())
     }
 
-    /// Removes the topic from the offset files. If a log starts inside a segment, its start is recorded
-    /// there.
+    /// Removes the topic's entries from the broker's offset files, and adds `starts` to the file of log start offsets.
+    /// `starts` has the partitions whose log starts inside a segment.
     fn forget_offsets(&self, starts: &Offsets) -> Result<()> {
         for name in OFFSET_FILES {
             let path = self.root.join(name);
@@ -308,8 +308,8 @@ impl Broker<'_> {
         // The only entry says that leader epoch 0 begins at the log start.
         write_new(storage, &dir.join(LEADER_EPOCHS), epochs_text(&[(0, copy.start)]).as_bytes())?;
         storage.sync_dir(&dir)?;
-        // The first segment is renamed last. If the broker starts before that, it deletes all segments;
-        // afterwards it keeps them all.
+        // From `.cleaned` to `.swap`, the first segment is renamed last. If the broker starts before that rename, it
+        // deletes all copied segments; after it, the broker keeps them all.
         let rename = |base: Offset, from: &str, to: &str| {
             let log = name::log(base);
             storage.rename(&dir.join(log.clone() + from), &dir.join(log + to))
@@ -321,8 +321,8 @@ impl Broker<'_> {
         storage.sync_dir(&dir)?;
         rename(*first_base, CLEANED, SWAP)?;
         storage.sync_dir(&dir)?;
-        // The files are renamed in order. When it starts, the broker removes files with final names that
-        // follow a segment whose swap is not complete.
+        // From `.swap` to their final names, the segments are renamed in ascending order. When it starts, the broker
+        // removes files with final names that follow a segment whose swap is not complete.
         for base in &copy.bases {
             rename(*base, SWAP, "")?;
             storage.sync_dir(&dir)?;
@@ -331,6 +331,7 @@ impl Broker<'_> {
     }
 }
 
+/// Describes the first `len` bytes of a segment's `.log` as the source of a copy.
 fn segment_source(segment: &Segment, len: u64) -> Result<SegmentSource<'_>> {
     let path = segment.path();
     let contiguous = segment.is_contiguous();

@@ -102,12 +102,14 @@ impl StoreInner {
         let source = broker.check_source()?;
         let partitions = source.partitions;
         let mut report = source.report();
+        // If the directory is that of a store in which the topic is encrypted or append-only, the copy stays so.
         let config = broker.with_source_protections(config.partitions(partitions))?;
         config.validate()?;
         let id = match source.id {
             Some(id) => id,
             None => TopicId::random()?,
         };
+        // `Foreign` marks a topic that a broker has created.
         let entry = CatalogEntry { id, state: TopicState::Foreign, config };
         let copy = || broker.import_partitions(&self.env, partitions, &id, &mut report);
         let open_transaction = self.import(&mut catalog, name, entry, copy)?;
@@ -154,12 +156,14 @@ impl StoreInner {
             |(partition, hints): (i32, &OpenHints)| Some(((name.to_string(), partition), hints.log_start?));
         let starts: Offsets = (0..).zip(&hints).filter_map(log_start_entry).collect();
         self.env.storage.sync_dir(&self.env.root)?;
+        // Remove from the store's offset files what an earlier topic with this name has left there.
         self.offset_files.forget(name)?;
-        // No log is open yet, so there is nothing to publish the starts to.
+        // The closure would apply the saved starts to the open logs. None is open yet, so it is empty.
         self.offset_files.raise_log_starts(starts, || ())?;
         let index = self.topics.next_index();
         let env = Arc::clone(&self.env);
-        // A broker's topic gets no id here. Its id is read from `partition.metadata`.
+        // A topic that this crate has created (`Ready`) has its id in the catalog. For a broker's topic `id` is `None`,
+        // and the id is read from `partition.metadata`.
         let id = (entry.state == TopicState::Ready).then_some(entry.id);
         let hints = hints.into_iter().map(Some);
         let topic = TopicInner::new(index, name.clone(), id, entry.config.clone(), env, hints.collect());
@@ -252,7 +256,8 @@ impl Broker<'_> {
             let synced_to = recovery_points.get(&key).copied();
             let to = partition_dir(env, &self.topic, partition);
             self.import_partition(partition, log_start, synced_to, id, &to, report)?;
-            // The broker's offset files are not trusted, so opening the copy checks every byte.
+            // The hints have only the log start. They have no recovery point and no clean stop, so opening the copy
+            // checks every byte.
             hints.push(OpenHints { log_start, ..OpenHints::default() });
         }
         Ok(hints)
@@ -281,7 +286,7 @@ impl Broker<'_> {
         sort_by_key(&mut logs, |(base, _)| *base);
         let first_base = logs.first().map_or(0, |(base, _)| *base);
         storage.create_dir(to)?;
-        // A broker's log may be compacted, so gaps between offsets are accepted.
+        // A broker's log may be compacted, so `contiguous: false` accepts gaps between offsets.
         let mut copier = SegmentCopier { broker: self, contiguous: false, expected: None, done };
         for (base, entry) in logs {
             let path = from.join(&entry.name);
@@ -304,7 +309,9 @@ impl Broker<'_> {
         write_new(storage, &to.join(METADATA), id.metadata().as_bytes())?;
         // The only entry says that leader epoch 0 begins at the log start.
         write_new(storage, &to.join(LEADER_EPOCHS), epochs_text(&[(0, start)]).as_bytes())?;
-        // Copy the small files that describe the whole topic. Only the directory of a store has them.
+        // Copy the small files that describe the whole topic. Only the directory of a store has them. A copy may be
+        // older than the records, so `of_stale_copy` removes from `logstead-growth` the promise that the hash has
+        // placed all keys.
         for file in SmallFile::of_topic() {
             if let Some(bytes) = read_small(storage, &from.join(file.name))? {
                 write_new(storage, &to.join(file.name), &file.of_stale_copy(&bytes))?;

@@ -162,10 +162,12 @@ impl<'s> Broker<'s> {
         }
         let partitions = numbers.len() as u32;
         let mut id = self.common_id(partitions)?;
-        // The directory may be that of a store. Its catalog counts unless it has another topic id.
+        // The directory may be that of a logstead store, and so have a catalog. Use the catalog's entry for the topic,
+        // unless that entry has another topic id than the partitions.
         let catalog = Catalog::read(self.storage, &self.root)?;
         let entry = catalog.topics.get(&self.topic).filter(|entry| id.is_none_or(|id| id == entry.id));
-        // A cluster does not know the topics that a store has created in its directory.
+        // `is_of_store`: a logstead store has created the topic in this directory. Then it is no error that the
+        // cluster's metadata lacks the topic.
         let is_of_store = entry.is_some_and(|entry| entry.state == TopicState::Ready);
         // The number of partitions according to the cluster's metadata, if it has this topic with the same id.
         let partitions_in_cluster = match cluster::find(self.storage, &self.root, &self.topic)? {
@@ -185,6 +187,8 @@ impl<'s> Broker<'s> {
                 ));
             }
         };
+        // The number of partitions is certain if the catalog or the cluster's metadata states it. If it is not, the
+        // offset files are checked below for higher partitions.
         let is_certain = is_of_store || partitions_in_cluster.is_some();
         let partitions_in_catalog = entry.map(|entry| entry.config.partitions);
         if let Some(known) = partitions_in_cluster.max(partitions_in_catalog)
@@ -287,8 +291,11 @@ impl SegmentCopier<'_> {
     /// Checks and copies all batches of a segment into a new file, and syncs it. Adapts their leader epochs and
     /// producer ids for another cluster. The directory is not synced.
     pub(super) fn segment(&mut self, from: &SegmentSource<'_>, to: &Path) -> Result<()> {
+        // No gap may follow a contiguous segment. `self.contiguous` and `self.expected` describe the previous segment,
+        // and `from.contiguous` describes this one.
         let has_gap_before = self.expected.is_some_and(|expected| expected != from.base);
         if self.contiguous && has_gap_before {
+            // The damage is reported at byte 0 of this segment.
             return self.damaged(from, 0, "the records before it are missing");
         }
         let mut next_offset = self.expected.unwrap_or(from.base).max(from.base);

@@ -35,13 +35,14 @@ pub(crate) struct Cut {
 }
 
 impl Checkpointer<'_> {
-    /// Takes a cut. It is durable in this store when this returns.
+    /// Takes a cut: a snapshot of each log, and the catalog. When the call returns, the records of the cut are durable
+    /// in this store, unless it is read-only.
     pub(super) fn cut(&self, changing: &mut ChangingPartitions) -> Result<Cut> {
         if self.env.is_read_only() {
             return self.cut_read_only(changing);
         }
-        // Open the logs and begin their snapshots before the locks are taken. Only logs that appear meanwhile are begun
-        // under the locks.
+        // Beginning a snapshot reads files, so open the logs and begin their snapshots before the locks are taken. A
+        // log that is created or reopened in between has a new instance, and its snapshot is begun under the locks.
         let mut logs = opened(&self.topics.sorted());
         let mut begun_by_instance: HashMap<u64, _> =
             logs.iter().map(|log| (log.instance(), PendingSnapshot::begin(log))).collect();
@@ -62,10 +63,11 @@ impl Checkpointer<'_> {
             // This is the instant of the cut. The two `flatten` calls pass over the topics, and skip the partitions
             // with errors.
             PendingSnapshot::at_one_instant(pending.iter_mut().flatten().flatten().collect());
+            // `usable` leaves out the topics that are being created or deleted.
             (topics, usable(&catalog), pending)
         };
-        // Syncing all logs together is much faster than one after the other. `PendingSnapshot::finish` returns the
-        // errors.
+        // Syncing all logs together is much faster than one after the other. The result is ignored here, because
+        // `PendingSnapshot::finish` below syncs each log that is still unsynced, and returns its error.
         logs.retain(|log| !log.is_synced(log.log_end()));
         let threads = logs.len().div_ceil(LOGS_PER_THREAD);
         let _ = self.env.pool.for_each_on(threads, logs, |log| log.sync_all());

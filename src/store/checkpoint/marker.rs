@@ -70,8 +70,9 @@ impl Marker {
         FILE.read(storage, root, parse)
     }
 
-    /// Replaces the marker file. Each line is a name and two numbers. For a tail these are its base offset and length.
-    /// The other fields have their value, if any, in the first number, and 0 in the rest.
+    /// Replaces the marker file of a checkpoint. After the line with the state, each line has a name and two numbers. A
+    /// *tail* has the name of a partition's directory, and the base offset and the length of its last segment. In all
+    /// other lines the first number is the value, or 0 for a flag, and the second number is 0.
     pub(in crate::store) fn write(&self, storage: &dyn Storage, root: &Path) -> Result<()> {
         let mut lines = self.tails.clone();
         lines.extend(self.damaged.iter().map(|dir| (format!("{dir}{DAMAGED}"), (0, 0))));
@@ -99,6 +100,8 @@ impl Marker {
 
     /// Returns the error for using the checkpoint in `root` while it is incomplete.
     pub(in crate::store) fn unfinished(&self, root: &Path) -> Error {
+        // `Some` means that a repeated checkpoint was interrupted while it renamed the new files of a partition. A
+        // repair can complete those renames without the source.
         let advice = match self.renamed_partition() {
             Some(_) => {
                 "repeat the checkpoint, or complete it with Repair::execute or \"logstead repair --execute\""
@@ -129,8 +132,10 @@ fn parse(mut lines: Lines<'_>) -> Option<Marker> {
         let name = words.next()?;
         let base = words.next()?.parse().ok()?;
         let bytes = words.next()?.parse().ok()?;
-        // Only in a tail are the two numbers a base offset and a length. Other lines use the first for their value, if
-        // any.
+        // A line with a fixed name has its value in the first number, or is only a flag. A name with a slash is a file
+        // that has yet to be renamed, with the end offset of the segments that it replaces. Any other name without the
+        // suffix `DAMAGED` is the directory of a partition, with its *tail*: the base offset and the length of its last
+        // segment.
         match (name, name.strip_suffix(DAMAGED)) {
             (CATALOG_TIME, _) => marker.catalog_ms = Some(base),
             (DELETIONS, _) => marker.deletions = Some(base),
@@ -144,8 +149,9 @@ fn parse(mut lines: Lines<'_>) -> Option<Marker> {
     Some(marker)
 }
 
-/// Durably turns a checkpoint into an independent store, before anything is written to it: removes the `leftovers` of
-/// an interrupted refresh, assigns a new `directory.id`, and removes the marker.
+/// Durably turns a checkpoint into an independent store, before anything is written to it. It removes `leftovers`, the
+/// partition directories that an interrupted update of the checkpoint has left, assigns a new `directory.id`, and
+/// removes the checkpoint's marker file.
 pub(in crate::store) fn adopt(storage: &dyn Storage, root: &Path, leftovers: &[PathBuf]) -> Result<()> {
     for dir in leftovers {
         let (_freed_bytes, removed) = remove_partition_dir(storage, dir);

@@ -202,8 +202,8 @@ struct CheckpointWriter<'s> {
 }
 
 impl CheckpointWriter<'_> {
-    /// Leaves a partition as the previous checkpoint has it, and carries its entries over to the new marker and offset
-    /// files.
+    /// Leaves a partition as the previous checkpoint has it, and carries its entries over to the new offset files and
+    /// the new marker, which is the file `logstead-checkpoint` with the state of the checkpoint.
     fn keep_previous(&mut self, topic: &TopicInner, partition: i32) {
         let dir = format!("{}-{partition}", topic.name);
         let previous_marker = &self.target.marker;
@@ -211,7 +211,8 @@ impl CheckpointWriter<'_> {
         if previous_marker.damaged.contains(&dir) {
             self.marker.damaged.insert(dir.clone());
         }
-        // The other partitions can have transactions that this one lacks.
+        // `is_mixed` says that some partitions may have a transaction that others lack. A partition that is not updated
+        // may still lack it, so the flag is carried over.
         self.marker.is_mixed |= previous_marker.is_mixed;
         self.ends.keep(&self.target.ends, &(topic.name.to_string(), partition));
         self.not_updated.push(dir);
@@ -227,8 +228,8 @@ impl CheckpointWriter<'_> {
         self.ends.forget(&topic.name);
     }
 
-    /// Copies a partition from the store in `source`, and records its end for the marker and the offset files. `id` is
-    /// the topic id, unless a broker has created the topic.
+    /// Copies a partition from the store in `source`, and records its end for the offset files and the marker. `id` is
+    /// the topic id, or `None` if a broker has created the topic.
     fn copy_partition(
         &mut self,
         source: &Path,
@@ -237,6 +238,8 @@ impl CheckpointWriter<'_> {
         snapshot: &LogSnapshot,
     ) -> Result<()> {
         let dir = format!("{}-{partition}", topic.name);
+        // A tail in the marker is the base offset of a partition's last segment, and the number of its bytes that were
+        // copied.
         let previous_tail = self.target.marker.tails.get(&dir).copied();
         // Both guards are held during the copy: the user's clock is not called, and no segment is renamed or removed.
         let _frozen = topic.env.freeze_clock();
@@ -258,6 +261,7 @@ impl CheckpointWriter<'_> {
             self.marker.damaged.insert(dir.clone());
         }
         self.marker.tails.insert(dir, (snapshot.last.base(), snapshot.position));
+        // Stale files are removed when the checkpoint is complete.
         self.stale.extend(copied.stale);
         if self.damage.is_none() {
             self.damage = copied.damage;
@@ -286,11 +290,15 @@ impl<'s> Checkpointer<'s> {
         self.store.check_open()?;
         self.env.check_process()?;
         let storage = self.env.storage.as_ref();
+        // Refuse a source without the files of a store, because a copy of it would succeed and mean nothing.
         check_not_empty(&list_root(storage, &self.env.root)?, &self.env.root)?;
         let root = super::absolute(storage, dir)?;
         let root = resolved(storage, &self.env.root, root)?;
+        // Register the directory as the target of a backup, for which the storage has its own rules on the owners of
+        // files and on syncs of directories.
         storage.use_for_copy(&root);
-        // A checkpoint has the `meta.properties` of its source, by which a refresh recognizes it.
+        // A checkpoint has the `meta.properties` of its source. By this file, a later checkpoint into the same
+        // directory recognizes a copy of this store.
         let meta = read_small(storage, &self.env.root.join(meta::FILE_NAME))?.unwrap_or_default();
         // Check the directory before anything is written to it, including the lock file.
         match storage.list(&root) {
@@ -312,6 +320,7 @@ impl<'s> Checkpointer<'s> {
     /// Copies a cut into the locked directory `root`, and starts over with a new cut up to `ATTEMPTS` times.
     fn copy_with_retries(&self, root: &Path, meta: &[u8]) -> Result<Checkpoint> {
         let storage = self.env.storage.as_ref();
+        // The partitions whose files a writer has replaced during an attempt. The next attempt opens them first.
         let mut changing = ChangingPartitions::new();
         for attempt in 1..=ATTEMPTS {
             let may_repeat = attempt < ATTEMPTS;
@@ -321,7 +330,8 @@ impl<'s> Checkpointer<'s> {
                 Ok(Some(checkpoint)) => return Ok(checkpoint),
                 // A new cut is needed.
                 Ok(None) => {}
-                // Unless the store itself is closed, a partition was reopened after the cut.
+                // `Closed` means that the store was closed, which `check_open` returns as an error, or that a partition
+                // was reopened after the cut, which needs a new cut.
                 Err(error) if matches!(error.kind(), ErrorKind::Closed) && may_repeat => {
                     self.store.check_open()?
                 }
@@ -333,6 +343,8 @@ impl<'s> Checkpointer<'s> {
 
     /// Takes a cut and copies it into `target`. Returns `None` if a new cut is needed, which happens only with
     /// `may_repeat`. A damaged partition does not stop the copy; its error is returned at the end.
+    ///
+    /// The marker is the file `logstead-checkpoint` with the state of the checkpoint.
     fn copy_cut(
         &self,
         mut target: Target<'_>,
@@ -345,6 +357,7 @@ impl<'s> Checkpointer<'s> {
         renames::complete(target.storage, &target.root, &mut target.marker)?;
         let catalog_ms = self.catalog_ms()?;
         let deletions = Some(DeletedTopics::read(self.env)?.count);
+        // `clean` says whether the copy may get the mark of a clean stop.
         let Cut { mut topics, mut catalog, clean } = self.cut(changing)?;
         keep_lost_settings(&target, &topics, &mut catalog);
         // Refuse before the copy is changed, if the refresh would remove data that the source has lost.
@@ -378,6 +391,7 @@ impl<'s> Checkpointer<'s> {
             // If a partition keeps its previous state, so must the offsets: groups may have read beyond its end.
             let keeps_previous =
                 is_offsets(&topic) && !writer.not_updated.is_empty() && writer.target.holds(&topic);
+            // The id is `None` for a topic that a broker has created, whose state is `Foreign` and not `Ready`.
             let id = catalog
                 .get(&topic.name)
                 .filter(|entry| entry.state == TopicState::Ready)
@@ -404,8 +418,8 @@ impl<'s> Checkpointer<'s> {
                     }
                     // This is a broker's topic, and the directory contains only some of its partitions.
                     ErrorKind::UnknownPartition { .. } => {}
-                    // The cut could not keep all files open, and the writer has replaced one. The next cut opens this
-                    // partition first.
+                    // A read-only store could not keep all files of the cut open, and the writer has replaced one. The
+                    // next cut opens the partitions in `changing` first.
                     _ if error.is_moved() && may_repeat && self.env.is_read_only() => {
                         changing.insert((topic.name.to_string(), partition));
                         return Ok(None);
@@ -428,8 +442,8 @@ impl<'s> Checkpointer<'s> {
         }
     }
 
-    /// Returns an error if the store has lost its catalog and lacks a topic of the copy. That topic may be lost too, so
-    /// the refresh must not remove it.
+    /// Returns an error if the store has lost its catalog and lacks a topic that the copy has. The store may then have
+    /// lost that topic rather than deleted it, so the new checkpoint must not remove it from the copy.
     fn check_no_topic_is_lost(
         &self,
         target: &Target<'_>,
@@ -455,9 +469,11 @@ impl<'s> Checkpointer<'s> {
     }
 
     /// Returns an error if the store seems to have been set back to an older state, so that a refresh would remove data
-    /// that only the copy has. That is the case if a topic has fewer partitions than in the copy. It is also the case
-    /// if the store lacks a topic of the copy, and its catalog is older than at the last checkpoint, or it lacks
-    /// records of another topic, or it has no record of the deletion.
+    /// that only the copy has.
+    ///
+    /// One sign is a topic with fewer partitions than in the copy. Three more signs count only if the store lacks a
+    /// topic of the copy: the store's catalog is older than at the last checkpoint, the store lacks records of another
+    /// topic, or the store has no record of the deletion of the missing topic.
     fn check_not_rolled_back(
         &self,
         target: &Target<'_>,
@@ -501,7 +517,8 @@ impl<'s> Checkpointer<'s> {
             for snapshot in snapshots.iter().flatten() {
                 let dir = format!("{}-{}", topic.name, snapshot.partition());
                 let Some(previous_tail) = target.marker.tails.get(&dir) else { continue };
-                // Other errors recur when the partition is copied.
+                // Only `Damaged` says that the store lacks records. Any other error occurs again when the partition is
+                // copied.
                 if let Err(error) = copier.check_continues(&target.root.join(&dir), snapshot, *previous_tail)
                     && matches!(error.kind(), ErrorKind::Damaged { .. })
                 {
@@ -512,10 +529,12 @@ impl<'s> Checkpointer<'s> {
                 }
             }
         }
-        // The marker of an earlier version has no count of deletions to compare with.
+        // The marker has the number of topics that the store had deleted by the last checkpoint. If an earlier version
+        // wrote it, there is no such number to compare with.
         let Some(previous_deletions) = target.marker.deletions else { return Ok(()) };
         let deleted = DeletedTopics::read(self.env)?;
         let mut removed_topics = target.catalog.topics.iter().filter(|(name, _)| !is_same_topic(name));
+        // `excludes` returns true if the topic was certainly not deleted since the last checkpoint.
         match removed_topics.find(|(_, entry)| deleted.excludes(entry.id, previous_deletions)) {
             Some((name, _)) => {
                 refuse(name, "the store lacks this topic and has no note of its deletion".to_owned())

@@ -86,8 +86,9 @@ impl<'s> PartitionCopier<'s> {
         PartitionCopier { can_link: false, ..self }
     }
 
-    /// Returns an error if the source lacks records that the copy in `to` has. `previous_tail` is the partition's entry
-    /// in the copy's marker. Nothing is changed.
+    /// Returns an error if the source lacks records that the copy in `to` has. Nothing is changed. `previous_tail` is
+    /// the base offset and the verified length of the copy's last segment, as the previous checkpoint has recorded
+    /// them.
     pub(super) fn check_continues(
         &self,
         to: &Path,
@@ -109,9 +110,12 @@ impl<'s> PartitionCopier<'s> {
     }
 
     /// Updates the directory `to` to the state `snapshot` of the log in `from`, whose file names must be locked. `id`
-    /// is the topic id, if the catalog has it. `previous_tail` is the partition's entry in the marker of the previous
-    /// checkpoint, and `was_damaged` says that this marker lists it as damaged. After [`ErrorKind::Damaged`] the
-    /// directory has the same records as before.
+    /// is the topic id, if the catalog has it. After [`ErrorKind::Damaged`] the directory has the same records as
+    /// before.
+    ///
+    /// `previous_tail` and `was_damaged` come from the marker, the file `logstead-checkpoint` that describes the
+    /// previous checkpoint. They give the base offset and verified length of the partition's last segment, and say
+    /// whether the partition was copied with damage.
     pub(super) fn copy_partition(
         &mut self,
         from: &Path,
@@ -149,12 +153,14 @@ impl<'s> PartitionCopier<'s> {
         let mut copy =
             PartitionCopy { copier: self, snapshot, from, to, in_copy, dirty: false, deferred: None };
         copy.update_small_file(METADATA, metadata)?;
-        // Write these files before the copy's catalog lists more partitions.
+        // Copy the small files that describe the whole topic. They must be written before the catalog of the copy lists
+        // more partitions of the topic.
         for file in SmallFile::of_topic() {
             copy.copy_topic_file(&in_source, file)?;
         }
-        // Defer the renames if the new files must appear together. Without `previous_tail` that is not needed, because
-        // the directory is not yet part of a complete checkpoint.
+        // If the new files must appear together, they keep temporary names until all are written, and the marker then
+        // lists the renames. Without `previous_tail` that is not needed, because the directory is not yet part of a
+        // complete checkpoint.
         let marker = if previous_tail.is_some() && copy.needs_atomic_renames(&parts) {
             Marker::read(storage, root)?
         } else {
@@ -189,8 +195,10 @@ impl<'s> PartitionCopier<'s> {
     }
 
     /// Cleans up after an interrupted checkpoint in `to`, and returns the directory's compaction state and its files.
-    /// It completes an exchange of segments. If the marker does not list the partition (`is_unknown`), it removes a
-    /// directory whose metadata differs from `metadata`, which belongs to another topic.
+    /// An interrupted exchange of segments is completed.
+    ///
+    /// `is_unknown` says that the previous checkpoint has not recorded this partition. If the directory's metadata file
+    /// then differs from `metadata`, the directory belongs to another topic and is removed.
     fn clean_up_target(
         &self,
         to: &Path,
@@ -200,7 +208,8 @@ impl<'s> PartitionCopier<'s> {
         let storage = self.storage;
         match storage.list(to) {
             Err(error) if error.is_not_found() => return Ok(Default::default()),
-            // Only subdirectories remain: the deletion of a topic with this name keeps those of other programs.
+            // The directory has only subdirectories. They belong to other programs, and were left when a topic with
+            // this name was deleted.
             Ok(files) if files.iter().all(|file| file.kind == EntryKind::Directory) => {}
             Ok(files) if dirs::is_of_user(&files) => {
                 let why = "it has the name of a partition, but other files".to_owned();
@@ -249,6 +258,8 @@ impl PartitionCopy<'_, '_> {
                 self.copier.done.segments_kept += 1;
             }
             SegmentAction::Put => {
+                // `tmp` is the new `.log` under a temporary name, or `None` if the copy's existing file was extended in
+                // place.
                 let tmp = self.write_log(part)?;
                 let log = name::log(base);
                 // If the copy has the segment, the log comes first, so that the indexes never refer to missing data.
@@ -270,13 +281,16 @@ impl PartitionCopy<'_, '_> {
         Ok(())
     }
 
-    /// Writes the files that describe the segments, which must be written already.
+    /// Writes the files that describe the segments. The segments must have been copied before.
     fn copy_metadata_files(&mut self, parts: &[SegmentPart<'_>], in_source: &Names) -> Result<()> {
         let snapshot = self.snapshot;
-        // Write the log start before any data below it is removed. It also hides old segments that the new ones do not
-        // follow, until the checkpoint is finished and they are removed.
+        // Write the log start before any data below it is removed. If the source has deleted all segments that the copy
+        // has, there can be a gap between these and the new ones. The log start then hides the old segments until they
+        // are removed at the end of the checkpoint.
         let starts_inside_segment = parts.iter().all(|part| part.segment.base() != snapshot.log_start);
         let hides_old_segments = self.deferred.is_some() && self.lacks_first_segment(parts);
+        // These offsets before the log start never had records. The file lists them, so that a reader there knows that
+        // it has missed none.
         let skipped_offsets = snapshot.records_end..snapshot.log_start;
         if starts_inside_segment || hides_old_segments || !skipped_offsets.is_empty() {
             self.update_small_file(start::FILE_NAME, Some(start::start_file(skipped_offsets)))?;
@@ -295,8 +309,8 @@ impl PartitionCopy<'_, '_> {
                 }
             }
         }
-        // Copy each segment's index of aborted transactions and its digest. `exchange` has already done that for its
-        // segments.
+        // Copy each segment's index of aborted transactions, and its digest. For a compacted segment that replaces
+        // others, `exchange` has already done so.
         for part in parts.iter().filter(|part| part.action != SegmentAction::Exchange) {
             self.update_small_file(&name::txn_index(part.segment.base()), self.aborted(part)?)?;
             self.digest(part.segment)?;
@@ -385,7 +399,8 @@ impl PartitionCopy<'_, '_> {
             }
         }
         let tmp_log = self.write_log(part)?;
-        // With deferred renames, the exchange is only listed here, and is done together with them.
+        // If the renames are deferred so that all new files appear together, only add the exchange to their list. It is
+        // carried out with them.
         if let Some(log) = tmp_log
             && let Some(renames) = &mut self.deferred
         {
@@ -397,9 +412,11 @@ impl PartitionCopy<'_, '_> {
         Ok(())
     }
 
-    /// Returns the content of a segment's index of aborted transactions, or `None` if there are none. That file has no
-    /// checksum. So if it differs from the copy's, or the new bytes have markers, it is first checked against the
-    /// segment's batches and corrected.
+    /// Returns the content of a segment's index of aborted transactions, or `None` if the segment has no aborted
+    /// transactions.
+    ///
+    /// The index has no checksum. So it is first checked against the segment's batches and corrected, if it differs
+    /// from the index in the copy, or if the bytes that the copy lacks contain transaction markers.
     fn aborted(&self, part: &SegmentPart<'_>) -> Result<Option<Vec<u8>>> {
         let encode_index = || -> Result<_> {
             let aborted = self.snapshot.aborted(part.segment)?;
@@ -540,6 +557,8 @@ impl PartitionCopy<'_, '_> {
                 | SegmentFile::TransactionIndex(base)
                 | SegmentFile::Digest(base),
             ) => !kept_bases.contains(&base),
+            // A producer snapshot is outdated if the source no longer has it. The one at `end`, the log end of the
+            // copy, always stays, because the checkpoint has written it itself.
             Some(SegmentFile::Snapshot(offset)) => offset != end && !in_source.contains_key(*name),
             Some(SegmentFile::Deleted | SegmentFile::Cleaned | SegmentFile::Swap) => true,
             // A small file that was being replaced, or a quarantine file of a repair, which can contain erased records.

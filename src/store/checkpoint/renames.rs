@@ -26,8 +26,9 @@ impl Renames {
         self.0.push((file_name(file), replaces_up_to.unwrap_or(0)));
     }
 
-    /// Lists the renames in `marker`, which is that of the checkpoint in `root`, and then carries them out in `dir`.
-    /// `tail` is the partition's tail afterwards.
+    /// Gives the new files of the partition in `dir` their final names, all together. `marker` is the content of
+    /// `logstead-checkpoint` in `root`. `tail` is the base offset of the partition's last segment afterwards, and the
+    /// number of its bytes that are known to be correct.
     pub(super) fn apply(
         self,
         storage: &dyn Storage,
@@ -37,6 +38,8 @@ impl Renames {
     ) -> Result<()> {
         storage.sync_dir(dir)?;
         let dir = file_name(dir);
+        // First write the renames into the marker, and mark the checkpoint as incomplete, so that they can be resumed
+        // after a crash. `complete` then carries them out.
         marker.renames.extend(self.0.into_iter().map(|(file, end)| (format!("{dir}/{file}"), end)));
         marker.tails.insert(dir, tail);
         marker.complete = false;
@@ -49,17 +52,19 @@ fn file_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
-/// Carries out the renames that the marker lists, if there are any, and marks the checkpoint as complete. The directory
-/// must be locked.
+/// Carries out the renames that `marker`, the content of `logstead-checkpoint`, lists for one partition, and then marks
+/// the checkpoint as complete. Does nothing if it lists none. The directory must be locked.
 pub(in crate::store) fn complete(storage: &dyn Storage, root: &Path, marker: &mut Marker) -> Result<()> {
     let Some(partition) = marker.renamed_partition() else { return Ok(()) };
     let dir = root.join(partition);
     finish_exchange(storage, &dir)?;
-    // Exchanges come first, because they remove all files of the old segments.
+    // The first pass exchanges old segments for the new `.log` files that replace them, and the second renames the
+    // other files. Exchanges come first, because they remove all files with the names of the old segments.
     for pass in [RenamePass::Exchanges, RenamePass::OtherFiles] {
         for file in storage.list(&dir)? {
             let Some(end) = marker.renames.get(&format!("{partition}/{}", file.name)) else { continue };
-            // Only a `.log` that replaces older segments has an `end` above its base offset.
+            // For a `.log` that replaces older segments, `end` is the first offset after those segments. For any other
+            // file it is 0.
             if let Some((base, ..)) = name::split_suffix(&file.name)
                 && base < *end
             {

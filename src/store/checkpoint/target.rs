@@ -58,13 +58,15 @@ impl Ends {
 }
 
 impl<'s> Target<'s> {
-    /// Checks an existing directory. Returns an error if it is not empty and not a checkpoint of this source.
+    /// Opens an existing directory as the target of a checkpoint. `source_meta` is the `meta.properties` of the store
+    /// that is copied. Returns an error unless the directory is empty or a checkpoint of that store.
     pub(super) fn open(storage: &'s dyn Storage, root: &Path, source_meta: &[u8]) -> Result<Target<'s>> {
         let refuse = |why| Err(not_a_checkpoint(root, why));
         let as_not_a_checkpoint =
             |error: Error| if error.is_corrupt() { not_a_checkpoint(root, error.to_string()) } else { error };
         let root = root.to_owned();
-        // Without a marker the directory must be empty, and becomes a first checkpoint.
+        // The marker is the file `logstead-checkpoint`, which every checkpoint has. Without it the directory must be
+        // empty, except for hidden, temporary and system files (`is_neutral`), and receives its first checkpoint.
         let Some(marker) = Marker::read(storage, &root).map_err(as_not_a_checkpoint)? else {
             let entries = storage.list(&root)?;
             let unexpected = entries.iter().find(|entry| !is_neutral(&entry.name));
@@ -80,7 +82,8 @@ impl<'s> Target<'s> {
             let ends = Ends::default();
             return Ok(Target { storage, catalog, marker, ends, root });
         };
-        // A checkpoint has the `meta.properties` of its source. Only an interrupted first one may lack it.
+        // A checkpoint has the `meta.properties` of its source. The file may be missing only if the first copy into
+        // this directory was interrupted, which leaves the marker incomplete.
         match read_small(storage, &root.join(meta::FILE_NAME))? {
             Some(meta) if meta == source_meta => {}
             None if !marker.complete => {}
@@ -96,9 +99,12 @@ impl<'s> Target<'s> {
         self.marker.tails.contains_key(&format!("{}-0", topic.name))
     }
 
-    /// Prepares the directory for a copy. A first checkpoint gets an `incomplete` marker and the source's
-    /// `meta.properties`. A refresh removes the clean-shutdown marker unless the cut is `clean`, and hides the topics
-    /// that the source no longer has.
+    /// Prepares the directory for a copy. `source` has the topics of the store that is copied, and `meta` is its
+    /// `meta.properties`. `clean` says that the copy may count as cleanly shut down.
+    ///
+    /// If the directory has no complete checkpoint yet, it gets `meta` and a `logstead-checkpoint` file (`self.marker`)
+    /// that says `incomplete`. An existing checkpoint loses its `.kafka_cleanshutdown` unless `clean` is set, and stops
+    /// listing the topics that the source no longer has.
     pub(super) fn prepare(&mut self, source: &Entries, meta: &[u8], clean: bool) -> Result<()> {
         let storage = self.storage;
         let root = self.root.as_path();
@@ -124,9 +130,12 @@ impl<'s> Target<'s> {
         self.marker.write(self.storage, &self.root)
     }
 
-    /// Removes from the marker and the catalog the topics that the source has deleted, or replaced by new ones with the
-    /// same name. The marker is written first, because directories that only the marker lists count as a broker's
-    /// topics. Between the two writes the topics still exist; after the second they are hidden.
+    /// Makes the checkpoint stop listing the topics that the copied store (`source`) has deleted, or has replaced by
+    /// new ones with the same name. Their directories are removed later.
+    ///
+    /// A checkpoint lists its topics in its catalog, and its partition directories in `marker.tails`, which is stored
+    /// in `logstead-checkpoint`. The marker is written first: if a crash left a directory in the marker but not in the
+    /// catalog, it would count as a topic that a broker has created. A topic exists until the catalog is written too.
     fn forget_deleted_topics(&mut self, source: &Entries) -> Result<()> {
         let topics_before = self.catalog.topics.len();
         let tails_before = self.marker.tails.len();
@@ -136,8 +145,8 @@ impl<'s> Target<'s> {
             deleted_dirs.extend((0..partitions).map(|partition| format!("{name}-{partition}")));
         };
         for (name, entry) in source {
-            // If the copy has directories of a topic that its catalog lacks, they are a broker's topic, which this one
-            // has replaced.
+            // The source has created this topic, and the catalog of the checkpoint lacks it. So any directories with
+            // its name belong to an earlier topic that a broker had created, and that the source has replaced.
             if entry.state == TopicState::Ready && !self.catalog.topics.contains_key(name) {
                 add_deleted_dirs(name, entry.config.partitions);
             }
@@ -159,9 +168,10 @@ impl<'s> Target<'s> {
         Ok(())
     }
 
-    /// Writes the files of the root directory that differ: the offset files, the catalog with the topics of `source`,
-    /// and, if the cut is `clean`, the marker of a clean shutdown. The checkpoint's `marker` comes last and completes
-    /// it.
+    /// Completes a checkpoint by writing the files of its root directory, each only if its content has changed. These
+    /// are the offset files with `ends`, the catalog with the topics of the copied store (`source`), and
+    /// `.kafka_cleanshutdown` if `clean` says that the copy may count as cleanly shut down. `marker`, the file
+    /// `logstead-checkpoint`, is written last, because it declares the checkpoint complete.
     pub(super) fn finish(
         &mut self,
         source: &Entries,
@@ -169,7 +179,7 @@ impl<'s> Target<'s> {
         marker: Marker,
         clean: bool,
     ) -> Result<()> {
-        // Removes topics that were deleted in the meantime.
+        // Stop listing the topics that the source has deleted while the partitions were copied.
         self.forget_deleted_topics(source)?;
         let storage = self.storage;
         let root = self.root.as_path();
@@ -196,8 +206,9 @@ impl<'s> Target<'s> {
         Ok(())
     }
 
-    /// Removes the `stale` files, the partition directories that the marker does not list, and temporary files in the
-    /// root. Nothing refers to them any more. The directories in `not_updated` stay.
+    /// Removes what a completed checkpoint no longer refers to: the `stale` files, the partition directories that its
+    /// `logstead-checkpoint` file does not list (`marker.tails`), and temporary files in the root. `not_updated` names
+    /// the directories of partitions that keep their content from the previous copy, and these stay.
     pub(super) fn remove(&self, stale: &[PathBuf], not_updated: &[String]) -> Result<()> {
         let mut dirs_to_sync = SortedSet::new();
         for path in stale {

@@ -66,12 +66,15 @@ impl Checker {
         }
     }
 
-    /// Adds the checks that logs and topics have requested to the deadlines, and then calls `change` with them.
+    /// Enters the checks that logs and topics have requested in the deadlines, and then calls `change` with the
+    /// deadlines.
     fn with_deadlines<T>(&self, change: impl FnOnce(&mut Deadlines) -> T) -> T {
         let mut deadlines = self.deadlines.lock();
         let requests = self.env.cleaner.take_checks();
         for (name, changed_at) in requests.topics {
             let Ok(topic) = self.topics.known(&name) else { continue };
+            // Background threads check a topic only `first_delay` after its change or the open of the store. So the
+            // program can give the topic longer limits before the old ones are applied.
             deadlines.check_topic_by(
                 name,
                 topic.partitions(),
@@ -99,8 +102,9 @@ impl Checker {
         self.with_deadlines(|deadlines| deadlines.check_now(Partitions::BeforeFirstDeletion));
     }
 
-    /// Removes the files whose delay has passed, and checks up to `SLICE` partitions that are due. If space was
-    /// requested, all waiting files are removed and all partitions become due.
+    /// Removes the files of deleted segments whose `file.delete.delay.ms` has passed, and checks up to `SLICE`
+    /// partitions that are due. If a thread has asked for free space, the files are removed without that delay, and all
+    /// partitions become due.
     pub(super) fn run_slice(&self, cleaner: &Cleaner, compactor: &CompactionScheduler) -> Result<()> {
         if callback::is_inside() || self.due() > self.env.clock.monotonic() {
             return Ok(());
@@ -141,9 +145,11 @@ impl Checker {
         let mut errors = Vec::new();
         for check in checks {
             let Some(partition) = self.roll_and_plan(check, time, cleaner, &mut plans) else { continue };
+            // `prepared` is the result of the roll and of the planning.
             if let Err(error) = &partition.prepared {
                 self.check_after(check, Some(CHECK_PAUSE));
-                // Deleting does not depend on a new segment, for which a full disk has no space.
+                // Keep the error for the caller, unless the log is no longer in use or the disk is full. A full disk
+                // has no space for a new segment, but phase 2 can delete segments without one.
                 if partition.log.is_in_use() && !error.is_full() {
                     errors.push(Err(error.clone()));
                 }
@@ -158,10 +164,12 @@ impl Checker {
         // Phase 3: report the results, queue compactions, and set the next deadlines.
         for CheckedPartition { check, log, held, prepared } in checked {
             if check.may_delete {
+                // In a queue, `note_holder` records the slowest group (`held`), and returns a pause until the next
+                // check if a refused sender still finds no space.
                 self.check_after(check, log.space().note_holder(held.as_ref()));
             }
-            // `deleted` is one result for all plans. It counts for this log if its start has not moved, or if it had
-            // the only plan.
+            // `deleted` is one result for all plans. It is reported for this log if the log had a plan, and either its
+            // start has not reached the planned one, or there was no other plan.
             let shares_result = plans.iter().any(|(planned_log, plan)| {
                 Arc::ptr_eq(planned_log, &log) && (log.log_start() < plan.to || plans.len() == 1)
             });
@@ -194,6 +202,7 @@ impl Checker {
         };
         let log = match cleaner.open_if_due(&topic, check.partition, time) {
             PartitionToClean::Open(log) if log.is_in_use() => log,
+            // The partition is not open, and has nothing to delete before `until_ms`.
             PartitionToClean::KeptUntil(until_ms) => {
                 self.check_at(check, until_ms, time);
                 return None;
@@ -205,9 +214,12 @@ impl Checker {
         if !check.may_delete {
             return Some(CheckedPartition { check, log, held: None, prepared: rolled });
         }
+        // If the topic keeps records until certain groups have read them, `held` is the slowest of these groups.
         let held = cleaner.held(&topic, check.partition, &topic.config());
         // `keeping_new` gives a grace period to expired records that were only just written.
         let planned = log.plan_retention(&log.retention().input(time, held.clone()).keeping_new());
+        // In a topic that has grown, a key can have older records in another partition. Shorten the plan, so that no
+        // record is deleted before those.
         let planned = planned.and_then(|plan| Cleaner::in_order_of_keys(&topic, &log, plan));
         if let Ok(Some(plan)) = &planned {
             plans.push((Arc::clone(&log), *plan));
@@ -223,10 +235,13 @@ impl Checker {
     ) -> Result<()> {
         let mut deleted = Ok(());
         for partition in checked.iter_mut().filter(|partition| partition.check.may_delete) {
-            // `true`: delete no record before the older ones of its key in other partitions.
+            // With `true`, a record is not deleted while its key has older records in other partitions of a topic that
+            // has grown.
             let retained = cleaner.retain_on_full_disk(&partition.log, partition.held.as_ref(), time, true);
             deleted = deleted.and(retained.clone().map(drop));
-            // The deletion has freed space for the segment roll that was due, or has rolled the segment itself.
+            // `prepared` has the error if the segment roll has failed on the full disk. Clear that error if something
+            // was deleted (`run.partitions > 0`): the deletion has freed space for the roll, or has rolled the segment
+            // itself.
             if is_disk_full(&partition.prepared) && retained.is_ok_and(|run| run.partitions > 0) {
                 partition.prepared = Ok(());
             }
@@ -234,8 +249,9 @@ impl Checker {
         deleted
     }
 
-    /// Schedules a check for the time at which retention can next delete something from `log`. `deleted` is the result
-    /// of the deletions of this slice.
+    /// Schedules a check for the time at which retention can next delete something from `log`. `held` is the slowest of
+    /// the groups for which the topic keeps records. `deleted` is the result of the deletions in all partitions that
+    /// were checked together with this one.
     fn schedule_next_deletion(
         &self,
         check: &Check,
@@ -244,6 +260,7 @@ impl Checker {
         time: CheckedTime,
         deleted: &Result<()>,
     ) {
+        // `keeping_new` gives a grace period to expired records that were only just written.
         let input = log.retention().input(time, held).keeping_new();
         // A segment that spans much time is trimmed from the inside, and has a deadline of its own for that.
         if let Some((_, again_ms)) = log.expired_inside(&input) {
@@ -252,6 +269,8 @@ impl Checker {
         // An error was already reported when retention was planned.
         let Ok(decisions) = log.retention().decide_up_to_first_kept(&input) else { return };
         let Some(oldest) = decisions.into_iter().next() else { return };
+        // A group holds deletions up if it has not read the oldest segment. It may also hold them up inside a segment
+        // that is so large that `retention.bytes` is applied within it, in which case `excess_inside` returns `Some`.
         let is_held = matches!(oldest.fate, RetentionDecision::Held { .. })
             || (input.rules.held.is_some() && log.excess_inside(&input).is_some());
         if is_held {

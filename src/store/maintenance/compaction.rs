@@ -102,19 +102,21 @@ impl Store {
     /// Returns one report for each pass that changed something. A partition needs several passes if its keys
     /// do not fit into [`StoreOptions::cleaner_dedupe_buffer_bytes`](crate::StoreOptions::cleaner_dedupe_buffer_bytes).
     ///
-    /// In a topic that has got more partitions, a record also replaces those of its key in the partitions that the key
-    /// had before. The reports do not count these.
+    /// In a topic whose number of partitions has grown, a record also replaces the older records of its key in the
+    /// partitions to which the key belonged before. The reports do not count the records that are removed there.
     ///
     /// Keys are compared by a 128-bit hash (SipHash, with new random keys for each pass).
     ///
     /// Like Kafka's cleaner, each compaction keeps the last batch of each producer and the batch that ends at the high
-    /// watermark, both without records if these are replaced. It removes aborted records. The marker that ended a
-    /// transaction is removed `delete.retention.ms` after the last of its records. If that setting has its default,
-    /// logstead removes its own commit markers without this wait. Markers alone start no compaction.
+    /// watermark. If all records of such a batch were replaced, only its header stays. A compaction removes aborted
+    /// records. The marker that ended a transaction is removed `delete.retention.ms` after the last record of that
+    /// transaction. If that setting has its default, logstead removes its own commit markers without this wait. Markers
+    /// alone start no compaction.
     ///
     /// Background compactions take one partition at a time: first those that are overdue, then the one with the largest
-    /// share of new bytes. One that is interrupted continues in the next run of the program. A run must be long enough
-    /// for one segment, counting the second that `Store::close` spends on it.
+    /// share of new bytes. An interrupted compaction continues in the next run of the program. To make progress, a run
+    /// must last long enough to compact one segment. That time includes the one second for which `Store::close` lets a
+    /// compaction go on.
     ///
     /// ```
     /// use logstead::{CleanupPolicy, Record, Store, TopicConfig};
@@ -160,8 +162,9 @@ impl Store {
                 let _compacting = log.compaction.claim();
                 log.roll_active()?;
                 shared.scheduler.compactor.compact_fully(log, &mut reports)?;
-                // With `delete` in the policy, the old files stay for now: those that retention has deleted may have to
-                // wait for `file.delete.delay.ms`.
+                // Remove the files of segments that have left the log, but only if the policy lacks `delete`. With
+                // `delete`, they can include files that retention has deleted, which may have to wait for
+                // `file.delete.delay.ms`.
                 if config.cleanup.delete { Ok(()) } else { log.compactor().remove_old_files() }
             });
             outcome = outcome.and(compacted);
@@ -216,16 +219,19 @@ impl CompactionScheduler {
     /// to consider the log again, or `None` if that can wait until it rolls a segment.
     pub(super) fn consider(&self, log: &Arc<Log>, time: CheckedTime) -> Option<Duration> {
         let cleanable = log.compactor().cleanable();
-        // In a topic that has got more partitions, older records of this log's keys may have to be removed from the
-        // others.
+        // If the topic has grown, records of this log can replace older records with the same keys in other partitions.
+        // `is_replacing_due` says that such older records have to be searched for and removed.
         let is_replacing_due = self.is_replacing_due(log);
-        // If no work is left, record the result, which also clears an earlier failure.
+        // `cleanable` is `Ok(None)` if the log cannot be compacted now. With the policy `compact`, its work then counts
+        // as still open, so that an earlier failure stays listed.
         let has_work = match &cleanable {
             Ok(_) if is_replacing_due => true,
             Ok(Some(cleanable)) => cleanable.is_due(&log.config()),
             Ok(None) => log.config().cleanup.compact,
             Err(_) => false,
         };
+        // Without open work, report the result of `cleanable`: an error is listed as a failure, and a success clears an
+        // earlier one.
         if !has_work {
             log.report(Work::Compaction, &cleanable);
         }
@@ -280,8 +286,9 @@ impl CompactionScheduler {
         log.unless_retired(self.compact_queued(&log, stop))
     }
 
-    /// Compacts a log from the queue, or only removes the records that it replaces, if that is still due. After an
-    /// error the log backs off, with a pause that doubles.
+    /// Does the work that is still due for a log that `consider` has queued: a compaction, or else, in a topic that has
+    /// grown, the removal of older records of this log's keys from the other partitions. After an error the log backs
+    /// off, with a pause that doubles.
     fn compact_queued(&self, log: &Arc<Log>, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
         // Request the next check first, so that the log is considered again after an error or a panic too.
         self.env.cleaner.request_check(log.key(), CHECK_PAUSE);
@@ -342,15 +349,16 @@ impl CompactionScheduler {
         best
     }
 
-    /// Rolls and compacts a log to free space, with the help of the reserve, if it has enough new bytes. Returns `true`
-    /// if it has fewer bytes afterwards, or on a full disk fewer files.
+    /// Rolls and compacts a log to free space, if enough bytes were written since its last compaction. The writes may
+    /// use the store's reserve of disk space. Returns `true` if the log has fewer bytes afterwards, or on a full disk
+    /// fewer segments.
     fn shrink(&self, log: &Arc<Log>, need: Need) -> Result<bool> {
         let Some(cleanable) = log.compactor().cleanable()? else { return Ok(false) };
         let new_bytes = log.size_bytes().saturating_sub(cleanable.clean_bytes);
-        // The log of an internal topic, which has commits, needs a minimum of new bytes. Without it, each commit would
-        // make the next refused append compact again.
+        // `has_commits` is true for `__consumer_offsets` and `__transaction_state`. These logs need a minimum of new
+        // bytes, or else each refused append that follows a commit would compact them again.
         let min_commit_bytes = if log.has_commits() { self.env.quota.few_commits_bytes() } else { 0 };
-        // If the space is not needed yet, the new bytes must be a fair share of the log.
+        // If the store is only nearly full, the new bytes must exceed a fixed fraction of the compacted bytes.
         let min_dirty_bytes = if need == Need::Soon { cleanable.clean_bytes / TIGHT_PARTS } else { 0 };
         let has_enough_new_bytes = new_bytes > min_commit_bytes.max(min_dirty_bytes);
         // On a full disk, a user's topic is compacted even without new bytes, because merging segments frees inodes.
@@ -361,7 +369,8 @@ impl CompactionScheduler {
         // Only committed records can be compacted.
         log.wait_committed(log.log_end(), None)?;
         let _compacting = log.compaction.claim();
-        // Compacting a user's topic can fail or free nothing, so it must leave a part of the reserve for commits.
+        // The purpose decides how much of the reserve may be released: all for `Commit`, and half for `Tombstones`.
+        // Compacting a user's topic can fail or free nothing, so it must leave a half for commits.
         let purpose = if log.has_commits() { Purpose::Commit } else { Purpose::Tombstones };
         if self.is_worth_rolling(log, need)? {
             match self.env.reserve.write(purpose, || log.roll_active()) {
@@ -392,20 +401,23 @@ impl CompactionScheduler {
         Ok(log.size_bytes() >= WORTH_COMPACTING_BYTES && log.compactor().is_active_old_enough()?)
     }
 
-    /// Removes the older records of the keys of `log` from the other partitions of its topic, and reports the result.
+    /// In a topic that has grown: removes the older records of the keys of `log` from the other partitions, and reports
+    /// the result to the store's list of failures.
     fn remove_replaced(&self, log: &Arc<Log>, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
+        // `false` is the option `wait`. The result is `Ok(true)` if the removal was completed, and `Ok(false)` if it
+        // was interrupted.
         let removed =
             self.topics.known(log.topic())?.remove_replaced(log, &self.options.for_pass(false, stop));
         log.report(Work::Compaction, &removed);
         if matches!(removed, Ok(true)) {
-            // Retention may have waited for this.
+            // Retention of this log may have waited for the removal, so check the log again now.
             self.env.cleaner.request_check(log.key(), Duration::ZERO);
         }
         removed.map(drop)
     }
 
-    /// Compacts a log. In a topic that has grown, it keeps the tombstones that still hide a value in another partition,
-    /// and removes the records there that this log replaces.
+    /// Compacts a log. If the topic has grown, a key can also have older records in other partitions. These older
+    /// records are removed, and a tombstone is kept while another partition still has a value for its key.
     fn compact_in_topic(
         &self,
         log: &Arc<Log>,
@@ -413,8 +425,9 @@ impl CompactionScheduler {
     ) -> Result<Option<CompactionReport>> {
         log.check_writable()?;
         let topic = self.topics.known(log.topic())?;
-        // Remove the replaced records first if a caller waits or the topic is small. An error of this removal is
-        // returned only after the log was compacted.
+        // A tombstone can be dropped only after the other partitions were searched for its key. So search them before
+        // the pass if a caller waits or the topic is small. In a large topic the pass comes first, so that a program
+        // with short runs gets to it. An error of this search is returned only after the pass.
         let mut removed = Ok(());
         if topic.is_replacing_due(log)? && (options.wait || is_searched_first(&topic)) {
             removed = topic.remove_replaced(log, options).map(drop);
@@ -426,7 +439,7 @@ impl CompactionScheduler {
             topic.note_compaction(log);
         }
         removed?;
-        // The pass has compacted further, so search the other partitions for the keys of that range too.
+        // The pass may have extended the compacted range, so search the other partitions for the keys of the new part.
         topic.remove_replaced(log, options)?;
         Ok(report)
     }

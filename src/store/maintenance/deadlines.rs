@@ -54,6 +54,9 @@ pub(super) struct Deadlines {
 }
 
 impl Deadlines {
+    /// Creates a schedule without partitions. `interval` is `log.retention.check.interval.ms`, if the program has set
+    /// it. Checks then delete nothing until that interval has passed, or `FIRST` if that is shorter. Without an
+    /// interval, checks may delete at once.
     pub(super) fn new(interval: Option<Duration>, now: Duration) -> Self {
         let first_deletion = interval.map_or(Duration::ZERO, |interval| now + interval.min(FIRST));
         Deadlines {
@@ -84,8 +87,8 @@ impl Deadlines {
         self.topics.remove(topic);
     }
 
-    /// Moves the next check of a partition forward to `pause` after its last check. A pause of zero makes it due now.
-    /// Any other pause has no effect on a partition that was never checked.
+    /// Schedules the next check of a partition for `pause` after its last check, unless it is already due earlier. A
+    /// pause of zero makes it due now. Any other pause has no effect on a partition that was never checked.
     pub(super) fn check_after(&mut self, topic: &str, partition: i32, pause: Duration) {
         let deadline = usize::try_from(partition).ok().and_then(|at| self.topics.get_mut(topic)?.get_mut(at));
         let Some(deadline) = deadline else { return };
@@ -98,7 +101,8 @@ impl Deadlines {
         self.earliest_due = self.earliest_due.min(due);
     }
 
-    /// Makes the checks of some partitions due now, and lets them delete.
+    /// Makes checks due now, and lets them delete. With `Partitions::All` that applies to every partition, and with
+    /// `Partitions::BeforeFirstDeletion` to those that still wait for their first check or their first deletion.
     pub(super) fn check_now(&mut self, partitions: Partitions) {
         for deadline in self.topics.values_mut().flatten() {
             let was_never_checked = deadline.last.is_none();
@@ -112,8 +116,10 @@ impl Deadlines {
         }
     }
 
-    /// Takes up to `count` checks that are due, and schedules the next regular check of their partitions. `start`
-    /// decides which partition comes first, so that programs with short runs do not always leave out the same ones.
+    /// Takes up to `count` checks that are due, and schedules the next regular check of their partitions. `waiting` has
+    /// the partitions that are due and not taken yet. If there are more than `count`, the pseudo-random number `start`
+    /// decides which comes first, so that a program that runs only briefly does not leave out the same partitions in
+    /// every run.
     pub(super) fn take(&mut self, now: Duration, count: usize, start: u64) -> Vec<Check> {
         if self.waiting.is_empty() && self.earliest_due <= now {
             self.collect_due(now);
@@ -130,7 +136,8 @@ impl Deadlines {
             if may_delete && let Some(interval) = self.interval {
                 deadline.deletes_from = now.saturating_add(interval);
             }
-            // With an interval of the program, the next regular check is the next one that may delete.
+            // If the program has set `log.retention.check.interval.ms` (`self.interval`), a partition deletes only once
+            // in each interval, and its next regular check is at the time from which it may delete again.
             deadline.due =
                 if self.interval.is_some() { deadline.deletes_from } else { now.saturating_add(INTERVAL) };
             deadline.last = Some(now);

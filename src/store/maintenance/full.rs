@@ -69,7 +69,8 @@ impl Cleaner {
         if !has_freed && self.commit_deletable() {
             has_freed = run_retention();
         }
-        // The next steps write new segments, for which a full disk without a reserve has no space.
+        // The next steps write new segments. If the disk itself is full, only the reserve has space for them, and a
+        // small store, for which `is_wanted` is false, keeps no reserve.
         let can_write = need != Need::Disk || self.env.reserve.is_wanted();
         if !has_freed && can_write && self.roll_fully_deleted() {
             has_freed = run_retention();
@@ -79,12 +80,14 @@ impl Cleaner {
             self.restore_reserve();
         }
 
-        // Measure again, because the index entries of deleted records no longer count.
+        // If a measurement of the files other than records is due, make it now. It can lower the usage too, because the
+        // index by key no longer counts with the entries of deleted records.
         if quota.take_measurement() {
             space::measure(&self.env, &self.topics);
             has_freed |= has_shrunk();
         }
-        // Record the largest partitions, for the error that a refused write returns.
+        // If the store is nearly full, or a size limit is about to refuse a write (`Need::Now`), record the largest
+        // partitions for the error that a refused write returns.
         if quota.is_tight() || need == Need::Now {
             quota.set_held(self.space_held());
         }
@@ -122,13 +125,16 @@ impl Cleaner {
         has_closed
     }
 
-    /// Syncs the records and group offsets whose commit would let retention delete a segment. Returns `true` if there
-    /// were any. If the sync of a partition fails, its writers get the error.
+    /// Syncs the records and group offsets whose commit would let retention delete a segment. Returns `true` if
+    /// anything was synced. An error is not returned here: if the sync of a partition fails, its writers get the error.
     fn commit_deletable(&self) -> bool {
         let mut has_committed = false;
         for topic in self.topics.sorted() {
             for (partition, log) in topic.opened_logs() {
+                // First sync the offsets of the groups for which the log keeps records.
                 has_committed |= self.commit_offsets_for(&topic, &log);
+                // Then sync the log itself, if it has uncommitted records and retention would delete a segment once
+                // they are committed. `held` returns the slowest of the groups for which the log keeps records.
                 let end = log.log_end();
                 if log.high_watermark() < end
                     && self.would_delete(&log, end, self.held(&topic, partition, &topic.config()))
@@ -158,13 +164,15 @@ impl Cleaner {
         }
         // The slowest group, as it would be with the unsynced offsets committed.
         let held = Held::by(hold, |group| match unsynced.iter().find(|(name, _)| *name == group) {
-            // If the unsynced offset is not known, assume the log end, which is the highest that it can be.
+            // The value of an unsynced offset is not remembered if it has metadata or belongs to a transaction. Then
+            // assume the log end, which is the highest that it can be.
             Some((_, newest)) => Some(newest.offset.unwrap_or_else(|| log.log_end())),
             None => self.position(group, topic, log.partition()),
         });
         if !self.would_delete(log, log.high_watermark(), held) {
             return false;
         }
+        // `newest.log` is the partition of `__consumer_offsets` with the group's commit, which ends at `newest.end`.
         unsynced.iter().all(|(_, newest)| newest.log.wait_committed(newest.end, None).is_ok())
     }
 
@@ -195,6 +203,7 @@ impl Cleaner {
     fn explain_held(&self, topic: &TopicInner, partition: i32, bytes: u64) -> HeldSpace {
         let name = topic.name.as_str();
         let config = topic.config();
+        // `held` is the slowest of the groups for which the topic keeps records, if it keeps records for groups.
         let held = self.held(topic, partition, &config);
         let allows_deleting =
             config.cleanup.delete && !config.append_only && config.check_has_no_keys(name).is_ok();
@@ -203,7 +212,8 @@ impl Cleaner {
             return HeldSpace::new(name, partition, bytes, "it is not opened".to_owned(), is_deletable);
         };
 
-        // The program has released the records below `released_to`: it no longer needs them.
+        // The program has released the records below `released_to`: it no longer needs them. While records are kept for
+        // a group, none counts as released here.
         let released_to = if held.is_none() { log.retention().released_to() } else { 0 };
         let live_bytes = bytes_from(&log, released_to);
         // If less than half of the bytes belong to live records, the reason is that only whole segments are deleted.

@@ -63,7 +63,8 @@ impl Indexer {
         }
         let mut waiter = self.turn.lock();
         let was_requested = self.env.cleaner.take_request(CleanerWork::Index);
-        // Stop waiting for the logs during the work.
+        // An idle indexer is registered as a waiter of the logs, so that their next commit wakes it. Remove that
+        // registration during the work.
         waiter.remove();
         let topics = self.topics.sorted();
         let logs = topics.iter().flat_map(|topic| topic.opened_logs()).map(|(_, log)| log);
@@ -78,6 +79,7 @@ impl Indexer {
                 has_grown |= result.has_grown;
                 has_more |= result.has_more;
             });
+            // An error is ignored if another log has replaced this one, or its topic was deleted.
             log.unless_retired(result)
         }));
         let pause = if done.is_err() {
@@ -85,13 +87,16 @@ impl Indexer {
         } else if has_more {
             Duration::ZERO
         } else if has_grown || was_requested {
-            // Keep polling. As a waiter, the indexer would be woken again by the next append.
+            // Records are arriving, so poll after a pause. If the indexer registered as a waiter instead, the very next
+            // append would wake it again.
             PAUSE
         } else if logs.is_empty() {
             Duration::MAX
         } else if self.has_thread {
+            // The logs are idle: register as their waiter, and sleep until one of them has a commit.
             self.wait_for_commit(&mut waiter, &logs)
         } else {
+            // Without a thread there is no task that a log could wake, so poll.
             PAUSE
         };
         *self.due.lock() = now.saturating_add(pause);

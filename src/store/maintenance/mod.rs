@@ -82,7 +82,9 @@ impl Job {
         }
     }
 
-    /// Runs the job. Each job also reports its own failure to the store's list.
+    /// Runs the job, and returns its error. A failure is also added to the store's list of failures, in most cases by
+    /// the function that does the work. `unless_retired` ignores the error of a log that was replaced or whose topic
+    /// was deleted.
     fn run(&self, store: &StoreInner) -> Result<()> {
         match self {
             Job::Drain(producer) => producer.drain_due(store.env.clock.monotonic()),
@@ -99,6 +101,7 @@ impl Job {
             Job::ExpireProducers => store.scheduler.expire_producers(store),
             Job::Groups => {
                 let done = store.groups.tick();
+                // The empty text means that the failure names no particular place.
                 store.env.failures.report(Work::Groups, "", &done);
                 done?;
             }
@@ -193,9 +196,12 @@ impl Scheduler {
         groups: &Arc<Groups>,
         offset_files: &Arc<OffsetFiles>,
     ) -> Self {
+        // Retention needs the positions of the groups for which it keeps records. By default these are their committed
+        // offsets. Positions that the program keeps itself take precedence.
         let mut positions: Arc<dyn GroupPositions> = Arc::new(Positions(Arc::downgrade(groups)));
         if let Some(of_program) = options.group_positions.clone() {
             positions = Arc::new(ProgramPositionsFirst { of_program, committed: positions });
+            // No commit reports a change of such positions, so senders that wait for space have to poll.
             env.senders.set_has_own_positions();
         }
         Scheduler {
@@ -272,12 +278,14 @@ impl Scheduler {
         expire_ids(store);
     }
 
-    /// Does the retention and compaction that are due in a store that is being closed, until `end`. One slice of checks
-    /// is done in any case.
+    /// Does the retention and compaction that are due in a store that is being closed, until `end`. The work is done in
+    /// slices: a slice checks the retention of a limited number of partitions, or compacts one log. The first slice of
+    /// checks is run even if `end` has passed.
     pub(super) fn clean_until(&self, env: &LogEnv, end: Instant) {
         let is_over = || Instant::now() >= end;
         // Only work that was due at this time is done. `end` is real time, and `now` is on the store's clock.
         let now = env.clock.monotonic();
+        // Partitions that still wait for their first check or their first deletion since the open become due now.
         self.checker.end_first_delay();
         let mut work = Some(SlowWork::Checks);
         while let Some(next_work) = work {
@@ -289,8 +297,9 @@ impl Scheduler {
         }
     }
 
-    /// Does all work that is due on the caller's thread, with one slice of each kind of slow work. A read-only store
-    /// only checks for its writer's changes and closes deleted files.
+    /// Does all work that is due on the caller's thread. Of each kind of slow work (retention checks, compaction and
+    /// indexing) it does only one slice, which is a limited portion. A read-only store only checks for its writer's
+    /// changes and closes deleted files.
     pub(super) fn maintain(&self, store: &StoreInner) -> Result<MaintenanceReport> {
         if let Some(watcher) = store.env.watcher() {
             watcher.check_unwatched();
@@ -302,14 +311,17 @@ impl Scheduler {
             }
             return Ok(MaintenanceReport { next_due: watcher.next_due() });
         }
-        // Waiting async senders are due by real time. Serve them in any case, so that the result does not depend on it.
+        // Free space for the async senders that wait for it. Their deadlines are in real time and not on the store's
+        // clock, so they are served whether they are due or not. That keeps the effect of this call independent of real
+        // time.
         store.env.senders.serve_tasks();
         let (jobs, _) = self.due(store);
         let jobs_done = each(jobs.iter().map(|job| job.run(store)));
         let never_stop = || false;
         let slow_work_done = each(SlowWork::ALL.iter().map(|work| work.run_slice(self, &never_stop)));
         jobs_done.and(slow_work_done)?;
-        // The wait is capped, so that the caller returns for the expiration of producers.
+        // Compute when the caller should call again. That is after `EXPIRATION_INTERVAL` at the latest, because `due`
+        // reports no deadline for the expiration of producers.
         let mut next_due = EXPIRATION_INTERVAL;
         for work in SlowWork::ALL {
             next_due = next_due.min(work.due(self).saturating_sub(store.env.clock.monotonic()));

@@ -161,18 +161,20 @@ impl Cleaner {
     /// of its keys are removed from other partitions; this removes them and makes a second pass. With `needs_space`, it
     /// also removes the files that still wait for `file.delete.delay.ms`.
     pub(super) fn clean_all(&self, needs_space: bool) -> Result<RetentionRun> {
+        // The first pass collects in `held_back` the logs whose deletion has to wait.
         let mut held_back = Vec::new();
         let first_pass = self.clean_once(needs_space, Some(&mut held_back));
         if held_back.is_empty() {
             return first_pass;
         }
-        // Limit the wait if space is needed: the thread that has the topic's turn may itself be waiting for that space.
+        // Only one thread at a time removes the older records in a topic, and that thread may itself be waiting for
+        // space. So if space is needed, `remove_replaced` gives up at a deadline.
         let deadline = Instant::now() + REPLACING_WAIT_MAX;
         let is_late = || needs_space && Instant::now() >= deadline;
         let replaced = each(held_back.iter().map(|log| self.remove_replaced(log, &is_late)));
         let second_pass = if needs_space {
-            // Freeing space must not depend on free space, so the records are deleted even if older ones of their keys
-            // remain.
+            // Freeing space must not depend on free space. So with `None`, this pass deletes records even if older ones
+            // of their keys remain.
             self.clean_once(true, None)
         } else {
             replaced.and(self.clean_once(false, Some(&mut held_back)))
@@ -206,7 +208,8 @@ impl Cleaner {
         }
     }
 
-    /// Makes one retention pass over all partitions. `held_back` collects the logs whose deletion is held back by older
+    /// Makes one retention pass over all partitions. With `needs_space`, the files of deleted segments are removed
+    /// without waiting for `file.delete.delay.ms`. `held_back` collects the logs whose deletion is held back by older
     /// records of their keys in other partitions. With `None`, no deletion is held back.
     fn clean_once(
         &self,
@@ -216,8 +219,8 @@ impl Cleaner {
         let _frozen = self.env.freeze_clock();
         let _turn = self.turn.take();
         let (unlinked_bytes, unlinked) = self.unlink_due(needs_space);
-        // These files were counted when they were deleted from their logs. They count again only for a caller that
-        // needs the space.
+        // The bytes of the unlinked files were already reported by the pass that deleted their segments. They are added
+        // to this result only for a caller that needs the space.
         let bytes = if needs_space { unlinked_bytes } else { 0 };
         let mut run = RetentionRun { bytes, ..RetentionRun::default() };
         let mut done = unlinked;
@@ -227,10 +230,12 @@ impl Cleaner {
             done = done.and(retained);
         }
         if needs_space {
-            // With `file.delete.delay.ms`, the segments that were just deleted release no space before this.
+            // With `file.delete.delay.ms`, the segments that this pass has deleted still have their files. Remove these
+            // now, to release their space.
             let (_freed_bytes, unlinked) = self.unlink_due(needs_space);
             done = done.and(unlinked);
         }
+        // If the store has given up its reserve, create that again from the freed space.
         self.restore_reserve();
         done.map(|()| run)
     }
@@ -283,6 +288,7 @@ impl Cleaner {
         mut held_back: Option<&mut Vec<Arc<Log>>>,
     ) -> (RetentionRun, Result<()>) {
         let time = self.env.checked_now();
+        // Collect the logs to check, each with `held`: the slowest group of its hold, if the topic has one.
         let mut logs = Vec::new();
         for (topic, partition) in partitions {
             if let PartitionToClean::Open(log) = self.open_if_due(topic, *partition, time) {
@@ -323,7 +329,8 @@ impl Cleaner {
                 done = done.and(retained.map(|more| run.plus(more)));
             }
         }
-        // Record the slowest group of each queue. The returned time of the next check is not needed here.
+        // In each queue, record the group that is furthest behind. `note_holder` also returns a delay until the next
+        // check of the queue, which is not needed here.
         for (_, log, held) in &logs {
             log.space().note_holder(held.as_ref());
         }
@@ -331,8 +338,11 @@ impl Cleaner {
         (run, done)
     }
 
-    /// Applies retention to one log with the help of the reserve. One log at a time, the reserve only has to be enough
-    /// for one, which then frees space for the next. For `keeps_order`, see [`Cleaner::in_order_of_keys`].
+    /// Applies retention to one log, and may use the space of the store's reserve for that. The caller passes the logs
+    /// one at a time, so the reserve has to be enough for only one of them, whose deletion frees space for the next.
+    ///
+    /// `held` is the slowest group of the topic's hold. With `keeps_order`, no record is deleted before the older
+    /// records of its key in other partitions.
     pub(super) fn retain_on_full_disk(
         &self,
         log: &Arc<Log>,
@@ -345,6 +355,7 @@ impl Cleaner {
             let whole = plan(log, held, time)?;
             if keeps_order { Cleaner::in_order_of_keys(&topic, log, whole) } else { Ok(whole) }
         };
+        // `false`: skip the log instead of waiting, if another thread is replacing or copying its segments.
         self.delete_with_reserve(log, &plan_in_order, false)
     }
 
@@ -367,8 +378,9 @@ impl Cleaner {
         if !is_disk_full(&deleted) {
             return deleted;
         }
-        // The reserve is missing or was not enough. Free the index files of the records that are being deleted, on
-        // which nothing depends, and retry.
+        // The reserve is missing or was not enough. Remove the index files of the segments up to the new start, which
+        // can be rebuilt, and retry. If the disk is still full, `write_for_deletion` also removes a file that only a
+        // broker reads, and retries once more.
         log.remove_index_files(new_start.get())?;
         self.offset_files.write_for_deletion(delete)
     }
@@ -420,6 +432,7 @@ impl Cleaner {
     /// last entry of the segment's time index contains its newest timestamp.
     fn first_deletion_ms(&self, dir: &Path, config: &TopicConfig, time: CheckedTime) -> Option<i64> {
         let limits = &config.retention;
+        // `file.delete.delay.ms` counts too, because an earlier run may have left files that waited for that delay.
         let has_retention = limits.ms.is_some() || limits.bytes.is_some() || limits.file_delete_delay_ms != 0;
         if !config.cleanup.delete || !has_retention {
             return None;
@@ -439,8 +452,8 @@ impl Cleaner {
         let logs: Vec<_> = logs.collect();
         let total_bytes: u64 = logs.iter().map(|(_, entry)| entry.len).sum();
         let (base, oldest) = logs.iter().min_by_key(|(base, _)| *base)?;
-        // `retention.bytes` deletes when the excess covers the whole oldest segment. An oversized segment is trimmed
-        // from the inside, so any excess is enough there.
+        // `retention.bytes` deletes the oldest segment when the excess is at least its size. If the segment is larger
+        // than the settings would make it, the log start advances inside it instead, so any excess is enough.
         let min_excess = if Log::is_oversized(config, oldest.len) { 1 } else { oldest.len };
         if let Some(retention_bytes) = limits.bytes
             && let Some(excess) = total_bytes.checked_sub(retention_bytes)
@@ -450,10 +463,12 @@ impl Cleaner {
         }
         let retention_ms = limits.ms?;
         let ages = Ages::new(&self.env, dir, time);
+        // `judge` returns the time from which the age of the segment counts: usually its newest timestamp, or else the
+        // time of a file.
         let newest_ms = ages.judge(*base, self.last_time(dir, *base), || Ok(oldest.modified_ms)).ok()?.ms;
         let first_ms = self.first_time(dir, *base).unwrap_or(newest_ms);
-        // A segment expires by its newest record. One that spans too much time is trimmed from the inside, `slack_ms`
-        // after its first record has expired.
+        // A segment expires by its newest record. If it spans too much time, the log start advances inside it instead,
+        // `slack_ms` after its first record has expired.
         let ages_from_ms = match Log::expiry_slack_ms(config, first_ms..newest_ms, oldest.modified_ms) {
             Some(slack_ms) => first_ms.saturating_add_unsigned(slack_ms),
             None => newest_ms,
@@ -485,8 +500,8 @@ impl Cleaner {
         let mut done = Ok(());
         let mut run = RetentionRun::default();
         let frozen = self.env.freeze_clock();
-        // Lock the file names of each log, and prepare its move. A log that fails is left out, and the first error is
-        // kept.
+        // Lock the file names of each log, so that no other thread replaces or removes its segments. A log that fails
+        // is left out, and the first error is kept.
         let mut locked: Vec<(&Arc<Log>, LogStartMove, MutexGuard<'_, ()>)> = Vec::new();
         for (log, plan) in plans {
             let names = if wait { log.lock_file_names().map(Some) } else { log.try_lock_file_names() };
@@ -498,6 +513,8 @@ impl Cleaner {
                 Err(error) => done = done.and(Err(error)),
             }
         }
+        // In each partition, durably write the files that must precede its new start, such as a snapshot of the
+        // producers. A log that fails is left out here too.
         locked.retain(|(log, plan, _)| match log.retention().begin_move(*plan) {
             Ok(()) => true,
             Err(error) => {
@@ -530,14 +547,15 @@ impl Cleaner {
         (run, done)
     }
 
-    /// Saves the new starts in the store's offset file, and then publishes them to readers. Starts that are all inside
-    /// segments do not need that file.
+    /// Saves the new starts in the store's offset file, and then publishes them to readers.
     fn move_log_starts(&self, moves: &[(&Arc<Log>, LogStartMove, MutexGuard<'_, ()>)]) -> Result<()> {
         let publish = || {
             for (log, plan, _) in moves {
                 log.retention().publish_start(*plan);
             }
         };
+        // A start inside the first segment is already durable, because `begin_move` has written it to `logstead-start`.
+        // If all starts are such, the offset file is written later.
         if moves.iter().all(|(_, plan, _)| plan.is_inside) {
             publish();
             return Ok(());
@@ -591,9 +609,12 @@ impl Store {
         shared.check_writable()?;
         let run = shared.env.retried_after_skip(|| {
             shared.check_open()?;
+            // `false`: the caller does not need space, so the files of deleted segments wait for
+            // `file.delete.delay.ms`.
             shared.scheduler.cleaner.clean_all(false)
         });
-        // The deletion comes first, because it may free the space for this.
+        // Write tombstones for the transactional ids that have expired. Retention has run first, because it may free
+        // the space that these tombstones need.
         super::expire_ids(shared);
         run
     }
@@ -642,9 +663,11 @@ impl Store {
     /// One attempt of [`Store::delete_records`]. In a grown, compacted topic it first removes the older records of the
     /// deleted keys from the other partitions.
     fn delete_records_once(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
-        // A close waits for this call, so the user's clock, which may close the store, is read before.
+        // The user's clock may close the store, and a close waits for this call once `begin_change` has registered it.
+        // So the time is read now, and stays fixed.
         let _frozen = self.shared().env.freeze_clock();
-        // The reserve and the offset files are written outside of the log.
+        // Make a close wait for this call. Closing the log does not cover it, because it also writes the reserve and
+        // the store's offset files.
         let _running = self.shared().begin_change()?;
         let inner = self.shared().topics.get(topic)?;
         let log = inner.log(partition)?;
@@ -653,6 +676,7 @@ impl Store {
             span!("delete_records", topic, partition, before);
             let has_older_records_elsewhere = inner.deletable_to(&log, before)? < before;
             if has_older_records_elsewhere {
+                // The closure says whether to stop early, which this call never does.
                 match self.shared().scheduler.cleaner.remove_replaced(&log, &|| false) {
                     // Deleting must work on a full disk.
                     Err(full) if full.is_full() => {}

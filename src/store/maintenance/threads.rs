@@ -91,13 +91,15 @@ impl Threads {
 
     /// Stops the tasks after they have finished their jobs. A compaction that has not ended by `end` is cancelled.
     pub(in crate::store) fn stop(self, store: &StoreInner, end: Instant) {
+        // Setting `stop` tells the tasks to end, and gives a running compaction its deadline.
         self.tasks.stop.get_or_init(|| end);
         store.env.flush.timer.stop();
         for work in SlowWork::ALL {
             work.timer(&store.env).stop();
         }
+        // Drop this reference first, because the channel below disconnects only when no reference to `Tasks` is left.
         drop(self.tasks);
-        // This returns when the last task has ended and dropped its `Tasks`.
+        // Nothing is ever sent, so `recv` returns when the last task has ended and dropped its reference.
         let _ = self.ended.recv();
         drop(self.background);
     }
@@ -122,8 +124,10 @@ impl Tasks {
             return None;
         }
         let timer = &self.store.env.flush.timer;
+        // Announce the sleep before looking for due jobs, so that a wake-up in between is not lost.
         timer.prepare_sleep();
         let now = self.store.env.clock.monotonic();
+        // Pass on the messages about failures that are still queued for the logger.
         self.store.env.failures.log_waiting();
         let (due, next_in) = self.store.scheduler.due(&self.store);
         // A job that has just failed is paused for `RETRY`, in real time. The deadlines are on the store's clock.
@@ -136,6 +140,8 @@ impl Tasks {
         if !paused.is_empty() {
             next_in = next_in.min(RETRY);
         }
+        // While jobs are due, look again after the shortest pause, `TICK`. If none is due, sleep until the next
+        // deadline.
         let pause = if due.is_empty() { next_in.clamp(TICK, IDLE) } else { TICK };
         for job in due {
             self.add(job);

@@ -51,11 +51,12 @@ impl Checkpointer<'_> {
         let mut starts = Offsets::new();
         for _ in 0..ATTEMPTS {
             if let Some(cut) = self.try_cut(changing, &mut starts)? {
-                // Read the producer names after the records. If a name were missing, a new producer could get its
-                // identity.
+                // Read the names of producers after the records, so that the backup has the name of each named producer
+                // with records in the cut. If a name were missing there, a new producer could get the id that belongs
+                // to that name.
                 return match self.env.producers.names.read(self.env.storage.as_ref(), &self.env.root) {
                     Err(error) if !error.is_corrupt() => Err(error),
-                    // If the file is damaged, the names come from its second copy.
+                    // Damage in `logstead-producers` is no error, because the names then come from `logstead-names`.
                     _ => Ok(cut),
                 };
             }
@@ -67,8 +68,9 @@ impl Checkpointer<'_> {
     /// adds the partitions concerned to `changing`. `starts` has the log starts that earlier attempts have seen.
     fn try_cut(&self, changing: &mut ChangingPartitions, starts: &mut Offsets) -> Result<Option<Cut>> {
         let storage = self.env.storage.as_ref();
-        // Raise `starts` to the saved log starts, before the offsets of groups are read. If the file is damaged, this
-        // attempt finds the starts for the next one.
+        // Raise `starts` to the log starts in `log-start-offset-checkpoint`, before the offsets of groups are read. If
+        // that file is damaged, the check of the log starts below can fail this attempt, but it leaves the right values
+        // in `starts` for the next one.
         for (key, saved_start) in read_offsets(storage, &self.env.root.join(LOG_STARTS)).unwrap_or_default() {
             let start = starts.entry(key).or_default();
             *start = saved_start.max(*start);
@@ -82,7 +84,8 @@ impl Checkpointer<'_> {
         let offsets_topic = open::reread(self.env)?.topics.sorted().into_iter().find(is_offsets);
         let mut taken = Vec::new();
         if let Some(topic) = &offsets_topic {
-            // The offsets are copied last, so all their files are kept open, without a limit.
+            // The backup copies `__consumer_offsets` last, so all files of this topic are kept open until then, without
+            // a limit.
             for partition in partitions(topic) {
                 let mut file_budget = usize::MAX;
                 let snapshot = snapshot(topic, partition, decided_ends.as_ref(), &mut file_budget);
@@ -101,7 +104,7 @@ impl Checkpointer<'_> {
             .iter()
             .flat_map(|topic| partitions(topic).map(move |partition| (topic, partition)))
             .collect();
-        // The partitions that changed in earlier attempts come first.
+        // The partitions that changed in earlier attempts come first, because `false` sorts before `true`.
         sort_by_key(&mut other_partitions, |(topic, partition)| !changing.contains(&key(topic, *partition)));
         let mut file_budget = storage.max_open_files() / 2;
         for (topic, partition) in other_partitions {
@@ -158,12 +161,15 @@ impl Checkpointer<'_> {
     /// Reads the ends of all partitions during a time in which the writer decides no transaction. Returns `None` if the
     /// store has no transactions.
     ///
-    /// A transaction's records are visible to readers before its decision, and its markers only after it. So it is
-    /// enough that `__transaction_state` ends at the same offsets before and after.
+    /// The writer makes the records of a transaction visible before it writes the decision to `__transaction_state`,
+    /// and the markers after that. So it is enough that this topic has the same ends before and after the other ends
+    /// are read: each transaction is then either decided with all its records below these ends, or has no marker below
+    /// them.
     fn ends_between_decisions(&self) -> Result<Option<EndsBetweenDecisions>> {
         for attempt in 0..END_ATTEMPTS {
             self.check_open()?;
-            // Reading the writer's topics again is repeated only at every hundredth attempt.
+            // `has_transactions_now` reads the writer's list of topics again, and is called only at the first and every
+            // hundredth attempt.
             if attempt % 100 == 0 && !self.has_transactions_now()? {
                 return Ok(None);
             }
@@ -178,6 +184,7 @@ impl Checkpointer<'_> {
             let mut between = EndsBetweenDecisions { ends: ends_of(&state_logs)?, states: state_logs };
             between.ends.extend(ends_of(&offset_logs)?);
             between.ends.extend(ends_of(&other_logs)?);
+            // `is_current` reads the ends of `__transaction_state` again, and returns true if they are unchanged.
             if between.is_current()? {
                 return Ok(Some(between));
             }
@@ -198,9 +205,10 @@ fn ends_of(logs: &[Arc<Log>]) -> Result<Offsets> {
     logs.iter().map(|log| log.refresh().map(|()| (log.key(), log.log_end()))).collect()
 }
 
-/// Takes a snapshot of a partition: at its present end, or at its end in `between` if the writer has decided a
-/// transaction since. Returns `None` if that earlier state is no longer available. `file_budget` is how many more files
-/// may be kept open.
+/// Takes a snapshot of a partition. `between` has the ends of all partitions at an earlier moment between two decisions
+/// of transactions, or is `None` if the store has no transactions. The snapshot ends at the partition's present end, or
+/// at that earlier end if the writer has decided a transaction since. Returns `None` if the earlier state is no longer
+/// available. `file_budget` is how many more files may be kept open.
 fn snapshot(
     topic: &TopicInner,
     partition: i32,
@@ -209,7 +217,8 @@ fn snapshot(
 ) -> Result<Option<LogSnapshot>> {
     let log = topic.snapshot_log(partition, file_budget)?;
     let Some(between) = between else { return LogSnapshot::take(&log).map(Some) };
-    // The offsets of groups must not be newer than the ends that were read for the other partitions.
+    // `__consumer_offsets` always uses its earlier end, because the offsets of groups must not be newer than the ends
+    // that were read for the other partitions.
     let needs_earlier_end = log.topic() == OFFSETS_TOPIC || !between.is_current()?;
     if !needs_earlier_end {
         return LogSnapshot::take(&log).map(Some);

@@ -8,10 +8,12 @@ use crate::key_index::{Run, range_of};
 use crate::storage::{Entry, Open, copy_range};
 
 impl PartitionCopy<'_, '_> {
-    /// Copies the key index files that cover records of the copy, and removes those that the source no longer has.
-    /// Errors are ignored, because opening the copy indexes the missing records again.
+    /// Brings the key index files in the checkpoint up to date with `in_source`, the files of the store's partition.
+    /// Copies those that cover only records of the checkpoint, and removes those that the store has replaced or no
+    /// longer has. Errors are ignored, because opening the checkpoint indexes the missing records again.
     pub(super) fn key_index(&mut self, in_source: &Names) {
-        // If retention or compaction has removed records since the cut, the index may lack them. Then none is copied.
+        // `snapshot` is the log as it was at the cut. If retention or compaction has removed records since then, the
+        // store's index may lack them, and no index file is copied.
         let is_index_usable = self.snapshot.is_still_in_log();
         let end = self.snapshot.end;
         // `range_of` returns the offsets that an index file covers, or `None` for any other file.
@@ -36,8 +38,8 @@ impl PartitionCopy<'_, '_> {
         }
     }
 
-    /// Links or copies one key index file, unless it is invalid. It gets its final name only when it is durable,
-    /// because a later refresh trusts it without reading it.
+    /// Links or copies one key index file into the checkpoint, unless the file is invalid. It gets its final name only
+    /// when it is durable, because a later update of the checkpoint trusts it without reading it.
     fn put_key_index(&mut self, name: &str, tmp: &Path) -> Result<()> {
         let storage = self.copier.storage;
         let from = self.from.join(name);
@@ -46,9 +48,11 @@ impl PartitionCopy<'_, '_> {
             return Ok(());
         }
         let source = storage.open(&from, Open::Read)?;
+        // The checkpoint's directory is about to get a new entry, so it needs a sync.
         self.dirty = true;
         // Sync before linking, so that the file is durable when it gets its final name.
         let link = || source.sync_data().and_then(|()| storage.hard_link(&from, &self.to.join(name)));
+        // If the link is not possible or fails, copy the file instead.
         if self.copier.can_link && link().unwrap_or(false) {
             return Ok(());
         }

@@ -80,7 +80,8 @@ impl DirectoryPair<'_> {
         let first_base = snapshot.sealed.first().unwrap_or(&snapshot.last).base();
         let is_first_copy = logs.is_empty();
         let has_lost_first_segments = snapshot.log_start < first_base;
-        // That loss is recorded only for a first copy, or one that may be damaged already.
+        // The loss becomes the damage of the plan only for a first copy, or if an earlier checkpoint may have copied
+        // damage already (`rechecks`).
         if has_lost_first_segments && (is_first_copy || self.rechecks) {
             plan.damage = Some(format!("the offsets {}..{first_base} are missing", snapshot.log_start));
         }
@@ -92,9 +93,12 @@ impl DirectoryPair<'_> {
                 let damage = self.recheck(snapshot, segment, &mut part)?;
                 plan.damage = plan.damage.or(damage);
             }
+            // `Put` adds or extends a segment of the copy, and `Exchange` replaces segments by a compacted one. Both
+            // copy records, which must be checked first.
             if matches!(part.action, SegmentAction::Put | SegmentAction::Exchange) {
                 let damage = check_new_bytes(&mut part, &mut index_budget)?;
-                // Damage is copied only into a first copy, or over a segment that is damaged there too.
+                // Refuse to put damage into a copy that is intact. Damage is copied only into a first copy, or over a
+                // segment that is already damaged in the copy.
                 if let Some(why) = &damage
                     && !is_first_copy
                     && !self.is_damaged_in_copy(segment)?
@@ -118,6 +122,9 @@ impl DirectoryPair<'_> {
     ) -> Result<Option<String>> {
         let damage = segment.check(0..part.len, part.end)?.damage;
         if damage.is_none() && part.action != SegmentAction::Exchange && self.is_damaged_in_copy(segment)? {
+            // The last segment, and one that was never compacted (`is_contiguous`), is simply written again (`Put`). A
+            // compacted one replaces the copy's segments with its offsets (`Exchange`). No bytes of the damaged file
+            // are reused.
             let is_put = segment.is_contiguous() || Arc::ptr_eq(segment, &snapshot.last);
             part.action = if is_put { SegmentAction::Put } else { SegmentAction::Exchange };
             part.copied = None;
@@ -145,14 +152,15 @@ impl DirectoryPair<'_> {
         logs
     }
 
-    /// Returns a description if the source lacks records of the copy, or has others in their place, as after the store
-    /// was set back to an older state.
+    /// Returns a description of the difference if the source lacks records that the copy has, or has different records
+    /// in their place, as after the store was set back to an older state.
     fn why_behind(&self, snapshot: &LogSnapshot, logs: &[(Offset, &Entry)]) -> Result<Option<String>> {
         if let Some(base) = self.first_lost(snapshot, logs) {
             return Ok(Some(format!("it lacks records that the checkpoint has in {}", name::log(base))));
         }
-        // Compare the segment that was last in the previous checkpoint, of which `correct_len` bytes were correct. That
-        // is possible only if both still have it, and the source has not compacted it.
+        // Compare the segment that was last in the previous checkpoint, of which `correct_len` bytes were correct. The
+        // comparison is possible only if the source and the copy still have that segment, and the source has not
+        // compacted it (`is_contiguous`).
         let Some((base, correct_len)) = self.previous_tail else { return Ok(None) };
         let segments = || snapshot.sealed.iter().chain([&snapshot.last]);
         let ends = segments().skip(1).map(|next| next.base()).chain([snapshot.end]);
@@ -167,7 +175,7 @@ impl DirectoryPair<'_> {
         if self.ends_alike(segment, correct_len)? {
             return Ok(None);
         }
-        // Differing bytes prove other records only if neither file is damaged.
+        // The bytes differ. That proves different records only if neither file is damaged.
         if self.is_damaged_in_copy(segment)? || segment.check(0..len, end)?.damage.is_some() {
             return Ok(None);
         }
@@ -202,14 +210,18 @@ impl DirectoryPair<'_> {
         }
         let up_to_base = snapshot.sealed.partition_point(|segment| segment.base() <= base);
         match up_to_base.checked_sub(1).and_then(|index| snapshot.sealed.get(index)) {
-            // Only a compaction can merge a segment into an earlier one.
+            // The segment is lost if its offsets fall into an earlier segment of the source that was never compacted
+            // (`is_contiguous`), because only a compaction merges a segment into an earlier one.
             Some(covering) => covering.base() < base && covering.is_contiguous(),
-            // The segment is before the source's first one. Retention would have moved the log start there too.
+            // The segment is before the source's first one. It is lost if the source's log starts before that first
+            // segment, because a deletion by retention would have moved the log start.
             None => snapshot.log_start < snapshot.sealed.first().unwrap_or(&snapshot.last).base(),
         }
     }
 
-    /// Chooses the action for the segment that ends at `end`, by comparing its file with the copy's `logs`.
+    /// Chooses the action for the segment that ends at `end`, by comparing its file with `logs`, the `.log` files of
+    /// the copy. `Keep` does nothing, `Index` writes only the indexes, `Put` adds or extends the segment, and
+    /// `Exchange` puts a compacted segment in place of those that it was made of.
     fn plan_segment<'m>(
         &self,
         snapshot: &LogSnapshot,
@@ -230,7 +242,8 @@ impl DirectoryPair<'_> {
         let has_indexes = [name::offset_index(base), name::time_index(base)]
             .iter()
             .all(|name| self.in_copy.contains_key(name));
-        // The last segment of a copy is written in place, so it never counts as complete.
+        // The copy's file is finished if it has both indexes and was not the last segment of the copy, which is written
+        // in place.
         let was_last = self.previous_tail.is_some_and(|(tail_base, _)| tail_base == base)
             || logs.last().is_some_and(|(last_base, _)| *last_base == base);
         let is_finished = has_indexes && !was_last;
@@ -241,8 +254,8 @@ impl DirectoryPair<'_> {
         // `covered` is the number of the copy's segments that begin in the offsets of this one.
         let segments_below = |offset| logs.partition_point(|(log_base, _)| *log_base < offset);
         let covered = segments_below(end) - segments_below(base);
-        // A copy is newer than its source. A different file with the same time is a former hard link, whose source the
-        // store has replaced.
+        // A closed segment that is no hard link is up to date only if it was modified strictly later than the source's
+        // file. A different file with the same time is a former hard link, whose source the store has replaced.
         let is_newer =
             |in_copy: &Entry| in_source.is_none_or(|in_source| in_copy.modified_ms > in_source.modified_ms);
         let action = if is_last {
@@ -257,7 +270,8 @@ impl DirectoryPair<'_> {
             // The copy has a hard link of the source's file.
             if is_finished { SegmentAction::Keep } else { SegmentAction::Index }
         } else if !segment.is_contiguous() && covered > 0 {
-            // The segment is compacted, and the copy has segments with its offsets.
+            // The source's segment may have been compacted, and the copy has segments with its offsets. The copy is up
+            // to date if it has one such segment, which is newer and has the same digest.
             let is_same = covered == 1 && in_copy.is_some_and(is_newer) && self.has_digest_of(segment)?;
             if is_same { SegmentAction::Keep } else { SegmentAction::Exchange }
         } else if is_finished && in_copy.is_some_and(is_newer) {
@@ -302,10 +316,12 @@ impl DirectoryPair<'_> {
     }
 }
 
-/// Checks the bytes of a segment that are about to be copied, and returns their damage. Records in `part` whether they
-/// have markers of transactions, and the index that the check has built, if it fits into `index_budget`.
+/// Checks the bytes of a segment that are about to be copied, and returns a description of the damage, if there is any.
+/// Records in `part` whether these bytes contain transaction markers. If the check has covered the whole segment,
+/// `part` also keeps the index that the check has built, provided that it fits into the remaining `index_budget`.
 fn check_new_bytes(part: &mut SegmentPart<'_>, index_budget: &mut usize) -> Result<Option<String>> {
-    // A hard link replaces the whole file of the copy, so all bytes must be checked.
+    // A hard link replaces the whole file of the copy, so all bytes must be checked. Without a link, the check begins
+    // after the `part.copied` bytes that the copy already has.
     let from = if part.can_link { 0 } else { part.copied.unwrap_or(0) };
     let checked = part.segment.check(from..part.len, part.end)?;
     part.has_markers = checked.has_markers;
@@ -322,7 +338,7 @@ fn refusal(snapshot: &LogSnapshot, why: &str) -> Error {
     snapshot.damaged(format!("{why}, so the checkpoint keeps its previous copy of it"))
 }
 
-/// Returns true if a file of any size exists and has exactly this content.
+/// Returns true if the file at `path` exists and has exactly this content. There is no limit on the size of `bytes`.
 pub(super) fn has_content(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Result<bool> {
     let file = match storage.open(path, Open::Read) {
         Err(error) if error.is_not_found() => return Ok(false),
