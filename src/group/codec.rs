@@ -113,9 +113,10 @@ impl OffsetValue {
         self.expire_ms == Some(NEVER)
     }
 
+    /// Encodes the value in Kafka's format: version 1 if the offset must never expire (`is_kept`), and else version 3.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::default();
-        // The version. Only version 1 has an expiration time, and it has no leader epoch.
+        // The version. Only version 1 has a field for the expiration time, but it lacks the leader epoch.
         writer.i16(if self.is_kept() { 1 } else { 3 });
         writer.i64(self.offset);
         if !self.is_kept() {

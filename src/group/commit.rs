@@ -147,8 +147,9 @@ pub(super) struct Appended {
 }
 
 impl Groups {
-    /// Converts offsets that the program gives by topic name. Each belongs to the topic of that name in `read_topics`,
-    /// or else to the topic that has the name now.
+    /// Converts offsets that the program gives by topic name, and ties each to one topic, so that it cannot go to a
+    /// later topic with the same name. `read_topics` are the topics from which the caller has read. For a name that is
+    /// not among them, the topic that has the name now is used.
     pub(crate) fn named<'t, O: Into<OffsetAndMetadata>>(
         &self,
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
@@ -160,6 +161,8 @@ impl Groups {
             let topic = resolved.as_ref().map_or_else(|| name.into(), |topic| topic.name.shared());
             let at = TopicPartition { topic, partition };
             let instance = resolved.map(|topic| topic.index);
+            // The offset is named by the program and is not a consumer's position, so it is written even if it is
+            // unchanged. It has not been `added` to a transaction.
             NewOffset { at, instance, offset: offset.into(), is_position: false, added: None }
         };
         offsets.into_iter().map(to_new_offset).collect()
@@ -177,7 +180,9 @@ impl Groups {
         self.commit_with_end(cell, by, offsets, sync).map(drop)
     }
 
-    /// Like [`Groups::commit`]. Returns the log and the end of the records, if any had to be written.
+    /// Commits offsets, and with `sync` waits until they are durable. An invalid offset is an error, but does not
+    /// prevent the commit of the others. Returns the log of `__consumer_offsets` and the end offset of the appended
+    /// records, or `None` if nothing had to be written.
     pub(crate) fn commit_with_end(
         &self,
         cell: &GroupCell,
@@ -192,10 +197,13 @@ impl Groups {
         // Commits of transactions that were queued earlier are written first, so that they move no offset back.
         cell.wait_for_queued();
         // Commits are never refused for the size limit, so from time to time they try to free space themselves.
+        // `take_excess` returns true each time that they have added `EXCESS_BYTES` to a full store. The argument 1 asks
+        // for space for the smallest possible write.
         if self.env.quota.take_excess() {
             self.env.free_space_before_write(1);
         }
         self.env.retry_on_full_disk(|| {
+            // `None`: the commit is not part of a transaction.
             let Appended { end, refused } = self.append_commit(cell, by, offsets, None)?;
             if let Some((log, end)) = &end {
                 if sync {
@@ -215,9 +223,11 @@ impl Groups {
         self.commit(cell, by, offsets, true)
     }
 
-    /// Checks the committer and the offsets, and appends the valid ones to `__consumer_offsets` without a sync. It
-    /// starts over if a topic or log was replaced, or a forced reset came in between. In a transaction, one invalid
-    /// offset is an error for all.
+    /// Checks the committer and the offsets, and appends the valid ones to `__consumer_offsets` without a sync. In a
+    /// transaction, one invalid offset is an error for all.
+    ///
+    /// It starts over if, between the check and the append, a topic or log was replaced, or there was a forced reset: a
+    /// commit from outside the group (`Committer::Forced`) that replaces the positions of its members.
     pub(super) fn append_commit(
         &self,
         cell: &GroupCell,
@@ -226,12 +236,14 @@ impl Groups {
         txn: Option<&InTransaction<'_>>,
     ) -> Result<Appended> {
         self.check_writable()?;
-        // A position may be durable because another member has committed the same records. So a transaction must own
-        // all its partitions, also those for which nothing has to be written.
+        // `without_durable` leaves out the positions that are already the group's durable offsets. But a position may
+        // be durable because another member has processed and committed the same records. So a transaction must own the
+        // partitions of all its offsets, including those that are left out.
         let must_own = if txn.is_some() { offsets } else { &[] };
         let requested = offsets;
         let mut offsets = self.without_durable(cell, by, offsets)?;
         loop {
+            // Leave out the partitions that a forced reset has taken from this member.
             cell.remove_reset_offsets(by, &mut offsets);
             // Check the offsets and encode the valid ones, before the lock is taken. `refused` is the error of the
             // first invalid one.
@@ -269,9 +281,10 @@ impl Groups {
             let (now, now_ms) = self.time();
             let mut wakeups = Wakeups::default();
             let end = writing(cell, &log, |written| {
-                // Under the lock, check that the topics and logs are still the same. Then deleting the offsets of a
-                // removed topic, and comparing offsets with the end of a reopened partition, both come after this
-                // append and see it. If they have changed, start over.
+                // `writing` holds the group's lock `commits` during this closure. Start over if a topic or log was
+                // replaced since the check, or if a forced reset has taken a partition. If a topic is deleted or a
+                // partition is reopened after this point, the cleanup of the group's offsets runs after this append,
+                // and sees it.
                 let are_current = accepted.iter().all(|accepted| self.is_still_current(accepted));
                 if !are_current || cell.remove_reset_offsets(by, &mut offsets) {
                     return Ok(None);
@@ -386,8 +399,9 @@ impl Groups {
         checked
     }
 
-    /// The body of [`Groups::check_now`], which can also run under the lock `commits`. The caller must notify `wakeups`
-    /// when no lock is held.
+    /// Returns an error unless `by` may commit offsets for the partitions of `offsets` now. It takes the time as an
+    /// argument and wakes no thread, so it can run under the lock `commits`. The caller must notify `wakeups` when no
+    /// lock is held.
     fn check_committer<'o>(
         &self,
         cell: &GroupCell,
@@ -405,8 +419,11 @@ impl Groups {
         let mut partitions = offsets.clone().map(name);
         // The first partition for which `by` may not commit, if there is one.
         let not_owned = match by {
+            // Code outside the group may commit only while the group has no members.
             Committer::Outside => return cell.check_empty(&state),
+            // A forced commit replaces the positions of members, so it needs to own nothing.
             Committer::Forced => None,
+            // A consumer that has not joined yet owns no partition.
             Committer::NotJoined => partitions.next(),
             Committer::Member(handle) => {
                 let checked = state.check_owner(handle.no, handle.instance.as_deref(), partitions);
@@ -458,6 +475,7 @@ impl GroupCell {
             commit_ms,
             expire_ms: None,
         };
+        // If the library drives the group, its offsets must never expire. `kept` marks the record accordingly.
         if self.keeps_offsets() { value.kept() } else { value }
     }
 }

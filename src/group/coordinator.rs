@@ -249,7 +249,9 @@ impl Coordinator {
         let member = match replaced_no.and_then(|replaced_no| self.members.remove(&replaced_no)) {
             Some(old) => self.replace_static_member(old, no, id, joining, wakeups),
             None => {
-                // A new member starts a new epoch. Its own epochs are -1 until it has a target.
+                // A new member starts a new epoch of the group. It has no target yet (the partitions that the assignor
+                // gives it). So `targeted`, the epoch of its target, is -1, and so is `epoch`, the last epoch whose
+                // target it has reached.
                 self.begin_epoch();
                 Member {
                     id,
@@ -265,14 +267,17 @@ impl Coordinator {
             }
         };
         self.members.insert(no, member);
+        // The list of members has to be written to the offsets topic again.
         self.unwritten = true;
-        // Frees partitions that the previous consumer still had to give back.
+        // If this consumer has replaced another one, free the partitions that the old one still owned although they
+        // were no longer in its target.
         self.free_unwanted(no, now, wakeups);
         self.update_slots(lookup_topic);
         Some(no)
     }
 
-    /// Replaces the consumer of a static member. The partitions of the old consumer are kept for the new one.
+    /// Replaces the consumer of a static member, and returns the member under its new number `no`. The partitions of
+    /// the old consumer are kept for the new one, which takes them in its next heartbeat.
     fn replace_static_member(
         &mut self,
         mut old: Member,
@@ -284,6 +289,7 @@ impl Coordinator {
         // If the old consumer sleeps in a poll, it has to learn that it is fenced.
         wake(&old.joining.signal, wakeups);
         old.kept_for_successor.extend(std::mem::take(&mut old.owned));
+        // The new consumer owns no partitions yet, so it has none to give back.
         old.reset = SortedSet::new();
         for partition_ref in &old.kept_for_successor {
             *self.slots.owner(*partition_ref) = Some(no);
@@ -297,17 +303,20 @@ impl Coordinator {
             };
             names(&old.joining) == names(&joining)
         };
-        // A new epoch is needed only if the subscription or the assignors differ. Otherwise the target stays valid.
+        // The group needs a new epoch only if the subscription or the assignors differ. If both are the same, the
+        // member's target stays valid.
         if old.joining.wanted != joining.wanted || !same_assignors {
             self.begin_epoch();
         }
+        // Dropping an assignor runs the user's code, so the caller does that after it has released the group's lock.
         wakeups.dropped.push(Arc::clone(&old.joining.assignors));
+        // The epoch -1 says that the new consumer has not reached a target yet.
         Member { id, joining, activity: MemberActivity::InPoll, epoch: -1, ..old }
     }
 
-    /// Handles the poll of a member, and returns its next step towards its target: compute a target if that is
-    /// outdated, else give back partitions, else take those that are free. `wanted` is its new subscription, if that
-    /// changed.
+    /// Handles the poll of a member, and returns its next step towards its target: the partitions that the assignor has
+    /// given it. If the targets are outdated, it has to compute new ones. Else it gives back partitions, and after that
+    /// it takes those that are free. `wanted` is its new subscription, if that changed.
     pub(crate) fn heartbeat(
         &mut self,
         no: MemberNo,
@@ -319,6 +328,7 @@ impl Coordinator {
         let removal_reason = self.removal_reason(no, instance);
         let Some(member) = self.members.get_mut(&no) else { return Err(removal_reason) };
         member.activity = MemberActivity::InPoll;
+        // `news` tells a member that the group needs it to poll, which it is doing now.
         member.joining.signal.news.store(false, Ordering::SeqCst);
         if let Some(wanted) = wanted
             && member.joining.wanted != wanted
@@ -328,7 +338,8 @@ impl Coordinator {
             self.update_slots(lookup_topic);
         }
         if self.target_epoch != self.epoch {
-            // The thread that computes the target wakes the affected members.
+            // The targets are outdated. If another thread is computing new ones (`is_planned`), this member does
+            // nothing, and that thread wakes it if it is affected.
             return Ok(if self.is_planned() { MemberStep::Nothing } else { MemberStep::Plan });
         }
         let Some(member) = self.members.get_mut(&no) else { return Ok(MemberStep::Nothing) };
@@ -338,6 +349,8 @@ impl Coordinator {
         if has_reached_target {
             return Ok(MemberStep::Nothing);
         }
+        // `reset` has the partitions whose offsets were changed from outside. The member gives them back and takes them
+        // again.
         let is_revoked = |partition_ref: &PartitionRef| {
             !member.target.contains(partition_ref) || member.reset.contains(partition_ref)
         };
@@ -391,7 +404,6 @@ impl Coordinator {
                 given_back.push(*partition_ref);
             }
         }
-        // A forced reset is done for the partitions that were given back.
         member.reset = member
             .reset
             .iter()
@@ -442,13 +454,15 @@ impl Coordinator {
         if member.joining.instance_id.is_none() {
             return self.remove(no, now, now_ms, wakeups);
         }
-        // A static member: its session timeout starts now, and its partitions are kept for its next consumer, which has
-        // not taken any epoch yet.
+        // A static member: its session timeout starts now, and its partitions are kept for its next consumer. That
+        // consumer has nothing to give back after a change of offsets (`reset`), and has not reached the assignment of
+        // any epoch (-1).
         member.activity = MemberActivity::Absent(now);
         self.earliest_expiry = self.earliest_expiry.min(now.saturating_add(member.joining.session_timeout));
         member.kept_for_successor.extend(std::mem::take(&mut member.owned));
         member.reset = SortedSet::new();
         member.epoch = -1;
+        // Of the kept partitions, free those that the assignor no longer gives to this member.
         self.free_unwanted(no, now, wakeups);
     }
 
@@ -475,10 +489,12 @@ impl Coordinator {
         for no in overdue {
             let Some(member) = self.members.get_mut(&no) else { continue };
             match (member.activity, &member.joining.instance_id) {
-                // A static member becomes absent when a dynamic one would be removed, and its session timeout starts
-                // then. Until that ends, the consumer may still poll.
+                // A static member that has exceeded `max.poll.interval.ms` is not removed yet. It becomes absent, and
+                // its session timeout starts at the deadline that it has missed. Until that timeout ends, the consumer
+                // may still poll.
                 (MemberActivity::AtWork(_), Some(_)) => {
                     member.activity = MemberActivity::Absent(member.deadline().unwrap_or(now));
+                    // The session timeout may have passed already too.
                     if is_overdue(member) {
                         self.remove(no, now, now_ms, wakeups);
                     }
@@ -493,6 +509,7 @@ impl Coordinator {
     /// Removes a member, frees its partitions, and starts a new epoch.
     pub(crate) fn remove(&mut self, no: MemberNo, now: Duration, now_ms: i64, wakeups: &mut Wakeups) {
         let Some(member) = self.members.remove(&no) else { return };
+        // Dropping an assignor runs the user's code, so the caller does that after it has released the group's lock.
         wakeups.dropped.push(Arc::clone(&member.joining.assignors));
         if let Some(instance) = &member.joining.instance_id
             && self.instances.get(instance) == Some(&no)
@@ -502,12 +519,15 @@ impl Coordinator {
         for partition_ref in &member.target {
             *self.slots.next_owner(*partition_ref) = None;
         }
+        // `held` returns the partitions that it owns, and those that are kept for the next consumer of a static member.
         let to_free: Vec<PartitionRef> = member.held().copied().collect();
         self.free(&to_free, now, wakeups);
         self.begin_epoch();
-        // The removed member has to learn of it if it sleeps, and another member has to compute a new target.
+        // The removed member has to learn of its removal if it sleeps, and one of the others has to compute new
+        // targets.
         wake(&member.joining.signal, wakeups);
         self.wake_all(now, wakeups);
+        // The list of members has to be written to the offsets topic again.
         self.unwritten = true;
         if self.members.is_empty() {
             // An empty group needs no target. Record when it became empty, for the expiration of its offsets.
@@ -563,11 +583,14 @@ impl Coordinator {
         }
     }
 
-    /// Sets `first_new` in the topics from index `first` of [`Coordinator::slots`] on. A partition is new if it did not
-    /// exist when a member subscribed to its topic.
+    /// For each topic in `slots` from the index `first` on, sets `first_new`: the number of its first partition that
+    /// was created after a member had subscribed to the topic. All records of such a partition were written for the
+    /// group.
     fn note_new_partitions(&mut self, first: usize) {
         for slot in self.slots.topics_from(first) {
             for member in self.members.values() {
+                // `existing` has the partition count of each topic at the time when this member subscribed. A topic
+                // that did not exist then has only new partitions.
                 let existing = member.joining.signal.existing.lock();
                 if existing.by_pattern || member.joining.wanted.binary_search(&slot.name).is_ok() {
                     let existing_count = existing.partitions.get(&slot.instance).copied().unwrap_or(0);
@@ -596,7 +619,8 @@ impl Coordinator {
         self.epoch = self.epoch.saturating_add(1);
     }
 
-    /// Frees partitions and wakes the members whose targets name them.
+    /// Marks partitions as having no owner, and wakes their next owners: the members to which the assignor has given
+    /// them.
     fn free(&mut self, partition_refs: &[PartitionRef], now: Duration, wakeups: &mut Wakeups) {
         let mut next_owners = SortedSet::new();
         for partition_ref in partition_refs {
@@ -641,7 +665,8 @@ impl Coordinator {
     }
 
     /// Installs the targets that were computed for the current epoch. Wakes the members that have to give back or take
-    /// partitions, and frees those that static members no longer keep.
+    /// partitions. Partitions that are kept for the next consumer of a static member are freed if they are not in its
+    /// new target.
     pub(super) fn install_targets(
         &mut self,
         targets: Vec<(MemberNo, SortedSet<PartitionRef>)>,
@@ -665,6 +690,7 @@ impl Coordinator {
             if member.is_absent() {
                 continue;
             }
+            // A member is reconciled if it owns exactly its target, and has nothing to give back.
             if member.is_reconciled() {
                 member.epoch = self.epoch;
             } else {

@@ -111,6 +111,9 @@ pub struct PartitionLag {
 }
 
 impl Coordinator {
+    /// Returns the state of the group as in KIP-848. Each change raises the group's epoch. The group is `Assigning`
+    /// until the target assignment is computed for that epoch, and `Reconciling` until all members have reached the
+    /// epoch. Absent members, static ones that have no consumer at present, are not waited for.
     fn state(&self) -> GroupState {
         if self.is_empty() {
             GroupState::Empty
@@ -220,6 +223,7 @@ impl Groups {
         let mut names: SortedSet<Arc<str>> = self.written_groups()?.into_keys().collect();
         let cells: Vec<Arc<GroupCell>> = self.cells.lock().values().map(Arc::clone).collect();
         for cell in cells {
+            // `unwritten` says that the group's members have changed since they were last written to the log.
             if self.with_state(&cell, |state, _, _| !state.is_empty() || state.unwritten) {
                 names.insert(Arc::clone(&cell.id));
             }
@@ -235,7 +239,8 @@ impl Groups {
             state.describe(&cell.id)
         });
         if described.members.is_empty() {
-            // Return an error if damage may hide the group's records. It would otherwise just look empty.
+            // If damage in `__consumer_offsets` may hide all records of the group, return an error instead of
+            // describing the group as empty.
             self.with_replay(cell, |replay| replay.check_anything_of(&cell.id))?.transpose()?;
         }
         // The members of a group in another process, which may still be writing the store, cannot be seen from here.
@@ -265,7 +270,8 @@ impl Groups {
         // Find the partitions to list: those with an offset or an owner, and all of the topics in `whole_topics`.
         let stored = self.all_stored(cell, owners.keys().cloned())?;
         let with_offsets = stored.iter().filter(|(_, stored)| stored.is_some());
-        // A member that subscribes by a pattern reads a new topic from its first record.
+        // A member that subscribes by a pattern reads a new topic from its first record. Such a subscription is stored
+        // as if the group were waiting for the topic `__consumer_offsets`.
         let has_pattern = self.with_replay(cell, |replay| {
             replay.groups.get(&cell.id).is_some_and(|group| group.awaits(OFFSETS_TOPIC))
         })?;
@@ -273,7 +279,8 @@ impl Groups {
             with_offsets.map(|(at, _)| Arc::clone(&at.topic)).collect();
         let whole_topics = match topics {
             Some(topics) => topics.to_vec(),
-            // Members subscribe to whole topics, so they will also read the partitions that were added since.
+            // A group with an epoch above 0 has had members. Members subscribe to whole topics, so they will also read
+            // the partitions that were added since the last commit.
             None if self.with_state(cell, |state, _, _| state.epoch > 0) => {
                 topics_with_offsets.iter().filter_map(|name| self.topics.known(name).ok()).collect()
             }
@@ -284,8 +291,9 @@ impl Groups {
             owners.keys().cloned().chain(whole_topics.into_iter().flat_map(partitions_of)),
         )?;
         if self.env.is_read_only() {
-            // The writer removes the offsets of a topic after it has deleted it. If the list of topics cannot be read,
-            // the known ones count.
+            // The writer deletes a topic first and removes its offsets afterwards, so some offsets may belong to a
+            // deleted topic. `find` updates what this store knows about each topic, so that the loop below skips the
+            // deleted ones. If the update fails, the topics are used as they are known.
             let _ = topics_with_offsets.iter().try_for_each(|name| self.topics.find(name).map(drop));
         }
         // Compute the lag of each partition.
@@ -305,7 +313,8 @@ impl Groups {
             };
             let unavailable = log.as_ref().err().map(|error| error.to_string());
             let (start, end) = log.as_ref().map_or((-1, -1), |log| (log.log_start(), log.high_watermark()));
-            // A stored start is no commit, so it is used only as `new_member_start` below.
+            // The offset at which a group began to read is stored like a commit (`is_start`). It is no commit, so it is
+            // used only as `new_member_start` below.
             let committed = stored.as_ref().filter(|stored| !stored.is_start()).map(|stored| stored.offset);
             let owner = owners.get(&(Arc::clone(&at.topic), at.partition));
             let is_held = topic.config().get_hold_for().iter().any(|id| **id == *cell.id);

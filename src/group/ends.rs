@@ -93,8 +93,9 @@ impl UncomparedLogs {
 }
 
 impl Groups {
-    /// Checks the offsets of a store that was just opened. Reports what cannot be read and which offsets were
-    /// moved back.
+    /// Checks the committed offsets of all groups in a store that was just opened. Reports the parts of
+    /// `__consumer_offsets` that cannot be read, and the offsets that were moved back because they were beyond the end
+    /// of their partition.
     pub(crate) fn begin(&self) -> Vec<PartitionReport> {
         let mut reports = Vec::new();
         if self.env.is_read_only() {
@@ -109,12 +110,14 @@ impl Groups {
             let events: Vec<RecoveryEvent> = replay.lock().damages().collect();
             reports.extend(topic.report(partition, events));
         }
+        // Move offsets back. The reports of these moves collect in `unreported`.
         self.check_opened_logs();
         reports.append(&mut self.maintenance.lock().unreported);
         reports
     }
 
-    /// Compares committed offsets with the ends of the logs that were opened since the last call.
+    /// Compares committed offsets with the ends of the logs that were opened since the last call, and moves those back
+    /// that are beyond an end.
     pub(crate) fn check_opened_logs(&self) {
         // A delivery hook must not block. The next call does the work instead.
         if self.env.is_read_only() || callback::is_inside() {
@@ -122,12 +125,13 @@ impl Groups {
         }
         // `opened` has the logs that were not checked yet, and `opened_count` counts all logs that were ever opened.
         let (opened, opened_count) = self.env.opened.unchecked();
+        // `uncompared` has the logs whose comparison is still outstanding from an earlier call.
         if opened.is_empty() && self.maintenance.lock().uncompared.is_empty() {
             return;
         }
         self.compare(&opened, opened_count);
-        // If this fails, for example on a full disk, the maintenance retries and reports it. Until then no offset of
-        // the group is returned.
+        // Write the moved offsets of all groups (`None`). If that fails, for example on a full disk, the maintenance
+        // retries and reports it. Until then, reading the offsets of an affected group fails.
         let _ = self.write_moved(None);
         self.env.opened.mark_checked(opened_count);
     }
@@ -140,12 +144,14 @@ impl Groups {
         self.maintenance.lock().unreported.extract_if(.., matches_partition).collect()
     }
 
-    /// Finds the offsets that are beyond the ends of the first `opened_count` logs that were opened, and queues them
-    /// for being moved back and reported. `opened` has the last ones of these logs.
+    /// Finds the committed offsets that are beyond the end which their log had when it was opened, and queues them for
+    /// being moved back and reported. It covers the first `opened_count` logs that this store has opened. `opened` has
+    /// the most recent ones of these, which were not checked yet.
     fn compare(&self, opened: &[OpenedLog], opened_count: usize) {
         let topic = self.offsets_topic().ok().flatten();
         let partitions =
             topic.as_ref().map_or(0, |topic| i32::try_from(topic.partitions()).unwrap_or(i32::MAX));
+        // Each partition of `__consumer_offsets` has its own list of the logs that it still has to be compared with.
         self.maintenance.lock().uncompared.add(opened, opened_count, partitions);
         let Some(topic) = topic else { return };
         let is_any_reopened = opened.iter().any(|log| log.again);
@@ -158,7 +164,8 @@ impl Groups {
         }
         for partition in 0..partitions {
             let replay = topic.log_without_offset_check(partition).and_then(|log| {
-                // Such a commit may not be synced yet, and the replay reads only committed records.
+                // A commit that was checked against the old log may not be synced yet, and the replay reads only
+                // committed records. So wait for it, without a deadline (`None`).
                 if is_any_reopened && log.high_watermark() < log.log_end() {
                     log.wait_committed(log.log_end(), None)?;
                 }
@@ -166,7 +173,8 @@ impl Groups {
             });
             match replay {
                 Ok(replay) => {
-                    // Both locks stay held, so that another thread finds either the ends or the moved offsets.
+                    // Both locks stay held, so that another thread finds a log either still in `uncompared`, or its
+                    // offsets already in `moved`.
                     let replay = replay.lock();
                     let mut maintenance = self.maintenance.lock();
                     for log in maintenance.uncompared.take(partition, opened_count) {
@@ -194,8 +202,9 @@ impl Groups {
         each(moved.chunk_by(|a, b| a.group == b.group).map(|of_group| self.write_moved_of(of_group)))
     }
 
-    /// Writes the moved offsets of one group. If two threads do this at once, the second finds nothing left to change,
-    /// even if the group has committed the old offset again in the meantime.
+    /// Durably writes the new values of one group's offsets that were found beyond the end of their partition. If two
+    /// threads do this at once, the second finds nothing left to change, even if the group has committed the old offset
+    /// again in the meantime.
     fn write_moved_of(&self, moved: &[Arc<MovedOffset>]) -> Result<()> {
         let Some(first) = moved.first() else { return Ok(()) };
         let decide = |group: &GroupOffsets, _: &Written| {
@@ -206,7 +215,8 @@ impl Groups {
                 if !unwritten.iter().any(|other| Arc::ptr_eq(other, entry)) {
                     continue;
                 }
-                // Move the offset only if it is still the one that was found beyond the end.
+                // Move the offset only if it is still the one that was found beyond the end. `done_to` is the committed
+                // offset, or the end of the later records that a worker pool has listed as finished.
                 if let Some(stored) = group.offset(&entry.topic, entry.partition)
                     && stored.done_to() == entry.from
                 {
@@ -217,6 +227,8 @@ impl Groups {
             }
             Ok(changes)
         };
+        // Append and sync the changes that `decide` returns. The ordinary `rewrite` cannot be used, because it writes
+        // the moved offsets first.
         self.rewrite_as_written(&*self.cell(&first.group)?, decide)?;
         let is_done = |entry: &Arc<MovedOffset>| moved.iter().any(|done| Arc::ptr_eq(done, entry));
         self.maintenance.lock().moved.retain(|entry| !is_done(entry));

@@ -46,13 +46,15 @@ pub(super) fn expired(
     now: CheckedTime,
     retention_ms: i64,
 ) -> Expired {
-    // `listed` is the last record about the members. `empty_for_ms` is the age of its state in milliseconds, which is
-    // used only if the group is empty.
+    // `listed` is the last record about the members, unless the group only stores offsets (`has_type` is false).
+    // `empty_for_ms` is the time since the group entered the state in that record, and is used only if the group is
+    // empty.
     let listed = group.listed.as_ref().filter(|listed| listed.has_type);
     let empty_for_ms = listed.and_then(|listed| now.age_ms(listed.state_ms));
     let mut expired = Expired::default();
     let mut remaining_offsets = group.topics.values().map(|partitions| partitions.len()).sum::<usize>();
     for (topic, partition, value) in group.offsets() {
+        // Skip an offset whose record says that it never expires.
         if value.is_kept() {
             continue;
         }
@@ -76,7 +78,8 @@ pub(super) fn expired(
             expired.misdated.push((Arc::clone(topic), partition, corrected));
         }
     }
-    // A group that never committed an offset is removed when it has been empty for the retention time.
+    // The group expires if it has no members and no offsets remain. If none of its offsets expires now, as in a group
+    // that never committed one, it must also have been empty for the retention time, or for an unknown time.
     let is_empty_long_enough = || empty_for_ms.is_none_or(|empty_for_ms| empty_for_ms >= retention_ms);
     expired.group = is_subscribed.is_none()
         && remaining_offsets == 0

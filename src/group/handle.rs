@@ -264,16 +264,17 @@ impl Group {
         self.groups.with_state(&cell, |state, _, _| cell.check_empty(state))?;
         // Wait for the transactions that are committing offsets, which would bring the group back after its deletion.
         cell.wait_for_transactions()?;
-        // A group whose members have left exists, also if nothing was written about it yet.
+        // A group whose members have left exists even if nothing about it is in the offsets topic yet.
+        // `state.unwritten` is set then, and `existed` records that this call has found it set.
         let existed = Cell::new(false);
-        // Without an offsets topic the group exists only in memory, as an unwritten list of members.
+        // Without an offsets topic, the group exists only if it has a list of members that was not written yet.
         if self.groups.log_of(&self.id)?.is_none() {
             let mut state = cell.state.lock();
             cell.check_empty(&state)?;
             return if std::mem::take(&mut state.unwritten) { Ok(()) } else { Err(unknown().into()) };
         }
-        // Write a tombstone for each offset and for the list of members. `decide` can run several times, so `existed`
-        // keeps what an earlier run has taken.
+        // Write a tombstone for each offset and for the list of members (`listed`). `decide` can run several times, and
+        // its first run clears `state.unwritten`, so `existed` stays true once it is set.
         let decide = |group: &GroupOffsets| {
             let mut state = cell.state.lock();
             cell.check_empty(&state)?;
@@ -288,6 +289,7 @@ impl Group {
             }
             let had_unwritten_members = std::mem::take(&mut state.unwritten);
             existed.set(had_unwritten_members || existed.get());
+            // The offsets of a group that the library drives never expire. That ends with the deletion of the group.
             cell.set_keeps_offsets(false);
             Ok(changes)
         };

@@ -72,9 +72,12 @@ impl Groups {
         Moment(self.moments.fetch_add(1, Ordering::SeqCst) + 1)
     }
 
-    /// Records in `losses` that a consumer has stopped reading these partitions, and whether it had returned records
-    /// there that the group has not committed. Also forgets the losses of deleted topics. `before_listener` is the
-    /// moment before the consumer's listener was called.
+    /// Records in `losses` that a consumer has stopped reading the partitions in `lost`, so that the commit of a
+    /// transaction can check whether the consumer still owned what it had read. Also removes the entries of deleted
+    /// topics.
+    ///
+    /// A `Moment` is a value of the store's logical clock. `before_listener` is the moment before the consumer's
+    /// rebalance listener was called.
     pub(crate) fn note_losses(
         &self,
         cell: &GroupCell,
@@ -82,6 +85,8 @@ impl Groups {
         lost: Vec<LostPartition>,
         before_listener: Moment,
     ) {
+        // `returned_to` is the offset after the records that `poll` has returned from a partition, or `None` if it has
+        // returned none.
         let with_returned_records = lost.iter().filter(|one| one.returned_to.is_some());
         let with_returned_records: Vec<_> =
             with_returned_records.map(|one| (&*one.at.topic, one.at.partition)).collect();
@@ -101,10 +106,12 @@ impl Groups {
         }
         // `committed` has one element for each partition with `returned_to`, in the same order.
         for LostPartition { at, returned_to, began_at } in lost {
+            // `unfinished` describes records that `poll` has returned and the group has not committed. If this loss has
+            // none, those of an earlier loss are kept.
             let mut unfinished = loss_by_partition.get(&at).and_then(|earlier| earlier.unfinished);
             if let Some(end) = returned_to {
-                // The group has finished the records below its committed offset, or without one below the start of
-                // reading.
+                // The group has finished the records below its committed offset. Without a committed offset, it has
+                // finished those below the offset where reading began.
                 let finished_to = match committed.next() {
                     Some(Ok(Some(committed))) => Some(committed.offset),
                     Some(Ok(None)) => began_at,

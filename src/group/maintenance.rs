@@ -82,10 +82,11 @@ impl Groups {
         }
         let maintenance = self.maintenance.lock();
         if has_offsets && has_empty_group {
-            // The next call of `tick` removes them from memory.
+            // The next call of `tick` evicts idle groups from memory.
             due_by(maintenance.ticked_at + CHECK_INTERVAL);
         }
-        // A list of members or a moved offset still has to be written.
+        // A list of members still has to be written, or an offset that was moved back because it was beyond the end of
+        // its log.
         if has_offsets && (unwritten || !maintenance.moved.is_empty()) {
             due_by(maintenance.ticked_at + RETRY);
         }
@@ -114,15 +115,18 @@ impl Groups {
         };
         let cells = self.known_cells();
         for cell in &cells {
-            // `with_state` removes the expired members.
+            // `with_state` itself removes the expired members, so the closure has nothing to do.
             self.with_state(cell, |_, _, _| ());
         }
         if !self.has_offsets() {
             return Ok(());
         }
+        // Compare the committed offsets with the ends of newly opened logs, which moves back those that lie beyond an
+        // end. Then write the moved offsets of all groups (`None`), and the lists of members.
         self.check_opened_logs();
         let written = self.write_moved(None).and(each(cells.iter().map(|cell| self.write_members(cell))));
         let outcome = if is_expiry_due { written.and(self.expire_offsets()) } else { written };
+        // Only a group without other references is evicted, so drop these references first.
         drop(cells);
         self.evict_idle_groups();
         outcome
@@ -153,13 +157,16 @@ impl Groups {
     /// `group` is a copy that serves only to skip groups without work; the decision is made again under the lock.
     fn expire_group(&self, id: &Arc<str>, group: &GroupOffsets, retention_ms: i64) -> Result<()> {
         let now = self.env.checked_now();
+        // Whether the last list of members in the log names any.
         let had_members = group.listed.as_ref().is_some_and(|listed| listed.members > 0);
         let never_expires_in = |topic: &str| {
             let Ok(config) = self.topics.known(topic).map(|topic| topic.config()) else { return false };
-            // Without its position, a group would not find the records that are held for it.
+            // The topic holds records for this group, which would not find them without its position.
             let is_held = config.retention.hold.groups.iter().any(|group| **group == **id);
+            // Offsets in a topic that exists expire only if the program has set their retention.
             is_held || !self.retention.is_set
         };
+        // A first estimate, which treats the group as if it had no members (`None`).
         let candidates = expired(group, None, &never_expires_in, now, retention_ms);
         if !had_members && candidates == Expired::default() {
             return Ok(());
@@ -171,13 +178,13 @@ impl Groups {
             return self.write_members(&cell);
         }
         if self.with_replay(&cell, |replay| replay.is_damaged())? == Some(true) {
-            // The last record about this group may be lost.
+            // The offsets topic is damaged, so the last record about this group may be lost. Delete nothing.
             return Ok(());
         }
         let decide = |group: &GroupOffsets| {
             let state = cell.state.lock();
-            // The marker of a subscription by pattern is stored as an offset in `__consumer_offsets`. It stays while
-            // the group has members.
+            // A group that subscribes by a pattern has a placeholder among its offsets, as if it had committed in the
+            // topic `__consumer_offsets` itself. That placeholder stays while the group has members.
             let is_subscribed =
                 |topic: &str| state.wants(topic) || topic == OFFSETS_TOPIC && group.awaits(topic);
             let is_subscribed: Option<&dyn Fn(&str) -> bool> =
@@ -210,7 +217,8 @@ impl Groups {
             };
             expiring.map(keep).collect()
         };
-        // After damage, writing an offset again would hide that a newer one may be lost.
+        // `replay` is the state that was read back from the offsets topic. If damage there may hide a newer offset of
+        // the group (`is_certain` is false), nothing is rewritten, because that would hide the loss.
         let needs_rewrite = |replay: &Replay| {
             let group = replay.groups.get(&cell.id);
             group.is_some_and(|group| {
@@ -220,7 +228,8 @@ impl Groups {
         if self.with_replay(cell, needs_rewrite)? != Some(true) {
             return Ok(());
         }
-        // Write nothing while a transaction commits offsets, because the older offset would replace its record.
+        // `undecided` counts the transactions that have written offsets of the group and have not ended. Write nothing
+        // while there is one, because the copy of an older offset would replace the offset of the transaction.
         let decide = |group: &GroupOffsets, written: &Written| {
             Ok(if written.undecided == 0 { non_expiring_copies(group) } else { Vec::new() })
         };
@@ -229,6 +238,8 @@ impl Groups {
 
     /// Deletes the committed offsets of a topic that was deleted or is about to be created.
     pub(crate) fn forget_topic(&self, topic: &str) -> Result<()> {
+        // Drop the pending work for the topic: comparisons of its log ends with committed offsets, and reports of
+        // offsets that were moved back.
         self.env.opened.forget(topic);
         self.maintenance.lock().uncompared.forget(topic);
         self.maintenance.lock().unreported.retain(|report| report.topic != topic);
@@ -240,8 +251,8 @@ impl Groups {
         let groups = self.written_groups()?;
         let groups_with_offsets =
             groups.into_iter().filter(|(_, group)| group.partitions(topic).next().is_some());
-        // Add the groups with commits that the replay lacks, because they are not synced or their transaction has not
-        // ended.
+        // `written_groups` lacks the commits that are not synced or whose transaction has not ended. So add the groups
+        // in memory that have written offsets for the topic.
         let mut cells = self.known_cells();
         cells.retain(|cell| cell.commits.lock().partitions(topic).next().is_some());
         let ids: SortedSet<_> = groups_with_offsets
@@ -252,7 +263,8 @@ impl Groups {
         let delete_offsets = |group: &GroupOffsets, written: &Written| {
             let mut partitions: SortedSet<i32> =
                 group.partitions(topic).chain(written.partitions(topic)).collect();
-            // Keep the start of a group that waits for a topic of this name.
+            // A group that subscribed before the topic existed has stored offset 0 of partition 0 as its start. Keep
+            // that offset, unless an unfinished transaction has written offsets of the group.
             if written.undecided == 0 && group.awaits(topic) {
                 partitions.remove(&0);
             }

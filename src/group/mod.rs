@@ -191,19 +191,23 @@ impl Groups {
             state: Mutex::ranked(Rank::Coordinator, Coordinator::new(0)),
             keeps_offsets: AtomicBool::new(false),
         };
+        // Restore the group from `__consumer_offsets`. The result has the epoch in the last record about the group's
+        // members, and whether that record lists any.
         let last_members = match self.log_of(id)? {
             Some(log) => cell.restore_from(&self.replay(&log)?.lock()),
             None => None,
         };
         if let Some((epoch, has_members)) = last_members {
-            // Another program may have written any number. The clamp leaves space for increments, and excludes negative
-            // numbers, which have special meanings.
+            // Another program may have written any epoch. The clamp leaves space for increments, and excludes negative
+            // epochs, which have special meanings.
             let epoch = epoch.clamp(0, i32::MAX / 2);
             *cell.state.lock() = Coordinator::new(epoch);
-            // The members that the log lists ended with their process, so the empty list still has to be written.
+            // Members in that record ended with their process. So mark the list of members, which is empty now, as
+            // still to be written to the log.
             cell.state.lock().unwritten = has_members && !self.env.is_read_only();
         }
-        // Continue the member numbers of evicted groups, so that no member id is used twice.
+        // Maintenance may have removed an earlier state of this group from memory. Number the members after those of
+        // all removed groups, so that no member id is used twice.
         cell.state.lock().next_no = self.maintenance.lock().next_no;
         let mut cells = self.cells.lock();
         // Another thread may have created the state meanwhile. Then that one counts.
@@ -303,8 +307,8 @@ impl Groups {
         }
     }
 
-    /// Runs the assignor with no lock held, and installs its result as the target unless the epoch has changed
-    /// meanwhile.
+    /// Computes the target assignment of a group, the partitions that each member should get, if a new one is needed.
+    /// The assignor runs with no lock held. Its result is dropped if the group's epoch has changed meanwhile.
     fn plan(&self, cell: &GroupCell) -> Result<()> {
         let Some(plan) = self.with_state(cell, |state, now, wakeups| state.plan(now, wakeups)) else {
             return Ok(());
@@ -318,7 +322,8 @@ impl Groups {
         match installed {
             Installed::Outdated => Ok(()),
             Installed::Accepted => {
-                // A failed write is reported and retried later, and no records wait for it.
+                // The error can be ignored: `write_members` reports it to the store's list of failures, and the write
+                // is retried later. The members can read their partitions without it.
                 let _ = self.write_members(cell);
                 Ok(())
             }

@@ -135,8 +135,8 @@ impl Written {
         std::ptr::eq(self.log.as_ptr(), Arc::as_ptr(log))
     }
 
-    /// Appends the batches into which `changes` were encoded, and invalidates the remembered offsets of their
-    /// partitions. Returns the end of the last batch.
+    /// Appends the batches into which `changes` were encoded, and returns the end of the last batch. `self.offsets`
+    /// caches the last offset of each partition, and the entries of the changed partitions are invalidated.
     pub(super) fn append(
         &mut self,
         log: &Arc<Log>,
@@ -152,8 +152,8 @@ impl Written {
             for change in changes {
                 let Change::Offset { topic, partition, value } = change else { continue };
                 let at = TopicPartition { topic: Arc::clone(topic), partition: *partition };
-                // A partition is forgotten only if its tombstone was certainly written. `None` marks its offset as
-                // unknown.
+                // A change without a value is a tombstone. If it was certainly written, the partition leaves the cache.
+                // In all other cases the entry becomes `None`, which means that the offset is unknown.
                 match value {
                     None if appended.is_ok() => self.offsets.remove(&at),
                     _ => self.offsets.insert(at, None),
@@ -163,8 +163,9 @@ impl Written {
         appended.map(|()| end)
     }
 
-    /// Remembers an offset that was just appended outside of a transaction, up to `end`. One with metadata is
-    /// remembered as unknown.
+    /// Caches the offset `new`, which was just appended outside of a transaction. Its record lies below `end` in the
+    /// log of the group's commits. `instance` is that of the topic. If `new` has metadata, the entry is `None`, which
+    /// means that the offset is unknown.
     pub(super) fn remember(
         &mut self,
         at: &TopicPartition,
@@ -176,7 +177,8 @@ impl Written {
         self.offsets.insert(at.clone(), last);
     }
 
-    /// Remembers a durable offset that was read from `log`, unless one was written before or meanwhile.
+    /// Caches the durable offset `read`, which was read from `log`, unless the cache already has an entry for the
+    /// partition. `instance` is that of the topic.
     pub(super) fn remember_read(
         &mut self,
         log: &Arc<Log>,
@@ -184,11 +186,13 @@ impl Written {
         instance: usize,
         read: &OffsetAndMetadata,
     ) {
-        // Nothing was appended for the group yet, so adopt this log. The end 0 below says that the offset is durable.
+        // Nothing was appended for the group yet, so bind the cache to this log.
         if self.end == 0 {
             self.note(log, 0);
         }
         if self.is_of(log) && !self.offsets.contains_key(at) {
+            // An entry counts as durable once the high watermark has reached its end, so with the end 0 it is durable
+            // at once.
             self.remember(at, instance, read, 0);
         }
     }
@@ -229,6 +233,8 @@ impl Groups {
         let cell = self.cells.lock().get(group).cloned()?;
         let written = cell.commits.lock();
         let log = written.log.upgrade()?;
+        // The entry is `None` if the value of the offset is unknown. The end of the group's last append then decides
+        // whether it is durable.
         let last_offset = written.offsets.get(at)?;
         let end = last_offset.as_ref().map_or(written.end, |last_offset| last_offset.end);
         if log.high_watermark() >= end {
@@ -243,7 +249,7 @@ impl Groups {
             return Ok(log);
         }
         self.env.hooks().ok_or(ErrorKind::Closed)?.create_internal_topic(OFFSETS_TOPIC)?;
-        // There was no log for the members until now.
+        // The list of the group's members could not be written while the topic did not exist, so write it now.
         self.write_members(cell)?;
         let unknown = || ErrorKind::UnknownTopic { topic: OFFSETS_TOPIC.to_owned() }.into();
         self.log_of(&cell.id)?.ok_or_else(unknown)
@@ -260,8 +266,11 @@ impl Groups {
         self.rewrite_as_written(cell, |group, _| decide(group))
     }
 
-    /// Like [`Groups::rewrite`], but without first writing the offsets that were moved back, because
-    /// [`Groups::write_moved`] uses this itself. The changes are durable when this returns.
+    /// Appends the changes that `decide` returns, waits until they are durable, and returns their number. `decide` sees
+    /// every earlier record of the group, and no commit runs meanwhile.
+    ///
+    /// Unlike `Groups::rewrite`, this does not first call `Groups::write_moved`, which stores the offsets that were
+    /// moved back to the end of a shortened log, because `write_moved` itself calls this function.
     pub(super) fn rewrite_as_written(
         &self,
         cell: &GroupCell,
@@ -317,14 +326,15 @@ impl Groups {
         outcome
     }
 
-    /// Returns the replay of a log, after it has read all committed records and applied the transactions that are
-    /// decided as committed.
+    /// Returns the replay of a log of `__consumer_offsets`, which is the state of its groups as read from its records.
+    /// The replay has read all committed records, and has applied the transactions that are decided as committed.
     pub(super) fn replay(&self, log: &Arc<Log>) -> Result<Arc<Mutex<Replay>>> {
         let new = || Arc::new(Mutex::ranked(Rank::Replay, Replay::new(log.partition())));
         let replay = Arc::clone(self.replays.lock().entry(log.partition()).or_insert_with(new));
         let frozen_clock = self.env.freeze_clock();
-        // A committed transaction may not have its marker yet. A read-only store takes the outcomes from the writer's
-        // decisions, and a writable one from memory.
+        // A committed transaction may not have its marker yet, so its outcome is looked up. In a read-only store,
+        // `decisions_around` calls the closure and returns the writer's decisions from before and after the call. In a
+        // writable store it returns `None` without calling the closure, and the outcomes are in memory.
         let decisions = self.env.decisions_around(|| {
             log.refresh()?;
             replay.lock().catch_up(log)
@@ -338,15 +348,15 @@ impl Groups {
                 None => {
                     replay.catch_up(log)?;
                     replay.end_transactions(|id, epoch| self.env.producers.outcomes.is_committed(id, epoch));
-                    // Read again: an outcome is dropped from memory once its marker is synced, which may have happened
-                    // in between.
+                    // Read the log again: an outcome is dropped from memory once its marker is synced, which may have
+                    // happened since the first read.
                     replay.catch_up(log)?;
                 }
             }
             replay.is_damaged()
         };
         drop(frozen_clock);
-        // Damage expires when the offsets that it can have hidden would have expired.
+        // Damage in the log can hide committed offsets. It no longer counts once these offsets would have expired.
         if is_damaged && let Some(retention_ms) = self.retention.ms {
             let now = self.env.checked_now();
             let is_over = |before_ms| now.age_ms(before_ms).is_some_and(|age| age >= retention_ms);
@@ -355,18 +365,21 @@ impl Groups {
         Ok(replay)
     }
 
-    /// Like [`Groups::replay`], but first waits until everything is committed that the group wrote before
-    /// this call, including offsets that were moved back. Returns `None` if no offset was ever committed in the store.
+    /// Returns the replay that has the group's offsets as read from `__consumer_offsets`, after waiting until
+    /// everything is committed that the group wrote before this call. Returns `None` if no offset was ever committed in
+    /// the store.
     fn up_to_date_replay(&self, cell: &GroupCell) -> Result<Option<Arc<Mutex<Replay>>>> {
-        // Wait before the log is looked up, because one of these transactions may be about to create it.
+        // Wait for the transactions that are committing offsets of the group. One of them may be about to create the
+        // log, so the log is looked up afterwards.
         cell.wait_for_transactions()?;
         let Some(log) = self.log_of(&cell.id)? else { return Ok(None) };
+        // Write the offsets that were moved back because they were beyond the end of their partition.
         self.write_moved(Some(&cell.id))?;
         let outcomes_readable = self.env.producers.outcomes.check_readable();
         let replay = self.replay_after_own_writes(cell, &log)?;
         if outcomes_readable.is_err() && replay.lock().has_open_transactions() {
-            // The outcomes cannot be read, and the open transactions may be committed. With its older offsets, the
-            // group would process records twice.
+            // It cannot be read which transactions are committed, so the open ones may have newer offsets of the group.
+            // Return the error, because with its older offsets the group would process records twice.
             outcomes_readable?;
         }
         Ok(Some(replay))
@@ -397,13 +410,15 @@ impl Groups {
         Ok(stored.map(|stored| Ok(stored?.filter(|stored| !stored.is_start()))).collect())
     }
 
-    /// Returns the group's committed offset of each partition, or else its start if that was written.
+    /// Returns the group's committed offset of each partition. Without one, returns the start, the offset at which the
+    /// group began to read the partition, if that was written.
     pub(super) fn stored(
         &self,
         cell: &GroupCell,
         partitions: &[(&str, i32)],
     ) -> Result<Vec<Result<Option<OffsetAndMetadata>>>> {
-        // Open the partitions first, which moves back the offsets that are beyond their ends.
+        // Open the partitions first. That moves each committed offset that is beyond the end of its partition back to
+        // that end.
         self.compare_with(partitions);
         let Some(replay) = self.up_to_date_replay(cell)? else {
             return Ok(partitions.iter().map(|_| Ok(None)).collect());
@@ -426,8 +441,9 @@ impl Groups {
         Ok(partitions.iter().zip(stored).map(at_most_end).collect())
     }
 
-    /// Returns all stored offsets of a group, including its starts, by topic and partition. The partitions in
-    /// `extra_partitions` are in the result even without an offset.
+    /// Returns all stored offsets of a group, by topic and partition. They include the starts, the offsets at which the
+    /// group began to read partitions in which it has committed nothing. The partitions in `extra_partitions` are in
+    /// the result even without an offset.
     pub(super) fn all_stored(
         &self,
         cell: &GroupCell,
@@ -436,7 +452,8 @@ impl Groups {
         let stored_partitions: Option<Result<SortedSet<_>>> = self.with_replay(cell, |replay| {
             replay.check_offsets_of(&cell.id)?;
             let group = replay.groups.get(&cell.id);
-            // A subscription by pattern is stored as an offset in `__consumer_offsets`, and is no real one.
+            // A subscription by pattern is stored as a marker that looks like an offset of the topic
+            // `__consumer_offsets`. `awaits` recognizes the marker, which is left out of the result.
             let is_pattern_marker =
                 |topic: &str| topic == OFFSETS_TOPIC && group.is_some_and(|group| group.awaits(topic));
             let topics = group
@@ -481,8 +498,8 @@ impl GroupPositions for Positions {
         let replay = groups.replay(&log)?;
         let replay = replay.lock();
         let stored = replay.committed(group, topic, partition)?.map(|value| value.offset);
-        // An offset that is to be moved back counts even before the change is written: the records above it
-        // may not be those that the group read.
+        // If the partition has lost records, an offset beyond its end is moved back to that end. Use the lower offset
+        // even before it is written, because the records above it may not be those that the group read.
         Ok(stored.map(|stored| groups.moved_to(group, topic, partition).map_or(stored, |to| to.min(stored))))
     }
 }

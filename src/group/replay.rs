@@ -129,7 +129,8 @@ impl Replay {
             let from = self.cursor.next;
             match self.cursor.replay(log, ReadOptions::for_replay())? {
                 Some(CursorItem::Records(records)) => {
-                    // Offsets between the cursor and the first batch may be lost too.
+                    // The read can have skipped offsets before its first batch. `note_missing` records offsets without
+                    // records as damage, unless a compaction can have removed them.
                     let first_base_offset =
                         records.batches().next().map_or(from, |first| first.base_offset());
                     self.note_missing(log, from..first_base_offset);
@@ -184,7 +185,8 @@ impl Replay {
         })
     }
 
-    /// Returns the groups that have finished records at or beyond `end` in this partition, with their offsets.
+    /// Returns the groups that are ahead of a log that ends at `end`, each with its stored offset for this partition.
+    /// Such a group has committed that it has processed a record at `end` or later.
     pub(super) fn behind(
         &self,
         topic: &str,
@@ -209,6 +211,7 @@ impl Replay {
             }
             let producer_id = batch.producer_id();
             match batch.control_type() {
+                // A commit marker applies the buffered records of its producer, and an abort marker drops them.
                 Some(ControlType::Commit) => self.end_transactions(|id, _| id == producer_id),
                 Some(ControlType::Abort) => self.pending.retain(|(id, _), _| *id != producer_id),
                 Some(_) => {}
@@ -307,7 +310,7 @@ impl Replay {
         let stored = self.group(group);
         let is_newest = stored.listed.as_ref().is_none_or(|listed| listed.at < at);
         if is_newest {
-            // A value that cannot be decoded is ignored; this loses no offset.
+            // A value that cannot be decoded counts as a deletion of the list. No committed offset is lost by that.
             let value = value.and_then(|value| GroupValue::decode(value).ok());
             stored.listed = value.map(|value| Listed {
                 at,

@@ -60,8 +60,9 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    /// Brings the slots of these topics up to date. A topic that has grown keeps its slot, a deleted one loses its
-    /// partitions, and one that is new or was created again gets a new slot. Returns `true` if anything changed.
+    /// Brings the slots of these topics up to date. A slot is the group's entry for one topic, with the owner of each
+    /// partition. A topic that has grown keeps its slot, a deleted one loses its partitions, and one that is new or was
+    /// created again gets a new slot. Returns `true` if anything changed.
     pub(super) fn update(
         &mut self,
         names: impl Iterator<Item = Arc<str>>,
@@ -85,6 +86,8 @@ impl Slots {
             changed |= slot_index.is_some() || current_topic.is_some();
             self.by_name.remove(&name);
             if let Some((instance, partitions)) = current_topic {
+                // `first_new` is the number of the first partition that the topic may get later. The lists of owners
+                // begin empty, and `grow` gives them an entry for each partition.
                 let mut slot = TopicSlot {
                     name: Arc::clone(&name),
                     instance,

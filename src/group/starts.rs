@@ -57,8 +57,10 @@ impl Route {
 }
 
 impl Groups {
-    /// Returns what the group knows about the start of each of these partitions: a committed offset, a start that was
-    /// stored or that an earlier member chose, or else whether the group has a history in the topic.
+    /// Returns what the group knows about where to begin in each of these partitions. That is a committed offset, or
+    /// the offset at which an earlier consumer began (its start). Without either, the result says whether the partition
+    /// is new, and whether the group has a history in the topic, which means that it has offsets there or has waited
+    /// for the topic. `route` says how the consumer gets its partitions.
     pub(crate) fn starts_of(
         &self,
         cell: &GroupCell,
@@ -66,8 +68,8 @@ impl Groups {
         partitions: &[(&TopicInner, i32)],
     ) -> Result<Vec<Result<GroupStart>>> {
         let names: Vec<_> = partitions.iter().map(|(topic, number)| (topic.name.as_str(), *number)).collect();
-        // Take the log before the offsets are read. If it is reopened meanwhile, what is remembered for the old one is
-        // never used.
+        // Get the group's partition of `__consumer_offsets` before the offsets are read from it. `remember_read` below
+        // caches them for this instance of the log, so they are never used if the log is reopened meanwhile.
         let log = self.log_of(&cell.id)?;
         let stored = self.stored(cell, &names)?;
         // Find the topics in which the group has an offset: first among these partitions, and below among all others.
@@ -81,13 +83,16 @@ impl Groups {
                 cell.commits.lock().remember_read(log, &at, topic.index, stored);
             }
         }
+        // Search the group's offsets in all partitions of these topics. The closure also returns whether the group has
+        // subscribed by a pattern before, which is stored as an entry that waits for `OFFSETS_TOPIC`.
         let had_pattern = self.with_replay(cell, |replay| {
             let group = replay.groups.get(&cell.id)?;
             for (topic, _) in
                 partitions.chunk_by(|(a, _), (b, _)| a.index == b.index).filter_map(<[_]>::first)
             {
-                // With `assign`, a mere start in another partition does not count: programs that share a topic in this
-                // way begin its partitions independently.
+                // Any offset counts as history, with one exception: for a consumer that was assigned single partitions,
+                // a stored start without a commit does not. Programs that share a topic in this way begin its
+                // partitions independently.
                 let counts_as_history = |partition| {
                     let value = group.offset(topic.name.as_str(), partition);
                     route != Route::Partitions || value.is_none_or(|value| value.metadata != START)
@@ -98,10 +103,12 @@ impl Groups {
             }
             Some(group.awaits(OFFSETS_TOPIC))
         })?;
-        // Cache the first member's result for all members, because the starts that they write themselves must not count
-        // as history.
+        // `slots` has the state that the present members share, with one slot for each topic. It keeps the first
+        // member's answers about the history for all members, because the starts that these members write themselves
+        // must not count as history.
         let slots = &mut cell.state.lock().slots;
-        // `had_pattern` is `None` without an offsets topic, and `Some(None)` if the log does not have the group.
+        // A group that has subscribed by a pattern before has waited for every topic that matches. `had_pattern` is
+        // `None` without an offsets topic, and `Some(None)` if the log does not have the group.
         let by_pattern =
             route == Route::Pattern && *slots.had_pattern.get_or_insert(had_pattern == Some(Some(true)));
         let mut starts = Vec::with_capacity(partitions.len());
@@ -112,6 +119,7 @@ impl Groups {
             if let Some(slot) = &mut slot {
                 was_read = *slot.was_read.get_or_insert(was_read);
             }
+            // A noted start is the offset at which an earlier member began. It is known only in memory.
             let noted_start = slot.as_ref().and_then(|slot| slot.starts.get(partition).copied());
             let is_new_partition = slot.is_some_and(|slot| *partition as u32 >= slot.first_new);
             starts.push(stored.map(|stored| match (stored, noted_start) {
@@ -133,8 +141,10 @@ impl Groups {
         }
     }
 
-    /// Durably writes the starts of partitions, and of the `awaited` topics that do not exist yet. A partition that
-    /// already has an offset is skipped. A consumer that is no member may write starts only while the group is empty.
+    /// Durably stores `starts`, the offsets at which the group begins to read partitions, in `__consumer_offsets`.
+    /// `awaited` names subscribed topics that do not exist yet, which are stored so that the group later reads them
+    /// from their first record. A partition that already has an offset is skipped. A consumer that is no member may
+    /// store starts only while the group is empty.
     pub(crate) fn store_starts(
         &self,
         cell: &GroupCell,
@@ -157,7 +167,9 @@ impl Groups {
             // An awaited topic is stored as offset 0 of its partition 0.
             let all = starts.chain(awaited.iter().map(|topic| (Arc::clone(topic), 0, 0, AWAITED)));
             let changes = all.filter_map(|(topic, partition, offset, metadata)| {
-                // The replay lacks the offsets of a transaction that is being committed.
+                // `group` has the offsets that were read back from the log, without those of a transaction that is
+                // being committed. So while there is such a transaction (`undecided`), skip each partition for which an
+                // offset was written.
                 let is_pending = written.undecided > 0 && written.partitions(&topic).any(|p| p == partition);
                 let has_offset =
                     group.topics.get(&topic).is_some_and(|of_topic| of_topic.contains_key(&partition));

@@ -48,9 +48,9 @@ fn choose<'m>(members: &[&'m Member]) -> Option<&'m NamedAssignor> {
 }
 
 impl Coordinator {
-    /// Returns the input for the assignor in the current epoch. The caller then computes the target and must
-    /// call [`Coordinator::set_planning`] at the end. Returns `None` if the target is current or another
-    /// thread is computing it.
+    /// Returns the input for the assignor in the current epoch. The caller then runs the assignor to compute the
+    /// target, which is the assignment that the members move towards, and must call `Coordinator::set_planning` at the
+    /// end. Returns `None` if the target is up to date or another thread is computing it.
     pub(crate) fn plan(&mut self, now: Duration, wakeups: &mut Wakeups) -> Option<Plan> {
         if self.is_planned() {
             return None;
@@ -63,7 +63,8 @@ impl Coordinator {
         let chosen = choose(&members)?;
         let assignor = Arc::clone(&chosen.assignor);
         let name = Arc::clone(&chosen.name);
-        // Sorted by name.
+        // The group's index of each topic that a member subscribes to, in the order of the names. `self.slots` is the
+        // group's table of topics.
         let topics: Vec<usize> = self.wanted().iter().filter_map(|name| self.slots.find(name)).collect();
         let member_specs = self.member_specs(&members, &topics);
         let topic_specs = topics.iter().filter_map(|slot| self.slots.get(*slot));
@@ -75,7 +76,8 @@ impl Coordinator {
         Some(plan)
     }
 
-    /// Describes these members for the assignor. `topics` has the group's index of each topic that the assignor sees.
+    /// Describes these members for the assignor. For each topic that the assignor sees, `topics` has its index in
+    /// `self.slots`, the group's table of topics.
     fn member_specs(&self, members: &[&Member], topics: &[usize]) -> Vec<MemberSpec> {
         // Maps the group's index of a topic to its index in `topics`.
         let mut index_of: Vec<Option<usize>> = vec![None; self.slots.len()];
@@ -95,7 +97,9 @@ impl Coordinator {
                     slots.filter_map(|slot| index_of[slot]).collect()
                 }
             };
-            // The assignor sees the previous target as the member's partitions, whether it has taken them yet or not.
+            // `member.target` has the partitions that the previous assignment gave the member, and `member.targeted` is
+            // the epoch of that assignment. The assignor sees these partitions as owned, whether the member has taken
+            // them yet or not.
             let owned = member.target.iter().filter_map(|partition_ref| {
                 let topic = index_of[partition_ref.topic]?;
                 Some(PartitionIndex { topic, partition: partition_ref.partition })
@@ -114,7 +118,8 @@ impl Coordinator {
         specs
     }
 
-    /// Makes the result of an assignor the target, if it is valid and the group has not changed.
+    /// Makes `answer`, the result of the assignor for `plan`, the group's target: the assignment that the members move
+    /// towards. Does so only if `answer` is valid, and the group has not changed since `plan` was made.
     pub(crate) fn install(
         &mut self,
         plan: &Plan,

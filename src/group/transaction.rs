@@ -41,12 +41,13 @@ impl TxnOffsets {
         TxnOffsets { are_positions: true, ..TxnOffsets::named(member, offsets) }
     }
 
-    /// Adds later offsets, which replace those of the same partitions. Returns them if they belong to another group or
-    /// membership, because each membership has to be checked with its own offsets.
+    /// Merges `later` into these offsets and returns `None`. If `later` belongs to another group or another membership,
+    /// it is returned instead, because each membership has to be checked with its own offsets.
     pub(crate) fn merge(&mut self, later: TxnOffsets) -> Option<TxnOffsets> {
         if !Arc::ptr_eq(&self.member.cell, &later.member.cell) {
             return Some(later);
         }
+        // Within one group, a later offset replaces the earlier one of its partition, even if the memberships differ.
         let replaced: HashSet<_> = later.offsets.iter().map(|new| &new.at).collect();
         self.offsets.retain(|old| !replaced.contains(&old.at));
         if !self.member.by.is_same(&later.member.by) {
@@ -71,14 +72,19 @@ impl TxnOffsets {
     pub(crate) fn check(&self, began: Moment) -> Result<()> {
         let GroupMetadata { groups, cell, by, taken, losses, .. } = &self.member;
         groups.check_now(cell, by, &self.offsets)?;
+        // Check each partition that the consumer has lost with uncommitted records, since the transaction began or
+        // since the program took the `GroupMetadata` (`taken`), whichever was first. `unfinished` has the moment of the
+        // loss and the offset after those records.
         for (at, unfinished) in losses.unfinished_since(began.min(*taken)) {
             let offset = self.offsets.iter().rfind(|new| new.at == at).map(|new| new.offset.offset);
             let is_repeated = match offset {
                 // The partition was lost during the transaction, which may have results of records that the next owner
-                // reads again.
+                // reads again. Refuse if the offsets name this partition, or if they stand for everything that the
+                // consumer has returned (`are_positions`).
                 _ if unfinished.at > began => self.are_positions || offset.is_some(),
-                // The partition was lost before the transaction began. A program may keep one `GroupMetadata` for all
-                // transactions, so refuse only if these records have been committed since.
+                // The partition was lost before the transaction began, and the offset does not go beyond the
+                // uncommitted records. A program may keep one `GroupMetadata` for all transactions, so refuse only if
+                // the group has committed at least this offset in the meantime.
                 Some(offset) if offset <= unfinished.end => {
                     let committed =
                         groups.committed(cell, &[(&at.topic, at.partition)])?.pop().transpose()?;
@@ -125,12 +131,13 @@ impl PendingOffsets {
         }
     }
 
-    /// Writes the offsets. They count when the transaction is committed. Returns whether anything was written; then
-    /// [`PendingOffsets::end`] must be called when it has ended.
+    /// Writes the offsets. They count when the transaction is committed. Returns whether anything was written. If so,
+    /// `PendingOffsets::end` must be called after the transaction has ended.
     pub(crate) fn write(&mut self, txn: &InTransaction<'_>) -> Result<bool> {
         let GroupMetadata { groups, cell, by, .. } = &self.offsets.member;
         self.is_written = groups.append_commit(cell, by, &self.offsets.offsets, Some(txn))?.end.is_some();
-        // The commit is written, so it no longer delays the later ones that wait in `wait_for_queued`.
+        // A queued commit is one that was handed to another thread for writing, and later commits of the group wait for
+        // it in `wait_for_queued`. It is written now, so wake them.
         if self.is_queued {
             for commit in &mut cell.commits.lock().pending {
                 if commit.number == self.number {
@@ -151,11 +158,13 @@ impl PendingOffsets {
             written.in_doubt_transactions.retain(|(in_doubt_id, _)| *in_doubt_id != producer_id);
             match outcome {
                 Ok(markers) => {
+                    // `undecided` counts the transactions that have written their offsets and have not ended.
                     written.undecided = written.undecided.saturating_sub(1);
                     written.pending.retain(|commit| commit.number != self.number);
-                    // The offsets count from the marker in the offsets log on, so later reads must wait until that
-                    // marker is committed. It is the one that follows the group's last append in the same log; `end_in`
-                    // is 0 for all other logs.
+                    // The offsets count only from the transaction's marker in the offsets topic on, so later reads must
+                    // wait until that marker is committed. Find it: it follows the group's last append in the same log.
+                    // `end_in` returns the end of that append, or 0 for any other log. `note` then records the end of
+                    // the marker as the end to wait for.
                     let marker = markers
                         .iter()
                         .find(|(log, end)| written.end_in(log) > 0 && written.end_in(log) < *end);
@@ -193,8 +202,8 @@ impl GroupCell {
         }
     }
 
-    /// Waits until the transactions with offsets of the group have ended whose commit was requested before this call.
-    /// Returns an error if one is in doubt.
+    /// Waits for the end of each transaction that has offsets of the group and whose commit was requested before this
+    /// call. Returns an error if a transaction is in doubt, which means that an error has kept it from ending.
     pub(super) fn wait_for_transactions(&self) -> Result<()> {
         let mut written = self.commits.lock();
         let first_later_number = written.next_pending;

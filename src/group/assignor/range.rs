@@ -7,6 +7,7 @@ use super::{GroupSpec, PartitionIndex, static_first};
 /// over.
 pub(super) fn assign(group: &GroupSpec) -> Vec<Vec<PartitionIndex>> {
     let mut subscribers = vec![Vec::new(); group.topics.len()];
+    // The members are taken in Kafka's order: static members by instance id, then the others by member id.
     for member in static_first(group) {
         for &topic in &group.members[member].topics {
             if let Some(subscribers) = subscribers.get_mut(topic) {

@@ -6,7 +6,9 @@ use std::collections::VecDeque;
 use super::{Owned, PartitionNumbers};
 use crate::group::assignor::{GroupSpec, PartitionIndex};
 
-/// Lets each member keep its partitions up to its share, and deals the rest to the members that have too few.
+/// The sticky assignment for a group whose members all subscribe to the same topics. Each member keeps the partitions
+/// that it owns, up to an even share, and the rest is dealt to the members that have too few. Returns the partitions of
+/// each member.
 pub(super) fn assign(
     group: &GroupSpec,
     numbers: &PartitionNumbers,
@@ -21,7 +23,7 @@ pub(super) fn assign(
             shares[owner].push(*partition);
         }
     }
-    // Every member gets at least `min_share` partitions, and each of the `extra_partitions` goes to another member.
+    // Every member gets at least `min_share` partitions, and `extra_partitions` of the members get one more.
     let min_share = all.len() / shares.len();
     let extra_partitions = all.len() % shares.len();
     let max_share = min_share + usize::from(extra_partitions > 0);
@@ -62,10 +64,12 @@ pub(super) fn assign(
         };
         let Some(member) = member else { break };
         shares[member].push(*partition);
-        // The member came from `at_min`, and has its one more now.
+        // A member that came from `at_min` has its extra partition now, and is in neither list any more.
         if below_min.get(turn) != Some(&member) {
             continue;
         }
+        // The member came from `below_min`. It moves to `at_min` if it has reached `min_share`, and else the next
+        // member has its turn.
         if shares[member].len() == min_share {
             below_min.remove(turn);
             at_min.push_back(member);

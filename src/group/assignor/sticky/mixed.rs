@@ -12,7 +12,8 @@ use super::{Owned, PartitionNumbers};
 use crate::group::assignor::{GroupSpec, PartitionIndex};
 use crate::sorted::{SortedSet, sort_by_key};
 
-/// Keeps the valid owners, deals the free partitions, and then balances those that have at least two possible owners.
+/// Leaves partitions with owners that still subscribe to their topics, and gives each remaining (*free*) partition to
+/// the subscriber that has the fewest. Then balances the partitions that have at least two possible owners.
 pub(super) fn assign(
     group: &GroupSpec,
     numbers: &PartitionNumbers,
@@ -25,7 +26,8 @@ pub(super) fn assign(
     let contested_partitions: Vec<PartitionIndex> =
         balance.order.iter().copied().filter(is_contested).collect();
     let free: Vec<PartitionIndex> = free.into_iter().filter(is_contested).collect();
-    // First move only the partitions that were just dealt, because that takes none from its earlier owner.
+    // First move only the free partitions, because that takes none from its earlier owner. Skip this step if a member
+    // has to give up a partition anyway, because it no longer subscribes to the topic.
     if !balance.something_is_revoked {
         balance.even_out(&free);
     }
@@ -65,6 +67,7 @@ impl<'g> Balance<'g> {
         }
         let mut topics: Vec<usize> =
             (0..subscribers.len()).filter(|topic| !subscribers[*topic].is_empty()).collect();
+        // Topics with few subscribers come first, because their partitions have the fewest possible owners.
         sort_by_key(&mut topics, |topic| subscribers[*topic].len());
         let order = topics.into_iter().flat_map(|topic| group.partitions(topic)).collect();
         Balance {
@@ -157,13 +160,14 @@ impl<'g> Balance<'g> {
         self.subscribers[topic].iter().copied().min_by_key(|&member| self.sizes[member])
     }
 
-    /// Gives a partition to a member. If another partition of the same topic moved in the opposite direction
-    /// before, that one moves back instead.
+    /// Moves a partition from the member `from` to the member `to`. If `to` has earlier lost a partition of the same
+    /// topic to the first owner of `partition`, then `to` gets that partition back instead, so that the two members do
+    /// not swap partitions.
     fn give(&mut self, partition: &PartitionIndex, from: usize, to: usize) {
         let number = self.numbers.of(partition);
         let opposite_move = self.moves.to_take_back(partition.topic, number, from, to);
         let opposite_move = opposite_move.and_then(|number| Some((number, self.owner[number]?)));
-        // The other partition is taken only if that move evens the load too.
+        // Move the lost partition back only if that evens the load too.
         let (number, from) = match opposite_move {
             Some((other, owner)) if self.sizes[owner] > self.sizes[to] + 1 => (other, owner),
             _ => (number, from),
@@ -196,6 +200,7 @@ impl<'g> Balance<'g> {
         }
     }
 
+    /// Returns the partitions of each member, by the index of the member.
     fn shares(&self) -> Vec<Vec<PartitionIndex>> {
         let mut shares: Vec<Vec<PartitionIndex>> =
             self.sizes.iter().map(|size| Vec::with_capacity(*size)).collect();

@@ -59,6 +59,8 @@ struct PartitionNumbers {
 }
 
 impl PartitionNumbers {
+    /// Numbers the partitions of all topics consecutively. `firsts` gets the number of each topic's partition 0, and
+    /// `count` the total.
     fn new(group: &GroupSpec) -> Self {
         let mut count = 0;
         let first = |topic| {
@@ -87,7 +89,8 @@ struct Owned {
 }
 
 impl Owned {
-    /// Resolves the members' claims: the highest generation wins, and a tie leaves the partition without an owner.
+    /// Determines the owner of each partition from the claims of the members, which are the partitions that each member
+    /// says it owns. The claim with the highest generation wins, and a tie leaves the partition without an owner.
     fn new(group: &GroupSpec, numbers: &PartitionNumbers) -> Self {
         let newest = group.members.iter().map(|member| member.generation).max().unwrap_or(NEVER);
         let mut owned = Owned {
@@ -95,9 +98,9 @@ impl Owned {
             claimed: vec![false; numbers.count],
             previous_owner: vec![None; numbers.count],
         };
-        // By partition number: the generations of the claims in `by` and `previous_owner`, and the last member that has
-        // claimed it.
+        // For each partition number: the generation of the claim in `by`, and that of the claim in `previous_owner`.
         let mut generations = vec![(i32::MIN, i32::MIN); numbers.count];
+        // For each partition number: the last member that has claimed it.
         let mut last_claim = vec![usize::MAX; numbers.count];
         for (member, spec) in group.members.iter().enumerate() {
             for partition in spec.owned.iter().filter(|partition| group.has(partition)) {
@@ -115,6 +118,8 @@ impl Owned {
                     std::cmp::Ordering::Equal => owned.by[number] = None,
                     std::cmp::Ordering::Less => {}
                 }
+                // The previous owner is the member with the newest claim among those from before the group's newest
+                // generation.
                 if spec.generation < newest && spec.generation > *previous_generation {
                     owned.previous_owner[number] = Some(member);
                     *previous_generation = spec.generation;
