@@ -214,8 +214,11 @@ impl Catalog {
         }
     }
 
-    /// Reads the catalog of a store, from the copy if the first file is missing, damaged or older. Without either file
-    /// it is empty. The file of a later version is not treated as damaged: it is left unchanged, and this returns
+    /// Reads the catalog of a store. It is in `logstead-topics`, the first file. A store with an encrypted or
+    /// append-only topic also has a copy in `logstead-settings`, which is used if the first file is missing, damaged or
+    /// older. Without either file the catalog is empty.
+    ///
+    /// The file of a later version is not treated as damaged: it is left unchanged, and this returns
     /// [`ErrorKind::NotAStore`].
     pub(crate) fn read(storage: &dyn Storage, root: &Path) -> Result<Self> {
         let mut catalog = Catalog::empty(root);
@@ -262,8 +265,10 @@ impl Catalog {
         Ok(catalog)
     }
 
-    /// Replaces the files with the state in memory.
+    /// Replaces both files of the catalog with the state in memory: the first file, `logstead-topics`, and its copy
+    /// `logstead-settings`, which only a store with an encrypted or append-only topic has.
     pub(crate) fn write(&mut self, storage: &dyn Storage) -> Result<()> {
+        // `copy.ids` lists the topics that the copy has on disk.
         let is_removed = |(name, id)| self.topics.get(name).map(|entry| &entry.id) != Some(id);
         if self.copy.ids.iter().flatten().any(is_removed) {
             // A topic was removed, so write the copy first. After a crash, a topic that only the copy has would make
@@ -278,7 +283,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Saves the change of one topic. Nothing else may have changed since the last write.
+    /// Saves the change of one topic in the first file, and then in its copy. Nothing else may have changed since the
+    /// last write.
     pub(crate) fn write_topic(&mut self, storage: &dyn Storage, name: &TopicName) -> Result<()> {
         let mut line = String::new();
         write_line(&mut line, name, self.topics.get(name));
@@ -288,8 +294,8 @@ impl Catalog {
             self.write_first(storage)?;
         }
         let copied = self.add_to_copy(storage, name, line);
-        // A topic that needs the copy is not created without it. Any other change is committed by the first file, as in
-        // `write`.
+        // A failure to write the copy is returned only for the creation of a topic that needs the copy, an encrypted or
+        // append-only one. Any other change counts as saved once the first file has it.
         let is_created_with_copy =
             |entry: &CatalogEntry| entry.state == TopicState::Creating && entry.needs_copy();
         if self.topics.get(name).is_some_and(is_created_with_copy) { copied } else { Ok(()) }
@@ -339,8 +345,8 @@ impl Catalog {
         Ok(())
     }
 
-    /// Appends the line of a changed topic to the copy. Rewrites the copy instead if it is behind or cannot be appended
-    /// to.
+    /// Appends the line of a changed topic to the copy of the catalog. Rewrites or removes the copy instead if it lacks
+    /// an earlier change (`is_behind`), is no longer needed, or cannot be appended to.
     fn add_to_copy(&mut self, storage: &dyn Storage, name: &TopicName, line: String) -> Result<()> {
         // The copy counts as behind until the write has succeeded.
         let was_behind = std::mem::replace(&mut self.copy.is_behind, true);
@@ -357,12 +363,14 @@ impl Catalog {
         self.write_copy(storage)
     }
 
-    /// Replaces the copy, or removes it if no topic needs it.
+    /// Replaces `logstead-settings`, the copy of the catalog. Removes it instead if no topic needs it, which means that
+    /// none is encrypted or append-only.
     fn write_copy(&mut self, storage: &dyn Storage) -> Result<()> {
         let path = self.root.join(COPY_NAME);
         self.copy.is_behind = true;
         if self.needs_copy() {
-            // The file may exist even if this fails.
+            // `ids` lists the topics in the copy, and is `Some` if the file exists. Set it before the write, because
+            // even a failed write can leave a file.
             self.copy.ids.get_or_insert_default();
             let text = self.text();
             self.copy.file.replace(storage, &path, text)?;
@@ -415,8 +423,8 @@ fn read_entries(
     Ok(Some(entries))
 }
 
-/// Returns `true` if the first file is older than the copy: the copy has an irreversible change that it lacks, namely a
-/// completed creation, more partitions, or `append_only`.
+/// Returns `true` if the catalog's main file (`first`) is older than its second file (`copy`). That is the case if
+/// `copy` has an irreversible change that `first` lacks: a completed creation, more partitions, or `append_only`.
 fn is_older(storage: &dyn Storage, root: &Path, first: &Entries, copy: &Entries) -> Result<bool> {
     let exists = |entry: &CatalogEntry| matches!(entry.state, TopicState::Ready | TopicState::Foreign);
     for (name, copied) in copy.iter().filter(|(_, copied)| exists(copied)) {
@@ -444,7 +452,8 @@ fn write_line(text: &mut String, name: &TopicName, entry: Option<&CatalogEntry>)
         None => write!(text, "{name} {GONE}"),
     };
     if let Some(entry) = entry {
-        // Settings that were set explicitly to their default values are written a second time.
+        // The line lists all settings. Those that the program has explicitly set to their default values are then
+        // listed again, so that the parser can tell them from settings that were never set.
         let properties = [entry.config.saved_properties(), entry.config.named_defaults()];
         for (property, value) in properties.into_iter().flatten() {
             let _ = write!(text, " {property}={value}");

@@ -77,13 +77,15 @@ impl TopicInner {
     /// may exceed the limits by a margin, because it leads to free space.
     #[inline]
     pub(crate) fn purpose_of<'r>(&self, record: &Record<'r>) -> Purpose<'r> {
+        // `needs_keys` is set if the topic is compacted.
         let is_tombstone = record.value.is_none() && self.hot_config.needs_keys.load(Ordering::Relaxed);
         if !is_tombstone {
             return record.purpose;
         }
         match record.purpose {
-            // The result of a queue's job may use the margin already, and keeps its purpose so that it can wait for its
-            // pool's commit.
+            // The tombstone is written by the handler of a job from a queue. Its purpose `ResultOf` may use the margin
+            // already. It keeps that purpose, which names the job, so that the write can wait for the commit of the
+            // job's worker pool.
             Purpose::ResultOf(job) if self.env.queues.is_read_by(job.pool.group()) => record.purpose,
             Purpose::Records | Purpose::ResultOf(_) => Purpose::Tombstones,
             Purpose::Tombstones | Purpose::Commit | Purpose::Deletion => record.purpose,

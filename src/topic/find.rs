@@ -138,8 +138,9 @@ impl Topic {
     /// # Errors
     /// Returns the errors of [`Partition::last_of`].
     pub fn last_of<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> Result<Option<SharedRecord>> {
-        // Each group has the offset ranges, by partition, in which the key can be between two additions of partitions.
-        // The groups are in the order of writing, so the last record is in the last group that has any.
+        // In a topic that has got more partitions, the key can be in several of them. `ranges_of` returns the offset
+        // ranges that can have the key, each with its partition, in groups. All records of a group were written before
+        // those of the next group, so the last record is in the last group that has any.
         for group in self.ranges_of(key.as_ref())?.iter().rev() {
             // A single range that covers a whole partition needs only one lookup in its index.
             let last = match group[..] {
@@ -171,6 +172,9 @@ impl Topic {
     ) -> Result<KeyRecords> {
         let offsets = offset_range(&offsets);
         let mut records = KeyRecords::none();
+        // `ranges_of` returns the offset ranges that can have the key, each with its partition, in groups. All records
+        // of a group were written before those of the next group, and `search` merges those of one group by their
+        // timestamps.
         for group in &self.ranges_of(key.as_ref())? {
             records = records.and(self.search(key.as_ref(), group, &offsets)?);
         }

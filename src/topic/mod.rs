@@ -116,7 +116,8 @@ impl fmt::Debug for TopicInner {
 }
 
 impl TopicInner {
-    /// `hints` has one element per partition, which is `None` if the partition does not exist.
+    /// Creates a topic without opening any of its partitions. `index` is a number that no other topic has had since the
+    /// store was opened. `hints` has one element per partition, which is `None` if the partition does not exist.
     pub(crate) fn new(
         index: usize,
         name: TopicName,
@@ -297,8 +298,8 @@ impl TopicInner {
     /// files. A writable store first moves back the group offsets that are beyond the ends of newly opened logs.
     pub(crate) fn log(&self, partition: i32) -> Result<Arc<Log>> {
         let slot = self.slot(partition)?;
-        // Try the log that was opened first, which needs no lock. A read-only store cannot, because there a log does
-        // not know that it was closed.
+        // A writable store first tries the log that was opened first, which needs no lock. A read-only store always
+        // takes the lock, because its logs do not know whether they were closed.
         let first_log =
             if self.env.is_read_only() { None } else { slot.first_log.get().and_then(Weak::upgrade) };
         let open_log = first_log.filter(|log| log.is_in_use()).or_else(|| match &*slot.state.read() {
@@ -308,8 +309,8 @@ impl TopicInner {
         match open_log {
             Some(log) if self.env.is_read_only() => {
                 log.refresh()?;
-                // If the writer records no committed end, it may have changed the topic's durability. So read the
-                // settings again.
+                // If there are new records but the writer has recorded no committed end for them, it may have changed
+                // the topic's durability. So read the settings again, and refresh once more if they have changed.
                 let lacks_committed_end =
                     log.follower().is_some_and(|follower| follower.lacks_committed_end());
                 if lacks_committed_end && self.reread_config()? {
@@ -318,6 +319,8 @@ impl TopicInner {
                 Ok(log)
             }
             Some(log) => {
+                // `check_opened` moves back the committed offsets of groups that are beyond the ends of newly opened
+                // logs.
                 self.env.check_opened();
                 Ok(log)
             }
@@ -415,8 +418,9 @@ impl TopicInner {
         }
     }
 
-    /// Opens a partition of a read-only store as it is now, to copy it while another process writes to it.
-    /// `file_budget` is how many more files may be kept open. See [`open_snapshot`].
+    /// Opens a partition of a read-only store as it is now, to copy it while another process writes to it. The returned
+    /// log is separate from the partition's state, which stays unopened. Keeps up to `file_budget` of its files open,
+    /// and subtracts their number from `file_budget`.
     pub(crate) fn snapshot_log(&self, partition: i32, file_budget: &mut usize) -> Result<Arc<Log>> {
         let hints = match &*self.slot(partition)?.state.read() {
             PartitionState::NotOpened(hints) => (**hints).clone(),
@@ -494,7 +498,8 @@ impl TopicInner {
         if !is_worth_it(&dir) {
             return None;
         }
-        // An error is returned to the next caller that uses the partition.
+        // An error is dropped here. The next caller that uses the partition gets it from the partition's damaged state,
+        // or from its own attempt to open the log.
         let (log, _) = self.open(partition).ok()?;
         Some(log)
     }
@@ -699,6 +704,8 @@ impl Topic {
     pub fn sync(&self) -> Result<()> {
         callback::check_outside("Topic::sync")?;
         self.inner.env.check_writable()?;
+        // If a skip to a later offset closes one of the logs meanwhile, the closure is repeated once that skip has
+        // ended.
         self.inner.env.retried_after_skip(|| {
             let synced = self.inner.sync_all();
             // `sync_all` covers only the open logs. This returns the error of a partition that has failed or cannot be

@@ -169,8 +169,8 @@ impl Partition {
         let mut wrong_times = Vec::new();
         let mut purpose = Purpose::Records;
         for record in records {
-            // The batch may exceed the size limits only if all its records lead to free space. One ordinary record
-            // decides for the whole batch.
+            // The batch may exceed the size limits only if all its records help to free space, as tombstones do. So the
+            // first record that does not help fixes the purpose of the whole batch.
             if builder.is_empty() || purpose.leads_to_free_space() {
                 purpose = topic.purpose_of(&record);
             }
@@ -206,8 +206,8 @@ impl Partition {
             return Err(error);
         }
         let offsets = batch.header().base_offset..batch.header().next_offset();
-        // Both arms also limit the amount of unsynced data: the first syncs if there is too much, and the second only
-        // requests that.
+        // Both arms also limit the amount of unsynced data. If there is too much, `bound_unsynced` waits for a sync,
+        // whereas `ask_to_bound_unsynced` only requests one.
         let durability = match acks {
             Acks::All => {
                 log.wait_committed(offsets.end, None)?;
@@ -253,8 +253,8 @@ impl Partition {
         // A time that is too far away is no limit.
         let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let is_committed = log.wait_committed(end, deadline)?;
-        // An append that does not wait leaves it to this call to limit the unsynced data. An error concerns only later
-        // records.
+        // Sync if too much data is unsynced, because appends that do not wait for their commit rely on this call for
+        // that. An error of this sync is ignored, because it concerns only records after `end`.
         let _ = log.bound_unsynced();
         Ok(is_committed)
     }

@@ -18,8 +18,8 @@ impl TopicInner {
         if let Some(log) = &old_log {
             stop_using(log);
         }
-        // Hold the lock until the log is open, so that no other thread opens it and takes the report.
         let _frozen = self.env.freeze_clock();
+        // Hold this lock until the log is open, so that no other thread opens it and takes the report.
         let mut state = slot.state.write();
         match &*state {
             // Recover only the log that was stopped above. Another call may have reopened the partition in the
@@ -29,8 +29,8 @@ impl TopicInner {
             {
                 *state = to_be_recovered(log);
             }
-            // Do not open a directory that belongs to another topic.
             PartitionState::Damaged(_, hints) => {
+                // A damaged partition gets another try, unless its directory belongs to another topic.
                 self.check_directory(partition)?;
                 *state = PartitionState::NotOpened(hints.clone());
             }

@@ -51,8 +51,9 @@ impl Partition {
     /// this returns. After a crash the partition is at its old offset or at the new one.
     ///
     /// The partition is then as if the skipped offsets had been written and deleted, except that no reader has missed a
-    /// record. It is opened again for this, so an append at the same time can fail with [`ErrorKind::Closed`]. Other
-    /// calls are repeated. The next skip waits for those, which can take as long as a checkpoint.
+    /// record. The move closes and reopens the partition, so an append at the same time can fail with
+    /// [`ErrorKind::Closed`]. Other calls that the move interrupts are repeated once, except in a delivery hook. The
+    /// next `skip_to` waits until such repeated calls have ended, which can take as long as a checkpoint.
     ///
     /// ```
     /// # use logstead::{Acks, Record, Store, TopicConfig};

@@ -24,7 +24,8 @@ impl TopicInner {
 
     /// Returns the status of a partition, or `None` if it is absent or deleted.
     fn status_of(&self, number: i32, slot: &PartitionSlot) -> Option<PartitionStatus> {
-        // The partition is locked, for example while it is being opened.
+        // If the partition is locked, for example while it is being opened, do not wait, and report it without offsets
+        // and sizes.
         let Some(state) = slot.state.try_read() else { return Some(PartitionStatus::NotOpened(None)) };
         let hints = match &*state {
             PartitionState::Open(log) | PartitionState::Closed(Some(log)) => {

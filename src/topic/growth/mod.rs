@@ -38,13 +38,17 @@ pub(super) struct GrowthState {
 }
 
 impl GrowthState {
+    /// Creates the state of a topic that has `partitions` partitions now. It reads no file.
     pub(super) fn new(
         env: &Arc<LogEnv>,
         name: &TopicName,
         id: Option<TopicId>,
         partitions: u32,
     ) -> GrowthState {
+        // The file that records the growths is in the directory of partition 0.
         let dir = env.root.join(format!("{name}-0"));
+        // That file can promise that the hash has placed all keys. The last argument says whether the topic may have
+        // grown, in which case appends have to be checked against the promise from the start.
         let promise = Arc::new(Promise::new(env, dir, !has_never_grown(id, partitions)));
         GrowthState { promise, pauses: pause::Pauses::default(), replacing: replaced::Replacing::default() }
     }
@@ -144,8 +148,11 @@ impl History {
         period.may_have_grown() && self.producers.is_empty()
     }
 
-    /// Returns the position of a record among those of its key, in the order of [`History::ranges_of`]. Returns `None`
-    /// if no number of partitions up to the record's period maps the key to the record's partition.
+    /// Returns where a record stands among the records of its key in all partitions, from oldest to newest. Returns
+    /// `None` if no number of partitions up to the record's period maps the key to the record's partition.
+    ///
+    /// A period is the time between two growths whose offsets are known. It lists each number of partitions that the
+    /// topic may have had in it, and whether the topic has certainly had that number.
     fn position_of(&self, key: &[u8], record: RecordRef<'_>) -> Option<KeyPosition> {
         let hash = murmur2(key);
         let partition = record.partition();
@@ -165,7 +172,8 @@ impl History {
             }
         }
         let rank = rank?;
-        // Records compare by `group` before their timestamps, so it has the rank only where ranks give the order.
+        // Records are compared by period, `group`, timestamp and rank, in this order. In an ordered period the rank
+        // decides before the timestamp, so it is used as the group. In any other period all records have the group 0.
         let group = if self.is_ordered(&self.periods[period]) { rank } else { 0 };
         let order = RecordOrder { period, group, timestamp_ms: record.timestamp_ms(), rank, partition };
         Some(KeyPosition {
@@ -176,7 +184,7 @@ impl History {
     }
 
     /// Returns the other partitions to which a record's key was mapped in earlier periods, each with its end offset in
-    /// that period. There are none if the hash of the key did not choose the record's partition.
+    /// that period. The result is empty if the hash of the key did not choose the record's partition.
     pub(crate) fn earlier_ends(&self, record: RecordRef<'_>) -> impl Iterator<Item = (i32, Offset)> {
         let hash = record.key().map_or(0, murmur2);
         let partition = record.partition();
@@ -197,14 +205,16 @@ impl History {
     }
 
     /// Returns the offset ranges that can have records of a key, in groups. The records of a group were written before
-    /// those of the next one. Within a group only timestamps give the order, and the ranges are sorted by rank, so the
-    /// partition to which the key moved last comes last.
+    /// those of the next one. Within a group only timestamps give the order, and the partition to which the key moved
+    /// last comes last.
     pub(super) fn ranges_of(&self, key: &[u8]) -> Vec<Vec<KeyRange>> {
         let hash = murmur2(key);
         let mut groups = Vec::new();
         let mut previous_period = None::<&Period>;
-        // The rank of each partition: the latest certain number of partitions that maps the key to it, or 0.
+        // The rank of a partition is the latest number of partitions that the topic has certainly had and that maps the
+        // key to this partition. It is 0 if only numbers do that the topic may or may not have had.
         let mut ranks = SortedMap::<i32, u32>::new();
+        // `counts` has the numbers of partitions that the topic may have had in a period.
         for period in &self.periods {
             for (count, is_certain) in &period.counts {
                 let rank = ranks.entry(partition_of_hash(hash, *count)).or_insert(0);
@@ -221,7 +231,8 @@ impl History {
                 let start = previous_period.map_or(0, |previous| previous.end(partition));
                 (partition, start..period.end(partition))
             };
-            // In an ordered period each rank is a group of its own. In any other, all partitions form one group.
+            // In an ordered period, the key's records were written in the order of the ranks, so each rank is a group
+            // of its own. In any other period, all partitions form one group.
             let period_groups = ranked.chunk_by(|(rank, _), (next_rank, _)| !is_ordered || rank == next_rank);
             groups.extend(period_groups.map(|group| group.iter().map(range_in_period).collect()));
             previous_period = Some(period);
@@ -260,9 +271,11 @@ impl TopicInner {
         let dir = &self.growth.promise.dir;
         let mut file = GrowthFile::read(storage, dir)?;
         file.growths.retain(|growth| growth.to <= partitions);
+        // Add the named producers that are listed in the file of the older format.
         file.producers.extend(GrowthFile::read_old(storage, dir)?);
-        // `Placement::Hash` promises that the hash has placed all keys. That does not hold if a broker may have written
-        // to the topic, because a broker appends records and adds partitions without changing the file.
+        // `Placement::Hash` promises that the hash has placed all keys. Withdraw that promise if a broker may have
+        // written to the topic, because a broker appends records and adds partitions without changing the file. A
+        // broker is ruled out if the file accounts for all partitions, and no broker has taken over the store.
         if file.placement == Some(Placement::Hash) {
             let lists_last_growth = file.growths.last().is_some_and(|last| last.to == partitions);
             let has_no_broker = lists_last_growth && is_of_ours(storage, &self.env.root)?;
@@ -285,14 +298,15 @@ impl TopicInner {
             return Ok(Arc::clone(history));
         }
         let GrowthFile { growths, producers, placement } = self.read_growths(partitions)?;
-        // The id of the topic encodes the number of partitions at its creation. An implausible one means that the id is
-        // only random, and the topic may have begun with any number from 1 on.
+        // The id of a topic that this crate has created encodes its number of partitions at that time. If the decoded
+        // number is implausible, the id is purely random, and the topic may have begun with any number from 1 on.
         let first_known = growths.first().map_or(partitions, |first| first.from);
         let at_creation =
             self.id.map(|id| id.first_partitions()).filter(|count| (1..=first_known).contains(count));
         let has_grown = !growths.is_empty()
             || at_creation.is_some_and(|at_creation| at_creation < partitions)
             || !config.index.earlier_partitions.is_empty();
+        // Divide the life of the topic at the growths whose offsets are known.
         let periods =
             periods_of(growths, at_creation.unwrap_or(1), partitions, &config.index.earlier_partitions);
         let is_hashed = placement == Some(Placement::Hash);
@@ -310,8 +324,8 @@ impl TopicInner {
         // records could outlive its replacement in another partition.
         if self.config().cleanup.delete && self.config().retention.ms.is_some() {
             for number in 0..from as i32 {
-                // Errors are ignored, because a topic must be able to grow on a full disk. The writers of a failed
-                // partition get its error.
+                // Errors are ignored, because a topic must be able to grow on a full disk. If the partition has failed,
+                // its next append reports that.
                 let _ = self.log(number).and_then(|log| log.roll_active());
             }
         }
@@ -348,8 +362,9 @@ impl TopicInner {
     }
 }
 
-/// Divides the life of a topic into periods, each of which ends with a growth whose end offsets are known. The topic
-/// began with at least `min_count` partitions, has `partitions` now, and has certainly had the `certain_counts`.
+/// Divides the life of a topic into periods. Each period but the last ends with a growth whose end offsets are known.
+/// Its `counts` are the numbers of partitions that the topic may have had in it, each with whether that is certain. The
+/// topic began with at least `min_count` partitions, has `partitions` now, and has certainly had the `certain_counts`.
 fn periods_of(
     growths: Vec<Growth>,
     mut min_count: u32,
@@ -358,7 +373,7 @@ fn periods_of(
 ) -> Vec<Period> {
     let mut periods = Vec::new();
     let mut period = Period::default();
-    // A last, artificial growth adds the present number.
+    // A last, artificial growth adds the present number of partitions to the last period. Its `to` is never used.
     let present = Growth { from: partitions, to: 0, ends: None };
     for Growth { from, to, ends } in growths.into_iter().chain([present]) {
         // Between one growth's `to` and the next one's `from`, the topic may have had any number.

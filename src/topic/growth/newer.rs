@@ -95,7 +95,8 @@ impl<'k> NewerKeys<'k> {
         history: &'k History,
         options: &'k CompactOptions<'k>,
     ) -> Result<Self, Interrupted> {
-        // The map of keys, their records and the collected offsets each get this many bytes.
+        // The memory limit is `map_bytes`, but at most an eighth of what the process may use. The map of keys, their
+        // records and the collected offsets each get `bytes` of it.
         let bytes = options.map_bytes.min(crate::sys::memory_share(8)) / MEMORY_PARTS;
         let records_max = (bytes / size_of::<NewerRecord>()).max(1);
         let mut keys = NewerKeys {
@@ -117,7 +118,8 @@ impl<'k> NewerKeys<'k> {
             }
             fits
         })?;
-        // Not even the first key fits, so the search could never advance.
+        // If the walk has stopped before it collected any key, not even one fits into memory, and the search could
+        // never advance.
         if keys.records.is_empty() && keys.end < offsets.end {
             let out_of_memory = std::io::ErrorKind::OutOfMemory.into();
             return Err(Error::io(Path::new(log.topic()), "compact", &out_of_memory).into());
@@ -131,7 +133,8 @@ impl<'k> NewerKeys<'k> {
         // A record without a key, or one that the hash has not placed, is skipped.
         let Some(key) = record.key() else { return true };
         let Some(position) = self.history.position_of(key, record) else { return true };
-        // Encrypted values are not read, so each of them can be a tombstone.
+        // The values of encrypted records are not read, so all such records look like tombstones here, and are treated
+        // as possible ones.
         let is_tombstone = record.value().is_none();
         // Without the promise that the hash has placed all keys, no record replaces one in another partition, so only
         // tombstones matter.
@@ -140,6 +143,7 @@ impl<'k> NewerKeys<'k> {
         if !was_in_other_partition || !can_matter {
             return true;
         }
+        // `has_moved`: with the current number of partitions, the key belongs to another partition than this one.
         self.has_moved_keys |= position.has_moved;
         let newer =
             NewerRecord { position, offset: record.offset(), is_tombstone, has_value_that_stays: false };
@@ -163,9 +167,12 @@ impl<'k> NewerKeys<'k> {
         self.records.is_empty()
     }
 
-    /// Returns the records in `log` that these keys replace, and brings its `survey` up to date. It reads only the
-    /// survey's range of moved keys and the records after the survey. Records of open transactions are included,
-    /// because they are replaced whatever the outcome.
+    /// Returns the records in `log`, a partition of the topic, that are replaced by the newer records collected in
+    /// `self`. Records of open transactions are included, because they are replaced whatever the outcome.
+    ///
+    /// `survey` remembers how far earlier searches have read `log`, and the range of offsets in which it has records
+    /// whose keys now belong to another partition. Usually only that range and the unread records are read. The survey
+    /// is brought up to date.
     pub(super) fn older_in(
         &mut self,
         log: &Log,
@@ -175,15 +182,16 @@ impl<'k> NewerKeys<'k> {
         let is_own_partition = log.partition() == self.partition;
         let mut updated = survey.clone();
         let has_grown_again = updated.partitions != partitions;
-        // The older records of keys that have moved can be anywhere in another partition.
+        // If a collected key now belongs to another partition itself, its older records there are outside of the
+        // survey's range, which has only keys that have left that partition.
         let survey_may_miss_records = self.has_moved_keys && !is_own_partition;
         if has_grown_again || survey_may_miss_records {
             // Start a new survey, so that the whole partition is read.
             updated = MovedKeysSurvey { partitions, ..MovedKeysSurvey::default() };
         }
         let unread = updated.read_to..log.high_watermark();
-        // The range of moved keys is read again and rebuilt, because some of its records may be gone. In the keys' own
-        // partition nothing is replaced, so there the survey is only extended.
+        // The survey's range is read again and rebuilt, because some of its records may be gone. Nothing is replaced in
+        // the partition from which the keys were collected, so there the survey is only extended.
         let moved = if is_own_partition { 0..0 } else { std::mem::take(&mut updated.moved) };
         let is_encrypted = log.config().encrypted;
         let mut older = ReplacedRecords::default();
@@ -207,12 +215,12 @@ impl<'k> NewerKeys<'k> {
         Ok(older)
     }
 
-    /// Compares one record of a searched partition with the newer record of its key, and records the result in three
-    /// places:
+    /// Compares one record of a searched partition with the newer record that was collected for its key. If the record
+    /// is replaced, its offset is added to `older`, or `older.has_more` is set if the memory for offsets is used up. If
+    /// it is an older value that is not replaced, the newer record gets `has_value_that_stays`.
     ///
-    /// - `survey` includes the record if its key belongs to another partition now.
-    /// - `older` gets its offset if it is replaced, or `has_more` if the memory for offsets is used up.
-    /// - The newer record gets `has_value_that_stays` if this is an older value that it does not replace.
+    /// `survey` has the range of offsets with records whose keys now belong to another partition. It is extended if
+    /// this is such a record.
     fn classify_record(
         &mut self,
         record: RecordRef<'_>,
@@ -221,6 +229,8 @@ impl<'k> NewerKeys<'k> {
         older: &mut ReplacedRecords,
     ) {
         let Some(key) = record.key() else { return };
+        // `position` says where the record stands among the records of its key in all partitions. A record that the
+        // hash has not placed has none.
         let Some(position) = self.history.position_of(key, record) else { return };
         if position.has_moved {
             survey.include(record.offset()..record.offset() + 1);
@@ -228,10 +238,12 @@ impl<'k> NewerKeys<'k> {
         if record.partition() == self.partition {
             return;
         }
+        // `is_hashed` is the promise that the hash has placed all keys since the first growth.
         let is_hashed = self.history.is_hashed;
         let Some(newer) = self.get(key) else { return };
-        // A record is replaced if a smaller number of partitions has placed it. Rank 0 is excluded, because it stands
-        // for a number that the topic may never have had.
+        // The *rank* of a record is the latest number of partitions that the topic has certainly had and that maps the
+        // key to the record's partition. A record is replaced if its rank is smaller than that of the newer record.
+        // Rank 0 is excluded, because it stands for a number that the topic may never have had.
         let is_replaced = is_hashed && (1..newer.position.order.rank).contains(&position.order.rank);
         if !is_replaced {
             let is_value = is_encrypted || record.value().is_some();

@@ -78,17 +78,19 @@ impl PlacementWatch for Promise {
         self.is_armed.load(Ordering::SeqCst)
     }
 
-    /// Durably withdraws the promise if this append breaks it: if a sender has chosen the partition of a key, or if the
-    /// append reuses offsets from before the last growth.
+    /// Durably withdraws the promise that the hash has placed all keys, if this append breaks it: if a sender has
+    /// chosen the partition of a key, or if the append reuses offsets from before the last growth.
     fn before_append(&self, partition: i32, log_end: Offset, has_chosen_keys: bool) -> Result<()> {
         let mut known = self.known.lock();
         let breaks_promise = has_chosen_keys || self.reuses_offsets(&mut known, partition, log_end)?;
+        // `is_armed` says that the growth file may have the promise, or that a running growth may give it.
         if !breaks_promise || !self.is_armed() {
             return Ok(());
         }
         known.is_broken = true;
         let mut file = self.read_unless_damaged()?;
-        // Write the withdrawal even if the file has it already: a kill or an error may have come before its sync.
+        // A file without a `placement` line promises nothing. A file with one is rewritten even if it already says
+        // `Sender`, because a kill or an error may have come before the sync of that earlier withdrawal.
         if file.placement.is_some() {
             file.placement = Some(Placement::Sender);
             self.write(&mut known, &file)?;

@@ -107,7 +107,9 @@ impl TopicInner {
         Ok(self.compacted_history()?.is_some_and(|history| history.is_hashed))
     }
 
-    /// Calls `work` with the search progress of a log. For a new instance of the log, it starts from the stored offset.
+    /// Calls `work` with the progress of `log`, which says up to which offset the other partitions were searched for
+    /// older records of its keys. For a new instance of the log, the progress begins at the offset that was last saved
+    /// on the disk.
     fn with_progress<T>(&self, log: &Log, work: impl FnOnce(&mut SearchProgress) -> T) -> T {
         let stored = log.compaction.replaced_to();
         let mut partitions = self.growth.replacing.partitions.lock();
@@ -139,8 +141,10 @@ impl TopicInner {
         }
     }
 
-    /// Returns how far the start of a log may move towards `to` without deleting a record whose key was not searched
-    /// for in the other partitions. For the rest, it makes [`TopicInner::remove_replaced`] due.
+    /// Returns how far the start of a log may move towards `to`. In a compacted topic that has grown, and whose keys
+    /// were all placed by the hash, a record may be deleted only after the other partitions were searched for older
+    /// records of its key. If that search has not reached `to`, it is requested up to there (`wanted_to`), which makes
+    /// `remove_replaced` due.
     pub(crate) fn deletable_to(&self, log: &Log, to: Offset) -> Result<Offset> {
         if self.env.is_read_only() || !self.compacts_across_partitions()? {
             return Ok(to);
@@ -172,8 +176,8 @@ impl TopicInner {
     }
 
     /// Removes from the other partitions the older records of the keys in `log`, as far as `log` was compacted or is
-    /// about to be deleted, and finds the tombstones that must stay. Returns `false` if `options.stop` has interrupted
-    /// it. The next call then continues.
+    /// about to be deleted. Also finds the tombstones of `log` that are *needed*, because they still hide a value in
+    /// another partition. Returns `false` if `options.stop` has interrupted it. The next call then continues.
     pub(crate) fn remove_replaced(&self, log: &Arc<Log>, options: &CompactOptions<'_>) -> Result<bool> {
         if !self.is_replacing_due(log)? {
             return Ok(true);
@@ -197,8 +201,9 @@ impl TopicInner {
                 Err(Interrupted::Stopped) => return Ok(false),
                 Err(Interrupted::Failed(error)) => return Err(error),
             };
-            // `all_from` is where the list of needed tombstones ends, and the list must have no holes. So after an
-            // incomplete result it is not extended any more, and all later tombstones stay.
+            // `tombstones` lists the needed tombstones below `all_from`, and treats all from there on as needed. The
+            // list must have no holes, so it is extended only if this search was complete (`needed` is `Some`), and
+            // begins where the list ends.
             if let Some(needed) = searched.needed
                 && tombstones.all_from == from
             {
@@ -216,8 +221,9 @@ impl TopicInner {
         Ok(true)
     }
 
-    /// Removes from the other partitions the records that `log` replaces at `offsets`, for as many of its first keys as
-    /// fit into memory. Repeats the search while it finds more replaced records than fit.
+    /// Reads keys from `log` at `offsets`, as many as fit into memory, and removes their older records from the other
+    /// partitions. The result says where the keys that were read end. One search collects a limited number of older
+    /// records (`has_more` if there are more), so it is repeated until all are removed.
     fn remove_replaced_by(
         &self,
         log: &Arc<Log>,
@@ -231,7 +237,8 @@ impl TopicInner {
                 return Ok(SearchResult { end: keys.end, needed: Some(Vec::new()) });
             }
             let replaced = self.find_older(&mut keys, &history)?;
-            // If the promise was withdrawn or the topic has grown meanwhile, the search may have misjudged new records.
+            // The history is a new object if meanwhile the topic has grown, or has withdrawn its promise that the hash
+            // places all keys. The search may then have misjudged new records, so begin again.
             if !Arc::ptr_eq(&history, &self.history()?) {
                 continue;
             }
@@ -245,8 +252,8 @@ impl TopicInner {
                 }
                 needs_repeat |= replaced.has_more;
             }
-            // Repeat only if something was removed and more was found than fit. Without a complete search it is not
-            // known which tombstones are needed.
+            // Finish, unless something was removed and the search had found more than it could collect. The tombstones
+            // that still hide a value (`needed`) are known only after a complete search.
             if !needs_repeat {
                 let is_complete = !replaced.has_damage && !replaced.has_more;
                 let needed = is_complete.then(|| keys.needed_tombstones().collect());
@@ -268,13 +275,15 @@ impl TopicInner {
                 Ok(log) => log,
                 // The directory of a broker need not have all partitions.
                 Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => continue,
-                // The readers and writers of a damaged partition get its error.
+                // A damaged partition does not fail the search. Its readers and writers get the error.
                 Err(error) if matches!(error.kind(), ErrorKind::Damaged { .. }) => {
                     replaced.has_damage = true;
                     continue;
                 }
                 Err(error) => return Err(error.into()),
             };
+            // The survey remembers where this partition has records whose keys have moved, so that later searches can
+            // skip the rest. `older_in` updates the copy, which is stored again below.
             let mut survey = self.with_progress(&log, |progress| progress.survey.clone());
             let older = keys.older_in(&log, &mut survey)?;
             replaced.has_damage |= older.has_damage;
