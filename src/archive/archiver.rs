@@ -55,9 +55,9 @@ impl Store {
     /// in a second process opens every partition for each round, so give it a longer interval if there are many. It
     /// begins its round again when the writer has deleted more than 8 MiB that were not sent.
     ///
-    /// A round that has failed, also in an earlier process, sends only the pieces that have not arrived. Segments that
-    /// retention deletes before they are sent stay open, and count for `max_store_bytes`. When an append needs their
-    /// space, the round begins again. If that keeps happening, no round succeeds.
+    /// A round that has failed, also in an earlier process, sends only the parts of segments that have not arrived.
+    /// Segments that retention deletes before they are sent stay open, and count for `max_store_bytes`. When an append
+    /// needs their space, the round begins again. If that keeps happening, no round succeeds.
     ///
     /// After a loss of objects, the statistics show `ErrorKind::ArchiveDamaged` for one day. A new process cannot tell
     /// a deleted archive from a new one, and a restore cannot notice that the newest rounds are lost.
@@ -81,7 +81,7 @@ impl Store {
     /// ```
     ///
     /// # Errors
-    /// This waits until the end of the archive was read, but an archive that is not available is no error here.
+    /// The call waits until the archive's last round was read, but an archive that is not available is no error here.
     /// - [`ErrorKind::ArchiveDiverged`] if the archive has the history of another store, or records that this one lacks
     /// - [`ErrorKind::ArchiveRefused`] if the objects can be overwritten, are inside the store, or may not be written
     /// - [`ErrorKind::InvalidConfig`], [`ErrorKind::Closed`] or [`ErrorKind::WouldWaitForItself`]
@@ -90,7 +90,8 @@ impl Store {
         config.validate()?;
         let store = ArchivedStore::of(self);
         let objects = Arc::new(objects) as Arc<dyn Objects>;
-        // Rounds and pruning have separate timeouts, so that stopping can give them different deadlines.
+        // Rounds and pruning send their requests to `objects` through separate wrappers with a timeout, so that
+        // stopping can give them different deadlines.
         let with_timeout = || Arc::new(WithTimeout::new(Arc::clone(&objects), config.timeout));
         let round_requests = with_timeout();
         let prune_requests = with_timeout();
@@ -120,8 +121,8 @@ impl Store {
             threads: Mutex::default(),
         });
         let archiver = Archiver { store: self.clone(), shared };
-        // Start the threads, and wait until they have checked that the store continues the archive. After a temporary
-        // error the archiver is returned nevertheless, because later rounds retry.
+        // Start the threads, and wait until they have checked that this store may add rounds to the archive. After a
+        // temporary error the archiver is returned nevertheless, because later rounds retry.
         let checked = archiver.start(Writer::new(archive, store, context));
         match checked.and_then(|checked| receive(&checked, Duration::MAX).unwrap_or(Ok(()))) {
             Err(error) if is_permanent(&error) => {
@@ -343,6 +344,8 @@ impl Archiver {
             let shared = Arc::clone(&self.shared);
             let store = store.clone();
             let thread = crate::sync::spawn(name, move || {
+                // A close waits for this thread. So mark it, and if it drops the last handle of the store,
+                // another thread does the close.
                 callback::belong_to_store();
                 run(&shared, &store);
             });
@@ -352,7 +355,8 @@ impl Archiver {
         };
         let check_result = Arc::clone(&checked);
         let mut started = Ok(());
-        // Without an interval, pruning happens only in the threads that ask for it.
+        // Only an archiver with an interval has a pruner thread. In other archivers, the caller that asks for a pruning
+        // does it.
         if self.shared.context.config.interval.is_some() {
             started = spawn("logstead-prune", Box::new(Shared::run_pruner));
         }
@@ -427,6 +431,8 @@ impl Shared {
             return Err(ErrorKind::Closed.into());
         }
         let waiting = &mut control.waiting;
+        // Any round satisfies an `ordinary` waiter. The waiters in `for_full` may need a full round, which builds on no
+        // other, and `waiting.wanted` is the strongest kind that one of them has requested.
         let waiters = if wanted == RoundKind::Any { &mut waiting.ordinary } else { &mut waiting.for_full };
         waiters.push(Arc::clone(&outcome));
         waiting.wanted = waiting.wanted.max(wanted);
@@ -442,8 +448,8 @@ impl Shared {
         })
     }
 
-    /// The body of the thread that makes rounds. It first checks the archive and sends the result to `checked`. Unless
-    /// that is a permanent error, it makes rounds until the archiver stops.
+    /// The body of the thread that makes rounds. It first checks that this store may add rounds to the archive, and
+    /// sends the result to `checked`. Unless that is a permanent error, it makes rounds until the archiver stops.
     fn run_rounds(&self, store: &ArchivedStore, mut writer: Writer, checked: &Oneshot<Result<()>>) {
         let outcome = without_panic(|| {
             let outcome = writer.check();
@@ -468,12 +474,15 @@ impl Shared {
     /// The main loop: makes a round whenever one is due or requested. Returns after the final round, once the pruner
     /// thread needs no further rounds.
     ///
-    /// Ordinary rounds have priority. A full round is interrupted for them, and resumed in the next iteration.
+    /// An ordinary round is one whose waiters accept any kind, and it usually stores only the changes since an earlier
+    /// round. A full round builds on no other. Ordinary rounds have priority: a full round is interrupted for them, and
+    /// resumed in the next iteration.
     fn serve(&self, store: &ArchivedStore, writer: &mut Writer) {
         let interval = self.context.config.interval;
         // When the next periodic round is due. `None` if there are no periodic rounds.
         let mut next_due = interval.is_some().then(Instant::now);
-        // The waiters for a round that may be full, and the strongest kind that they have requested.
+        // The waiters that have asked for a full round, either in any case or if the daily one is due, and the
+        // strongest kind that they have requested.
         let mut for_full = Vec::new();
         let mut wanted = RoundKind::Any;
         loop {
@@ -493,6 +502,7 @@ impl Shared {
             let mut waiting = std::mem::take(&mut control.waiting);
             let is_final = control.needs_final_round();
             drop(control);
+            // The pruner has found objects missing, so make the next round check all objects that the last round needs.
             if waiting.needs_audit {
                 writer.request_audit();
             }
@@ -502,6 +512,8 @@ impl Shared {
                     Some(interval) if next_due.is_some() && !is_final => Instant::now().checked_add(interval),
                     _ => None,
                 };
+                // If no caller waits for the round, the writer may skip its requests to the archive while the store is
+                // idle.
                 if !is_final && waiting.ordinary.is_empty() {
                     writer.expect_no_caller();
                 }
@@ -513,7 +525,7 @@ impl Shared {
                 }
                 complete_waiters(&mut waiting.ordinary, &outcome);
             }
-            // Then the round that may be full. Its waiters stay in `for_full` while it is interrupted.
+            // Then the round for the waiters in `for_full`. They stay there if the round is interrupted.
             for_full.append(&mut waiting.for_full);
             wanted = wanted.max(waiting.wanted);
             // The writer asks this during the round: interrupt it for an ordinary round, or hurry once a quarter of the
@@ -573,11 +585,14 @@ impl Shared {
         }
         // `Ok(None)` means that the round was interrupted.
         let outcome = outcome.transpose()?;
+        // The basis is the last round of the archive that is known to be an earlier state of this store. Pruning starts
+        // from it.
         control.basis = writer.basis.clone();
         if let Ok(header) = &outcome {
             control.latest = Some((*header, began));
         }
-        // The outcome of a round after the final one is not reported.
+        // Record the outcome only up to the final round, which is made when the archiver stops. The pruner can ask for
+        // further rounds after that one.
         if control.final_outcome.is_none() {
             control.round_failure = outcome.as_ref().err().cloned();
         }
@@ -596,8 +611,8 @@ impl Shared {
         Some(outcome)
     }
 
-    /// The body of the pruner thread. It prunes each time [`Shared::make_round`] sets `is_pruning`, and ends with the
-    /// thread that makes rounds.
+    /// The body of the pruner thread. Each time `make_round` sets `is_pruning`, it asks for a round, which is full if
+    /// the daily full round is due, and then prunes. It ends with the thread that makes rounds.
     fn run_pruner(&self, store: &ArchivedStore) {
         loop {
             {
@@ -614,20 +629,24 @@ impl Shared {
             // Keep the error apart from `round_failure`, so that the next ordinary round does not hide a failed daily
             // round.
             control.prune_failure = if control.stopping.is_none() { failure } else { None };
+            // Update the store's list of failures. The start of the last successful round serves as the current time,
+            // by which an old loss of objects stops being reported.
             self.report(&control, control.latest.map_or(Duration::ZERO, |(_, began)| began));
             control.is_pruning = false;
             self.changed.notify_all();
         }
     }
 
-    /// Makes a round of the kind `wanted`, and then prunes. With [`RoundKind::Full`], all rounds before the new one are
-    /// deleted.
+    /// Makes a round of the kind `wanted`, and then prunes. With `RoundKind::Full`, the new round builds on no other,
+    /// and all rounds before it are deleted.
     fn round_and_prune(&self, store: &ArchivedStore, mut wanted: RoundKind) -> Result<Header> {
-        // The number below which all rounds are deleted, whatever their age. 0 adds none to the expired ones.
+        // Returns the round number below which all rounds are deleted, whatever their age. With 0, only expired rounds
+        // are deleted.
         let delete_below =
             |wanted, header: &Header| if wanted == RoundKind::Full { header.number } else { 0 };
-        // Unfinished objects can contain old records too. List them before the round: after it, this archiver is
-        // writing none of them any more, so they can be deleted.
+        // Objects whose upload was never finished can contain old records, so they are deleted together with the
+        // earlier rounds. List them before the round: when it has ended, this archiver is no longer writing any of the
+        // listed ones.
         let unfinished =
             if wanted == RoundKind::Full { self.pruner.lock_unordered().unfinished()? } else { Vec::new() };
         let mut outcome = self.wait(wanted, Duration::MAX);
@@ -638,7 +657,8 @@ impl Shared {
             })?;
             outcome = self.wait(wanted, Duration::MAX);
         }
-        // If it is still full, delete the records that only earlier rounds need, and make a full round.
+        // If the archive is still full, `strip` deletes the records that only earlier rounds need, provided that those
+        // rounds have expired or are to be deleted anyway. If it has deleted any, make a full round.
         if outcome.as_ref().is_err_and(is_full)
             && self.with_pruner(store, |pruner, now, basis| {
                 pruner.strip(now, basis, wanted == RoundKind::Full)
@@ -656,8 +676,8 @@ impl Shared {
             if has_pruned {
                 return self.pruner.lock_unordered().delete(&unfinished).map(|()| header);
             }
-            // Objects of the last round are lost, or another archiver has pruned them. Make the writer check them, and
-            // retry.
+            // Nothing was pruned, because objects of the last round are lost, or another archiver has pruned them. Make
+            // the writer check those objects in a further round, and retry.
             self.control.lock().waiting.needs_audit = true;
             header = self.wait(RoundKind::Any, Duration::MAX)?;
         }
@@ -668,9 +688,9 @@ impl Shared {
         Err(error)
     }
 
-    /// Calls `work` with the pruner, the current time and the basis, which is the last round that the store is known to
-    /// continue. Returns its result, and records it for the statistics. Without a basis, returns `false` and does not
-    /// call it.
+    /// Calls `work` with the pruner, the current time and the basis, which is the last round of the archive that is
+    /// known to be an earlier state of this store. `work` returns whether it has pruned. That result is recorded for
+    /// the statistics, and returned. If there is no basis yet, returns `false` without calling `work`.
     fn with_pruner(
         &self,
         store: &ArchivedStore,
@@ -721,7 +741,8 @@ impl StoreArchiver for Shared {
         self.context.held.release(env)
     }
 
-    /// Tells both threads to stop, and sets the deadlines for their remaining requests. It does not wait for them.
+    /// Tells the thread that makes rounds and the pruner thread to stop, and sets the deadlines after which their
+    /// requests to the archive fail. It does not wait for the threads.
     fn begin_stop(&self) {
         let has_pruned = {
             let mut control = self.control.lock();
@@ -730,8 +751,9 @@ impl StoreArchiver for Shared {
         };
         let close_timeout = self.context.config.close_timeout;
         self.round_requests.stop_after(close_timeout);
-        // Let the first pruning finish, so that a short-lived program prunes too. The last quarter of the time is kept
-        // for writing the index.
+        // If the archiver has never pruned, let the first pruning finish, so that a short-lived program prunes too. The
+        // last quarter of the time is kept for writing the archive's index object, a cache of the rounds that saves the
+        // next archiver requests.
         self.prune_requests.stop_after(if has_pruned {
             Duration::ZERO
         } else {

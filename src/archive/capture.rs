@@ -86,8 +86,11 @@ impl CapturedSegment {
 }
 
 impl Capture {
-    /// Takes a cut of the store: a snapshot of all partitions at one instant. Producer snapshots that `archived`, the
-    /// last round, already has are not read again. A partition that cannot be captured is listed in `failed`.
+    /// Takes a cut of the store. `archived` is the state of the last round, and the `.snapshot` files of producers that
+    /// it already has are not read again. A partition that cannot be captured is listed in `failed`.
+    ///
+    /// `busy` collects the partitions that a writer in another process has changed during earlier attempts, so that the
+    /// next attempt opens them first.
     pub(super) fn take(
         store: &ArchivedStore,
         busy: &mut ChangingPartitions,
@@ -197,7 +200,8 @@ fn capture_partition(
     })
 }
 
-/// Describes each segment of a partition by its version, length and offsets, and pins it by adding it to `held`.
+/// Describes each segment of a partition by its version, length and offsets, and pins it by adding it to `held`. The
+/// version tells apart segments with the same base offset, such as one before and after a compaction.
 fn capture_segments(
     snapshot: &LogSnapshot,
     held: &mut Vec<Arc<Segment>>,
@@ -206,6 +210,7 @@ fn capture_segments(
     let all = || snapshot.sealed.iter().chain([&snapshot.last]);
     // Pair each segment with its end offset: the base of the next one, or the end of the log.
     for (segment, end) in all().zip(all().skip(1).map(|next| next.base()).chain([snapshot.end])) {
+        // A compacted segment is identified by the checksum of its digest.
         let version = if segment.is_contiguous() {
             Version::Contiguous
         } else {
@@ -213,7 +218,9 @@ fn capture_segments(
         };
         let len = if Arc::ptr_eq(segment, &snapshot.last) { snapshot.position } else { segment.written() };
         let base = segment.base();
-        // Asked as if the segment had no batches, `lacks_end` says whether its batches must reach `end`.
+        // `reaches_end` is true if records would be missing should the batches stop before `end`, and false if a gap
+        // there is normal, as after a compaction. `lacks_end` answers that when it is told that the batches stop at the
+        // segment's base.
         let reaches_end = segment.lacks_end(segment.base(), end);
         held.push(Arc::clone(segment));
         let segment = Arc::downgrade(segment);
@@ -222,8 +229,9 @@ fn capture_segments(
     Ok(segments)
 }
 
-/// Collects the small files of a partition. Those that can change after the cut are encoded from `snapshot` instead
-/// of being read. `archived_files` are those in the last round, and `first_base` is the base of the first segment.
+/// Collects the small files of a partition. The log start, the leader epochs and `logstead-cleaned` are encoded from
+/// `snapshot`, the state of the log at the cut, because their files may be newer. `archived_files` are the partition's
+/// small files in the last round, and `first_base` is the base of its first segment.
 fn capture_small_files(
     snapshot: &LogSnapshot,
     id: Option<TopicId>,
@@ -244,7 +252,8 @@ fn capture_small_files(
     if !snapshot.epochs.is_empty() {
         add(LEADER_EPOCHS, epochs_text(&snapshot.epochs).into_bytes());
     }
-    // The start needs its own file if it is no segment's base, or if offsets without records precede it.
+    // The log start needs its own file if it is not the base of a segment, or if the offsets `records_end..start`
+    // before it have never had records.
     if !segments.contains_key(&start) || snapshot.records_end < start {
         add(start::FILE_NAME, start::start_file(snapshot.records_end..start));
     }
@@ -258,12 +267,13 @@ fn capture_small_files(
     if snapshot.partition() == 0 {
         for file in SmallFile::of_topic() {
             let own = read(file.name)?.filter(|bytes| check_sum(bytes).is_ok()).map(Arc::from);
-            // If the file is lost or damaged, the archive keeps its copy.
+            // If the file is lost or damaged, reuse the one from the last round. That one may be older than the
+            // records, so `of_stale_copy` removes the promise of `logstead-growth` from it.
             let bytes = own.or_else(|| Some(file.of_stale_copy(archived_files?.get(file.name)?).into()));
             files.extend(bytes.map(|bytes| (file.name.to_owned(), bytes)));
         }
     }
-    // The producer snapshots at the first and the last segment.
+    // Add Kafka's `.snapshot` files of the producers, at the bases of the first and the last segment.
     for base in [first_base, snapshot.last.base()].into_iter().filter(|base| *base > 0) {
         let name = name::snapshot(base);
         let bytes = match archived_files.and_then(|archived_files| archived_files.get(&name)) {
@@ -271,7 +281,8 @@ fn capture_small_files(
             None => read(&name)?.filter(|bytes| snapshot::decode(bytes, base).is_ok()).map(Arc::from),
         };
         if bytes.is_none() && base == first_base && !snapshot.is_still_in_log() {
-            // Retention may have deleted the snapshot after the cut. `Closed` makes the writer take a new cut.
+            // The first segment has left the log since the cut, so retention may have deleted its `.snapshot` file. The
+            // error `Closed` makes the archiver take a new cut.
             return Err(ErrorKind::Closed.into());
         }
         files.extend(bytes.map(|bytes| (name, bytes)));

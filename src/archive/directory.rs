@@ -48,8 +48,10 @@ impl Directory {
     pub fn with_options(path: impl AsRef<Path>, options: StoreOptions) -> Directory {
         let path = path.as_ref();
         let storage = ClosedStore::storage_of(&options.max_open_files(OPEN_FILES));
-        // The process may change its current directory later.
+        // Resolve the path now, because the process may change its current directory later.
         let root = resolve(storage.as_ref(), path).unwrap_or_else(|_| path.to_owned());
+        // Register the directory as the target of a backup, so that a file system that cannot sync directories is
+        // tolerated there.
         storage.use_for_copy(&root);
         Directory(Arc::new(Inner {
             storage,

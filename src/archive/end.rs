@@ -41,7 +41,8 @@ pub(super) struct ArchiveHead {
 }
 
 impl ArchiveHead {
-    /// Reads the head of an archive whose rounds are `numbers`, and updates `cache`. If the last round is damaged, also
+    /// Reads the head of an archive, which is the last rounds on which the next round can build. `numbers` has the
+    /// numbers of all rounds in ascending order, and `cache` is updated. If the last round is damaged, this also
     /// returns that error, and the head then has no round to build on.
     pub(super) fn read(
         archive: &Archive,
@@ -51,8 +52,8 @@ impl ArchiveHead {
         // Forget the cached rounds that were pruned.
         cache.lock().retain(|number| numbers.binary_search(&number).is_ok());
         let newest = cache.lock().last();
-        // Drop the cache if its newest round is not in the archive. After a loss of rounds, their numbers can have been
-        // reused.
+        // Drop the whole cache if the archive does not have the newest cached round. The archive has then lost rounds,
+        // and other rounds may have reused their numbers.
         if let Some(newest) = newest
             && !archive.has_round(&newest)?
         {
@@ -60,7 +61,8 @@ impl ArchiveHead {
         }
         let mut head = ArchiveHead::default();
         let mut damage = None;
-        // Find the newest round with a readable header, and replay its chain.
+        // Find the newest round with a readable header, and replay its chain: the full round and all later rounds on
+        // which it builds.
         for number in numbers.iter().rev() {
             let cached = cache.lock().header(*number);
             let read_header = match cached {
@@ -98,14 +100,16 @@ impl ArchiveHead {
         Ok((head, damage))
     }
 
-    /// Makes the round of `header` the last one, for its level and all lower levels. The next round of a level builds
-    /// on the last round of that level or a higher one.
+    /// Adds the round of `header` to the head. As in incremental backups, each round has a level, and stores the
+    /// changes since the last round with that level or a higher one. So this round becomes the last one for its own
+    /// level and all lower levels.
     pub(super) fn add(&mut self, header: Header, state: RoundState) {
-        // The new chain is the current one up to the parent, followed by this round.
+        // The chain of a round is the rounds that a restore reads for it. Here that is the current chain up to the
+        // parent, followed by this round.
         let is_before = |number: &u64| header.parent.is_some_and(|parent| *number <= parent.number);
         let chain = self.chain().iter().copied().filter(is_before).chain([header.number]).collect();
         let round = ResolvedRound { header, state: Arc::new(state), chain };
-        // This only has an effect while the vector is empty: the first round then stands for all levels.
+        // `resize` only has an effect while the vector is empty: the first round then stands for all levels.
         self.last_by_level.resize(usize::from(FULL) + 1, round.clone());
         for last in self.last_by_level.iter_mut().take(usize::from(header.level) + 1) {
             *last = round.clone();

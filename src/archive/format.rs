@@ -116,8 +116,8 @@ impl Header {
         [self.fields(), self.sum().to_be_bytes().to_vec()].concat()
     }
 
-    /// Decodes the header at the start of a round's object. Its last four bytes are the checksum of the fields before
-    /// them.
+    /// Decodes the header at the start of a round's object. The last four bytes of the header are the checksum of the
+    /// fields before them.
     pub(super) fn decode(bytes: &[u8]) -> Result<Header, BadHeader> {
         let whole = bytes.get(..Self::BYTES).and_then(<[u8]>::split_last_chunk);
         let (fields, sum) = whole.ok_or(BadHeader::Damaged("it is cut off"))?;
@@ -173,9 +173,11 @@ pub(super) fn encode_list(changes: &[Change]) -> Vec<u8> {
     out
 }
 
-/// Encodes the change of a segment: its version, the number of the parent's extents that are kept, and the added
-/// extents.
+/// Encodes the change of a segment since the parent round. Its first `kept_extents` extents are as in the parent, and
+/// `added` has those that follow.
 fn encode_segment(out: &mut Vec<u8>, kept_extents: u32, added: &ArchivedSegment) {
+    // The version tells apart segments with the same base offset. Only a compacted one has a checksum with it, which is
+    // that of its digest.
     let (version, digest) = match added.version {
         Version::Contiguous => (0, 0),
         Version::Sparse => (1, 0),
@@ -224,7 +226,8 @@ fn decode_header(input: &mut Input<'_>) -> Option<Header> {
         list_len: input.number()?,
         list_sum: input.number()?,
     };
-    // A full round has zeros in place of a parent. Any other round builds on an earlier one.
+    // The parent of a round is the last round with its level or a higher one. `FULL` is the highest level: such a round
+    // has no parent, and stores zeros in place of one. Any other round builds on an earlier one.
     let is_parent_valid =
         if level == FULL { parent == RoundId::default() } else { level < FULL && parent.number < number };
     if !is_parent_valid || header.list_len > ARCHIVE_LIST_BYTES_MAX {
@@ -265,8 +268,8 @@ fn partition(input: &mut Input<'_>) -> Option<PartitionId> {
     })
 }
 
-/// Decodes the change of a segment: its version, the number of the parent's extents that are kept, and the added
-/// extents.
+/// Decodes the change of a segment since the parent round. Returns how many leading extents are as in the parent, and
+/// the segment with only the extents that follow them.
 fn segment(input: &mut Input<'_>) -> Option<(u32, ArchivedSegment)> {
     let version = match (input.number::<u8>()?, input.number::<u32>()?) {
         (0, 0) => Version::Contiguous,
@@ -281,7 +284,8 @@ fn segment(input: &mut Input<'_>) -> Option<(u32, ArchivedSegment)> {
     Some((kept_extents, ArchivedSegment { version, extents }))
 }
 
-/// Decodes an extent. Returns `None` if it exceeds the largest segment, or cannot contain its last batch.
+/// Decodes an extent. Returns `None` if it ends beyond the largest size of a segment, or if the length of its last
+/// batch is 0 or exceeds its own.
 fn extent(input: &mut Input<'_>) -> Option<Extent> {
     let kind =
         *[ObjectKind::Round, ObjectKind::Extra, ObjectKind::Piece].get(usize::from(input.number::<u8>()?))?;

@@ -54,8 +54,8 @@ impl HeldSegments {
         self.0.lock().as_deref().map_or(0, exclusively_held_bytes)
     }
 
-    /// For a read-only store, whose writer cannot ask for the space: releases all segments if those that the writer has
-    /// deleted or compacted are larger than one object.
+    /// Releases all pinned segments if those that the writer has deleted or compacted have more bytes than one object
+    /// of the archive. It is meant for a read-only store, where the writer cannot ask the archiver to release them.
     pub(super) fn release_if_deleted(&self, env: &LogEnv) {
         let segments = self.0.lock().clone().unwrap_or_default();
         // A segment was deleted if its file is missing, and compacted if a shorter file has its name.

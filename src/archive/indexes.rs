@@ -47,8 +47,8 @@ pub(super) fn marker_in(header: &BatchHeader, batch: &[u8]) -> Option<EndMarker>
 }
 
 impl Indexer<'_> {
-    /// Durably writes the derived files for all segments of a log that ends at `end`. Those of damaged segments are
-    /// left unchanged.
+    /// Durably writes the files that are derived from the batches (indexes, checksum files and producer snapshots) for
+    /// all segments of a log that ends at `end`. The files of damaged segments are left unchanged.
     pub(super) fn write(&self, logs: &[LogFile], end: Offset) -> Result<()> {
         // Segments below this offset may have gaps from a compaction.
         let sparse_below = Cleaned::read(self.storage, self.dir)?.sparse_below;
@@ -67,7 +67,7 @@ impl Indexer<'_> {
                 // The segment is damaged.
                 None => producers = None,
             }
-            // Record that this segment has no gaps, although it is in the range in which gaps are allowed.
+            // Below `sparse_below` gaps are allowed, so record in a file that this segment has none.
             if self.is_ours && log.version == Version::Contiguous && log.base < sparse_below {
                 Digested::write_without_gaps(self.storage, self.dir, log.base)?;
             }
@@ -81,8 +81,9 @@ impl Indexer<'_> {
         self.storage.sync_dir(self.dir)
     }
 
-    /// Scans the first `len` bytes of a segment, and writes its offset and time indexes, and its digest if a compacted
-    /// segment lacks a valid one. If the producer state is known, advances it and writes the `.txnindex` too.
+    /// Scans the first `len` bytes of a segment, and writes its offset and time indexes. If the segment is compacted
+    /// and lacks a valid digest, writes that too. If the producer state is known, advances it and writes the
+    /// `.txnindex`.
     fn index_segment(
         &self,
         log: &LogFile,
@@ -101,6 +102,7 @@ impl Indexer<'_> {
         }
         let mut index = IndexDraft::new(base, self.segment_config(log));
         let mut aborted = Vec::new();
+        // `of_broker` also accepts legacy batches, which a broker may have written.
         let mut scan = Scan::new(file.as_ref(), 0, len).of_broker(base);
         loop {
             let (position, header) = match scan.next_header()? {
@@ -142,6 +144,8 @@ impl Indexer<'_> {
         }
     }
 
+    /// Returns the settings for building the indexes of a segment. `followed` is false because no other process writes
+    /// the segment, and `maps` because its files are not mapped here.
     fn segment_config(&self, log: &LogFile) -> SegmentConfig {
         SegmentConfig {
             origin: match log.version {
@@ -161,8 +165,8 @@ impl Indexer<'_> {
         self.put(name::snapshot(offset), &snapshot::encode(producers))
     }
 
-    /// Writes a derived file unless it already has this content. The write is not atomic, which is safe because these
-    /// files are validated when they are used.
+    /// Writes an index or a producer snapshot, unless the file already has this content. The write is not atomic, which
+    /// is safe because these files are validated when they are used.
     fn put(&self, name: String, bytes: &[u8]) -> Result<()> {
         let path = self.dir.join(name);
         match read_small(self.storage, &path) {

@@ -78,11 +78,13 @@ impl RoundCache {
         self.lists.retain(|number, _| is_kept(*number));
     }
 
-    /// Encodes the cache as an index object, and returns it with the number of the last round. Returns `None` if the
-    /// archive is small, the stored index is recent enough, or the new one would be too large.
+    /// Encodes the cached headers of rounds and their lists of changes as an index: one object in the archive that
+    /// saves the next archiver from reading each round. Returns the number of the last round, and the index. Returns
+    /// `None` if the archive has few rounds, if few were added since the stored index, or if the index would be too
+    /// large.
     pub(super) fn index(&self) -> Option<(u64, Vec<u8>)> {
-        // 12 bytes precede each list: its round number and its length. Another 12 begin the index: the magic and the
-        // number of headers.
+        // Each list of changes follows 12 bytes with its round number and its length. The index itself also begins with
+        // 12 bytes: the magic and the number of headers.
         let list_bytes: usize = self.lists.values().map(|list| 12 + list.len()).sum();
         let len = 12 + self.headers.len() * Header::BYTES + list_bytes;
         let is_worth_writing = self.headers.len() >= INDEXED_ROUNDS_MIN && self.added >= UNINDEXED_ROUNDS;

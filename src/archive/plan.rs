@@ -24,8 +24,12 @@ pub(super) struct ComparedCut {
     pub(super) difference: Option<String>,
 }
 
-/// Compares a cut with `last`, the state of the last round. With `was_compared`, the store is known to have had that
-/// state, so unchanged partitions are not read to check for divergence.
+/// Compares a cut with `last`, the state of the last round. A partition has diverged if it does not continue its
+/// archived copy, for example because it ends earlier or has other records. The archived bytes of such a partition are
+/// not reused.
+///
+/// `was_compared` says that the store is known to have had the state `last`. Unchanged partitions are then not read to
+/// check for divergence.
 pub(super) fn compare(capture: Capture, last: &RoundState, was_compared: bool) -> Result<ComparedCut> {
     let mut is_changed = capture.files != last.files || capture.partitions.len() != last.partitions.len();
     let mut reusable = RoundState::default();
@@ -70,6 +74,9 @@ pub(super) struct Planner<'p> {
 impl Planner<'_> {
     /// Returns the state of the next round, and an upload job for each segment that has bytes to send. The state lacks
     /// those segments until the caller has uploaded them.
+    ///
+    /// `self.reusable` has the partitions of the last round, whose uploaded bytes can be reused. `self.parent` is the
+    /// round against which the next round stores its changes, which can be older than the last round.
     pub(super) fn plan<'c>(&self, capture: &'c Capture) -> Result<(RoundState, Vec<UploadJob<'c>>)> {
         let mut state = RoundState { files: capture.files.clone(), ..RoundState::default() };
         let mut jobs = Vec::new();
@@ -89,8 +96,8 @@ impl Planner<'_> {
                 let reusable = reusable.and_then(|reusable| reusable.segments.get(base));
                 let parent = parent.and_then(|parent| parent.segments.get(base));
                 let job = self.job((id.clone(), *base), captured, reusable, parent)?;
-                // Nothing needs uploading if the job keeps all archived extents, these have all batches of the segment,
-                // and no records are missing at its end.
+                // Nothing needs uploading if the job keeps all extents, the extents have all batches of the segment,
+                // and no records are missing at the end of the segment.
                 let is_done = |reusable: &&Arc<ArchivedSegment>| {
                     let next_offset = reusable.last().map_or(*base, |last| last.next_offset);
                     job.kept == reusable.extents.len()
@@ -109,10 +116,14 @@ impl Planner<'_> {
         Ok((state, jobs))
     }
 
-    /// Decides which extents of a segment the round keeps, so that only the rest is uploaded. An archived segment is a
-    /// run of pieces, which are objects of their own, and then a tail in objects that it shares with other segments.
-    /// The candidates are the segment in the last round (`archived`) and what interrupted attempts have uploaded.
-    /// `parent` is the segment in the parent round.
+    /// Decides which archived bytes of a segment the round keeps, so that only the rest is uploaded.
+    ///
+    /// The first extents of an archived segment are pieces. The remaining ones are the tail, which shares its objects
+    /// with other segments.
+    ///
+    /// The extents can come from `archived`, the segment in the last round, or from interrupted attempts at this round.
+    /// `parent` is the segment in the round against which this round stores its changes, which can be older than the
+    /// last round.
     fn job<'c>(
         &self,
         id: SegmentId,
@@ -121,8 +132,9 @@ impl Planner<'_> {
         parent: Option<&Arc<ArchivedSegment>>,
     ) -> Result<UploadJob<'c>> {
         let archived = if_prefix(captured, archived, Provenance::SameTopic)?;
-        // The pieces that interrupted attempts have uploaded. They are used only if they have more than the pieces of
-        // `archived`. A round that resends everything accepts only pieces that reuse no older object.
+        // Find the pieces that interrupted attempts have uploaded. A round that resends everything accepts them only if
+        // no committed round has referenced them (`are_new`). They are used only if they have more bytes than the
+        // pieces of `archived`.
         let sent_pieces = self.sent.pieces.get(&id).filter(|pieces| pieces.are_new || !self.resends);
         let adds_pieces = |sent: &&Arc<ArchivedSegment>| {
             archived.is_none_or(|archived| archived.piece_bytes() < sent.len())
@@ -139,7 +151,9 @@ impl Planner<'_> {
         };
         // A full round puts the tail of a segment into a piece too, unless an earlier attempt has already done so.
         let ends_in_piece = self.level == FULL && !sent_pieces.is_some_and(|pieces| pieces.has_end);
-        // The segment as an interrupted attempt has uploaded it, with its tail packed into extra objects.
+        // An interrupted attempt may have uploaded the whole segment, with the tail in extra objects, which take what
+        // does not fit into the object of the round. That upload is reused unless the tail is now large enough for a
+        // piece.
         let packed = if_prefix(captured, self.sent.packed.get(&id), Provenance::Unverified)?;
         let packed = packed.filter(|packed| !fills_piece(captured, packed));
         // `kept` is the number of leading extents of `reusable` that stay. The bytes after them are uploaded.
@@ -150,13 +164,16 @@ impl Planner<'_> {
         } else {
             (None, 0)
         };
+        // Pieces must come first in the list, so the tail can become a piece only if all kept extents are pieces.
         let ends_in_piece = ends_in_piece && reusable.is_none_or(|reusable| kept == reusable.pieces());
         Ok(UploadJob { id, captured, reusable: reusable.cloned(), kept, are_new, ends_in_piece })
     }
 }
 
-/// Returns how many leading extents of `reusable` stay. Its pieces always do. So do the extents that the `parent`
-/// round has, unless the bytes after the pieces now fill a new piece.
+/// Returns how many leading extents of `reusable` need not be uploaded again.
+///
+/// All pieces are kept. The extents after the pieces are kept as far as the `parent` round has them, unless the bytes
+/// after the pieces are now enough for a new piece.
 fn extents_to_keep(
     captured: &CapturedSegment,
     reusable: &ArchivedSegment,
@@ -196,8 +213,8 @@ fn find_divergence(
     if before.is_ours && !now.is_ours {
         return Ok(Some(format!("the store has lost the settings of {id}")));
     }
-    // Compare the newest batch that both have. Segments that were deleted or rewritten are skipped, because none of
-    // their extents is reused.
+    // Compare the newest batch that both the store and the archive have. Segments that the store has deleted or
+    // rewritten are skipped, because none of their extents is reused.
     for (base, archived) in archived.segments.iter().rev().filter(|(_, segment)| !segment.extents.is_empty())
     {
         // Take the store's segment that has the offset `base`.
@@ -207,7 +224,8 @@ fn find_divergence(
             {
                 captured.continues(archived)?
             }
-            // A segment that was never rewritten covers this base, but is not the archived one: the histories differ.
+            // The store's segment is contiguous, so it was never rewritten. It covers this base and yet is not the
+            // archived segment, so the histories differ.
             Some((_, covering)) if covering.version == Version::Contiguous => false,
             _ => continue,
         };
@@ -228,7 +246,8 @@ enum Provenance {
     Unverified,
 }
 
-/// Returns `archived` if its extents are a prefix of the captured segment.
+/// Returns `archived` if its bytes are a prefix of the captured segment. The two must have the same `version`, which
+/// changes when this crate rewrites a segment.
 fn if_prefix<'a>(
     captured: &CapturedSegment,
     archived: Option<&'a Arc<ArchivedSegment>>,
@@ -237,7 +256,9 @@ fn if_prefix<'a>(
     let Some(archived) = archived.filter(|archived| archived.version == captured.version) else {
         return Ok(None);
     };
-    // A broker rewrites segments without changing their version, so a sparse one is always compared too.
+    // The file need not be read if the store is known to continue the archived partition (`SameTopic`). A `Sparse`
+    // segment is compared even then: it can be a broker's, and a broker rewrites segments without changing their
+    // version.
     let is_known_prefix = provenance == Provenance::SameTopic
         && archived.version != Version::Sparse
         && archived.len() <= captured.len;

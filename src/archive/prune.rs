@@ -80,8 +80,9 @@ impl Pruner {
 
     /// Deletes the expired rounds and those below `drop_before`, and then the objects that only they needed.
     ///
-    /// Returns `false` and deletes nothing if the writer is not at the end of the archive, or, unless it is full, if
-    /// an object of the last round is missing.
+    /// The writer is the archiver that makes the rounds, and `basis.last` is its last round. Returns `false` and
+    /// deletes nothing if the rounds in the archive do not fit that round. The result is also `false` if an object of
+    /// that round is missing, unless the archive is full.
     pub(super) fn prune(
         &mut self,
         now: CheckedTime,
@@ -100,7 +101,8 @@ impl Pruner {
         {
             return Err(ErrorKind::ArchiveTaken { archive: archive.location.to_string() }.into());
         }
-        // After the loss of an archive, a delayed put can leave a round far ahead. A restore would take that for the
+        // Delete nothing if a later round exists, but the direct successor of the writer's last round does not. After
+        // the loss of an archive, a delayed put can leave such a round far ahead, and a restore would take it for the
         // latest.
         if numbers.last() > Some(&last_header.number)
             && !archive.has(ObjectName::round(last_header.number + 1))?
@@ -197,14 +199,16 @@ impl Pruner {
         Ok(())
     }
 
-    /// The last resort for an archive that is still full after pruning: deletes the objects with records that only the
-    /// ancestors of the last round need. Their lists stay, because the last round builds on them. The caller then adds
-    /// a full round and drops the history.
+    /// The last resort for an archive that is still full after pruning: deletes the objects with records that only
+    /// earlier rounds in the chain of the last round need. The objects of those rounds themselves stay, because they
+    /// have the lists of changes on which the last round builds. The caller then adds a full round and drops the
+    /// history.
     ///
     /// Returns whether anything was deleted. Deletes nothing unless the history is being dropped anyway or has expired.
     pub(super) fn strip(&mut self, now: CheckedTime, basis: &Basis, drops_history: bool) -> Result<bool> {
         let archive = &self.archive;
         let last_header = basis.last.header;
+        // `keep` is how long the history is kept. The call also stores this archiver's setting in the archive.
         let keep = self.context.keep.store_and_resolve(archive)?;
         let has_expired = |header: &Header| {
             now.age_ms(header.time_ms).and_then(|age| u128::try_from(age).ok()) >= Some(keep.as_millis())
@@ -236,10 +240,13 @@ impl Pruner {
         self.archive.delete_all(names)
     }
 
-    /// Returns the numbers of the rounds to delete, newest first. A round represents the store until the next one, so
-    /// it counts as old when that next round is older than `keep`, or when a round of a higher level has its changes
-    /// and it may expire early. Rounds below `drop_before` are old too. The last round stays, and so does each round
-    /// that a kept one builds on.
+    /// Returns the numbers of the rounds to delete, newest first. A round is deleted if it is old, unless it is the
+    /// last one or a kept round builds on it.
+    ///
+    /// A round represents the store until the next round, so it is old when that next round is older than `keep`.
+    /// Rounds below `drop_before` are old too. A round can also be old before `keep` has passed, if it is merged: a
+    /// round of a higher level has the changes of many rounds of the level below, and `is_merged` says when those may
+    /// go.
     fn expired(&self, rounds: &Rounds, now: CheckedTime, keep: Duration, drop_before: u64) -> Vec<u64> {
         let last = rounds.keys().next_back().copied().unwrap_or(0);
         let ages = clamped_ages(rounds, now);
@@ -250,8 +257,8 @@ impl Pruner {
         let mut next_age = None;
         let mut next_ms = None;
         for ((&number, header), own_age) in rounds.iter().zip(ages).rev() {
-            // Compute the span from the times, because the clamped ages hide a pause if an earlier round has a later
-            // time.
+            // `span` is the time from this round to the next. It is computed from their times, because the clamped ages
+            // hide a pause if an earlier round has a later time.
             let span = match (header, next_ms) {
                 (Some(header), Some(next_ms)) if own_age.is_some() => {
                     Duration::from_millis(i64::abs_diff(next_ms, header.time_ms))
@@ -281,8 +288,8 @@ impl Pruner {
         age >= min_age && span < min_span && later_rounds >= self.context.config.period(level + 2)
     }
 
-    /// Deletes the index objects that are older than the oldest round, because they contain names and settings of
-    /// topics.
+    /// Deletes the index objects that are older than the oldest round. An index object is an archiver's saved cache of
+    /// rounds. It has names and settings of topics, which must not outlive the rounds that they come from.
     fn collect_indexes(&self, rounds: &Rounds, drop_before: u64) -> Result<()> {
         let cached = self.context.cache.lock().indexes.clone();
         // When the history is dropped, list the archive, which can have indexes that the cache does not know.
@@ -294,8 +301,8 @@ impl Pruner {
         Ok(())
     }
 
-    /// Deletes the pieces that were put up to the oldest round and that it does not reference. No later round
-    /// references them either.
+    /// Deletes the pieces that no round needs any more. A piece is unused if it was stored by the oldest round or an
+    /// earlier one, and the oldest round does not reference it, because then no later round does either.
     fn collect_pieces(
         &mut self,
         rounds: &Rounds,

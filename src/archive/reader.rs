@@ -117,8 +117,9 @@ impl Archive {
         for header in headers.values() {
             match header.as_ref().map(|header| (header, header.parent)) {
                 Err(error) => history.damaged.push(error.clone()),
-                // The parent is not usable. If it exists, as a damaged round or with the expected checksum, it is
-                // damaged; otherwise it is missing or was replaced.
+                // The round builds on a parent that cannot be restored, so it counts as damaged too. The message says
+                // "damaged" if the parent's header is unreadable or has the expected checksum. If there is no such
+                // header, or one with another checksum, the parent is missing or was replaced.
                 Ok((header, Some(parent))) if !usable.contains(&parent) => {
                     let parent_exists = headers.get(&parent.number).is_some_and(|parent_header| {
                         parent_header
@@ -169,6 +170,8 @@ impl Archive {
     pub(super) fn numbered_objects(&self, kind: ObjectKind) -> Result<Vec<u64>> {
         let mut numbers = Vec::from_iter(self.names(kind)?.iter().map(|name| name.round));
         for _ in 0..UNLISTED_MAX {
+            // Probe for the number after the last one, or for 1 if none is listed. The `id` of a name is 0 if there is
+            // only one object with its kind and number.
             match numbers.last().map_or(Some(1), |last| last.checked_add(1)) {
                 Some(round) if self.has(ObjectName { kind, round, id: 0 })? => numbers.push(round),
                 _ => break,
@@ -220,9 +223,9 @@ impl Archive {
         Ok(catch_damage(self.header(header.number))?.is_ok_and(|found| found == *header))
     }
 
-    /// Reads the headers of these rounds in parallel, and those of parents that the listing has missed. A damaged round
-    /// has an error as its entry, and rounds that were pruned meanwhile are left out. Each header that is read is added
-    /// to `cache`, even if the call fails.
+    /// Reads the headers of the rounds `numbers` in parallel. Also reads those of their ancestors that `numbers` lacks,
+    /// because a listing of the archive can be incomplete. A damaged round has an error as its entry, and rounds that
+    /// were pruned meanwhile are left out. Each header that is read is added to `cache`, even if the call fails.
     pub(super) fn headers(
         &self,
         numbers: &[u64],
@@ -249,7 +252,8 @@ impl Archive {
                 }
                 let note_failure = |error: &Error| *failure.lock() = Some(error.clone());
                 let header = catch_damage(self.header(*number)).inspect_err(note_failure)?;
-                // A missing round is reported as damage too. If it does not exist, it was pruned, and gets no entry.
+                // Cache a valid header. An error here means that the round is damaged or missing, so ask whether it
+                // exists. A round that does not exist was pruned, and gets no entry.
                 if let Ok(header) = header {
                     cache.lock().add_header(header);
                 } else if !self.has(ObjectName::round(*number)).inspect_err(note_failure)? {
@@ -285,9 +289,10 @@ impl Archive {
         decode_list(list).ok_or_else(|| self.damaged(ObjectName::round(header.number), "its list is invalid"))
     }
 
-    /// Computes the state of the round `last` by applying the lists of its chain, oldest first. Calls `visit` with the
-    /// header, the list and the resulting state of each round in the chain. Headers and lists in `cache` are not
-    /// requested.
+    /// Computes the state of the store at the round `last`. Each round stores a list of the changes since its parent,
+    /// so these lists are applied to an empty state, from the last full round to `last`. Calls `visit` with the header,
+    /// the list and the resulting state of each of these rounds. Headers and lists that are in `cache` are not read
+    /// from the archive.
     pub(super) fn replay(
         &self,
         last: &Header,

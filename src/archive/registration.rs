@@ -37,8 +37,9 @@ impl Registration {
         archive.put(self.name.insert(format!("{FOLDER}/{:016x}", random_id()?)), b"1").map(drop)
     }
 
-    /// Checks once that the storage refuses to overwrite objects, by putting the writer's registration object again.
-    /// That object must exist, so a `put` that returns `true` has overwritten it.
+    /// Checks once that the object storage of the archive refuses to overwrite objects. For that it puts this writer's
+    /// registration again. That object must exist already, so a `put` that returns `true` has overwritten it. Nothing
+    /// is checked if the writer has not registered.
     pub(super) fn test(&mut self, archive: &Archive) -> Result<()> {
         if !self.is_tested
             && let Some(name) = &self.name

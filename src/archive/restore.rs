@@ -169,7 +169,8 @@ impl Archive {
         let damaged = Mutex::default();
         let restorer =
             Restorer { archive: self, target: &target, state: &state, leftover_logs, accept_loss, damaged };
-        // Write the files. Damage can also mean that an archiver has pruned the round meanwhile.
+        // Write the files. A missing object is reported as damage, but an archiver may have pruned the round meanwhile.
+        // So after damage, check whether the round still exists.
         let filled = catch_damage(restorer.fill(catalog, &what.progress))?;
         let has_met_damage = filled.is_err() || !restorer.damaged.lock().is_empty();
         if has_met_damage && !self.has(ObjectName::round(header.number))? {
@@ -243,8 +244,11 @@ impl Archive {
         let mut headers = self.needed_headers(&cache)?;
         while let Some((number, header)) = headers.pop_last() {
             match header {
-                // This round is after the requested time, so the later, unreadable ones were not wanted either.
+                // The round is after the requested time. So the unreadable rounds in `skipped`, which are later still,
+                // were not wanted either.
                 Ok(header) if latest_ms.is_some_and(|latest| header.time_ms > latest) => skipped.clear(),
+                // `replay` computes the state of the round from the rounds that it builds on. Its callback gets the
+                // intermediate states, which are not needed.
                 Ok(header) => match catch_damage(self.replay(&header, &cache, |_, _, _| ()))? {
                     Ok(state) => return Ok((header, state, skipped)),
                     Err(_) => skipped.insert(0, number),
@@ -401,16 +405,16 @@ impl Restorer<'_> {
         self.write_checkpoints()
     }
 
-    /// Creates the directories and the segment files, and fills these from the archive's objects.
+    /// Creates the directories and the segment files, and fills the files from the archive's objects.
     fn write_segments(&self, progress: &Progress) -> Result<()> {
         let storage = self.target.storage.as_ref();
-        // A file from an interrupted restore is kept, with its final length.
         let mut logs = Vec::new();
         for (id, partition) in &self.state.partitions {
             storage.create_dir(&self.dir(id))?;
             for (&base, segment) in &partition.segments {
                 let log = log_path(self.target, id, base);
                 if self.leftover_logs.contains(&log) {
+                    // Keep the file that an interrupted restore has left, and give it its final length.
                     let file = storage.open(&log, Open::Write)?;
                     file.set_len(segment.len())?;
                     file.sync_data()?;
@@ -435,11 +439,13 @@ impl Restorer<'_> {
         until_error(&objects, |destinations| self.fetch(destinations, &progress))
     }
 
-    /// Writes the small files of the root, and the small files and indexes of each partition.
+    /// Writes the archived files of the store's root. Then completes each partition with its own small files and its
+    /// indexes.
     fn write_small_and_derived_files(&self, catalog: &Catalog) -> Result<()> {
         let storage = self.target.storage.as_ref();
         let root = &self.target.root;
         self.write_files(root, &self.state.files)?;
+        // `Indexer` needs the ids of the named producers, so read them from the files that were just written.
         let names = ProducerNames::default();
         names.read(storage, root)?;
         let partitions = Vec::from_iter(&self.state.partitions);
@@ -471,8 +477,8 @@ impl Restorer<'_> {
         self.target.finish_restore(tails.collect())
     }
 
-    /// Fetches the extents of one object and writes them to their segments. Valid bytes from an interrupted restore are
-    /// not fetched again.
+    /// Fetches extents of one object, and writes each to its segment. Valid bytes from an interrupted restore are not
+    /// fetched again.
     fn fetch(&self, destinations: &[Destination<'_>], progress: &Counter<'_>) -> Result<()> {
         let mut to_fetch = Vec::new();
         for destination in destinations {
@@ -500,7 +506,8 @@ impl Restorer<'_> {
         Ok(())
     }
 
-    /// Returns the bytes of an extent if an interrupted restore has already written them with the right checksum.
+    /// Returns the bytes of an extent, if an interrupted restore has already written them to the segment file with the
+    /// right checksum.
     fn leftover_bytes(
         &self,
         &Destination { log, position, extent, .. }: &Destination<'_>,
@@ -525,8 +532,8 @@ impl Restorer<'_> {
         if destination.extent.object.kind == ObjectKind::Piece { file.sync_data() } else { Ok(()) }
     }
 
-    /// Writes whatever bytes of an extent a damaged object still has. If they are incomplete or wrong, marks the
-    /// segment as damaged and writes the filler in place of the missing bytes.
+    /// Writes whatever a damaged object still has of an extent. If these bytes are incomplete or wrong, marks the
+    /// segment as damaged.
     fn salvage(&self, destination: &Destination<'_>) -> Result<()> {
         let &Destination { log, base, version, position, extent } = destination;
         let object_position = u64::from(extent.position);
@@ -542,10 +549,13 @@ impl Restorer<'_> {
         }
         self.damaged.lock().insert(log.to_owned());
         let file = self.target.storage.open(log, Open::Write)?;
+        // `fill_as_lost` writes `0xff` in place of the missing bytes, because zeros would be taken for the end of the
+        // segment.
         fill_as_lost(file.as_ref(), position + bytes.len() as u64..position + len)?;
         if version != Version::Contiguous {
-            // If all batches are valid despite the wrong checksum, an offset may be damaged. In a segment with gaps
-            // there is no telling which, so the whole extent is given up.
+            // The offsets of this segment may have gaps. If all batches are valid although the extent's checksum is
+            // wrong, a base offset may be damaged, because Kafka's checksum does not cover it. With gaps there is no
+            // telling which one, so the whole extent is given up. `of_broker` makes the scan accept legacy batches too.
             let mut scan = Scan::new(file.as_ref(), position, position + len).of_broker(base);
             loop {
                 match scan.next()? {
@@ -559,15 +569,15 @@ impl Restorer<'_> {
         file.sync_data()
     }
 
-    /// Completes a partition whose batches are written: syncs its segments, and writes its small files, its committed
-    /// end and its derived files.
+    /// Completes a partition whose batches are written: syncs its segments, and writes its archived small files,
+    /// `logstead-committed` and its indexes.
     fn finish(&self, indexer: &Indexer<'_>, partition: &Partition) -> Result<()> {
         let Indexer { storage, dir, .. } = indexer;
         let end = partition.summary.end;
         self.write_files(dir, &partition.summary.files)?;
         let mut logs = Vec::new();
         for (&base, segment) in &partition.segments {
-            // Pieces were synced when they were written. Other extents still need a sync.
+            // Each piece was synced when it was written. So the file needs a sync only if it has other extents too.
             if segment.pieces() < segment.extents.len() {
                 storage.open(&dir.join(name::log(base)), Open::Write)?.sync_data()?;
             }

@@ -44,10 +44,11 @@ pub(super) struct SentObjects {
 }
 
 impl SentObjects {
-    /// Begins an attempt at the round `number`, and forgets the uploads that it must not reuse. `last_full` is the last
-    /// full round.
+    /// Begins an attempt at the round `number`, and forgets the uploads of earlier attempts that it must not reuse.
+    /// `last_full` is the last full round, which is a round without a parent. `level` determines which earlier round is
+    /// the parent of the attempted one.
     pub(super) fn begin(&mut self, last_full: RoundId, number: u64, level: u8) {
-        // Pruning can delete unreferenced pieces from before the last full round, so a new full round invalidates all
+        // Pruning can delete unreferenced objects from before the last full round, so a new full round invalidates all
         // uploads.
         if self.last_full != last_full {
             self.last_full = last_full;
@@ -56,8 +57,10 @@ impl SentObjects {
         if self.number != number || self.level != level {
             self.number = number;
             self.level = level;
+            // The segments in `packed` end in extra objects, which only the round that they were uploaded for may use.
             self.packed.clear();
-            // The archive may have lost its newest rounds.
+            // A round must not use objects that were uploaded for a round with a higher number. These exist if the
+            // archive has lost its newest rounds.
             self.forget(|name| name.round > number);
         }
     }
@@ -78,18 +81,22 @@ impl SentObjects {
 
     /// Records the pieces of a segment that are uploaded so far, in place of what was recorded before.
     pub(super) fn add_pieces(&mut self, id: SegmentId, mut pieces: SentPieces) {
+        // Forget an earlier upload of the segment that ended in an object shared with other segments.
         self.packed.remove(&id);
         match self.pieces.get(&id) {
-            // An ordinary round must not undo the progress of sending everything again.
+            // While the whole store is being sent again, keep the recorded pieces if they are all newly uploaded
+            // (`are_new`) and `pieces` are not. An ordinary round would otherwise undo that progress.
             Some(before) if self.is_resending && before.are_new && !pieces.are_new => {}
             before => {
+                // `has_end` says that a full round has already uploaded the last bytes of the segment as a short piece.
                 pieces.has_end |= before.is_some_and(|before| before.has_end);
                 self.pieces.insert(id, pieces);
             }
         }
     }
 
-    /// Returns the objects that were uploaded for a round after `last`, and that no recorded segment uses.
+    /// Returns the objects that were uploaded for a round with a number above `last`, except those that hold bytes of a
+    /// segment which the next attempt can reuse.
     pub(super) fn unused(&self, last: u64) -> SortedSet<ObjectName> {
         let mut unused: SortedSet<_> =
             self.uploaded.iter().filter(|name| name.round > last).copied().collect();

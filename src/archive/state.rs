@@ -223,7 +223,7 @@ impl RoundState {
         segments.flat_map(|segment| &segment.extents).map(|extent| extent.object)
     }
 
-    /// Truncates each segment before its first extent that is in one of `objects`.
+    /// Removes from each segment the first extent that lies in one of `objects`, and all later extents.
     pub(super) fn truncate_before(&mut self, objects: &SortedSet<ObjectName>) {
         for partition in self.partitions.values_mut() {
             for segment in Arc::make_mut(partition).segments.values_mut() {
@@ -296,8 +296,8 @@ impl RoundState {
                 Change::Segment(base, added) => {
                     let segments = &mut partition.as_mut().ok_or(PARENT_MISMATCH)?.segments;
                     let before = segments.remove(&base);
-                    // `None` removes the segment. A change keeps the first `kept_extents` of the parent's extents, and
-                    // appends its own.
+                    // With `None`, the segment stays removed. Any other change rebuilds its list of extents: the first
+                    // `kept_extents` of the parent's list, and then those of the change.
                     let Some((kept_extents, added)) = added else { continue };
                     let mut extents =
                         before.map(|before| Arc::unwrap_or_clone(before).extents).unwrap_or_default();

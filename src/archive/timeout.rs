@@ -53,7 +53,8 @@ impl WithTimeout {
         let _ = self.stop.set((Instant::now(), time));
     }
 
-    /// Returns an error if the request that started at `began` has timed out, or the time for stopping is over.
+    /// Returns an error if the request that started at `began` has timed out, or if the archiver is stopping and the
+    /// grace period that it has given to requests is over.
     fn check_deadline(&self, began: Instant) -> io::Result<()> {
         let why = if self.stop.get().is_some_and(|(since, time)| since.elapsed() >= *time) {
             "the archiver was stopped".to_owned()

@@ -126,9 +126,11 @@ impl<'u> Upload<'u> {
         }
     }
 
-    /// Uploads the part of a segment that `job` describes, and returns all extents of the segment. Full buffers become
-    /// pieces. The tail becomes a piece too, or goes into the round's object or an extra object. Returns `None` if the
-    /// round is interrupted.
+    /// Uploads the part of a segment that `job` describes, and returns all extents of the segment. Returns `None` if
+    /// the round is interrupted.
+    ///
+    /// Each full buffer becomes a piece. The remaining bytes, the tail, either become a piece too, or share an object
+    /// with other segments. The shared object is that of the round, or an extra object if the tail does not fit there.
     pub(super) fn upload_segment(&mut self, job: &UploadJob<'_>) -> Result<Option<Arc<ArchivedSegment>>> {
         let CapturedSegment { base, version, end, .. } = *job.captured;
         let (kept, to_resend) = job.extents();
@@ -168,15 +170,15 @@ impl<'u> Upload<'u> {
         let extent = self.add_to_round()?;
         archived.extents.push(extent);
         let archived = Arc::new(archived);
-        // Once that extra object is put, a later attempt can reuse this segment.
+        // If the tail went into an extra object, a later attempt can reuse this segment as soon as that object is put.
         if extent.object.kind == ObjectKind::Extra {
             self.packed.push((job.id.clone(), Arc::clone(&archived)));
         }
         Ok(Some(archived))
     }
 
-    /// Verifies and buffers the batches from `position` on. Returns the position of the first batch that no longer fits
-    /// into a piece, or `None` at the end of the segment.
+    /// Verifies the batches from `position` on, and adds them to the buffer. Returns the position of the first batch
+    /// that no longer fits into the buffer, or `None` at the end of the segment.
     fn buffer_batches(&mut self, job: &UploadJob<'_>, position: u64) -> Result<Option<u64>> {
         let CapturedSegment { len, end, .. } = *job.captured;
         if position >= len {
@@ -213,8 +215,8 @@ impl<'u> Upload<'u> {
         }
     }
 
-    /// Buffers the bytes of an archived extent. They are read from the store, or from the archive if the store's copy
-    /// is unreadable or damaged.
+    /// Buffers the bytes of `extent`, which the archive already has and which begins at `position` of the segment. The
+    /// bytes are read from the store, or from the archive if the store's copy is unreadable or damaged.
     fn reread_extent(&mut self, captured: &CapturedSegment, position: u64, extent: &Extent) -> Result<()> {
         let into = self.batches.grow(extent.len as usize);
         let read = captured.segment().and_then(|segment| segment.file(Open::Read)?.read_at(into, position));
@@ -237,8 +239,9 @@ impl<'u> Upload<'u> {
         Extent { object, position: position as u32, len, sum, last: self.last_batch }
     }
 
-    /// Uploads the buffered batches as a piece, and adds its extent to `archived`. Returns `false` and puts nothing if
-    /// the round is interrupted. Each attempt puts at least one piece, so that it makes progress.
+    /// Uploads the buffered batches as a piece, and appends its extent to `archived`. Returns `false` and puts nothing
+    /// if the round is interrupted. An attempt at a round is interrupted only after it has put a piece, so that it
+    /// makes progress.
     fn put_piece(
         &mut self,
         job: &UploadJob<'_>,
@@ -248,19 +251,20 @@ impl<'u> Upload<'u> {
         if (self.pace)() == Pace::Interrupt && self.has_put_piece {
             return Ok(false);
         }
-        // Derive the name from the content. The two CRCs have 64 bits together, and the hash key keeps the authors of
-        // records from choosing a name.
+        // Derive the name from the content. The two CRCs have 64 bits together. The hash is keyed with the id of the
+        // store, so that the authors of records cannot choose a name.
         let sum = crc32fast::hash(&self.batches);
         let mut hasher = siphasher::sip::SipHasher24::new_with_keys(self.store, 0);
         let (partition, base) = &job.id;
         (partition.to_string(), *base, archived.len(), self.batches.len() as u64).hash(&mut hasher);
         (sum, crc32c::crc32c(&self.batches)).hash(&mut hasher);
         let name = ObjectName { kind: ObjectKind::Piece, round: self.number, id: hasher.finish() };
-        // An earlier attempt may have put the same piece.
+        // An earlier attempt may have put a piece with this name. The put is skipped if the archive really has it.
         let is_new = self.sent.uploaded.insert(name);
         if is_new || !self.archive.has(name)? {
             self.archive.put(name, &self.batches)?;
         }
+        // The batches begin at position 0 of the object.
         archived.extents.push(self.take_extent(name, 0, sum));
         let segment = Arc::new(archived.clone());
         let has_end = kind == PieceKind::Tail && job.ends_in_piece;
@@ -278,8 +282,8 @@ impl<'u> Upload<'u> {
         Ok(())
     }
 
-    /// Moves the buffered batches into the round's object, or into an extra object if they do not fit, and returns
-    /// their extent.
+    /// Moves the buffered batches into the object of the round, and returns their location. If they do not fit there,
+    /// they go into an extra object, which holds the overflow of the round for several segments.
     fn add_to_round(&mut self) -> Result<Extent> {
         let added = self.batches.len();
         let fits = |object: &[u8]| object.len() + added <= Buffer::usual_bytes();
@@ -303,8 +307,9 @@ impl<'u> Upload<'u> {
         Ok(self.take_extent(name, position, crc32fast::hash(&self.batches)))
     }
 
-    /// Puts the last extra object, completes `header` with the position and checksum of `list`, and returns the bytes
-    /// of the round's object.
+    /// Returns the bytes of the round's object: the header, the batches, and `list`, which is the encoded list of
+    /// changes since the parent round. Completes `header` with the position, length and checksum of `list`. Before
+    /// that, uploads the open extra object, which has batches that did not fit into the round's object.
     pub(super) fn finish(mut self, header: &mut Header, list: &[u8]) -> Result<Buffer> {
         // Free the batch buffer, which is no longer needed.
         self.batches = Buffer::default();

@@ -20,8 +20,8 @@ impl Archive {
             progress(done, rounds.len() as u64);
             let mut round_damage = Vec::new();
             let changes = self.header(round.number).and_then(|header| self.changes(&header));
-            // Group the extents that this round adds by their object. If its list is damaged, that is recorded and
-            // there are none.
+            // Group the extents that this round adds by their object. If the round's list of changes is damaged, record
+            // that damage, and check no extents.
             let mut objects: SortedMap<ObjectName, Vec<Extent>> = SortedMap::new();
             let changes = match catch_damage(changes)? {
                 Ok(changes) => changes,
@@ -40,11 +40,13 @@ impl Archive {
             for (_, extents) in objects.into_iter().filter(|(object, _)| checked_objects.insert(*object)) {
                 round_damage.extend(catch_damage(self.fetch(extents.iter(), |_, _| Ok(())))?.err());
             }
-            // An archiver may have pruned the round meanwhile.
+            // Report the damage only if the round still exists. An archiver may have pruned the round and its objects
+            // meanwhile.
             if !round_damage.is_empty() && self.has(ObjectName::round(round.number))? {
                 damaged.append(&mut round_damage);
             }
         }
+        // Finally check the stored setting that says how much history the pruning keeps.
         damaged.extend(keep::damage(self)?);
         Ok(damaged)
     }

@@ -174,16 +174,18 @@ impl Writer {
         self.is_confirmation_deferred = self.confirmed_at.elapsed() < IDLE_CHECK_INTERVAL;
     }
 
-    /// Returns a round that has everything that was committed before the call. Returns `None` if `pace` has
-    /// interrupted a full round. The next call continues it.
+    /// Returns a round that has everything that was committed before the call. A full round asks `pace` during its
+    /// upload whether to go on. Returns `None` if `pace` has interrupted it, and the next call then continues it.
     pub(super) fn round(&mut self, wanted: RoundKind, pace: &dyn Fn() -> Pace) -> Result<Option<Header>> {
-        // Without an interval there is no pruner thread to detect lost objects, so audit here.
+        // An audit checks that all objects of the last round still exist. If no interval between rounds is configured,
+        // there is no pruner thread to request audits, so request one here when it is due.
         let is_audit_due = |audited_at| self.now().saturating_sub(audited_at) >= CHECK_INTERVAL;
         if self.context.config.interval.is_none() && self.audited_at.is_some_and(is_audit_due) {
             self.request_audit();
         }
         let up_to_date_round = self.up_to_date_round.take();
-        // `may_have_changed` opens the partitions, which does not pay off for a single round.
+        // `may_have_changed` opens the partitions, which does not pay off for a single round. So it is called only if
+        // rounds are periodic, or if the previous call has returned a round.
         let has_many_rounds = self.context.config.interval.is_some() || up_to_date_round.is_some();
         let is_idle = has_many_rounds && wanted == RoundKind::Any && !self.store.may_have_changed();
         // If nothing has changed, the previous round still has the whole store. If it is also the archive's last one
@@ -208,24 +210,28 @@ impl Writer {
             Ok(Some(header)) => {
                 self.last_returned = Some(*header);
                 self.has_succeeded = true;
+                // `keep` is the setting for how long history is kept, which is stored in the archive too.
                 if self.context.keep.needs_storing() {
                     // Ignore an error: the next round retries, and pruning reports it.
                     let _ = self.context.keep.store_and_resolve(&self.archive);
                 }
             }
+            // The archive has no space left.
             Err(error) if is_full(error) => {
                 let last = self.basis.as_ref().map_or(0, |basis| basis.last.header.number);
                 // Free what the failed attempts have uploaded. Ignore an error, because that of the round is returned.
                 let _ = self.remove_leftovers(last, Leftovers::ExtrasAndPieces);
             }
-            // Without a basis, nothing is pruned until the store is again known to continue the archive.
+            // The basis is the last round that the store is known to continue, from which pruning starts. Clear it, so
+            // that nothing is pruned until that is known again.
             Err(_) => self.basis = None,
         }
         outcome
     }
 
-    /// Saves the cache as an index for the next archiver, and removes the registration. Errors are ignored, because
-    /// nothing depends on either.
+    /// Called when the archiver stops. If that is worthwhile, stores the cached rounds as an index object, which saves
+    /// the next archiver requests, and deletes the older indexes. Then deletes the registration. Errors are ignored,
+    /// because the archive is valid whether or not these steps succeed.
     pub(super) fn leave(self) {
         let (index, older_indexes) = {
             let cache = self.context.cache.lock();
@@ -292,12 +298,13 @@ impl Writer {
             || (error.is_moved() && self.store.env().is_read_only())
     }
 
-    /// Returns the cached head if its round still exists and no audit is due. Otherwise registers, reads the head from
-    /// the archive, and records any loss of objects. Returns `None` if the writer was fenced meanwhile and must try
-    /// again.
+    /// Returns the head of the archive, which describes its last rounds. If the cached head cannot be used, this
+    /// registers the writer, reads the head from the archive, and records any loss of objects. Returns `None` if the
+    /// writer must try again because it was fenced: another archiver has deleted its registration.
     fn confirmed_head(&mut self) -> Result<Option<ArchiveHead>> {
-        // The cached head is used if no audit of the archive's objects is due, and if its last round still exists or
-        // that check is deferred.
+        // Use the cached head if no audit (a check that all objects of the last round exist) is due, and if `confirm`
+        // finds that its last round still exists. A round for which no caller waits can defer `confirm` until it has
+        // something to upload.
         if let Some(head) = self.head.take()
             && self.audited_at.is_some()
             && (self.is_confirmation_deferred || self.confirm(&head)?)
@@ -318,7 +325,8 @@ impl Writer {
         }
         let lost = self.audit(&mut head, &numbers)?;
         if let Some(loss) = vanished.or(damage).or(lost) {
-            // This is no loss if another archiver has pruned these objects, which also removes the registration.
+            // If the registration is gone too, the writer was fenced, and another archiver may have pruned these
+            // objects. Report no loss then, and try again.
             if self.registration_error.is_none() && !self.registration.exists(&self.archive)? {
                 return Ok(None);
             }
@@ -338,15 +346,16 @@ impl Writer {
         }
     }
 
-    /// Registers this writer unless its registration still exists. A full archive is recorded in `registration_error`
-    /// and not returned.
+    /// Creates this writer's registration, unless that still exists. If the archive is too full for it, the error is
+    /// stored in `registration_error` and not returned.
     fn register(&mut self) -> Result<()> {
         let mut registered = Ok(());
         if !self.registration.exists(&self.archive)? {
-            // If a registration has disappeared, other objects may have too.
+            // If a registration has disappeared, other objects may have too. So make an audit of the objects due.
             self.audited_at = None;
             registered = self.registration.renew(&self.archive);
         }
+        // `test` checks once that the storage refuses to overwrite an object.
         self.registration_error = match registered.and_then(|()| self.registration.test(&self.archive)) {
             Err(error) if !is_full(&error) => return Err(error),
             registered => registered.err(),
@@ -372,9 +381,12 @@ impl Writer {
         Ok(())
     }
 
-    /// Resolves the round that is in doubt: one that was put, but after which the writer could not confirm that it was
-    /// still registered. It is deleted if it has taken the number of a pruned round: later rounds exist, objects that
-    /// it needs are gone, and no round builds on it.
+    /// Resolves the round that is in doubt. Its object may have been stored, but the writer could not confirm
+    /// afterwards that its registration still existed. Another archiver deletes registrations before it prunes, so the
+    /// round may have taken the number of a pruned one.
+    ///
+    /// The round is deleted if that has happened, which shows in three things together: later rounds exist, objects
+    /// that it needs are gone, and no round builds on it.
     fn roll_back_in_doubt_round(&mut self, numbers: &[u64]) -> Result<()> {
         let archive = &self.archive;
         if let Some(header) = self.in_doubt.filter(|header| numbers.last() > Some(&header.number))
@@ -401,10 +413,11 @@ impl Writer {
         Ok(())
     }
 
-    /// Returns an error to report if the round that was returned last has disappeared or was replaced, other than by
-    /// pruning.
+    /// Returns an error to report if the round that `Writer::round` has returned last has disappeared or was replaced,
+    /// other than by pruning. `numbers` are the rounds that the archive has, in ascending order.
     fn check_vanished(&self, numbers: &[u64]) -> Result<Option<Error>> {
         let Some(own) = self.last_returned else { return Ok(None) };
+        // If the cache of headers has this very header, it need not be read from the archive for the comparison.
         let is_cached = self.context.cache.lock().header(own.number) == Some(own);
         let is_archive_shorter = numbers.last() < Some(&own.number);
         let is_replaced = || -> Result<bool> {
@@ -419,15 +432,17 @@ impl Writer {
         Ok(Some(self.archive.damaged(ObjectName::round(own.number), why)))
     }
 
-    /// If an audit is due, checks that all objects of the last round exist, and sets `head.lost`. Returns an error to
-    /// report if some are missing.
+    /// If an audit is due, checks that all objects of the last round exist, and puts the missing ones into `head.lost`.
+    /// Returns an error to report if some are missing.
     fn audit(&mut self, head: &mut ArchiveHead, numbers: &[u64]) -> Result<Option<Error>> {
+        // `audited_at` is cleared whenever an audit becomes due.
         if self.audited_at.is_some() {
             return Ok(None);
         }
         let now = self.now();
         let listed = self.archive.listing(numbers)?;
-        // Forget the uploads that are not listed, and learn of those that earlier attempts have left for later rounds.
+        // `sent` has the uploads that a later attempt may reuse. Remove those that the archive no longer lists, and add
+        // the listed objects that earlier attempts have uploaded for rounds that are not committed yet.
         self.sent.forget(|name| !listed.contains(name));
         self.sent.uploaded.extend(listed.iter().filter(|name| name.round > head.number));
         head.lost = match head.last() {
@@ -448,13 +463,14 @@ impl Writer {
         }))
     }
 
-    /// Takes a cut, a consistent snapshot of the store, pins its segments, and compares it with the last round. Returns
-    /// an error if the store has diverged from the archive and may not take it over.
+    /// Takes a cut, pins its segments in `context.held`, and compares it with the last round. Returns an error if the
+    /// store has diverged from the archive and may not take it over.
     fn compare(&mut self, head: &mut ArchiveHead) -> Result<ComparedCut> {
         let last = head.last().map(|last| Arc::clone(&last.state)).unwrap_or_default();
         let empty_state = RoundState::default();
         self.context.held.begin(self.store.env());
-        // Reuse archived producer snapshots only if the archive is known to have the history of this store.
+        // Reuse archived producer snapshots only if an earlier comparison has shown that the archive has the history of
+        // this store (`is_compared`). That flag is false whenever the head was just read from the archive.
         let archived = if head.is_compared { &last } else { &empty_state };
         let mut capture = self.store.env().retried_after_skip(|| {
             let capture = Capture::take(&self.store, &mut self.changing, archived)?;
@@ -483,6 +499,7 @@ impl Writer {
             // The store continues the archive, or is allowed to take it over.
             difference => {
                 head.is_compared = difference.is_none();
+                // Record the last round as the one from which pruning starts.
                 self.update_basis(head);
                 Ok(compared)
             }
@@ -494,9 +511,9 @@ impl Writer {
         self.basis = head.last().map(|last| Basis { last: last.clone(), writer });
     }
 
-    /// Returns the level of the next round, given that it can build on the last one. A higher level repeats the changes
-    /// of more rounds, and [`FULL`] builds on none. Returns `None` if no round is needed, because the last one
-    /// satisfies the request.
+    /// Returns the level of the next round, given that it can build on the last one. A round of level 0 has the changes
+    /// since the last round, and one of a higher level repeats the changes of more rounds. A round of level `FULL`
+    /// builds on none. Returns `None` if no round is needed, because the last one satisfies the request.
     fn level(
         &self,
         head: &ArchiveHead,
@@ -508,6 +525,7 @@ impl Writer {
         let last = head.last()?.header;
         // The last entry is that of the highest level: the last full round.
         let last_full = head.last_by_level.last()?.header;
+        // `period(level)` is the number of rounds after which one of this level is due.
         let is_daily_full_due = compared.capture.time_ms.abs_diff(last_full.time_ms) >= FULL_AFTER_MS
             || number - last_full.number >= config.period(FULL);
         let wants_full = match wanted {
@@ -516,7 +534,8 @@ impl Writer {
             RoundKind::Full => true,
             RoundKind::Resent => return Some(FULL),
         };
-        // An unchanged store needs no round, unless a full one is wanted and the last one is not full.
+        // An unchanged store needs no round, unless a full one is wanted and the last one is not full. A round is also
+        // made full if the chain of rounds that build on each other has become too long.
         if !compared.is_changed && (!wants_full || last.level == FULL) {
             None
         } else if wants_full || head.chain().len() >= CHAIN_MAX {
@@ -528,7 +547,8 @@ impl Writer {
     }
 
     /// Makes one attempt at the next round: takes a cut, chooses the level, uploads the new bytes, and commits. The
-    /// result is the last round if no new one is needed, and `None` if `pace` has interrupted the upload.
+    /// level says on which earlier round the new one builds, and one of level `FULL` builds on none. The result is the
+    /// last round if no new one is needed, and `None` if `pace` has interrupted the upload.
     fn try_round(
         &mut self,
         head: &mut ArchiveHead,
@@ -547,6 +567,7 @@ impl Writer {
             },
             None => FULL,
         };
+        // If the check that the last round still exists was deferred, it is needed now, before anything is uploaded.
         if self.is_confirmation_deferred && !self.confirm(head)? {
             return Ok(RoundAttempt::Retry);
         }
@@ -556,8 +577,10 @@ impl Writer {
         let ComparedCut { capture, mut reusable, .. } = compared;
         let resends = wanted == RoundKind::Resent;
         self.select_reusable(head, &capture, &mut reusable, (number, level), wanted);
-        // Plan the round against its parent, which is the last round of this level or a higher one.
+        // Delete the unused extra objects of failed attempts. They hold new bytes that did not fit into a round's own
+        // object.
         self.remove_leftovers(head.number, Leftovers::Extras)?;
+        // Plan the round against its parent, which is the last round of this level or a higher one.
         let parent = if level < FULL { head.last_by_level.get(usize::from(level)) } else { None };
         let parent_state = parent.map(|parent| Arc::clone(&parent.state)).unwrap_or_default();
         let planner =
@@ -567,16 +590,16 @@ impl Writer {
         let env = self.store.env();
         // Keep only the segments pinned that have bytes to upload.
         held.retain(&jobs.iter().map(|job| job.captured.segment.as_ptr()).collect());
-        // The upload calls `pace` between pieces. A read-only store uses that to release the segments that its writer
-        // has deleted.
+        // The upload calls `pace` between pieces. A read-only store uses these calls to release the segments that its
+        // writer has deleted.
         let checked_at = std::cell::Cell::new(self.now());
         let pace = || {
             if env.is_read_only() && env.clock.monotonic() >= checked_at.get() + DELETED_INTERVAL {
                 held.release_if_deleted(env);
                 checked_at.set(env.clock.monotonic());
             }
-            // Only an optional full round can be interrupted. Without a usable last round, no other round could be made
-            // first.
+            // Let the caller's `pace` interrupt only a full round, and only if there is a usable last round, on which
+            // an ordinary round could be built first.
             if usable_last.is_some() && level == FULL { pace() } else { Pace::Steady }
         };
         // Upload the segments, and add each to the state.
@@ -592,7 +615,8 @@ impl Writer {
             let partition = Arc::make_mut(state.partitions.entry(partition_id.clone()).or_default());
             partition.segments.insert(*base, segment);
         }
-        // Commit the round. `finish` fills in the fields of the list.
+        // Commit the round. Its `list` has the changes since the parent, and `finish` fills in the `list_` fields of
+        // the header.
         let mut header = Header {
             level,
             number,
@@ -618,8 +642,9 @@ impl Writer {
         Ok(RoundAttempt::Done(Some(header)))
     }
 
-    /// Decides what the round with this number and level can reuse. Narrows `reusable`, the archived extents, and
-    /// `self.sent`, the uploads of earlier attempts.
+    /// Decides which uploaded bytes the round with this number and level can reuse, and removes the others from two
+    /// places. `reusable` says where earlier rounds have stored the batches of each segment. `self.sent` has the
+    /// uploads of earlier attempts that were not committed.
     fn select_reusable(
         &mut self,
         head: &ArchiveHead,
@@ -628,6 +653,8 @@ impl Writer {
         (number, level): (u64, u8),
         wanted: RoundKind,
     ) {
+        // Pruning can delete unreferenced uploads from before the last full round, so `begin` forgets all uploads if
+        // that round has changed.
         let last_full = match head.last_by_level.last() {
             Some(full) => full.header.id(),
             // No full round is readable, so use a placeholder.
@@ -638,27 +665,31 @@ impl Writer {
         self.sent.retain(|(id, base)| {
             capture.partitions.get(id).is_some_and(|partition| partition.segments.contains_key(base))
         });
+        // A `Resent` round uses no object that the archive had before.
         if wanted == RoundKind::Resent {
             *reusable = RoundState::default();
-            // Only the first attempt forgets the uploads. Later ones continue with what it has sent.
+            // Only the first attempt at such a round forgets the uploads. Later attempts continue with what the first
+            // has sent.
             if !self.sent.is_resending {
                 self.sent.is_resending = true;
                 self.sent.forget(|_| true);
             }
         } else if !head.lost.is_empty() {
+            // Objects are missing from the archive. Reuse each segment only up to its first batch in a missing object.
             reusable.truncate_before(&head.lost);
         }
     }
 
-    /// Makes a committed round the last one of `head`, and caches its `list` of changes.
+    /// Makes a committed round the last one of `head`, and caches the round's `list` of changes.
     fn advance_head(&mut self, head: &mut ArchiveHead, header: Header, state: RoundState, list: Arc<[u8]>) {
         head.add(header, state);
         self.context.cache.lock().add_last(header, list, head.chain());
-        // The round has replaced the lost objects, which counts as a successful audit.
+        // If objects were missing, the new round has replaced them. That counts as a successful audit.
         if !head.lost.is_empty() {
             head.lost = SortedSet::new();
             self.audited_at = Some(self.now());
         }
+        // The archive now has the history of this store, and pruning can start from the new round.
         head.is_compared = true;
         self.update_basis(head);
     }
@@ -669,7 +700,7 @@ impl Writer {
     fn commit(&mut self, header: &Header, round: &[u8]) -> Result<bool> {
         let archive = &self.archive;
         // A fenced writer must not commit a round with objects that it has uploaded before, because another archiver
-        // may have deleted them as leftovers.
+        // may have deleted them as unused.
         if !self.sent.uploaded.is_empty() && !self.registration.exists(archive)? {
             return Ok(false);
         }
@@ -677,9 +708,9 @@ impl Writer {
         // only if the registration still exists after it. Until then the round is in doubt, and
         // `roll_back_in_doubt_round` resolves it later if this call does not.
         self.in_doubt = Some(*header);
-        // `put` returns false if the object exists already. If it has this header, it is from an earlier attempt of
-        // this put. Otherwise another writer has won the number, and the extra objects that were uploaded for it are
-        // deleted.
+        // `put` returns false if the object exists already. If that object has this header, it is from an earlier
+        // attempt of this put. If not, another writer has taken the number. Then delete this writer's extra objects for
+        // the round.
         if !archive.put(ObjectName::round(header.number), round)? && !archive.has_round(header)? {
             self.remove_extra_of_loser(header.number)?;
             return Ok(false);
@@ -693,7 +724,8 @@ impl Writer {
 
     /// Deletes the objects that were uploaded for the committed round `header`, and that it does not reference.
     fn remove_unreferenced(&mut self, header: &Header, state: &RoundState) {
-        // Another writer may still use a piece, unless the round is full.
+        // The candidates are the extra objects of this round. Pieces are candidates only after a full round, because
+        // until then another writer may still use them.
         let is_unused = |name: &ObjectName| {
             name.round == header.number && (name.kind == ObjectKind::Extra || header.level == FULL)
         };
@@ -709,8 +741,9 @@ impl Writer {
         let _ = self.archive.delete_all(&unused);
     }
 
-    /// After another writer has won the round `number`: deletes the extra objects that were uploaded for it, and that
-    /// the winner does not reference.
+    /// Called when another writer has committed the round `number` first. Deletes the extra objects that were uploaded
+    /// for this number, unless the other writer's round references them. An extra object holds new bytes that did not
+    /// fit into a round's own object.
     fn remove_extra_of_loser(&mut self, number: u64) -> Result<()> {
         let is_extra = |name: &ObjectName| (name.kind, name.round) == (ObjectKind::Extra, number);
         let mut unused: SortedSet<_> = self.sent.uploaded.iter().copied().filter(is_extra).collect();
@@ -731,7 +764,8 @@ impl Writer {
     }
 
     /// Deletes the unused objects that earlier attempts have uploaded for rounds after `last`, unless another writer
-    /// may be using them.
+    /// may be using them. Extra objects are always included. Pieces, which a later attempt can reuse, are included only
+    /// if `leftovers` says so.
     fn remove_leftovers(&mut self, last: u64, leftovers: Leftovers) -> Result<()> {
         let with_pieces = leftovers == Leftovers::ExtrasAndPieces;
         let archive = &self.archive;
@@ -745,8 +779,8 @@ impl Writer {
         {
             return Ok(());
         }
-        // Audit before the next round, because a writer that is just being fenced can still commit a round with these
-        // objects.
+        // Make the next round audit the archive. A writer whose registration is just being deleted can still commit a
+        // round with these objects.
         self.audited_at = None;
         for name in unused {
             archive.delete(name)?;

@@ -91,7 +91,9 @@ impl Backup {
             _ => false,
         };
         let catalog = Catalog::read(storage, root).unwrap_or_else(|_| Catalog::empty(root));
-        // The store's topic id is taken from its catalog, or from the partition's own metadata file.
+        // The store's topic id is taken from its catalog and from the partition's own `partition.metadata`, both as the
+        // text of that file. `self.partition` finds the backup's partition only if its `partition.metadata` has the
+        // same text.
         let has_same_topic_id = |id: &PartitionId| {
             let listed = catalog.topics.get(&id.topic).map(|entry| entry.id.metadata().into_bytes());
             let mut own_metadata = listed.into_iter().chain(read(root.join(id.to_string()).join(METADATA)));
@@ -108,7 +110,7 @@ impl Backup {
 
 impl BackupSegment {
     /// Fills `into` with the bytes from `position` on, which must end inside the segment. `fetched` caches the last
-    /// extent for the next call.
+    /// extent of an archive for the next call.
     pub(super) fn read(&self, mut into: &mut [u8], mut position: u64, fetched: &mut Fetched) -> Result<()> {
         let (archive, segment) = match &self.source {
             SegmentSource::Checkpoint(segment) => {

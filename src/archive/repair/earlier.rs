@@ -46,9 +46,9 @@ struct Guesses {
     horizons: Vec<i64>,
 }
 
-/// Fills as many holes of the compacted `segments[index]` as possible from a backup that is older than the compaction.
-/// Its batches are compacted again with guessed parameters, and a result is used if the segment's digest has its
-/// checksum. The log is not compacted from `sparse_below` on.
+/// Fills as many holes (damaged or missing ranges) of the compacted `segments[index]` as possible, from a backup that
+/// is older than the compaction. The batches of the backup are compacted again with guessed parameters. A result is
+/// used if the segment's digest has its checksum and its length.
 pub(super) fn fill(
     facts: &PartitionFacts<'_>,
     segments: &mut [PlannedSegment<'_>],
@@ -107,9 +107,10 @@ pub(super) fn fill(
     segment.scan(facts, |_| Ok(()))
 }
 
-/// Returns the batches in the holes of a compacted segment, according to its digest. Empty if it has no digest, or if
-/// the backup has the same version of the segment.
+/// Returns the checksum and the byte range of each batch in the holes of a compacted segment, from its digest. The
+/// result is empty if the segment has no digest, or if the backup has the same version of the segment.
 fn missing_batches(facts: &PartitionFacts<'_>, segment: &PlannedSegment<'_>) -> Result<MissingBatches> {
+    // `file.backup` is set only if the backup has the same version, whose bytes fill the holes directly.
     let is_needed = !segment.holes.is_empty() && segment.file.backup.is_none();
     if !is_needed || !segment.has_digest {
         return Ok(MissingBatches::new());
@@ -120,7 +121,7 @@ fn missing_batches(facts: &PartitionFacts<'_>, segment: &PlannedSegment<'_>) -> 
     Ok(entries.into_iter().collect())
 }
 
-/// Returns the batches of the backup whose offsets overlap a hole of `segment`.
+/// Returns the batches of the backup whose offsets overlap a hole of `segment`, up to a total of `EARLIER_BYTES_MAX`.
 fn earlier_batches(
     facts: &PartitionFacts<'_>,
     segment: &PlannedSegment<'_>,
@@ -171,8 +172,9 @@ impl Guesses {
         self.horizons.extend(header.delete_horizon().filter(is_new));
     }
 
-    /// Records the offsets of the keys in a batch. A batch of the backup adds new keys. A batch of the
-    /// store only adds offsets to known keys, and contributes its delete horizon.
+    /// Records in `self.offsets` at which offsets the keys of a batch occur. For a batch of the backup, all keys are
+    /// recorded. For a batch of the store, only the keys that are already known are recorded, and its delete horizon
+    /// becomes one of the guesses.
     fn note(&mut self, header: &BatchHeader, batch: &[u8], source: BatchSource) {
         if source == BatchSource::Store {
             self.note_horizon(header);
@@ -185,6 +187,8 @@ impl Guesses {
             let Some(key) = record.key else { continue };
             let offset = offset_of(header, &record);
             match self.offsets.get_mut(key) {
+                // Of the offsets between two guessed ends of the compaction, `note_offset` keeps only the last, which
+                // alone decides which records survive.
                 Some(offsets) => note_offset(offsets, offset, &self.ends),
                 None if source == BatchSource::Backup => {
                     self.offsets.insert(key.to_vec(), vec![offset]);
@@ -253,7 +257,8 @@ fn note_offset(offsets: &mut Vec<Offset>, offset: Offset, ends: &[Offset]) {
     }
 }
 
-/// Rebuilds a batch with the records for which `is_kept` is set, as a compaction writes it.
+/// Rebuilds a batch with the records for which `is_kept` is set, as a compaction writes it. `section` has the
+/// uncompressed records of the batch, and `horizon` is the delete horizon of the result.
 fn rewritten(
     header: &BatchHeader,
     section: &[u8],
@@ -265,6 +270,7 @@ fn rewritten(
     for (record, _) in RecordIter::new(section).zip(is_kept).filter(|(_, is_kept)| **is_kept) {
         builder.push_stored(header.timestamp(record.timestamp_delta), &record).ok()?;
     }
+    // `None` is the default compression level, and the empty `Vec` is a scratch buffer.
     let mut sealed = builder.seal(header.compression(), None, &mut Vec::new()).ok()?;
     sealed.place(header.base_offset, header.leader_epoch);
     Some(sealed.bytes().to_vec())

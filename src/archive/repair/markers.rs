@@ -47,9 +47,9 @@ pub(super) struct Outcomes {
     pub(super) lacks_free_offset: bool,
 }
 
-/// Decides which markers must be written into the holes of a partition, the ranges of offsets that are lost. Each abort
-/// raises the epoch of its producer, so an unchanged epoch proves a commit. A transaction whose outcome cannot be
-/// proven is aborted.
+/// Decides which transaction markers must be written into the holes of a partition, the ranges of offsets that are
+/// lost. A producer raises its epoch with each abort, so a transaction was committed if its producer still has the same
+/// epoch later. A transaction whose outcome cannot be proven is aborted.
 pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
     let open = open_at_holes(survey)?;
     let mut outcomes = Outcomes::default();
@@ -86,7 +86,9 @@ pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
             _ if later_entry.is_some_and(|later_entry| later_entry.epoch == epoch) => {
                 unplaced.push((txn, ControlType::Commit))
             }
-            // The next known abort is of a later transaction, and the epoch shows no sign of another one.
+            // The transaction counts as committed: the producer's next abort in the index belongs to a later
+            // transaction, and the producer's next marker, if there is one, has an epoch that is too low for a second
+            // abort.
             Some(_) if txn.next_marker.is_none_or(|next| next.epoch <= epoch.saturating_add(1)) => {
                 unplaced.push((txn, ControlType::Commit));
             }
@@ -152,7 +154,8 @@ impl Outcomes {
     }
 }
 
-/// Scans the partition, and returns the transactions that were open at the start of a hole, with what follows them.
+/// Scans the partition, and returns the transactions that were open at the start of a hole, a range of lost offsets.
+/// For each one it notes whether its producer has a batch after the hole, and the producer's first marker there.
 fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<OpenTransaction>> {
     let facts = survey.facts;
     let start = survey.start;
@@ -175,6 +178,8 @@ fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<OpenTransaction>> {
                     }
                     producers.apply_published(header, marker.as_ref());
                     if producers.has_too_many() {
+                        // Limit the memory. The closure says that no producer can write any more, so old ones without
+                        // an open transaction are forgotten.
                         producers.forget_closed(|_| false);
                     }
                 }
@@ -210,7 +215,8 @@ fn track_at_hole(
         }
         producers.end_without_marker(id);
     }
-    // Until its producer has another batch, any hole can have had the marker of a transaction.
+    // The marker of a transaction precedes the next batch of its producer. If that batch has not been seen yet, the
+    // marker may have been in this hole.
     for txn in open {
         if !txn.has_next_batch {
             txn.holes.push(hole.clone());

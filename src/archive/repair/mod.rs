@@ -202,11 +202,13 @@ impl Repair {
         let writes = true;
         let mut report = self.run(&store, writes)?;
         drop(lock);
-        // Nothing was found, and the directory is no checkpoint whose partitions may disagree on a transaction.
+        // Stop if nothing was found, unless the directory is a mixed checkpoint: one in which some partitions may have
+        // a transaction that others lack. A verification reports that only while the store is not locked.
         if report == RepairReport::default() && !store.is_mixed() {
             return Ok(report);
         }
-        // Opening a checkpoint for writing would make it a store of its own.
+        // Open the store once to recover it, unless it is a checkpoint. Opening a checkpoint for writing would make it
+        // a store of its own.
         if !store.is_checkpoint()? {
             self.open_and_recover(&store)?;
         }
@@ -228,7 +230,8 @@ impl Repair {
     fn open_and_recover(&self, store: &ClosedStore) -> Result<()> {
         let opened = store.open()?;
         if self.accept_loss {
-            // Damage to the journal stays on record until the recovery report was requested.
+            // The store reports damage to the journal at every open, until a program has asked for the recovery report.
+            // So asking for it accepts that loss.
             opened.recovery_report();
         }
         for topic in opened.topics() {
@@ -258,6 +261,8 @@ impl Repair {
     fn run(&self, store: &ClosedStore, writes: bool) -> Result<RepairReport> {
         let backup = self.open_backup(store)?;
         let mut report = RepairReport::default();
+        // A refresh of a checkpoint ends by renaming the new files of a partition into place. Each `note` in this
+        // function concerns a whole file or directory, so its byte position is 0.
         if let Some(dir) = store.complete_renames()? {
             report.note(dir, 0, "the renames of an interrupted refresh are completed");
         }
@@ -266,6 +271,7 @@ impl Repair {
         let mut root = RootRepair { store, backup: &backup, verified: &verified, writes, report };
         let catalog = root.repair_catalog()?;
         let names = root.repair_names()?;
+        // `is_same_store` is true if the backup has this store's id, and does not merely share topics with it.
         let is_same_store = root.repair_meta_properties()?;
         let storage = store.storage.as_ref();
         let mut report = root.finish(self.accept_loss);
@@ -347,8 +353,9 @@ fn end_compactions(
     for id in partitions(store, catalog)? {
         let dir = store.root.join(id.to_string());
         let is_ours = catalog.topics.get(&id.topic).is_some_and(|entry| entry.state == TopicState::Ready);
-        // If `recover_swaps` fails, the damage is later reported as remaining.
         let is_damaged = verified.damaged.iter().any(|finding| finding.file.starts_with(&dir));
+        // The empty `Vec` takes the events of the recovery, which are not needed. If `recover_swaps` fails, the damage
+        // is later reported as remaining.
         if is_damaged
             && is_exchanging(storage, &dir)
             && compact::recover_swaps(storage, &dir, is_ours, &mut Vec::new()).is_ok()
@@ -443,7 +450,9 @@ impl RootRepair<'_> {
         if is_changed && self.writes {
             catalog.write(storage)?;
         }
-        // The catalog file is damaged, nothing has replaced it, and partitions exist that need their settings.
+        // Fail if the catalog file is damaged, nothing has replaced it, and partitions exist that need their settings.
+        // The backup has replaced it if `is_changed`. The catalog's second file has replaced it if `catalog.damage` is
+        // set, which names the file that the read has done without.
         if !is_changed
             && catalog.damage.is_none()
             && self.is_damaged(catalog::FILE_NAME)
@@ -458,8 +467,9 @@ impl RootRepair<'_> {
         Ok(catalog)
     }
 
-    /// Reads the names of producers. If both of their files are lost, the spare file is restored from the backup. Its
-    /// epochs may be outdated, so each name then gets a new producer id.
+    /// Reads the names of producers. They are stored in `logstead-producers`, the main file, and in the spare file
+    /// `logstead-names`. If both are lost, the backup's main file is restored as the spare file. The producer epochs in
+    /// the backup may be outdated, and a name that is read from the spare file gets a new producer id.
     fn repair_names(&mut self) -> Result<ProducerNames> {
         let storage = self.store.storage.as_ref();
         let names = ProducerNames::default();
@@ -477,8 +487,9 @@ impl RootRepair<'_> {
         Ok(names)
     }
 
-    /// Restores `meta.properties` from the backup if it is missing or damaged. Returns whether the backup then has the
-    /// same store id, and does not merely share a history with the store.
+    /// Restores `meta.properties`, which has the store's id, from the backup if it is missing or damaged. Returns
+    /// whether the store and the backup have the same id afterwards. They differ if the backup is of another store that
+    /// merely shares topics with this one.
     fn repair_meta_properties(&mut self) -> Result<bool> {
         let path = self.store.root.join(origin::FILE_NAME);
         let own = read_small(self.store.storage.as_ref(), &path).ok().flatten();
@@ -488,10 +499,13 @@ impl RootRepair<'_> {
             let from_backup = self.backup.files.get(origin::FILE_NAME);
             return Ok(from_backup.is_some_and(|from_backup| store_id(from_backup) == store_id(&own)));
         }
+        // The two arguments are the file's name in the backup and its name in the store.
         Ok(self.restore_file(origin::FILE_NAME, origin::FILE_NAME)?.is_some())
     }
 
-    /// Adds the other damaged files of the root directory to the report. Opening the store rewrites them.
+    /// Adds to the report the damaged files of the root directory that the earlier steps have not handled. Such a file
+    /// counts as repaired, because opening the store rewrites it. A damaged journal has lost commits, so it counts as
+    /// repaired only with `accept_loss`.
     fn finish(mut self, accept_loss: bool) -> RepairReport {
         let root = Some(self.store.root.as_path());
         let is_root_file = |finding: &&Finding| {
@@ -499,6 +513,7 @@ impl RootRepair<'_> {
             finding.file.parent() == root
                 && !finding.file.to_string_lossy().ends_with(|c: char| c.is_ascii_digit())
         };
+        // Each note concerns a whole file, so its byte position is 0.
         for finding in self.verified.damaged.iter().filter(is_root_file) {
             if finding.file.ends_with(journal::DIR_NAME) {
                 if accept_loss {

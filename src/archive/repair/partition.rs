@@ -77,17 +77,22 @@ impl PartitionRepair<'_> {
         self.write_derived_files(&survey, &logs)
     }
 
-    /// Surveys the partition, without the backup if that has another history. Returns `None` if an interrupted
-    /// compaction cannot be completed or rolled back.
+    /// Surveys the partition: finds its segments, their damaged ranges, and what the backup can fill in. A backup whose
+    /// batches differ from the intact ones of the partition has another history, and is not used. Returns `None` if an
+    /// interrupted compaction cannot be completed or rolled back.
     fn survey<'f>(&mut self, facts: PartitionFacts<'f>) -> Result<Option<Survey<'f>>> {
         let PartitionFacts { storage, dir, .. } = facts;
+        // Complete an interrupted exchange first. `topic_id` is `None` for a broker's topic, and the vector gets
+        // recovery events, which are not needed here.
         if is_exchanging(storage, dir)
             && compact::recover_swaps(storage, dir, facts.topic_id.is_some(), &mut Vec::new()).is_err()
         {
             return Ok(None);
         }
         if let Some(mut survey) = Survey::take(facts)? {
-            // Go backwards, because the later records determine which earlier ones were compacted away.
+            // `earlier::fill` restores batches of a compacted segment by compacting the batches of an older backup
+            // again. It begins with the last segment, because later records determine which earlier ones the compaction
+            // removed.
             if facts.backup.is_some() {
                 for index in (0..survey.segments.len()).rev() {
                     earlier::fill(&facts, &mut survey.segments, index, survey.cleaned.sparse_below)?;
@@ -128,7 +133,8 @@ impl PartitionRepair<'_> {
         self.findings.iter().any(|finding| finding.file == path)
     }
 
-    /// Rewrites or removes the partition's small files that differ from their right content.
+    /// Rewrites or removes those of the partition's small files (its metadata and marks) that differ from their right
+    /// content.
     fn repair_small_files(&mut self, survey: &Survey<'_>) -> Result<()> {
         let PartitionFacts { storage, dir, .. } = survey.facts;
         for (name, bytes) in self.wanted_small_files(survey) {
@@ -136,6 +142,7 @@ impl PartitionRepair<'_> {
             if read_small(storage, &path).ok().flatten() == bytes {
                 continue;
             }
+            // The repair concerns the whole file, so it is reported at position 0.
             self.report.note(path.clone(), 0, "it is written again");
             if !self.writes {
                 continue;
@@ -149,7 +156,7 @@ impl PartitionRepair<'_> {
         Ok(())
     }
 
-    /// Returns the names of the partition's small files with their right content, or `None` for one that must not
+    /// Returns the names of the partition's small files, each with its right content, or with `None` if it must not
     /// exist. A file that is not listed stays as it is.
     fn wanted_small_files(&self, survey: &Survey<'_>) -> Vec<(&'static str, Option<Vec<u8>>)> {
         let PartitionFacts { storage, dir, topic_id, backup, .. } = survey.facts;
@@ -161,8 +168,9 @@ impl PartitionRepair<'_> {
         if topic_id.is_some() || self.is_damaged(&dir.join(LEADER_EPOCHS)) {
             wanted.push((LEADER_EPOCHS, Some(epochs_text(&survey.epochs).into_bytes())));
         }
-        // `without_records` are the offsets before the log start that have had no records, according to the start files
-        // of the store and the backup.
+        // `without_records` is the range of offsets just before the log start that have never had records.
+        // `logstead-start` records that range. If the store's file and the backup's file differ, the longer range is
+        // used.
         let backup_start =
             survey.facts.backup_of_store().and_then(|backup| backup.summary.files.get(start::FILE_NAME));
         let own_start = read_own(start::FILE_NAME);
@@ -170,7 +178,8 @@ impl PartitionRepair<'_> {
             own_start.as_deref().into_iter().chain(backup_start.map(|from_backup| &**from_backup));
         let records_end = start_files.map(|file| start::records_end_in(file, survey.start)).min();
         let without_records = records_end.unwrap_or(survey.start)..survey.start;
-        // The start needs its own file if it is inside a segment, or if such offsets precede it.
+        // `logstead-start` is needed if the log starts inside a segment, or if offsets without records precede the
+        // start.
         if survey.segments.first().is_some_and(|first| first.base < survey.start)
             || !without_records.is_empty()
         {
@@ -180,8 +189,9 @@ impl PartitionRepair<'_> {
         }
         let cleaned = if survey.cleaned == Cleaned::default() { None } else { Some(survey.cleaned.encode()) };
         wanted.push((compact::FILE_NAME, cleaned));
-        // A file of the whole topic that is missing or damaged is taken from the backup. If the backup lacks it, a
-        // replaceable one is removed.
+        // A file that describes the whole topic is taken from the backup if it is missing or damaged. If the backup
+        // lacks it, the file is removed, provided that it is replaceable. `of_stale_copy` removes the promise from a
+        // copy of `logstead-growth`, because the backup can be older than the records.
         for file @ &SmallFile { name, scope, .. } in SmallFile::of_topic() {
             let from_backup = backup.and_then(|backup| backup.summary.files.get(name));
             let is_repairable = from_backup.is_some() || scope == Scope::Topic { is_replaceable: true };
@@ -192,8 +202,9 @@ impl PartitionRepair<'_> {
         wanted
     }
 
-    /// Repairs the `.log` files, and returns them as they are afterwards. A segment with remaining holes is rewritten
-    /// without them, and with `markers` in their place, if the loss is accepted or no offsets are lost.
+    /// Repairs the `.log` files, and returns them as they are afterwards. A hole is a damaged or missing range that the
+    /// backup cannot fill. A segment is rewritten without its holes if the loss is accepted or no offsets are lost.
+    /// `markers` has the transaction markers that are then written in place of the holes.
     fn repair_segments(
         &mut self,
         survey: &mut Survey<'_>,
@@ -235,7 +246,8 @@ impl PartitionRepair<'_> {
         Ok(logs)
     }
 
-    /// Writes the patches from the backup into a segment, reports the holes that remain, and returns the resulting log.
+    /// Rewrites a segment if the backup or a correction improves it, and returns the resulting `.log`. Reports the
+    /// segment's holes as remaining damage.
     fn patch_segment(
         &mut self,
         facts: &PartitionFacts<'_>,
@@ -243,8 +255,11 @@ impl PartitionRepair<'_> {
     ) -> Result<LogFile> {
         let path = facts.dir.join(name::log(segment.base));
         let is_intact = segment.holes.is_empty();
-        // Keep the bytes after the last batch of the last segment, because recovery decides about those.
+        // An intact segment is cut after its last batch, at `data_len`. The last segment keeps the bytes after that,
+        // because recovery decides about those.
         let len = if is_intact && !segment.is_last { segment.data_len } else { segment.file.len };
+        // `patches` are the byte ranges that come from the backup, and `fields` are corrected fields of batch headers.
+        // `own` is the store's existing file, and `own_len` its length.
         let is_patched = !segment.file.patches.is_empty() || !segment.file.fields.is_empty();
         let is_missing = segment.file.own.is_none();
         let has_trailing_garbage = len < segment.own_len && self.is_damaged(&path);
@@ -282,8 +297,8 @@ impl PartitionRepair<'_> {
         }
     }
 
-    /// Replaces a `.log` by the first `len` bytes of its patched content. The copy is read back and verified before the
-    /// rename. If it is shorter, the old file is quarantined.
+    /// Replaces a `.log` by the first `len` bytes of its repaired content. The new file is read back and verified
+    /// before the rename. If the new file is shorter than the old one, the old one is copied to a quarantine file.
     fn replace_log(
         &mut self,
         facts: &PartitionFacts<'_>,
@@ -292,6 +307,8 @@ impl PartitionRepair<'_> {
     ) -> Result<()> {
         let storage = facts.storage;
         let path = facts.dir.join(name::log(segment.base));
+        // `report_patches` has reported the bytes from the backup (`patches`) and the corrected header fields
+        // (`fields`). Without these, report here why the file is written.
         if segment.file.patches.is_empty() && segment.file.fields.is_empty() {
             let how = if len < segment.own_len {
                 "what follows its last batch is cut off"
@@ -320,10 +337,12 @@ impl PartitionRepair<'_> {
         storage.sync_dir(facts.dir)
     }
 
-    /// Reports the findings that the repair of the small files and the segments has not dealt with: as repaired if the
-    /// file is an index that is built again, and as remaining damage in other cases.
+    /// Reports the findings of the verification that the repair of the small files and the segments has not dealt with.
+    /// A finding in an index or in `seg-<base>.sum` counts as repaired if its segment is intact, because such a file is
+    /// built again. Other findings are remaining damage.
     fn report_other_findings(&mut self, survey: &Survey<'_>) {
         let PartitionFacts { dir, topic_id, .. } = survey.facts;
+        // A segment is intact after the repair if it has no holes, or if `accept_loss` has dropped them.
         let is_intact = |base| {
             survey
                 .segments
@@ -344,8 +363,8 @@ impl PartitionRepair<'_> {
                     | SegmentFile::TransactionIndex(base)
                     | SegmentFile::Digest(base),
                 ) if is_intact(base) => self.report.note(finding.file.clone(), 0, "it is built again"),
-                // These were rewritten from the survey if necessary. They can be right, and merely contradict a missing
-                // segment.
+                // These two files were already rewritten if their content was wrong. They can also be right, and have a
+                // finding only because they contradict a missing segment.
                 _ if topic_id.is_some() && [LEADER_EPOCHS, start::FILE_NAME].contains(&name.as_ref()) => {}
                 _ if finding.file == dir => {}
                 _ => self.report.remaining.push(finding.clone()),
@@ -353,7 +372,7 @@ impl PartitionRepair<'_> {
         }
     }
 
-    /// Writes the indexes and the committed end, and removes the key indexes if records were given up.
+    /// Writes the indexes and `logstead-committed`, and removes the files of the index by key if records were given up.
     fn write_derived_files(&self, survey: &Survey<'_>, logs: &[LogFile]) -> Result<()> {
         let PartitionFacts { storage, dir, topic_id, .. } = survey.facts;
         if !self.writes {
@@ -369,6 +388,8 @@ impl PartitionRepair<'_> {
         }
         Indexer { storage, dir, config: self.config, is_ours: topic_id.is_some(), names: self.names }
             .write(logs, survey.end)?;
+        // Only a topic of this crate has a `topic_id` and a `logstead-committed`. The length of the last segment is
+        // `None` if that is still damaged.
         if topic_id.is_some()
             && let Some(&LogFile { base, len: Some(len), .. }) = logs.last()
         {
@@ -420,8 +441,8 @@ fn quarantine(facts: &PartitionFacts<'_>, segment: &PlannedSegment<'_>) -> Resul
     storage.sync_dir(facts.dir)
 }
 
-/// Replaces a segment by one with only its valid batches and `markers`, using the swap protocol of compaction.
-/// `earlier_logs` are the segments that precede it. Returns the new length.
+/// Replaces a segment by one that has only its valid batches, with the transaction `markers` in place of its holes.
+/// Uses the swap protocol of compaction. `earlier_logs` are the segments that precede it. Returns the new length.
 fn rewrite_without_holes(
     facts: &PartitionFacts<'_>,
     segment: &mut PlannedSegment<'_>,
@@ -436,8 +457,8 @@ fn rewrite_without_holes(
     let mut digest = DigestDraft::new(create(name::digest(base))?, base);
     let mut written_bytes = 0;
     let mut buffer = Vec::new();
-    // Appends a batch to the draft and to its digest. `written_bytes` counts the bytes in the file, without those in
-    // `buffer`.
+    // `push` appends a batch to the new file, and notes it in the digest. `written_bytes` counts the bytes in the file,
+    // without those in `buffer`.
     let mut push = |batch: &[u8]| {
         digest.note(written_bytes + buffer.len() as u64, batch)?;
         buffer.extend_from_slice(batch);
@@ -471,7 +492,8 @@ fn rewrite_without_holes(
         // A rewritten segment cannot be appended to, so start a new active segment.
         write_new(storage, &dir.join(name::log(next_base)), &[])?;
     }
-    // The log now counts as compacted up to here, so earlier segments need a digest that says that they have no gaps.
+    // After the exchange, the log counts as compacted up to this segment, which would allow gaps in all earlier
+    // segments. So each earlier segment without gaps gets a `seg-<base>.sum` that says so.
     for log in earlier_logs.iter().filter(|log| log.version == Version::Contiguous) {
         Digested::write_without_gaps(storage, dir, log.base)?;
     }

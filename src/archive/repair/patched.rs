@@ -106,11 +106,14 @@ impl Contents for PatchedSegment<'_> {
         self.own.as_deref()
     }
 
-    /// Reads the store's bytes, and overlays the patches from the backup, the rebuilt batches and the corrected fields.
+    /// Reads the segment as it will be after the repair: the bytes of the store's file, overlaid with the patches and
+    /// with the corrected header fields of batches.
     fn read(&self, into: &mut [u8], position: u64) -> Result<usize> {
         let Some((into, _)) = overlap(into, position, 0..self.len) else { return Ok(0) };
         into.fill(0);
         self.read_own(into, position)?;
+        // The content of the patches has one of two sources. If the backup has this version of the segment, it is read
+        // from `backup`. If not, it was rebuilt from another version and is in `rebuilt`.
         if let Some(backup) = &self.backup {
             for patch in &self.patches {
                 if let Some((part, at)) = overlap(into, position, patch.clone()) {

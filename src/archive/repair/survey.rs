@@ -128,11 +128,14 @@ impl<'f> PartitionFacts<'f> {
 }
 
 impl<'f> Survey<'f> {
-    /// Surveys a partition, and plans the patches from the backup. Returns `None` if the backup has another history.
+    /// Examines a partition for a repair: finds its holes, which are damaged bytes or missing offsets, and plans which
+    /// of them are filled from the backup. Nothing is written. Returns `None` if the backup has other batches than the
+    /// store at the same places, so that it must not be used.
     pub(super) fn take(facts: PartitionFacts<'f>) -> Result<Option<Survey<'f>>> {
         let marks = facts.marks()?;
         let logs: SortedMap<Offset, u64> = marks.logs.iter().copied().collect();
-        // The proven end is only a lower bound, unless the store was closed cleanly.
+        // The end of the log counts as recorded if `logstead-committed` has an end, or if there is a proven end and the
+        // store was closed cleanly. After a crash, the proven end is only a lower bound.
         let is_end_recorded = (marks.proven_end.is_some() && facts.is_clean) || marks.committed.is_some();
         let mut survey = Survey {
             facts,
@@ -153,6 +156,8 @@ impl<'f> Survey<'f> {
             let file = facts.storage.open(&facts.dir.join(name::log(base)), Open::Read)?;
             survey.segments.push(survey.plan_segment(base, PatchedSegment::new(Some(file), len))?);
         }
+        // Find the holes in the store's own files, add the segments whose files are missing, and plan how the backup
+        // fills the gaps.
         survey.scan_own()?;
         survey.add_missing(&marks, &logs)?;
         let has_same_history = survey.patch()?;
@@ -167,15 +172,16 @@ impl<'f> Survey<'f> {
     fn find_start(&mut self, marks: &Marks) {
         let checkpointed_start = self.facts.start;
         let first_base = marks.logs.first().map(|(base, _)| *base);
-        // A start that only one file records can show that segments are lost, but is not trusted to delete records. So
-        // it is capped at the first segment.
+        // `marks.start` is a start that the files confirm. Without it, use the start in the leader epoch checkpoint, or
+        // else in the log start checkpoint. Such an unconfirmed start can show that segments are lost, but is not
+        // trusted to delete records. So it is capped at the base of the first segment.
         let first_epoch = self.epochs.first().map(|(_, start)| *start);
         let unconfirmed = first_epoch
             .or(checkpointed_start)
             .map(|unconfirmed| unconfirmed.min(first_base.unwrap_or(unconfirmed)));
         let in_backup = self.facts.backup_of_store().map(|backup| backup.summary.start);
         let own_start = marks.start.or(unconfirmed);
-        // Take the later of the two. `None` is less than any offset.
+        // Take the later of the store's own start and the backup's start. `None` is less than any offset.
         self.start = own_start.max(in_backup).or(first_base).unwrap_or(0);
         if !self.is_ours() {
             self.start = self.start.max(first_base.unwrap_or(0));
@@ -183,8 +189,9 @@ impl<'f> Survey<'f> {
         self.end = self.end.max(self.start);
     }
 
-    /// Determines how far the log is compacted, from `logstead-cleaned` of the store or the backup, and from the
-    /// digests.
+    /// Determines how far the log is compacted (`self.cleaned`), and whether the backup was made in that same state of
+    /// compaction (`self.is_same_compaction`). The sources are `logstead-cleaned` of the store or of the backup, and
+    /// the digests.
     fn find_compactions(&mut self, marks: &Marks, logs: &SortedMap<Offset, u64>) {
         let in_backup = self.facts.backup_of_store().map(|backup| {
             let file = backup.summary.files.get(compact::FILE_NAME);
@@ -192,12 +199,13 @@ impl<'f> Survey<'f> {
         });
         let is_lost = self.entries.is_empty() || marks.error_of(compact::FILE_NAME).is_some();
         let own = if is_lost { None } else { Some(marks.cleaned) };
-        // Ignore the store's file if it is older than that of the backup.
+        // Use the store's file only if it is at least as new as the backup's. `exchanges` counts the replacements of
+        // segments, so it only grows.
         let own = own.filter(|own| in_backup.is_none_or(|in_backup| in_backup.exchanges <= own.exchanges));
         self.cleaned = own.or(in_backup).unwrap_or_default();
         self.is_same_compaction = in_backup == Some(self.cleaned);
-        // A segment with a compaction's digest proves that the log is compacted up to the next segment, whatever the
-        // file says.
+        // A segment with the digest of a compaction proves that the log is compacted up to the next segment, whatever
+        // `logstead-cleaned` says.
         for ((&base, &len), &next) in logs.iter().zip(logs.keys().skip(1)) {
             if base >= self.cleaned.sparse_below
                 && matches!(self.digest(base, len), Some(Digested::Compacted(_)))
@@ -212,8 +220,8 @@ impl<'f> Survey<'f> {
         Digested::read(self.facts.storage, self.facts.dir, base, len).unwrap_or_default()
     }
 
-    /// Returns the version of a segment and, if it is compacted, its length, according to its digest. Returns `None`
-    /// without a valid digest.
+    /// Returns the version of a segment according to its digest. For a compacted segment, also returns the length that
+    /// the compaction has written. Returns `None` without a valid digest.
     fn digested(&self, base: Offset, len: u64) -> Result<Option<(Version, Option<u64>)>> {
         let PartitionFacts { storage, dir, .. } = self.facts;
         Ok(match self.digest(base, len) {
@@ -231,14 +239,19 @@ impl<'f> Survey<'f> {
         })
     }
 
-    /// Determines the version of a segment, and attaches the backup's segment if it has the same version.
+    /// Creates the repair plan for one segment. Determines its version, which tells apart segments with the same base
+    /// offset, and attaches the backup's segment if that has the same version.
+    ///
+    /// The version is `Contiguous` if the offsets have no gaps, `Compacted` with the checksum of the digest that a
+    /// compaction has written, or `Sparse` if there can be gaps and no digest is known.
     fn plan_segment(&self, base: Offset, mut file: PatchedSegment<'f>) -> Result<PlannedSegment<'f>> {
         let in_backup = self.facts.backup.and_then(|backup| backup.segments.get(&base));
         // The backup's version of the segment can stand in for a lost digest only if nothing was compacted since the
         // backup.
         let usable_backup =
             in_backup.filter(|in_backup| self.is_same_compaction && in_backup.version != Version::Sparse);
-        // The digest is stale if its length differs from the file's, while the backup's length agrees with the file.
+        // The digest counts as stale, and is ignored, if it records another length than the file has, while the
+        // backup's segment has the length of the file.
         let is_stale = |len: Option<u64>| {
             len.is_some_and(|len| len != file.len)
                 && usable_backup.is_some_and(|in_backup| in_backup.len == file.len)
@@ -278,8 +291,9 @@ impl<'f> Survey<'f> {
         }
     }
 
-    /// Scans the store's own segments, and determines the leader epochs. If neither a batch nor the backup confirms the
-    /// epoch checkpoint, the epochs in the batches are used.
+    /// Scans the segments that the store itself has, which finds their holes, and determines the leader epochs. The
+    /// epoch checkpoint (`self.epochs`) is kept if it gives the right epoch for at least one batch, or if it ends with
+    /// the same epoch as the backup's.
     fn scan_own(&mut self) -> Result<()> {
         self.set_ends();
         let mut batch_epochs = Vec::<(i32, Offset)>::new();
@@ -300,7 +314,8 @@ impl<'f> Survey<'f> {
         let in_backup = in_backup.map(|text| parse_epochs(text)).unwrap_or_default();
         let last_epoch = |epochs: &[(i32, Offset)]| epochs.last().map(|(epoch, _)| *epoch);
         let matches_backup = !in_backup.is_empty() && last_epoch(&in_backup) == last_epoch(&self.epochs);
-        // Take the first list that is not empty: from the batches, the store's file, or the backup.
+        // If neither a batch nor the backup agrees with the checkpoint, take the first list that is not empty: from the
+        // batches, the store's checkpoint, or the backup. If all are empty, epoch 0 begins at offset 0.
         if !is_confirmed && !matches_backup {
             let candidates = [batch_epochs, std::mem::take(&mut self.epochs), in_backup];
             self.epochs =
@@ -322,14 +337,15 @@ impl<'f> Survey<'f> {
         let bases = Vec::from_iter(logs.keys().copied());
         let sparse_below = self.cleaned.sparse_below;
         let first_base = self.segments.first().map(|first| first.base);
-        // Bases that the store's files point to: other files of a segment, the end of the compacted range, and the
-        // committed end.
+        // Collect the offsets at which a segment should begin: the bases of digests and time indexes that have no
+        // `.log`, the end of the compacted range, and the base of the segment that `logstead-committed` names.
         let mut missing = without_log(&self.entries, &bases, Some(self.start), sparse_below);
         missing.extend(Some(sparse_below).filter(|base| *base > self.start));
         missing.extend(marks.committed.map(|committed| committed.segment_base));
         missing.retain(|base| *base >= self.start);
         missing.extend(self.bases_from_backup());
-        // A base is not missing if an existing segment begins there or has batches beyond it.
+        // Drop the candidates that an existing segment covers: it begins at that offset, or begins earlier and has
+        // batches beyond it.
         let is_covered = |base: &Offset| {
             let before = self.segments.iter().rfind(|segment| segment.base <= *base);
             before.is_some_and(|before| before.base == *base || before.next > *base)
@@ -346,14 +362,17 @@ impl<'f> Survey<'f> {
         Ok(())
     }
 
-    /// Returns the bases of the backup's segments that the store should have too.
+    /// Returns the base offsets of the backup's segments that the store should have too.
     fn bases_from_backup(&self) -> Vec<Offset> {
         let Some(backup) = self.facts.backup else { return Vec::new() };
         let lacks_log_start = self.segments.first().is_none_or(|first| first.base > self.start);
+        // Each segment ends at the base of the next one, and the last one at the end of the backup.
         let ends = backup.segments.keys().skip(1).chain([&backup.summary.end]);
         let mut bases = Vec::new();
         for (&base, &end) in backup.segments.keys().zip(ends) {
-            // No compaction can have replaced the segment since the backup.
+            // The store should still have a segment at this base if no compaction can have merged it into another one:
+            // it is beyond the compacted range, nothing was compacted since the backup, or the store still has its
+            // digest. 0 stands for the length of the `.log`, which may be missing.
             let is_same_version = base >= self.cleaned.sparse_below
                 || self.is_same_compaction
                 || self.digest(base, 0).is_some();
@@ -366,8 +385,9 @@ impl<'f> Survey<'f> {
         bases
     }
 
-    /// Plans the patches that fill the holes from the backup, and the corrections of header fields. Returns `false` if
-    /// a batch next to a hole differs from the backup, which then has another history.
+    /// Plans the repair of the holes. Each patch is a range of bytes that will be taken from the backup. Also plans the
+    /// corrections of header fields. Returns `false` if a batch next to a hole differs from the backup, because the
+    /// backup then has other records than this partition.
     fn patch(&mut self) -> Result<bool> {
         let previous_ends =
             Vec::from_iter(self.segments.iter().map(|segment| (segment.end, segment.is_last)));
@@ -375,11 +395,14 @@ impl<'f> Survey<'f> {
         // Go backwards, so that a hole at the end of a segment can be checked against the first batch of the next one.
         let mut next_segment: Option<NextSegment<'_>> = None;
         for (segment, previous_end) in self.segments.iter_mut().zip(previous_ends).rev() {
-            // Scan again if an added segment has changed this one's end, or if it has no file and so was never scanned.
+            // Scan a segment again if `add_missing` has changed its end by adding another one. Also scan the added
+            // segments, which have no file and were never scanned.
             if previous_end != (segment.end, segment.is_last) || segment.file.own.is_none() {
                 segment.scan(&self.facts, |_| Ok(()))?;
             }
-            // Whether the backup is known to have this store's history at the current hole.
+            // Whether the backup may fill the current hole. That needs evidence that it has the same records: it is of
+            // the same store, the checksums in the segment's digest will check the patch, or it has the batch after the
+            // hole.
             let mut is_confirmed = true;
             for hole in segment.holes.clone().iter().rev() {
                 // Whether the backup has the batch that follows the hole; `None` if there is nothing to compare. A hole
@@ -408,7 +431,9 @@ impl<'f> Survey<'f> {
                     segment.file.len = segment.file.len.max(hole.bytes.end.min(in_backup.len));
                 }
             }
-            // Leave the evidence for a trailing hole of the preceding segment, which is visited next.
+            // The preceding segment is visited next. For a hole at its end, note how this segment can confirm the
+            // backup: by a comparison of its first batch, or because it begins with a hole for which the backup is
+            // confirmed.
             let begins_with_hole = segment.holes.first().is_some_and(|hole| hole.bytes.start == 0);
             next_segment = match segment.file.backup {
                 Some(in_backup) if !begins_with_hole && segment.data_len > 0 => {
@@ -423,8 +448,9 @@ impl<'f> Survey<'f> {
         Ok(true)
     }
 
-    /// Scans the patched segments, and plans corrections of the leader epoch and the format of batches. Kafka's CRC
-    /// does not cover these fields, so damage to them leaves no hole.
+    /// Scans the segments as they will be with the bytes from the backup, and plans corrections of the leader epoch and
+    /// the format of batches. Kafka's CRC does not cover these fields, so the scan has accepted batches in which they
+    /// are damaged.
     fn correct_header_fields(&mut self) -> Result<()> {
         let is_ours = self.is_ours();
         let epochs = &self.epochs;
@@ -442,7 +468,7 @@ impl<'f> Survey<'f> {
                 }
                 Ok(())
             })?;
-            // In a compacted segment the digest has already confirmed these fields.
+            // A compacted segment needs no corrections: its digest has checksums that cover these fields.
             segment.file.fields = if segment.compacted_len.is_some() { Vec::new() } else { fields };
         }
         Ok(())
@@ -499,8 +525,9 @@ fn parse_epochs(text: &[u8]) -> Vec<(i32, Offset)> {
 }
 
 impl<'f> PlannedSegment<'f> {
-    /// Returns a segment of the backup, so that it can be scanned.
+    /// Wraps a segment of the backup, so that it can be scanned like a segment under repair.
     pub(super) fn of_backup(offsets: Range<Offset>, in_backup: &'f BackupSegment) -> Self {
+        // There is no file of the store (`None`). One patch from the backup covers the whole segment.
         let mut file = PatchedSegment::new(None, in_backup.len);
         file.backup = Some(in_backup);
         file.patches.push(0..in_backup.len);
@@ -530,8 +557,9 @@ impl<'f> PlannedSegment<'f> {
         backup_has_header(in_backup, position, self.header(position)?)
     }
 
-    /// Scans the patched content, and calls `visit` for each batch and each hole in order. Updates `holes`, `data_len`
-    /// and `next`.
+    /// Scans the segment as it will be after the repair, with the planned bytes from the backup. Calls `visit` in order
+    /// for each valid batch and for each hole, which is a range of damaged bytes or missing offsets. Updates `holes`,
+    /// `data_len` and `next`.
     pub(super) fn scan(
         &mut self,
         facts: &PartitionFacts<'_>,
@@ -539,6 +567,8 @@ impl<'f> PlannedSegment<'f> {
     ) -> Result<()> {
         let base = self.base;
         let end = self.end;
+        // In a contiguous segment a gap is damage. A compacted segment has gaps, and its batches are checked against
+        // the checksums in its digest.
         let contiguous = self.version == Version::Contiguous;
         let digest = match self.compacted_len {
             Some(len) if self.has_digest => digest_reader(facts.storage, facts.dir, base, len)?,
@@ -547,6 +577,7 @@ impl<'f> PlannedSegment<'f> {
         let next_base = (!self.is_last).then_some(end);
         let range = OffsetRange { base, contiguous, next_base, end: Some(end) };
         let scan = Scan::new(&self.file, 0, self.file.len);
+        // A topic without an id was created by a broker, and can also have legacy batches.
         let scan = if facts.topic_id.is_some() { scan } else { scan.of_broker(base) };
         let check = digest.map(|reader| Box::new(reader) as BatchCheck<'_>);
         let is_next_offset_exact = true;
@@ -583,8 +614,9 @@ impl<'f> PlannedSegment<'f> {
             }
         }
         drop(batches);
-        // A compacted segment must have its recorded length. Other segments must reach `end`, except that a closed one
-        // with gaps may end early unless it is damaged or missing.
+        // Decide whether something is missing after the last batch. A compacted segment must have its recorded length.
+        // A contiguous segment and the last segment must reach `end`. Any other segment can end with a gap, so an early
+        // end is a hole only if damaged bytes follow or the file is missing.
         let has_trailing_hole = match self.compacted_len {
             Some(len) => data_len != len,
             None if contiguous || self.is_last => next < end,
