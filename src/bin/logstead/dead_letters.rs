@@ -85,8 +85,8 @@ impl DeadLetters {
             && self.cause.as_ref().is_none_or(cause_contains)
     }
 
-    /// Prints the letters that `is_chosen` accepts. Unreadable ones go to `problems`, but a missing key ends the
-    /// command.
+    /// Prints the letters that `is_chosen` accepts. Unreadable ones go to `problems`, but a missing encryption key ends
+    /// the command.
     fn list(
         &self,
         common: &Common,
@@ -146,7 +146,8 @@ impl DeadLetters {
         let letters = self.letters(inbox.store())?;
         let is_selected_partition =
             |partition| self.partition.is_empty() || self.partition.contains(&partition);
-        // If another program has the store open, it sends the letters on a request through its inbox.
+        // If another program has the store open, ask that program through the inbox to send the letters. The inbox
+        // reads all partitions, so they are filtered here. `letters` is already limited to the selected partitions.
         let report = if inbox.is_beside() {
             inbox.send_back_if(&self.topic, |letter| {
                 is_selected_partition(letter.record().partition()) && is_chosen(letter)

@@ -73,8 +73,8 @@ enum Window {
     Session,
 }
 
-/// Parses the value of `--key-as`: a type, which may follow `window:` or `session:`. These two alone mean a key of
-/// text.
+/// Parses the value of `--key-as`: a type, which may follow `window:` or `session:`. The word `window` or `session`
+/// without a type means a windowed key whose inner key is text.
 fn key_type(text: &str) -> Result<(Option<Window>, Type), String> {
     let (window, inner) = match text.split_once(':').unwrap_or((text, "text")) {
         ("window", inner) => (Some(Window::Result), inner),
@@ -94,21 +94,26 @@ impl Window {
             bytes.split_last_chunk().map(|(rest, time)| (rest, i64::from_be_bytes(*time)))
         }
         match self {
+            // In a topic with results: the key, then the start.
             Window::Result => split_last_time(bytes).map(|(key, start)| (key, start, None)),
+            // In a topic with the results of sessions: the key, the end, then the start.
             Window::SessionResult => {
                 let (rest, start) = split_last_time(bytes)?;
                 split_last_time(rest).map(|(key, end)| (key, start, Some(end)))
             }
+            // In a changelog: the start, then the key.
             Window::Fixed(size) => {
                 let (start, key) = bytes.split_first_chunk()?;
                 let start = i64::from_be_bytes(*start);
                 Some((key, start, start.checked_add(size)))
             }
+            // In a changelog: a zero byte, the key, the start, then eight zero bytes.
             Window::Sliding(size) => {
                 let (key_and_start, _zeros) = split_last_time(bytes.strip_prefix(&[0])?)?;
                 let (key, start) = split_last_time(key_and_start)?;
                 Some((key, start, start.checked_add(size)))
             }
+            // In a changelog: a zero byte, then the layout of the results of sessions.
             Window::Session => Window::SessionResult.split(bytes.strip_prefix(&[0])?),
         }
     }
@@ -277,7 +282,8 @@ impl Decoder {
 
     /// Decodes a value as its known type. Without one, `--readable` tries JSON, and the fallback is the plain bytes.
     pub(crate) fn value<'b>(&self, mut bytes: &'b [u8]) -> Decoded<'b> {
-        // Skip the row's time, which is a varint: its last byte is the first one without the highest bit.
+        // A value in a changelog begins with the timestamp of its row, which is skipped. It is a varint, so it ends
+        // with the first byte whose highest bit is clear.
         if self.is_changelog
             && let Some(last) = bytes.iter().position(|byte| *byte < 0x80)
         {

@@ -72,6 +72,7 @@ fn may_reach_terminal() -> bool {
 }
 
 impl DumpLog {
+    /// Prints the files one after another, and fails if any of them is damaged.
     pub(crate) fn run(&self, common: &Common) -> Done {
         let is_escaped = !self.raw && may_reach_terminal();
         let mut out = Lines { out: output::out(), is_json: common.json, is_escaped };
@@ -80,6 +81,7 @@ impl DumpLog {
             is_sound &= self.dump(file, &mut out)?;
             out.out.flush()?;
         }
+        // The damage is printed already. `Told` sets the exit code without a further message.
         if is_sound { Ok(()) } else { Err(Failure::Told) }
     }
 

@@ -140,7 +140,8 @@ impl Common {
         Ok(self.options()?.open_read_only(&self.dir)?)
     }
 
-    /// Opens the store for reading. `vault` is the store with the keys of the subjects, if each has a key.
+    /// Opens the store for reading. If the records are encrypted with one key for each subject, such as a customer,
+    /// `vault` is the separate store that has those keys.
     fn open_with_vault(&self, vault: Option<&Path>) -> Result<Store, Failure> {
         let Some(vault) = vault else { return self.open_read_only() };
         let keys = self.options()?.open_read_only(vault).and_then(|store| SubjectKeys::open(&store));
@@ -182,8 +183,9 @@ impl Common {
         self.inbox_with(Maintenance::Manual, Stay::Short, false)
     }
 
-    /// Like `inbox`, with a choice of the maintenance, of how long the command keeps the store, and of whether it may
-    /// create it.
+    /// Returns an inbox for the store: it opens the store for writing, or sends requests to the program that has it
+    /// open. If the command opens the store itself, `stay` says how long it keeps it, and `may_create` whether it
+    /// creates a missing one.
     fn inbox_with(&self, maintenance: Maintenance, stay: Stay, may_create: bool) -> Result<Inbox, Failure> {
         let options = self.options()?.for_command(may_create);
         let inbox = Inbox::for_command_with(options, &self.dir, maintenance, stay, failure::warn);
@@ -195,7 +197,8 @@ impl Common {
             )),
             _ => error.into(),
         })?;
-        // Unless another program has the store open, this command has opened it, and so has run its recovery.
+        // `is_beside` is true if another program has the store open. If it is false, this command has opened the store,
+        // and so has run its recovery.
         if !inbox.is_beside() {
             warn_of_recovery(inbox.store());
         }
@@ -203,7 +206,8 @@ impl Common {
     }
 }
 
-/// Warns of the findings of a recovery that can mean lost data: an unfinished refresh, and a damaged journal.
+/// Warns of the findings of a recovery that can mean lost data: the store is a backup whose last update (its refresh)
+/// did not finish, or its journal is damaged.
 fn warn_of_recovery(store: &Store) {
     let events = store.recovery_report().partitions.iter().flat_map(|partition| &partition.events);
     // Warn now, because after this open `verify` can no longer detect the unfinished refresh of a backup.

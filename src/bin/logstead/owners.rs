@@ -32,9 +32,12 @@ pub(crate) struct Owners {
 }
 
 impl Owners {
+    /// Collects the names of all that can own a topic: the topics themselves, the event stores and the stream
+    /// applications.
     pub(crate) fn of(topics: &[Topic]) -> Owners {
         let name = |topic: &Topic| topic.name().to_owned();
         let event_stores = topics.iter().filter(|topic| Settings::of(&topic.config()).is_event_store());
+        // Each application has a progress topic, whose name is that of the application (the stem) with a suffix.
         let applications = topics.iter().filter_map(|topic| TopicRole::StreamProgress.stem(topic.name()));
         Owners {
             topics: topics.iter().map(name).collect(),

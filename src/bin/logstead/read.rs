@@ -217,7 +217,7 @@ impl Reader<'_> {
     }
 
     /// Calls `visit` for each record at the offsets `from..to` that passes the filters. Damage is reported and skipped,
-    /// but a missing key is an error.
+    /// but a missing encryption key is an error.
     fn scan_matching(
         &mut self,
         partition: &Partition,

@@ -230,6 +230,7 @@ impl<'d> Printer<'d> {
 }
 
 /// Converts bytes to the text of a CSV cell. Tabs and line ends are kept, and other control characters are escaped.
+/// Text that a spreadsheet would run as a formula gets a `'` in front.
 fn cell(bytes: &[u8]) -> String {
     let mut text = String::with_capacity(bytes.len());
     for part in bytes.split_inclusive(|byte| matches!(byte, b'\n' | b'\t')) {

@@ -134,8 +134,9 @@ fn batch_bytes(row: &Row<'_>) -> usize {
     const BATCH_HEADER_BYTES: usize = 61;
     // The size of a length as a zigzag varint.
     let varint_bytes = |length: usize| (2 * length).max(1).ilog2() as usize / 7 + 1;
+    // A null field has only its length of -1, which takes one byte.
     let field_bytes = |bytes: Option<&[u8]>| bytes.map_or(1, |bytes| varint_bytes(bytes.len()) + bytes.len());
-    // A null field, and a count of no headers, take one byte.
+    // Without headers, their count of 0 takes one byte.
     let headers = row.headers.and_then(decode_headers).map_or(1, |headers| {
         varint_bytes(headers.len())
             + headers

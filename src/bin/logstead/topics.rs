@@ -46,6 +46,8 @@ impl Topics {
         } else {
             Vec::new()
         };
+        // Without sizes no partition was opened above, so report at least the damage that the open of the store has
+        // found.
         if !shows_sizes {
             tell_missing(&store, &mut problems);
         }

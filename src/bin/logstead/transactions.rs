@@ -52,7 +52,8 @@ fn abort(common: &Common, id: &str, before: &[TransactionDescription]) -> Done {
     })?;
     let inbox = common.inbox()?;
     let is_aborted = inbox.abort_transaction(&transaction.transactional_id)?;
-    // If the program that has the store open confirms the abort, do not check it: the read-only store sees it only a
+    // Check whether the transaction is still open, unless another program has the store open (`is_beside`) and has
+    // confirmed the abort. In that case the check could be wrong: this command's read-only store sees the abort only a
     // moment later, and the id may be in use again.
     let is_confirmed_by_owner = is_aborted && inbox.is_beside();
     let is_open = !is_confirmed_by_owner && inbox.store().transactions()?.iter().any(|open| has_id(&open));

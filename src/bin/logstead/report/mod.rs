@@ -199,6 +199,8 @@ impl Report {
             topics.iter().map(|topic| facts.ok(store.explain_retention(topic.name()))).collect();
         let stats = store.stats();
         let view = |(topic, retention): (Topic, _)| {
+            // `content` has the number of records and the report on the segments, or is `None` if either is not
+            // available.
             let content = stats.topic(topic.name()).map(|topic| topic.total().records).zip(retention);
             TopicView {
                 owner: owners.owner(topic.name()),
@@ -215,7 +217,9 @@ impl Report {
         }
         for (rank, view) in views.iter_mut().enumerate() {
             let partitions = present_partitions(&view.topic).filter_map(|partition| facts.ok(partition));
+            // `without_values` affects only encrypted topics, which can then be read without their keys.
             let partitions: Vec<Partition> = partitions.map(without_values).collect();
+            // The `LISTED` largest topics get a larger sample than the others.
             let sampled = if rank < LISTED { SAMPLED_IF_LISTED } else { SAMPLED_OTHERWISE };
             view.sample = facts.ok(Sample::of(&partitions, sampled)).unwrap_or_default();
             if !self.no_records && view.owner != Owner::Store {

@@ -174,7 +174,8 @@ impl<'f> Page<'f> {
         }
     }
 
-    /// Writes the list of the topics of one owner. Those after the first [`LISTED`] are collapsed.
+    /// Writes the list of the topics that belong to `owner`, such as the user, an event store or an application. The
+    /// topics after the first `LISTED` are collapsed.
     fn card(&mut self, owner: &Owner) {
         let mut views = self.owned_by(owner);
         if views.is_empty() {
@@ -212,8 +213,7 @@ impl<'f> Page<'f> {
         self.html += "</div>\n";
     }
 
-    /// Writes the expandable row of one topic, with its settings, chart, newest records and segments. The topics that
-    /// it owns follow.
+    /// Writes the expandable row of one topic, with its settings, chart, newest records and segments.
     fn topic(&mut self, view: &TopicView) {
         let partitions = view.content.as_ref().map(|(_, retention)| retention.partitions.as_slice());
         let why = partitions.map_or("a partition is damaged".to_owned(), why_oldest_is_kept);
@@ -243,6 +243,7 @@ impl<'f> Page<'f> {
             self.html += LEGEND;
         }
         self.html += "</div></details>\n";
+        // Add the rows of the helper topics in which this tool saves positions for this topic.
         for owned in self.owned_by(&Owner::Topic(view.topic.name().to_owned())) {
             self.topic(owned);
         }

@@ -35,11 +35,13 @@ impl Doubts {
         }
     }
 
-    /// Checks the first row for dashes, and the first two for units: text above a number. Then checks the row for
-    /// totals.
+    /// Looks for signs that a row is not data. The first row below a header is suspicious if it has only dashes, or if
+    /// it seems to name the units of the columns: it has only text, and the second row has a number below such a text.
+    /// All remaining rows are checked for being a row of totals.
     fn examine(&mut self, line: u64, row: &str, has_header: bool) {
         if !self.has_rows {
             self.has_rows = true;
+            // A row is unnamed if its first field is empty.
             self.has_unnamed_rows = row.starts_with(',');
             if has_header && is_dashes(row) {
                 self.below_header = Some((line, "a row of dashes"));
@@ -52,7 +54,8 @@ impl Doubts {
                 return;
             }
         } else if let Some((first_line, first)) = self.first_text_row.take() {
-            // This is the second row, and the first one had only text.
+            // The row is the second one, and the first one had only text. Any text counts as a unit, except a
+            // placeholder for a missing number.
             let is_unit = |field: &str| !MISSING.iter().any(|missing| field.eq_ignore_ascii_case(missing));
             let has_units =
                 first.split(',').zip(row.split(',')).any(|(above, below)| is_unit(above) && is_figure(below));
@@ -61,7 +64,9 @@ impl Doubts {
         self.check_for_totals(line, row);
     }
 
-    /// Remembers the line if the row looks like totals: it is named so, or is the first one with numbers but no name.
+    /// Remembers the line if the row looks like a row of totals. One sign is that its first filled field is a word such
+    /// as "total". Another is that it has only numbers and is unnamed (its first field is empty), while no earlier row
+    /// was unnamed.
     fn check_for_totals(&mut self, line: u64, row: &str) {
         let mut fields = row.split(',').filter(|field| !field.is_empty());
         let first_filled = fields.next().unwrap_or_default().trim_end_matches(':');

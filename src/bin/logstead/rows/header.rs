@@ -135,8 +135,9 @@ impl<'s> Start<'s> {
         self.below.iter().all(|row| row.fields.len() >= self.width && row.filled() <= self.width)
     }
 
-    /// Returns whether this row is certainly a header below a title, and not a row of a table with one column: the rows
-    /// below fit it, and it follows an empty row or has a column of numbers or dates below it.
+    /// Returns whether the candidate row is certainly a header below a title, and not a row of a table with one column.
+    /// That is so if there are rows below it, all of them have its width, and either an empty row precedes it or one of
+    /// its columns has only numbers or dates.
     fn is_below_title(&self) -> bool {
         let has_figures = |column: usize| {
             let mut fields =
@@ -275,9 +276,12 @@ fn no_header_with(wanted: &[&str], splits: &[Split]) -> Refused {
     refused(row.line, format!("the first rows have no header with {wanted}; the columns are: {names}"))
 }
 
-/// Finds the first row of a table from the numbers of fields, when no column names are given. It tries the first row
-/// with several fields, then a header below a title, and last a table with one column.
+/// Finds the first row of a table from the numbers of fields, when no column names are given. `splits` has the first
+/// lines of the input, parsed once with each possible separator. The function prefers a top row with several fields,
+/// then a header below a title, and last a table with one column.
 fn by_shape<'s>(splits: &'s [Split], reading: &Reading) -> Result<Start<'s>, Refused> {
+    // The top row for each separator, unless it cannot be parsed. `Start::first` returns the first row that the closure
+    // accepts.
     let firsts = splits.iter().filter_map(|split| Start::first(split, reading, |_| true));
     let firsts: Vec<Start<'_>> = firsts.filter(|start| start.row.fault.is_none()).collect();
     let wide: Vec<Start<'_>> = firsts.iter().copied().filter(|start| start.width > 1).collect();
@@ -290,12 +294,14 @@ fn by_shape<'s>(splits: &'s [Split], reading: &Reading) -> Result<Start<'s>, Ref
     }
 }
 
-/// Searches for a header with several fields below a first row that has only one. Returns `None` if there is no such
-/// row, and an error if it is not certain that the lines above it are a title.
+/// Searches for a header with several fields below a first row that has only one. Returns `None` if no row that can be
+/// the start of the table has several fields, and an error if one has but the lines above it are not certainly a title.
 fn header_below_title<'s>(splits: &'s [Split], reading: &Reading) -> Result<Option<Start<'s>>, Refused> {
     let wide = splits.iter().filter_map(|split| Start::first(split, reading, |row| row.filled() > 1));
     let candidates: Vec<Start<'_>> = wide.collect();
-    // Lines that this separator cannot parse are no title if another separator makes a table of them.
+    // `is_in_table` is true if the lines above `start` look like a table, and not like a title: the separator of
+    // `start` cannot parse one of them, and an earlier candidate is followed by a row that is at least as wide as that
+    // candidate.
     let is_in_table = |start: &Start<'_>| {
         let has_row =
             |other: &Start<'_>| other.below.first().is_some_and(|row| row.fields.len() >= other.width);
@@ -308,6 +314,7 @@ fn header_below_title<'s>(splits: &'s [Split], reading: &Reading) -> Result<Opti
     if let Some(start) = choose(&certain, reading)? {
         return Ok(Some(start));
     }
+    // No candidate is certainly a header. The error names the most plausible one.
     if let Some(start) =
         candidates.iter().min_by_key(|start| (is_in_table(start), !start.fits(), start.row.line))
     {
@@ -318,12 +325,14 @@ fn header_below_title<'s>(splits: &'s [Split], reading: &Reading) -> Result<Opti
     Ok(None)
 }
 
-/// Returns the start of a table with one column, from `firsts`, the first row for each separator.
+/// Returns the start of a table with one column. `splits` has the first lines of the input, parsed once with each
+/// possible separator, and `firsts` has the top row of each split that could parse it.
 fn single_column<'s>(splits: &[Split], firsts: &[Start<'s>]) -> Result<Start<'s>, Refused> {
-    // The rows may end with a separator, so prefer the one that yields most fields, and of equal ones the first.
+    // The rows may end with a separator, which adds an empty field. So choose the separator that gives the top row the
+    // most fields. With `rev`, the earliest separator wins a tie.
     let start =
         firsts.iter().rev().max_by_key(|start| start.row.fields.len()).ok_or_else(|| no_row(splits))?;
-    // If the separator was not given, a later row with several fields contradicts the single column.
+    // If the separator was only guessed, any row with several fields contradicts the single column, and is an error.
     let is_separator_guessed = splits.len() > 1;
     match splits.iter().flat_map(|split| &split.rows).find(|row| is_separator_guessed && row.filled() > 1) {
         None => Ok(*start),
@@ -341,7 +350,9 @@ fn single_column<'s>(splits: &[Split], firsts: &[Start<'s>]) -> Result<Start<'s>
 /// width, else the one that the file name suggests. Returns an error if that leaves several.
 fn choose<'s>(starts: &[Start<'s>], reading: &Reading) -> Result<Option<Start<'s>>, Refused> {
     let likely = starts.iter().find(|start| Some(start.separator) == reading.dialect.likely_separator);
-    // The first row may be data whose last fields are empty.
+    // `fits` compares the rows below a candidate with its width, which leaves out the empty fields at the end of a
+    // header. But the candidate may be a data row whose last fields are empty, so `is_even` also accepts it if all rows
+    // have the same number of fields, empty ones included.
     let is_even =
         |start: &Start<'_>| start.below.iter().all(|row| row.fields.len() == start.row.fields.len());
     let fitting: Vec<Start<'_>> =

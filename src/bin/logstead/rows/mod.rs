@@ -86,6 +86,7 @@ pub(crate) enum Refused {
 impl fmt::Display for Refused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
+            // Lines count from 1. Line 0 means that the reason concerns the whole input.
             Refused::Text { line: 0, why } => f.write_str(why),
             Refused::Text { line, why } => write!(f, "line {line}: {why}"),
             Refused::OpenQuote { line } => {
@@ -153,10 +154,13 @@ impl Rows {
         )
     }
 
-    /// Skips the lines of `--skip-lines` and, for CSV, detects and consumes the header.
+    /// Creates the reader of the rows. Skips the lines of `--skip-lines` and, for CSV, detects and consumes the header.
+    /// `is_stream` says that the input is still being written, so the detection waits for as few lines as possible.
     fn begin(mut lines: Lines, reading: &Reading, is_stream: bool) -> Result<Rows, Refused> {
         let mut notes = Notes::default();
         while lines.number() < reading.skip_lines.unwrap_or(0) && lines.advance()? {
+            // Remember the skipped line, which is usually a title, for the notes that the user gets on how the file was
+            // read.
             notes.add_title(lines.number(), lines.raw());
         }
         if reading.format == Format::Csv {
@@ -177,12 +181,13 @@ impl Rows {
         Rows { lines, parser, notes, doubts: Doubts::default(), has_header: false }
     }
 
-    /// Returns the next row, and the number of its first line. A row of a table is also checked for signs that it holds
-    /// units or totals instead of data.
+    /// Returns the number of the line in which the next row begins, and that row. A CSV row (`Parser::Table`) is also
+    /// checked for signs that it holds units or totals instead of data.
     pub(crate) fn next(&mut self) -> Result<Option<(u64, Row<'_>)>, Refused> {
         let Rows { lines, parser, notes, doubts, has_header } = self;
         match parser {
             Parser::Lines if !lines.advance()? => Ok(None),
+            // A plain line has no key and no timestamp.
             Parser::Lines => Ok(Some((lines.number(), Row::of_text(lines.text()?, None, None)))),
             Parser::Table(table) => table.next(lines, notes).inspect(|next| {
                 if let Some((line, row)) = next {

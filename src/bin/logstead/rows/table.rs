@@ -28,6 +28,8 @@ impl Table {
     ) -> Result<Option<(u64, Row<'a>)>, Refused> {
         while lines.advance()? {
             let line = lines.number();
+            // The fast path: the line has commas, the right number of fields, and no quotes or padding, so it is used
+            // as it is.
             if self.is_standard(lines.content()) {
                 return Ok(Some((line, self.standard_row(lines.text()?).map_err(|why| refused(line, why))?)));
             }

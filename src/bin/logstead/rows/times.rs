@@ -24,7 +24,8 @@ impl TimeColumn {
     /// Returns the time in `field`, in milliseconds since 1970, or `None` if the table has no time column.
     pub(super) fn read(&mut self, field: Option<&str>) -> Result<Option<i64>, String> {
         let Some(text) = field else { return Ok(None) };
-        // The hash of a text is the sum of its bytes.
+        // Many rows have the same time, so parsed texts are cached in 16 slots. The sum of a text's bytes selects its
+        // slot, which therefore always exists.
         let slot = text.bytes().fold(0_u8, u8::wrapping_add) % 16;
         let Some((cached_text, time_ms)) = self.cache.get_mut(usize::from(slot)) else { return Ok(None) };
         // An empty text would match an unused slot, so it is always parsed.

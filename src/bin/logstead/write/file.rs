@@ -86,8 +86,9 @@ struct Checked {
     doubts: Doubts,
 }
 
-/// Validates the file, and then stores its rows. If another process wants the store meanwhile, the command closes it (a
-/// handover), and opens it or that process's inbox again to continue.
+/// Validates the file, and then stores its rows. If another process wants to open the store meanwhile, the command
+/// closes the store and pauses (a handover). It then continues, either with the store opened again or through the inbox
+/// of the process that has the store now.
 pub(super) fn write(
     command: &Write,
     common: &Common,
@@ -101,7 +102,8 @@ pub(super) fn write(
     let initial_len = (metadata.is_file() && metadata.len() > 0).then_some(metadata.len());
     let input = Input { command, reading, path, file, initial_len };
     let (settings, limits) = command.topic_rules(common)?;
-    // Each record gets a header with its row number, except exported ones.
+    // Leave room for the header with the row number, which this command adds to each record. Records from an export
+    // (`Format::Records`) get no such header.
     let limits = limits.with_header(if reading.format == Format::Records { 0 } else { ROW_HEADER_BYTES });
     let checked = input.check(&limits);
     let mut checked =
@@ -115,8 +117,10 @@ pub(super) fn write(
     // With `--create`, a new topic gets enough partitions for the exported records.
     let partitions = checked.last_partition.map_or(1, |last| last.unsigned_abs() + 1);
     let mut run = Run { can_hand_over: can_hand_over(&settings), ..Run::default() };
+    // Each iteration stores rows until all are stored or a handover interrupts it. `run.stop` is set only after a
+    // handover, and says where to continue.
     let stored = loop {
-        // Only the first open may create the topic.
+        // The topic may be created only in the first iteration. `None` forbids the creation.
         let partitions = if run.stop.is_none() { Some(partitions) } else { None };
         command.with_topic(common, partitions, Stay::Short, |inbox, topic| {
             input.store(inbox, topic, &checked, &mut run)
@@ -130,14 +134,18 @@ pub(super) fn write(
 }
 
 impl Input<'_> {
-    /// Reads the file from its start with a progress bar labelled `doing`, and calls `visit` with each row and its
-    /// line. Returns the hash of the rows, the notes and the warnings.
+    /// Reads the file from its start with a progress bar labelled `doing`, and calls `visit` with the line number and
+    /// the content of each row. Returns a hash of the rows, the notes on how the file was parsed, and the doubts:
+    /// warnings about rows that do not look like data.
     fn pass<E: From<Refused>>(
         &self,
         doing: &'static str,
         mut visit: impl FnMut(u64, &Row<'_>) -> Result<(), E>,
     ) -> Result<(u128, Notes, Doubts), E> {
         let mut file = self.file.try_clone().map_err(Refused::Io)?;
+        // `initial_len` is the size of a regular file when the command began, and `None` for a pipe. Only that many
+        // bytes are read, so that all passes see the same rows of a growing file. Reading a pipe fails after
+        // `PIPE_BYTES`.
         if self.initial_len.is_some() {
             file.rewind().map_err(Refused::Io)?;
         }
@@ -148,8 +156,8 @@ impl Input<'_> {
         };
         let mut rows = Rows::of_file(bar.wrap_read(input), self.reading)?;
         let mut hasher = SipHasher13::new();
-        // The hash covers the topic and the options too, so that another use of the same file gets another producer
-        // name.
+        // The name of the producer is derived from the hash, and identifies the progress of an interrupted command. The
+        // hash covers the topic, `--key` and `--time` too, so that storing the same file with others starts anew.
         let columns = rows.notes().layout.as_ref().map_or((None, None), |layout| (layout.key, layout.time));
         (&self.command.topic, &self.reading.key, &self.reading.time, columns).hash(&mut hasher);
         while let Some((line, row)) = rows.next()? {
@@ -194,8 +202,9 @@ impl Input<'_> {
         Ok(Checked { hash, notes, doubts, ..checked })
     }
 
-    /// Stores the rows that no earlier run has stored. If another process wants the store meanwhile, `run.stop` is set,
-    /// and the next call continues from there.
+    /// Stores the rows, except those that an interrupted execution of the same command has stored. If another process
+    /// wants to open the store meanwhile, the call returns early and sets `run.stop`, from where the next call
+    /// continues.
     fn store(&self, inbox: &Inbox, topic: &Topic, checked: &Checked, run: &mut Run) -> Done {
         let compression = self.command.compression;
         let stop = run.stop.take();
@@ -203,8 +212,10 @@ impl Input<'_> {
         if is_topic_recreated {
             return Err(Failure::Store(ErrorKind::TopicDeleted { topic: topic.name().to_owned() }.into()));
         }
-        // Exported records get no header with their row number, so their progress is saved in a position topic.
+        // Usually the progress is found from a header with the row number in each record. Records from an export get no
+        // such header, so their progress is saved in an extra topic, which `Position` manages.
         if self.reading.format == Format::Records {
+            // The empty string says that no options decide to which partition a row goes.
             let mut position = Position::open(inbox, topic, checked.hash as u64, String::new(), compression)?;
             self.send(inbox, checked, &mut position.sender, run)?;
             return if run.stop.is_some() { Ok(()) } else { position.finish(inbox) };
@@ -214,6 +225,8 @@ impl Input<'_> {
         let producer = Outlet::open(inbox, topic, Some(&producer_name), compression)?;
         let stored_up_to = stop.map(|stop| stop.done).unwrap_or_default();
         let mut sender = Sender::numbering(producer, topic, &stored_up_to)?;
+        // A short file whose rows have no keys and name no partitions goes to one random partition, so that not all
+        // such files go to the same one.
         if !checked.has_keys && checked.last_partition.is_none() {
             sender.spread_if_short(checked.rows);
         }
@@ -224,8 +237,9 @@ impl Input<'_> {
         Ok(())
     }
 
-    /// Sends all rows, from memory or by reading the file again, and flushes them. If another process wants the store,
-    /// stops early and records the progress in `run.stop`.
+    /// Sends all rows and flushes them. The rows come from memory (`checked.kept`) if the validation could buffer them,
+    /// or else from the file. If another process wants to open the store, the call stops early (a handover) and records
+    /// the progress in `run.stop`.
     fn send(&self, inbox: &Inbox, checked: &Checked, sender: &mut Sender, run: &mut Run) -> Done {
         // The bytes that were sent since the last check whether another process wants the store.
         let mut unchecked_bytes = 0;
@@ -261,8 +275,8 @@ impl Input<'_> {
             Failure::Data(format!("{}: {failure}; {next}", self.path.display()))
         })?;
         run.stored += sender.sent;
-        // For each partition, the first row that is not stored: the next row of this pass, or a later one if an earlier
-        // run got further.
+        // For each partition, compute the number of the first row that is not stored there. `sender.number` is the next
+        // row of this pass. `sender.done` has the progress that was found at its start, which can be further.
         let done = sender.done.iter().map(|next| sender.number.max(*next));
         run.stop = if is_store_wanted {
             Some(Stop { topic_id: sender.topic.id(), done: done.collect() })
@@ -273,6 +287,8 @@ impl Input<'_> {
     }
 }
 
+/// Calls `send` for each row that the validation has buffered in memory, and shows a progress bar. `rows` is their
+/// number.
 fn send_kept(kept: &Kept, rows: u64, mut send: impl FnMut(&Row<'_>) -> Done) -> Done {
     let bar = progress(rows, "storing");
     for (number, row) in (0..).zip(kept.rows()) {

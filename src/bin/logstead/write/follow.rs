@@ -129,24 +129,29 @@ pub(super) fn write(command: &Write, common: &Common, path: &Path, reading: &Rea
 }
 
 /// Opens the store, restores the saved position, and follows the file until another process wants the store.
-/// `is_first_open` is `false` after a handover.
+/// `is_first_open` is `false` if the command has closed the store for such a process before, and now opens it again.
 fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_first_open: bool) -> Done {
     let unusable = |why: &dyn std::fmt::Display| Failure::Usage(format!("{}: {why}", path.display()));
+    // Here `Log` is the followed text file with its rotated predecessors, and no partition.
     let log = Log::new(path).map_err(|error| unusable(&error))?;
     let metadata = fs::metadata(&log.path);
     if metadata.as_ref().is_ok_and(|metadata| !metadata.is_file()) {
         return Err(unusable(&"--follow needs a regular file; pass a pipe as standard input"));
     }
-    // A missing file is normal during a rotation. Only if there are no rotated files either is its name probably
-    // misspelt.
+    // `read_through_ns` is the modification time of the newest rotated file. A run without a saved position counts all
+    // files up to that time as read.
     let read_through_ns = log.last_rotation().map_err(|error| unusable(&error))?;
     let has_rotated_files = read_through_ns != i64::MIN;
+    // A missing file is normal during a rotation. If there are no rotated files either, the name is probably misspelt.
     if let Err(error) = metadata
         && !has_rotated_files
     {
         return Err(unusable(&error));
     }
     let (settings, _) = command.topic_rules(common)?;
+    // `stay` says how long the command keeps the store: until it ends, or until another process wants the store. At the
+    // first open it does not ask another command for the store, because two commands that never end would take it from
+    // each other for ever.
     let stay = if !can_hand_over(&settings) {
         Stay::Long
     } else if is_first_open {
@@ -235,8 +240,8 @@ impl Follower<'_> {
         if state == self.position.place { Ok(()) } else { self.position.save(state) }
     }
 
-    /// Opens the file that has the rest of the lines after the saved position, even if it was renamed or copied. If
-    /// there is none, continues without a current file.
+    /// Opens the file that has the lines after the saved position, even if a rotation has renamed or copied it. If
+    /// there is no such file, continues without a current file, and `switch_if_rotated` then looks for the next one.
     fn open_saved_position(&mut self) -> Done {
         let State { place: Some(place), is_rotated, read_through_ns, .. } = &mut self.state else {
             return self.save();
@@ -246,8 +251,10 @@ impl Follower<'_> {
                 self.file = Some(file);
                 return self.save();
             }
-            // The copy has nothing unread, so continue with the files that were modified after it.
+            // Only a copy of the file was found, and it ends before the saved position, so all of it was read. Continue
+            // with the files that were modified after the copy.
             FileSearch::ShorterCopy(modified) => *read_through_ns = modified,
+            // The file is gone, but it was rotated and read to its end, so no lines are missing.
             FileSearch::Nowhere if *is_rotated => {}
             FileSearch::Nowhere => {
                 let why = format!(
@@ -272,7 +279,8 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Checks for skipped files, after the file with this inode was found to be rotated.
+    /// Checks whether whole files may be missed, now that the current file, which has this inode, was found to be
+    /// rotated. Warns or fails if so.
     fn check_rotation(&self, inode: u64) -> Done {
         if self.log.path.is_symlink() && !self.has_caught_up {
             let path = self.log.path.display();
@@ -280,6 +288,8 @@ impl Follower<'_> {
                 "warning: {path} leads to another file now; if it has led to others meanwhile, they are not read"
             ));
         }
+        // Rotated files can have counters in their names. `check_counters` returns a reason if the file with the next
+        // lower counter is missing, or would be passed over because of its modification time.
         match self.log.check_counters(inode, self.state.read_through_ns).map_err(unreadable)? {
             Some(why) => self.accept_gap(&why),
             None => Ok(()),
@@ -305,19 +315,20 @@ impl Follower<'_> {
         self.position.save(self.state.json())
     }
 
-    /// At the end of the current file: switches to the next one if this one was rotated. Returns `false` if there is
-    /// nothing to read yet.
+    /// Called at the end of the current file. If that file was rotated, or if there is no current file, switches to the
+    /// next file. Returns `false` if there is nothing to read yet.
     fn switch_if_rotated(&mut self) -> Result<bool, Failure> {
         self.warn_if_previous_has_grown();
         let current = self.file.as_ref().map(info_of).transpose().map_err(unreadable)?;
         if let (Some(current), Some(place)) = (&current, &mut self.state.place) {
-            // The file still has the name of the log, so it was not rotated.
+            // The open file still has the path that the command follows (`self.log`), so it was not rotated.
             if self.log.is_named(current).map_err(unreadable)? {
                 self.has_caught_up = true;
                 return Ok(false);
             }
-            // The open file was deleted without a rotation. If the file with the log's name has the same bytes, an
-            // editor or a copy tool has replaced it with a longer version, so continue there.
+            // The open file was deleted without a rotation. If the file that now has the path matches the bytes read so
+            // far (`move_to` checks that), an editor or a copy tool has replaced the open file with a longer version,
+            // so continue there.
             if current.links == 0
                 && !self.state.is_rotated
                 && let Some(named) = self.log.open().map_err(unreadable)?
@@ -326,7 +337,8 @@ impl Follower<'_> {
                 self.file = Some(named);
                 return Ok(true);
             }
-            // Wait until the renamed file is quiet, because the program writes to it until it has opened the new one.
+            // Wait until the renamed file has not been modified for a while, because the program that writes the lines
+            // keeps using it until it has opened the new file.
             if !is_quiet(current) {
                 return Ok(false);
             }
@@ -338,6 +350,7 @@ impl Follower<'_> {
             self.state.read_through_ns = modified(current);
             self.save()?;
         }
+        // Look for the file that follows those that were modified up to `read_through_ns`, which are completely read.
         let current_inode = current.map(|file| file.id).map(|(_device, inode)| inode);
         match self.log.next(current_inode, self.state.read_through_ns).map_err(unreadable)? {
             Next::NotYet => {
@@ -376,25 +389,27 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Reads the next chunk, stores its rows, and saves the position. A line without a line end waits for its rest,
-    /// unless the end of the file is final.
+    /// Reads the next chunk, stores its rows, and saves the position. A last line without a line end is left for a
+    /// later call, unless `file_end` says that the file will not grow any more.
     fn store_chunk(&mut self, file_end: FileEnd) -> Result<ReadOutcome, Failure> {
         let Some(mut place) = self.state.place.clone() else { return Ok(ReadOutcome::AtEnd) };
         // If a normal chunk has no complete row, retry with the size of the largest row.
         for size in [PART_BYTES, ROW_BYTES_MAX] {
             let Some(file) = &self.file else { break };
+            // `read` returns `None` if the file was truncated or overwritten since the position was taken.
             let Some(part) = place.read(file, size).map_err(unreadable)? else {
                 return Ok(ReadOutcome::Replaced);
             };
             let bytes = part.bytes();
             let reaches_end = bytes.len() < size;
+            // Padding is a byte order mark or a run of zeros at the start of the file.
             let padding = if place.lines == 0 { padding_at_start(bytes) } else { 0 };
             let is_end = file_end == FileEnd::Final && reaches_end;
             let text = if is_end { bytes } else { whole_lines(bytes) };
             let mut consumed = Consumed { last_line: place.lines, bytes: padding };
             let mut sent = Ok(());
-            // The rest of a line that is too long is consumed without being sent. Padding is consumed in a step of its
-            // own.
+            // While a line that is too long is being skipped, consume the bytes up to its end without sending them. If
+            // there is padding, this call consumes only that. In any other case, send the rows of the text.
             if self.state.is_skipping {
                 let line = bytes.split_inclusive(|byte| *byte == b'\n').next().unwrap_or_default();
                 self.state.is_skipping = !line.ends_with(b"\n");
@@ -438,7 +453,8 @@ impl Follower<'_> {
         place: &FilePosition,
         consumed: &mut Consumed,
     ) -> Done {
-        // At the start of a file, the title and the header are detected first.
+        // At the start of a file, first detect the layout: the header, and any title lines above it. If the text is too
+        // short for that, nothing is consumed yet.
         let mut rows = match place.lines {
             0 => {
                 if !self.can_detect_layout(text, is_end) {
@@ -450,7 +466,8 @@ impl Follower<'_> {
             }
             above => Rows::of_later_part(text.to_vec(), above, self.reading, self.layout(place)?),
         };
-        // Within a file, the state of the warnings carries over from the previous chunk.
+        // `doubts` collects warnings about suspicious rows, such as a row of totals. Within a file, it carries over
+        // from the previous chunk.
         if place.lines > 0 {
             rows.doubts = std::mem::take(&mut self.doubts);
         }
@@ -522,8 +539,9 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Records and prints the layout of a new file. Returns an error if its header differs from the previous file's: a
-    /// program whose file was truncated writes no new header, and its first row must not be taken for one.
+    /// Records and prints the layout of a new file: its separator and its columns. Returns an error if its header
+    /// differs from that of the previous file, unless `--header` says that the first row is a header. A program whose
+    /// file was truncated writes no new header, and its first row must not be taken for one.
     fn check_header(&mut self, rows: &Rows) -> Done {
         self.layout.clone_from(&rows.notes().layout);
         let header = self.layout.as_ref().and_then(|layout| Some(layout.names.as_ref()?.join(", ")));
@@ -548,17 +566,18 @@ impl Follower<'_> {
         Ok(())
     }
 
-    /// Returns the layout of the table. A run that resumes in the middle of a file detects it again from the start of
-    /// the file.
+    /// Returns the separator and the columns of the current file, if it is CSV. A run that resumes in the middle of a
+    /// file detects them again from the start of the file.
     fn layout(&mut self, place: &FilePosition) -> Result<Option<Layout>, Failure> {
         if self.layout.is_none()
             && self.reading.format == Format::Csv
             && let Some(file) = &self.file
         {
-            // Read from the start of the file up to the position, but at most the size of two of the largest rows.
+            // Read from the start of the file up to the position, but at most twice the size limit of a row.
             let size = usize::try_from(place.offset).unwrap_or(usize::MAX).min(2 * ROW_BYTES_MAX);
             let part = place.rewound().read(file, size).map_err(unreadable)?;
             let bytes = part.as_ref().map(|part| part.bytes()).unwrap_or_default();
+            // Leave out a byte order mark or zeros at the start, and an incomplete line at the end.
             let text = whole_lines(&bytes[padding_at_start(bytes)..]);
             self.layout.clone_from(&Rows::of_first_part(text.to_vec(), self.reading)?.notes().layout);
         }

@@ -218,7 +218,8 @@ impl Write {
             common.options()?.open_read_only(&common.dir).and_then(|store| store.topic(&self.topic));
         let config = match (existing, self.create) {
             (Ok(topic), _) => topic.config(),
-            // Assume the most partitions for now, because an export determines how many it needs.
+            // The topic will be created. Assume the most partitions for now, because an input of exported records names
+            // their partitions, and it has not been read yet.
             (Err(error), Some(_)) if is_missing(&error) => self.new_config(common, PARTITIONS_MAX),
             (Err(error), None) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {
                 let why = format!("there is no topic {:?}; add --create to create it", self.topic);
@@ -250,9 +251,11 @@ impl Write {
         if common.key_file.is_some() { config.encrypted() } else { config }
     }
 
-    /// Opens the store and the topic, and with `--create` creates them. `partitions` is the default for a new topic. It
-    /// is `None` when the command opens the store again after handing it over to another process, so that a topic that
-    /// was deleted meanwhile is not created again.
+    /// Opens the store and the topic, and with `--create` creates them. `stay` says how long the command keeps the
+    /// store if another process wants it.
+    ///
+    /// `partitions` is the default for a new topic. It is `None` when the command opens the store again after handing
+    /// it over to another process, so that a topic that was deleted meanwhile is not created again.
     fn open(&self, common: &Common, partitions: Option<u32>, stay: Stay) -> Result<(Inbox, Topic), Failure> {
         let new_config = match partitions {
             Some(partitions) if self.create.is_some() => Some(self.new_config(common, partitions)),
@@ -268,7 +271,8 @@ impl Write {
             && inbox.store().topic(&self.topic).is_err_and(|error| is_missing(&error))
         {
             match inbox.create_topic(&self.topic, config) {
-                // When requests go through an inbox, another command may have created the topic first.
+                // If another process has the store, this is a request to its inbox, and another command may have
+                // created the topic since the check above.
                 Err(error) if matches!(error.kind(), ErrorKind::TopicExists { .. }) => {}
                 created => created?,
             }

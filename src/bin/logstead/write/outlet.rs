@@ -84,8 +84,9 @@ impl Outlet {
         Ok((feed.last(partition).map_or(0, |(offset, _)| offset + 1), Some(feed.next_sequence(partition))))
     }
 
-    /// Returns how many records an earlier run has stored in a partition, even if they were deleted since. The count
-    /// begins at the offset `end` and the `sequence` number that [`Outlet::mark`] had returned to that run.
+    /// Returns how many records an earlier run of the command has stored in a partition since a point that it had
+    /// saved, even if they were deleted since. The point comes from [`Outlet::mark`]: `end` is the offset from which
+    /// the counted records lie, and `sequence` is the producer's sequence number for the first of them.
     pub(super) fn stored_since(
         &self,
         store: &Store,
@@ -99,7 +100,9 @@ impl Outlet {
         };
         // Without a sequence number the command had the store to itself, so all offsets from `end` on are its own.
         let Some(first_sequence) = sequence else { return Ok(last_offset.abs_diff(end) + 1) };
-        // Other records can lie in between, so count by sequence numbers.
+        // With a sequence number, the earlier run wrote through the inbox of another program, whose records can lie in
+        // between. So count by sequence numbers. The last one comes from the store if this run has opened it (`Own`),
+        // and else from the inbox (`Beside`).
         let last_sequence = match self {
             Outlet::Own(_) => {
                 let producers = store.describe_producers(topic.name(), partition)?;

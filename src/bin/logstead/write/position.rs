@@ -47,8 +47,9 @@ struct Saved {
 }
 
 impl Position {
-    /// Loads the position for the input with the id `input`, and creates its topic if necessary. Opens the named
-    /// producer, which fences earlier runs, and computes how many rows each partition must skip.
+    /// Loads the saved position in the input whose id is `input`, and creates the topic that stores it if necessary.
+    /// Opens the named producer, which fences earlier runs. An interrupted run may have stored rows after its last
+    /// save, so this also counts, for each partition, how many of the next rows must be skipped.
     pub(super) fn open(
         inbox: &Inbox,
         topic: &Topic,
@@ -101,8 +102,9 @@ impl Position {
     pub(super) fn save(&mut self, place: Value) -> Done {
         let Sender { producer, topic, done, number, .. } = &self.sender;
         producer.flush()?;
-        // A mark is the end offset of a partition and, if the rows go through an inbox, the producer's next sequence
-        // number. `done` has, for each partition, the rows that are still to be skipped.
+        // For each partition, `mark` returns the offset after the flushed rows and, if the rows go through an inbox,
+        // the producer's next sequence number. The next run counts from there how many rows were stored after this
+        // save. `done` has, for each partition, how many of the next rows an interrupted run has stored already.
         let marks = (0..).zip(done).map(|(partition, _)| producer.mark(topic, partition));
         let marks: Vec<_> = marks.collect::<logstead::Result<_>>()?;
         let partitions: Vec<(i64, u64)> =
@@ -116,6 +118,7 @@ impl Position {
         if let Some(sequences) = marks.iter().map(|(_, sequence)| *sequence).collect::<Option<Vec<_>>>() {
             saved["sequences"] = sequences.into();
         }
+        // `note` commits the record to the topic that stores the position.
         producer.note(&self.saved_in, record(&self.saved_in, &saved.to_string()))?;
         self.place = place;
         Ok(())
@@ -135,7 +138,8 @@ impl Position {
     }
 }
 
-/// Returns the partition of the position topic `name` for `topic`, and creates that topic if necessary.
+/// Returns the only partition of the topic `name`, which stores how far the input for `topic` was read. Creates the
+/// topic `name` if necessary.
 fn open_position_topic(
     inbox: &Inbox,
     topic: &Topic,
@@ -146,7 +150,8 @@ fn open_position_topic(
     let config = if Settings::of(&topic.config()).is_on(ENCRYPTED) { config.encrypted() } else { config };
     let store = inbox.store();
     if store.topic(name).is_err() {
-        // Fail before creating the position topic if the topic accepts no rows through an inbox.
+        // If `topic` accepts no rows through an inbox, fail before the other topic is created. The outlet is opened
+        // only for this check, so it gets no producer name.
         Outlet::open(inbox, topic, None, compression)?;
         inbox.create_topic(name, config)?;
     }
@@ -157,6 +162,8 @@ impl Saved {
     /// Returns the position before the first row.
     fn new(topic: &Topic) -> Saved {
         Saved {
+            // No record lies beyond the end `i64::MAX`, so none counts as stored by an earlier run, and 0 rows are to
+            // be skipped.
             partitions: partitions(topic).map(|_| (i64::MAX, 0)).collect(),
             rows: 0,
             options: String::new(),
@@ -184,18 +191,21 @@ impl Saved {
         Ok(rows)
     }
 
-    /// Returns whether this position applies to `topic`. It does not if the topic was deleted and created again, and so
-    /// has none of the rows. Returns an error if the topic was restored and it is unknown which rows it has. `name` is
-    /// the name of the position topic.
+    /// Returns whether this saved position applies to `topic`. It does not if the topic was deleted and created again,
+    /// and so has none of the rows. Returns an error if the topic was restored and it is unknown which rows it has.
+    /// `name` is the name of the topic that stores the position.
     fn applies_to(&self, topic: &Topic, producer: &Outlet, name: &str) -> Result<bool, Failure> {
         if self.topic_id == json!(topic.id()) {
             return Ok(true);
         }
+        // The topic has another id than at the save, so it was either created again or restored. Compare each partition
+        // with what was saved about it.
         let mut has_producer_state = false;
         let mut reaches_saved_offsets = true;
         let mut has_same_ends = true;
         for (number, (end, _)) in (0..).zip(&self.partitions) {
-            // The end -1 marks a partition that the topic lacks.
+            // `last` is the offset of the producer's last record in the partition. A partition that the topic lacks
+            // gets the end -1.
             let (last, end_now) = if number < partitions(topic).end {
                 (producer.last_offset(topic, number)?, topic.partition(number)?.try_log_end_offset()?)
             } else {
@@ -203,18 +213,23 @@ impl Saved {
             };
             let saved_last = match self.last.as_ref().and_then(|last| last.get(number as usize)) {
                 Some(saved_last) => *saved_last,
-                // A position without `last` expects the producer's last record just before the saved end.
+                // If the saved position has no last offsets, the producer's last record is expected just before the
+                // saved end.
                 None => Some(end - 1).filter(|last| *last >= 0),
             };
             has_producer_state |= last.is_some();
             reaches_saved_offsets &= end_now >= 0 && last >= saved_last;
             has_same_ends &= end_now == *end;
         }
-        // A topic that was restored into another store has no state of the producer, so only its ends can be compared.
+        // `restored_id` is the id that `restore-topic` has given the topic.
         let is_restored = self.restored_id == json!(topic.id());
         match (has_producer_state, is_restored) {
+            // The topic was created again: it does not know the producer, and was not restored.
             (false, false) => Ok(false),
+            // The topic has all records that the producer had stored at the save.
             (true, _) if reaches_saved_offsets => Ok(true),
+            // A topic that was restored into another store has no state of the producer, so only its ends can be
+            // compared.
             (false, true) if has_same_ends => Ok(true),
             _ => Err(Failure::Data(format!(
                 "{} was restored, and the position in {name} is of another time; restore the topic again with \
@@ -249,8 +264,8 @@ fn record<'r>(saved_in: &'r Partition, saved: &'r str) -> Record<'r> {
     Record::to(saved_in.topic()).key("position").value(saved)
 }
 
-/// After `topic` was restored from the store `from`, restores its position topics too, and records the topic's new id
-/// in them.
+/// Called after `topic` was restored from the store `from`. Also restores the topics in which `write` has saved its
+/// positions for `topic`. The restored topic has a new id, so that id is added to each position as `restored_id`.
 pub(crate) fn restore_positions(store: &Store, topic: &str, from: &Store) -> logstead::Result<()> {
     let old_id = json!(from.topic(topic)?.id());
     let new_id = store.topic(topic)?.id();
@@ -264,6 +279,7 @@ pub(crate) fn restore_positions(store: &Store, topic: &str, from: &Store) -> log
         match last_value(&saved_in) {
             Ok(Some(mut saved)) if saved["topic_id"] == old_id || saved["restored_id"] == old_id => {
                 saved["restored_id"] = json!(new_id);
+                // `None`: the append expects no particular end offset.
                 saved_in.append([record(&saved_in, &saved.to_string())], None, Acks::All)?;
             }
             Err(error) if lacks_key(&error) => warn(format_args!(

@@ -145,15 +145,20 @@ pub(super) fn is_quiet(file: &FileInfo) -> bool {
     !(0..QUIET.as_nanos().cast_signed()).contains(&age)
 }
 
-/// Returns whether a rotated file is safe to read. It is not while it may be an unfinished copy, or while the log
-/// (`log_file`) still has the same lines because it is not truncated yet.
+/// Returns whether a rotated file is safe to read. A rotation may copy the live log file (`log_file`) and then truncate
+/// it. So the rotated file is unsafe while the copying may be unfinished, and while the live file still has the same
+/// lines.
 fn is_safe_to_read(rotated: &File, log_file: Option<&File>) -> io::Result<bool> {
     let info = info_of(rotated)?;
-    // Two different files can have the same lines too, so wait for the truncation only for a limited time.
+    // The live file can also have the same lines by chance. So the truncation is awaited only while the rotated file is
+    // recent.
     let is_recent = (now_ms() / 1_000).abs_diff(info.changed_s) < TRUNCATED_WITHIN.as_secs();
+    // A file that was modified within the last second may still be being copied.
     if !is_quiet(&info) {
         return Ok(false);
     }
+    // `continues` is true if the live file still has the last bytes of the copy at the same offset, so it is not
+    // truncated yet.
     match log_file {
         Some(log_file) if is_recent => Ok(!continues(log_file, rotated)?),
         _ => Ok(true),
@@ -274,13 +279,15 @@ impl Log {
         entry.rotation_suffix((&self.name, "")).or_else(|| entry.rotation_suffix(self.stem()))
     }
 
-    /// Returns the rotated files, the oldest first: `app.log.1`, `app.log-20260102`. Names like `app-1.log` can belong
-    /// to another log, so they count only if the file with this inode has got such a name.
+    /// Returns the rotated files of the followed log file `app.log`, the oldest first. Usually they have names like
+    /// `app.log.1` or `app.log-20260102`. Names like `app-1.log` can belong to another program's log. They are used
+    /// instead only if the file that was being read, which has `inode`, was renamed in that way.
     fn rotated(&self, inode: Option<u64>) -> io::Result<Vec<Entry>> {
         let entries = self.list(inode)?;
         // Whether the rotation puts its number before the extension, as in `app-1.log`.
         let is_inside =
             entries.iter().any(|e| Some(e.inode) == inode && e.rotation_suffix(self.stem()).is_some());
+        // `form` is the text before and the text after the number in the name of a rotated file.
         let form = if is_inside { self.stem() } else { (self.name.as_str(), "") };
         let mut rotated: Vec<_> =
             entries.into_iter().filter_map(|entry| Some((entry.rotation_suffix(form)?, entry))).collect();
@@ -302,7 +309,9 @@ impl Log {
         self.find_counter_gap(inode, read_through_ns)
     }
 
-    /// Makes one check for `check_counters`. After the file `app.log.3`, the next newer one must be `app.log.2`.
+    /// Checks once that the rotated file with `inode` is followed by the file with the next lower counter: after
+    /// `app.log.3` comes `app.log.2`. Returns a message if that file is missing, or would be skipped unread. Files with
+    /// a modification time up to `read_through_ns` count as read.
     fn find_counter_gap(&self, inode: u64, read_through_ns: i64) -> io::Result<Option<String>> {
         let rotated = self.rotated(Some(inode))?;
         let counter = |entry: &Entry| self.suffix_of(entry)?.parse::<u16>().ok();
@@ -335,9 +344,10 @@ impl Log {
         Ok(self.rotated(None)?.last().map_or(i64::MIN, |entry| entry.modified))
     }
 
-    /// Finds the file that contains `place`: the renamed file, a copy of it, or the log itself. `is_rotated` means that
-    /// it is known not to be the log any more. `read_through_ns` is the modification time of the file that was read
-    /// before it.
+    /// Finds the file that contains the read position `place`, after a rotation may have happened. That is the original
+    /// file under a new name, a copy of it, or the live file, which has the followed name now. `is_rotated` means that
+    /// `place` is known to be in a rotated file, and not in the live one. Files with a modification time up to
+    /// `read_through_ns` count as read, and are not tried as copies.
     pub(super) fn find(
         &self,
         place: &mut FilePosition,
@@ -348,11 +358,13 @@ impl Log {
         let mut shorter_copy_time = None;
         for (entry, file) in self.candidates(place.inode, read_through_ns)? {
             let is_copy = entry.inode != place.inode;
-            // Skip copies if the file is known to be rotated, because other files can begin with the same lines.
+            // If `place` is known to be in a rotated file, only the file with its inode counts, because other files can
+            // begin with the same lines.
             if is_copy && is_rotated {
                 continue;
             }
-            // Skip a copy while the log still has all of its content, because it is not truncated yet.
+            // Skip a copy while the live file still has its content, because the rotation has not truncated the live
+            // file yet.
             if is_copy
                 && let Some(log_file) = &log_file
                 && continues(log_file, &file)?
@@ -362,7 +374,8 @@ impl Log {
             if place.move_to(&file)? {
                 return Ok(FileSearch::In(file));
             }
-            // A copy that begins like the file, but ends before the position.
+            // Remember the first copy that begins like the wanted file but ends before the position. All of it was read
+            // already.
             if is_copy && entry.bytes < place.offset && place.is_beginning_of(&file)? {
                 shorter_copy_time = shorter_copy_time.or(Some(entry.modified));
             }
@@ -399,10 +412,10 @@ impl Log {
         Ok(if inode == entry.inode { Some(file) } else { None })
     }
 
-    /// Returns the file to read after the one with this inode, whose modification time is `read_through_ns`: the oldest
-    /// newer rotated file that is not empty, or else the log itself.
+    /// Returns the file to read after the current one, which has `inode` and the modification time `read_through_ns`.
+    /// That is the next rotated file that is not empty, or else the live file, which has the followed name now.
     pub(super) fn next(&self, inode: Option<u64>, read_through_ns: i64) -> io::Result<Next> {
-        // Open the log before listing the directory, so that a rotation in between shows in the listing.
+        // Open the live file before listing the directory, so that a rotation in between shows in the listing.
         let log_file = self.open()?;
         let start = log_file.as_ref().map(FilePosition::start_of).transpose()?.flatten();
         let rotated = self.rotated(inode)?;
@@ -415,8 +428,8 @@ impl Log {
         };
         let (file, start) = match newer {
             Some(entry) if entry.is_compressed() => return Ok(Next::Compressed(entry.clone())),
-            // The inodes are equal if the log was rotated after it was opened above. The next arm then uses that open
-            // file.
+            // Open the next rotated file, unless it has the inode of `log_file`. Equal inodes mean that the live file
+            // was rotated after it was opened above, and the last arm then uses the open handle.
             Some(entry) if start.as_ref().is_none_or(|start| start.inode != entry.inode) => {
                 let file = match self.open_entry(entry)? {
                     Some(file) if is_safe_to_read(&file, log_file.as_ref())? => Some(file),

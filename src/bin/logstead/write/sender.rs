@@ -47,6 +47,8 @@ pub(super) struct Sender {
 }
 
 impl Sender {
+    /// Returns a sender whose next row has the number `number`. `done` says for each partition how many of its next
+    /// rows an earlier run of the command has stored, so that they are skipped.
     pub(super) fn new(producer: Outlet, topic: &Topic, done: Vec<u64>, number: u64) -> Sender {
         Sender {
             producer,
@@ -82,11 +84,14 @@ impl Sender {
             })
         };
         let done = partitions(topic).map(first_missing_row).collect::<Result<_, _>>()?;
+        // The numbering begins at row 0. `row_header` is the buffer for the header's value, and `Some` turns the header
+        // on.
         Ok(Sender { row_header: Some(String::new()), ..Sender::new(producer, topic, done, 0) })
     }
 
-    /// Sends a short file without keys to a random partition, because all such files would otherwise go to the same
-    /// one. Its rows stay together, so a later run continues in the partition that already has some.
+    /// If the input is a short file, chooses a random partition for its rows without a key. `send` chooses by the row
+    /// number, so these rows of every short file would otherwise go to the same partition. If an interrupted run of the
+    /// command has stored rows of the file, their partition is used again.
     pub(super) fn spread_if_short(&mut self, rows: u64) {
         if rows > KEYLESS_RUN_ROWS {
             return;
@@ -95,17 +100,22 @@ impl Sender {
             Some(begun) => begun as i32,
             None => any_partition(&self.topic),
         };
+        // All rows of a short file belong to the first group of `KEYLESS_RUN_ROWS` rows, which has the number 0.
         self.keyless_partition = Some((0, partition));
     }
 
-    /// Chooses the partition of the next row, and sends the row unless an earlier run has stored it there.
+    /// Chooses the partition of the next row, and sends the row unless an interrupted execution of the command has
+    /// stored it there.
     pub(super) fn send(&mut self, row: &Row<'_>) -> logstead::Result<()> {
         let number = self.number;
+        // A `run` is a group of consecutive rows. Those of its rows that have no key go to the same partition, so that
+        // they fill a batch.
         let run = self.number / KEYLESS_RUN_ROWS;
         let partition_of = |key: &[u8]| self.producer.partition_for_key(&self.topic, key);
         let partition = match (row.partition, row.key, self.keyless_partition) {
             (Some(partition), ..) => Some(partition),
-            // With nothing to skip, let the producer partition by key. It chooses the same partitions, and is faster.
+            // No partition has rows to skip, so the partition need not be known here. `None` lets the producer
+            // partition by key, which gives the same result and is faster.
             (None, Some(_), _) if self.row_header.is_some() && self.done.iter().all(|next| *next == 0) => {
                 None
             }
@@ -120,8 +130,8 @@ impl Sender {
             }
         };
         self.number += 1;
-        // Skip a row that is stored already. With row numbers, `done` has the first missing row. Without them, it has a
-        // count of rows to skip.
+        // Skip a row that is stored already. If the records have a header with the row number, `done` has the number of
+        // the first row that the partition lacks. Without that header, `done` has a count of rows to skip.
         match (partition.and_then(|partition| self.done.get_mut(partition as usize)), &self.row_header) {
             (Some(first_missing), Some(_)) if number < *first_missing => return Ok(()),
             (Some(rows_to_skip @ 1..), None) => {

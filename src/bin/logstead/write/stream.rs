@@ -53,14 +53,16 @@ struct Stream<'a> {
 /// many rows were stored.
 pub(super) fn write(command: &Write, common: &Common, reading: &Reading) -> Result<Written, Failure> {
     let (settings, limits) = command.topic_rules(common)?;
-    // If it can, the command closes the store whenever another process wants it.
+    // If the topic can also be written through the inbox of another process, the command closes the store whenever
+    // another process wants it. If not, it keeps the store until the end.
     let stay = if can_hand_over(&settings) { Stay::UntilWanted } else { Stay::Long };
     let mut stream =
         Stream { command, common, stay, session: None, closed_at: None, delivered: Arc::default(), sent: 0 };
     stream.session = Some(stream.open()?);
     let stream = &Mutex::new(stream);
     let notes = std::thread::scope(|scope| {
-        // Nothing is sent on this channel. Dropping `_reading` at the end of the scope stops the second thread.
+        // Nothing is sent on this channel. Its sender `_reading` is dropped when `send_rows` has returned, and that
+        // ends the loop of the second thread.
         let (_reading, ended) = channel::<()>();
         let tick = move || {
             while ended.recv_timeout(LINGER) == Err(RecvTimeoutError::Timeout) {
@@ -103,6 +105,8 @@ fn send_rows(
             has_warned = true;
         }
         lock(stream).send(&row).map_err(|why| refused(line, why.to_string()))?;
+        // A doubt is a warning about a row that may not be data. One about the row directly below the header is printed
+        // at once, and the others at the end of the input.
         if let Some(doubt) = rows.doubts.take_below_header() {
             warn(doubt);
         }
@@ -114,8 +118,8 @@ fn send_rows(
 }
 
 impl Stream<'_> {
-    /// Opens the store, the topic and a producer. After a handover it first waits, so that the other process can take
-    /// the store.
+    /// Opens the store, the topic and a producer. If the command has closed the store because another process wanted it
+    /// (a handover), it first waits, so that the other process can take the store.
     fn open(&self) -> Result<Session, Failure> {
         if let Some(closed_at) = self.closed_at {
             std::thread::sleep(HANDOVER_TIME.saturating_sub(closed_at.elapsed()));
@@ -123,6 +127,8 @@ impl Stream<'_> {
         // The default partition count for `--create`. After a handover it is `None`, so that no topic is created.
         let partitions = if self.closed_at.is_none() { Some(1) } else { None };
         let (inbox, topic) = self.command.open(self.common, partitions, self.stay)?;
+        // The outlet is a producer of this process (`Own`), or sends to the inbox of the process that has the store
+        // open. `None` means that the producer has no name.
         let outlet = Outlet::open(&inbox, &topic, None, self.command.compression)?;
         if let Outlet::Own(producer) = &outlet {
             let delivered = Arc::clone(&self.delivered);
@@ -139,7 +145,8 @@ impl Stream<'_> {
         Ok(Session { inbox, topic, outlet })
     }
 
-    /// Sends one row, and reopens the store if it was handed over. Returns the error of an earlier delivery first.
+    /// Sends one row. Opens the store again if it was closed for another process. If an earlier delivery has failed,
+    /// returns that error instead.
     fn send(&mut self, row: &Row<'_>) -> Done {
         if let Some(error) = self.delivered.error.get() {
             return Err(error.clone().into());
@@ -148,9 +155,9 @@ impl Stream<'_> {
             Some(session) => session,
             None => self.session.insert(self.open()?),
         };
-        // An exported record can name a partition that the topic lacks, if `--create` has just created it without a
-        // partition count. Add partitions up to that one. In other cases the check of the limits has refused the
-        // record.
+        // A row from an export can name a partition that the topic lacks, if `--create` has just created the topic
+        // without a partition count. Add partitions up to that one. If the count was given or the topic existed,
+        // `Limits::check` has already refused such a row.
         if let Some(partition) = row.partition.map(i32::unsigned_abs).filter(|p| *p >= topic.partitions()) {
             inbox.update_topic(topic.name(), TopicConfig::default().partitions(partition + 1))?;
             // Look the topic up again, so that a read-only store notices the new partitions.
@@ -161,8 +168,9 @@ impl Stream<'_> {
         Ok(())
     }
 
-    /// Runs every [`LINGER`]: flushes the rows that are buffered for an inbox, or closes the store if another process
-    /// wants it.
+    /// Runs every `LINGER`. If the rows go to the inbox of another process (`Outlet::Beside`), flushes those that are
+    /// buffered. If this process has the store open, closes it when another process wants it, unless the command has to
+    /// keep it until the end (`Stay::Long`).
     fn tick(&mut self) {
         match &self.session {
             // Ignore an error, which the next send returns.
@@ -178,7 +186,9 @@ impl Stream<'_> {
     fn close(&mut self) {
         let Some(Session { inbox, outlet, .. }) = self.session.take() else { return };
         let committed = match outlet {
+            // The rows went to a producer of this process, whose delivery hook counts those that are stored.
             Outlet::Own(producer) => producer.close(),
+            // The rows went to the inbox of another process. The feed has counted the stored ones itself.
             Outlet::Beside(feed) => {
                 let flushed = lock(&feed).flush();
                 let stored = lock(&feed).stored;
