@@ -70,11 +70,14 @@ impl LogCipher {
         let mut keys = Vec::new();
         for batch in batches {
             let records = records_section(batch.header(), batch.bytes())?;
-            // The keys of a batch are requested in one call, except for tombstones and for records with a prepared key.
+            // The keys of a batch are requested from the keyring in one call. Tombstones are left out, and so are
+            // records with a prepared key, which the caller has chosen before the append.
             let is_in_bulk_request = |record: &RawRecord<'_>| {
                 batch.header().count > 1 && record.value.is_some() && prepared_key(record).is_none()
             };
             let in_bulk = RecordIter::new(&records).filter(is_in_bulk_request);
+            // The keyring chooses a key by the record's subject, the owner of the key. That is the record key, unless a
+            // changelog's record names another subject in a header.
             let subjects = Vec::from_iter(in_bulk.map(|record| self.named_subject(&record).or(record.key)));
             let mut bulk_keys = self.keys_for(&subjects)?.into_iter();
             // That call has covered all records of the batch.
@@ -108,8 +111,9 @@ impl LogCipher {
         })
     }
 
-    /// Asks the keyring for the key of a record that is not encrypted yet. A tombstone without headers, apart from its
-    /// subject, is passed to `Keyring::key_for_tombstone`.
+    /// Asks the keyring for the encryption key of a record that is not encrypted yet. The keyring chooses it by the
+    /// record's subject, the owner of the key: the record key, unless a changelog's record names another subject in a
+    /// header. For a tombstone without any other header, it calls `Keyring::key_for_tombstone`.
     fn key_of(&self, record: &RawRecord<'_>) -> Result<Key> {
         let topic = self.topic.as_str();
         let named_subject = self.named_subject(record);
@@ -197,12 +201,14 @@ impl LogCipher {
     pub(crate) fn open(&self, header: &BatchHeader, records: &[u8], needed: Range<Offset>) -> Result<Opened> {
         let mut opener = self.opener()?;
         let mut builder = BatchBuilder::new(records.len());
-        // The builder uses the delete horizon as its base timestamp. So the timestamp deltas stay as they are.
+        // The builder must keep the timestamp deltas as they are, so it needs the batch's base timestamp. It takes a
+        // delete horizon as its base timestamp, so that field is used to pass it.
         builder.set_fields(BatchFields {
             delete_horizon: Some(header.base_timestamp),
             ..BatchFields::default()
         });
-        // Read the count of deletions before any key is looked up, so that a later deletion changes it.
+        // `deletions` is a number that the keyring changes whenever it deletes a key. Read it before any key is looked
+        // up, so that a reader can tell from a changed number that a key it has used may be gone.
         let deletions = if needed.is_empty() { None } else { self.keyring.deletions()? };
         let mut keys = UsedKeys { deletions, ..UsedKeys::default() };
         let mut failed = None;
@@ -252,14 +258,17 @@ impl LogCipher {
         for record in RecordIter::new(records) {
             let offset = header.base_offset + Offset::from(record.offset_delta);
             let timestamp = header.timestamp(record.timestamp_delta);
-            // `None` means that the record is erased. It is copied as it is below, and so is one that keeps its key.
+            // The envelope is the encrypted value and headers of a record, and is `None` if the record's encryption key
+            // was deleted. A record that is not re-encrypted in this block is copied unchanged after it.
             if let Some(envelope) = opener.find_envelope(offset, &record)? {
                 let old_key_id = envelope.key;
                 let codec = envelope.codec;
                 content.resize(envelope.content_size(), 0);
                 opener.decrypt(header, offset, &record, envelope, &mut content)?;
                 let new_key = self.new_key(header, &record, codec, &content)?;
-                // If the old key was deleted after the record was decrypted, the record must not get a new one.
+                // Re-encrypt if the key differs and the old key still exists. The old key is looked up again, because
+                // it may have been deleted since the decryption, and an erased record must not become readable with a
+                // new key.
                 if new_key.id() != old_key_id
                     && !matches!(ask(|| opener.keyring.find(old_key_id))?, KeyLookup::Erased)
                 {
@@ -285,8 +294,8 @@ impl LogCipher {
         Ok(Some(sealed))
     }
 
-    /// Returns the key that a stored record would get if it were written now. `content` is its decrypted value and
-    /// headers, compressed with `codec`.
+    /// Returns the encryption key that a stored record would get if it were written now. `content` is its decrypted
+    /// value and headers, compressed with `codec`.
     fn new_key(
         &self,
         header: &BatchHeader,
@@ -294,17 +303,18 @@ impl LogCipher {
         codec: Compression,
         content: &[u8],
     ) -> Result<Key> {
-        // Outside of changelogs, the key of a record with a value depends only on its record key.
+        // Only in a changelog can a header name the owner of the encryption key (`has_subjects`). Elsewhere, the
+        // encryption key of a record with a value depends only on its record key.
         if !self.has_subjects() && stored.value.is_some() {
             return self.key_for(stored.key);
         }
-        // The key can depend on the headers, so rebuild the plain record.
+        // The encryption key can depend on the headers, so rebuild the plain record.
         let content = match codec {
             Compression::None => Cow::Borrowed(content),
             codec => Cow::Owned(compression::decompress(codec, content, unpacked::limit())?),
         };
         let mut builder = BatchBuilder::new(content.len());
-        // The offset delta and the timestamp do not matter for the key, so both are 0.
+        // The offset delta and the timestamp do not matter for the encryption key, so both are 0.
         builder.push_filled(
             (0, 0, stored.key),
             Fill::ValueAndHeaders,
@@ -408,8 +418,9 @@ impl Envelope<'_> {
 }
 
 impl Opener<'_> {
-    /// Adds the decrypted record to the builder `into`, and returns the id of its key. `fields` are its offset delta,
-    /// timestamp and key. Adds nothing and returns `None` if the encryption key was deleted.
+    /// Adds the decrypted record to the builder `into`, and returns the id of its encryption key. `fields` are the
+    /// record's offset delta, timestamp and record key. Adds nothing and returns `None` if the encryption key was
+    /// deleted.
     fn open(
         &mut self,
         header: &BatchHeader,
@@ -422,6 +433,8 @@ impl Opener<'_> {
         // content has a null value.
         let forged = || self.cipher.forged(offset);
         let check_tombstone = |content: &[u8]| {
+            // The content begins with the length of the value. `EMPTY` is a content with a null value, so it begins
+            // with the byte for null.
             let has_null_value = content.first() == EMPTY.first();
             if has_null_value == record.value.is_none() { Ok(()) } else { Err(forged()) }
         };
@@ -448,8 +461,9 @@ impl Opener<'_> {
         Ok(Some(key))
     }
 
-    /// Finds the envelope of a record, and looks up its key. Returns `None` if the record counts as erased, and an
-    /// error if the key is unknown or the record is forged.
+    /// Finds the envelope of a record, which is its encrypted value and headers, and looks up the encryption key that
+    /// it names. Returns `None` if the record counts as erased, and an error if the key is unknown or the record is
+    /// forged.
     #[inline]
     fn find_envelope<'r>(&mut self, offset: Offset, record: &RawRecord<'r>) -> Result<Option<Envelope<'r>>> {
         let forged = || self.cipher.forged(offset);
@@ -459,11 +473,14 @@ impl Opener<'_> {
         if self.last_lookup.as_ref().is_none_or(|(last_id, _)| *last_id != id) {
             self.last_lookup = Some((id, ask(|| self.keyring.find(id))?));
         }
+        // The subject is the owner of the key. For a missing key, the keyring is asked whether this subject's record
+        // really counts as erased.
         let subject = || self.cipher.named_subject(record).or(record.key);
         let is_erased = || ask(|| self.keyring.is_erased(id, self.cipher.topic.as_str(), subject()));
         match &self.last_lookup {
             Some((_, KeyLookup::Key(key))) if key.id() == id => Ok(Some(Envelope { key: id, codec, bytes })),
-            // The subject of a changelog's row can be inside the envelope, so the keyring cannot be asked about it.
+            // In a changelog (`has_subjects`), the header that names the subject can itself be encrypted. So the
+            // keyring cannot be asked about the subject, and a deleted key always means that the record is erased.
             Some((_, KeyLookup::Erased)) if self.cipher.has_subjects() => Ok(None),
             Some((_, KeyLookup::Erased | KeyLookup::Unknown)) if is_erased()? => Ok(None),
             // The keyring says that the deleted key was never used for this subject.

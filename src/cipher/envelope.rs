@@ -83,8 +83,9 @@ impl<'l> Envelopes<'l> {
         Envelopes { keys, salt: None, last: None, authenticated: Authenticated::new(topic, partition) }
     }
 
-    /// Writes an envelope to `into`, which must be longer than the content by [`OVERHEAD`]. `write` writes the plain
-    /// content at the beginning of its argument, which is longer by [`TAG_BYTES`]; it is then encrypted in place.
+    /// Writes an envelope to `into`, which must be longer than the content by [`OVERHEAD`]. `write` gets a buffer for
+    /// the content followed by [`TAG_BYTES`] for the authentication tag, and must write the plain content at its
+    /// beginning. The content is then encrypted in place.
     pub(super) fn seal(
         &mut self,
         key: &Key,
