@@ -49,11 +49,13 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     fn encode(&self, value: &T, out: &mut Vec<u8>) -> Result<(), CodecError> {
         let start = out.len();
         sorted::write(value, out)?;
-        // Identify the type by the address of its `read_back`, because `T` need not be `'static` and so has no
-        // `TypeId`. Two types share this address only if they behave the same.
+        // `root` identifies the type, by the address of its `read_back`, because `T` need not be `'static` and so has
+        // no `TypeId`. Two types share this address only if they behave the same.
         let check: fn(&T, &[u8], u64) -> Result<(), CodecError> = read_back::<T>;
         let root = check as usize as u64;
-        // Skip the round trip if all parts of this value have paths that have survived one before.
+        // `check` decodes the JSON again and compares it with the value. Skip that if each part of the value, such as a
+        // number or a text, has a path that has passed the check before. A path is a hash of the types, variants and
+        // fields that lead from `root` to the part.
         if known::has_all(value, root) { Ok(()) } else { check(value, &out[start..], root) }
     }
 
@@ -75,8 +77,9 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
     }
 }
 
-/// Checks the round trip: decodes `json` and compares the result with `value`. If the type does not choose by content,
-/// caches the paths of `value`, so that similar values skip this check. `root` is the path of the type.
+/// Checks the round trip: decodes `json` and compares the result with `value`. If the result also holds for other
+/// values of the same shape, it caches the paths of `value`, so that those values skip this check. A path is a hash of
+/// the types, variants and fields that lead to a part of the value, and `root` identifies the type `T`.
 #[inline(never)]
 fn read_back<T: Serialize + DeserializeOwned>(value: &T, json: &[u8], root: u64) -> Result<(), CodecError> {
     let decoded = Json.decode(json).map_err(unreadable)?;
@@ -93,7 +96,7 @@ fn read_back<T: Serialize + DeserializeOwned>(value: &T, json: &[u8], root: u64)
         }
         known::set_reads_content(root);
     }
-    // The type chooses by content, so it may have been read as another untagged variant.
+    // The type reads by content, so the value may have been read as another untagged variant.
     compare_variants(value, &decoded)
 }
 

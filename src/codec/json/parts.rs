@@ -140,7 +140,8 @@ impl<P: Parts> Walk<'_, P> {
         Ok(())
     }
 
-    /// Adds a float of `bytes` bytes. NaN and the two infinities get paths of their own, because JSON cannot express
+    /// Passes a float of `bytes` bytes to the visitor, with its path: a hash of the fields and types that lead to it in
+    /// the value. NaN and each of the two infinities get other paths than finite numbers, because JSON cannot express
     /// them.
     #[inline]
     fn float(self, number: f64, bytes: usize) -> Result<(), Error> {
@@ -153,7 +154,8 @@ impl<P: Parts> Walk<'_, P> {
         } else {
             3
         };
-        // The class has the size and the kind of the float. All NaNs get the same content, whatever their bits.
+        // The second argument goes into the path, and has the size of the float and its `class`. The closure gives the
+        // content, which is the same for all NaNs, whatever their bits.
         self.part(PathStep::Float, bytes << 2 | class, || if number.is_nan() { 0 } else { number.to_bits() })
     }
 
