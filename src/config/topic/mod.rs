@@ -495,7 +495,8 @@ impl TopicConfig {
         properties
     }
 
-    /// Returns the properties, with `flush.ms` also where it does not apply.
+    /// Returns all settings as properties. Unlike `properties`, it includes `flush.ms` even for a `PageCache` topic in
+    /// which that was not set, and so has no effect.
     fn values(&self) -> Vec<(&'static str, String)> {
         let mut properties = vec![
             ("num.partitions", self.partitions.to_string()),

@@ -50,9 +50,11 @@ impl TopicConfig {
         let mut config = TopicConfig::default();
         each_once(properties, |name, value| {
             config.set(name, value)?;
+            // Record that the program has set this property explicitly.
             config.name_property(name);
             Ok(())
         })?;
+        // An append-only topic does not get the default `retention.ms`.
         config.clear_default_retention();
         Ok(config)
     }
@@ -86,13 +88,15 @@ impl TopicConfig {
         Ok(new)
     }
 
-    /// Called on the updated settings of an event store, which needs one partition and the indexes of its keys and of
-    /// the header `tag`. Refuses a change of the first two, and restores the third.
+    /// Keeps an event store usable after an update of its settings, which `self` already contains. Refuses more than
+    /// one partition and the removal of the index by key. Restores the index of the header `tag` if the update has
+    /// dropped it.
     fn keep_event_store_settings(&mut self) -> Result<()> {
         let why = "the topic is an event store, which could not be opened any more";
         check(self.partitions == 1, "num.partitions", self.partitions, why)?;
         check(self.index.keys, "logstead.index.keys", false, why)?;
-        // A program lists only its own headers, as for `Events::open_with`, so an update can have dropped `tag`.
+        // A program lists only its own headers, as for `Events::open_with`, so an update can have dropped `tag` from
+        // the indexed headers. `is_event_store` is false then, because it requires that index.
         if !self.is_event_store() {
             self.index.headers.push("tag".to_owned());
             sort(&mut self.index.headers);
@@ -131,7 +135,6 @@ impl TopicConfig {
             // Look the name up to get it as a `&'static str`.
             let (name, _) =
                 all_properties.iter().find(|(known, _)| known == name).ok_or_else(|| unknown(name))?;
-            // `is_named`: the program has set or unset the setting, so an update applies it.
             config.set(name, value)?;
             if *is_named {
                 config.named.compared.insert(*name);
