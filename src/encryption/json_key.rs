@@ -16,10 +16,10 @@ pub(super) fn parts(key: &[u8]) -> Option<Vec<u8>> {
     let mut parts = Vec::new();
     loop {
         rest = rest.trim_start_matches(is_separator);
-        // A token is a string, or else a number, `true`, `false` or `null`.
         if rest.is_empty() {
             return Some(parts);
         }
+        // The next token is a string, or else a number, `true`, `false` or `null`.
         let part = if let Some(after_quote) = rest.strip_prefix('"') {
             let mut chars = after_quote.chars();
             let text = parse_string(&mut chars)?;

@@ -77,12 +77,14 @@ impl PassphraseKey {
     /// - [`ErrorKind::InvalidConfig`] if the cost is out of range, or if the keyring has the key of another store
     /// - the errors of [`Store::open_topic`], of reading and of appending
     pub fn unlock(&self, store: &Store, passphrase: &str) -> Result<Key> {
-        // Partitions that were added to the topic are not used.
+        // If the topic has been given more than `COPIES` partitions, it is opened with that number. Only the first
+        // `COPIES` partitions are used.
         let partitions = store.topic(TOPIC).map_or(0, |topic| topic.partitions()).max(COPIES.unsigned_abs());
         let topic = store.open_topic(TOPIC, TopicConfig::keep_all().partitions(partitions))?;
         let (key, wrapped) = self.open_or_create_key(&topic, passphrase)?;
-        // Write the second copy and erase older ones, which also completes a change that a crash has interrupted. If
-        // this fails, the next call tries again.
+        // Each of these partitions holds a copy of the encrypted key. Write it where it is missing, and erase the older
+        // records. That also completes a change of the passphrase that a crash has interrupted. If this fails, the next
+        // call tries again.
         if !store.is_read_only() {
             store.failures().report(Work::Keys, topic.name(), &keep_only(&topic, &wrapped));
         }
@@ -163,10 +165,12 @@ fn append(topic: &Topic, partition: i32, wrapped: &Wrapped, expected_end: Option
     topic.partition(partition)?.append([record], expected_end, Acks::All).map(drop)
 }
 
-/// Makes `wrapped` the last record of both partitions, unless one has a newer key. Then erases all earlier records,
-/// which an old passphrase would decrypt.
+/// Makes `wrapped`, the encrypted key, the last record of each of the `COPIES` partitions that hold it, except where
+/// the last record is from a later change of the passphrase. Then erases all earlier records, which an old passphrase
+/// would decrypt.
 fn keep_only(topic: &Topic, wrapped: &Wrapped) -> Result<()> {
-    // A partition whose last record cannot be read gets the key too.
+    // `each` tries all partitions and returns the first error. A partition whose last record cannot be read gets the
+    // key too. `None` appends wherever the partition ends.
     each((0..COPIES).map(|partition| match last(topic, partition) {
         Ok(Some((_, last))) if last == *wrapped || last.changes() > wrapped.changes() => Ok(()),
         _ => append(topic, partition, wrapped, None),

@@ -193,13 +193,13 @@ impl SubjectKeys {
     /// Opens the keys like [`SubjectKeys::open`], and finds the subject of a record by its topic and key. `subject_of`
     /// must always return the same for the same record.
     ///
-    /// `subject_of` also gets the keys of rows and the ids of timers. In a tuple, a zero byte follows each string. The
-    /// rows of windows and joins belong to the subject of their records' key.
+    /// `subject_of` also gets the keys of rows and the ids of timers. If such a key is a tuple, a zero byte follows
+    /// each string in it. The rows of windows and joins belong to the subject of their records' key.
     ///
-    /// Keys in JSON, such as the tuples of a stream application, need no case of their own. If `subject_of` returns the
-    /// beginning of the JSON text or all of it, it is called again with the values in that text, each followed by two
-    /// zero bytes: `7\0\01\0\0` for `["7", 1]` or `{"customer": 7, "order": 1}`. That result counts, unless it is empty
-    /// or the whole argument.
+    /// `subject_of` needs no special case for keys in JSON, such as the tuples of a stream application. If it returns a
+    /// prefix of the JSON text, or the whole text, it is called a second time. The second call gets only the values in
+    /// that text, each followed by two zero bytes: `7\0\01\0\0` for `["7", 1]` or `{"customer": 7, "order": 1}`. The
+    /// result of the second call is the subject, unless it is empty or equals the whole argument of that call.
     ///
     /// ```
     /// # use logstead::Store;
@@ -233,8 +233,9 @@ impl SubjectKeys {
         inner.catch_up()?;
         // Fail now if the store lacks the main key, and not when the first key is to be stored.
         inner.partition.check_keyring()?;
-        // Make the segments small, and complete a `forget` that a crash may have interrupted. The keys must open on a
-        // full disk too, so a failure of either is left to the next call.
+        // Make the segments small, because deleting a key rewrites its segment. Then complete a `forget` that a crash
+        // may have interrupted. The keys must open on a full disk too, so errors of both steps are ignored, and the
+        // next open tries again.
         if !inner.is_read_only() && topic.config().get_segment_bytes() > SEGMENT_BYTES {
             let _ = store.update_topic(TOPIC, TopicConfig::default().segment_bytes(SEGMENT_BYTES));
         }
@@ -423,8 +424,9 @@ impl SubjectKeysInner {
         Ok(())
     }
 
-    /// Returns the offset up to which the cache has read the topic, and those keys of `subjects` whose records are
-    /// before the offset `end`, each with the key of its record.
+    /// Returns the offset up to which the cache has read the topic, and the encryption keys of those `subjects` whose
+    /// records lie before the offset `end`. Each encryption key is paired with the record key under which the topic
+    /// stores it: `s`, followed by the subject.
     fn keys_stored_before(&self, end: Offset, subjects: &[Vec<u8>]) -> (Offset, Vec<(Vec<u8>, Key)>) {
         let cache = self.cache.read();
         let mut keys = Vec::new();
@@ -507,10 +509,10 @@ impl SubjectKeysInner {
     }
 }
 
-/// Runs `work`, which uses the store of the keys, on another thread, and waits for it. The calling thread can hold
-/// locks of its own store, after which it may not take those of another one. It can also be in a delivery hook, which
-/// may not block. An error is converted to text, because its kind would be mistaken for one of the store of the
-/// records.
+/// Runs `work`, which uses the vault (the store that has the keys), on another thread, and waits for it. The calling
+/// thread may hold locks of the store that has the data, and then must not take locks of the vault. It may also be in a
+/// delivery hook, which must not block. An error of `work` is converted to text, because its `ErrorKind` would be
+/// mistaken for an error of the store that has the data.
 fn on_own_thread<T: Send + 'static>(
     keys: &Arc<SubjectKeysInner>,
     work: impl FnOnce(&SubjectKeysInner) -> Result<T> + Send + 'static,
@@ -540,6 +542,8 @@ impl Keyring for SubjectKeys {
         self.inner.refresh_if_stale()?;
         let cached_keys: Option<Vec<Key>> =
             subjects.iter().map(|subject| self.inner.key_of(subject)).collect();
+        // If a subject has no key yet, create the missing keys. That appends to the vault, which needs another thread,
+        // because the caller may hold locks of the store that has the data.
         match cached_keys {
             Some(keys) => Ok(keys),
             None => on_own_thread(&self.inner, move |keys| keys.make_keys(&subjects)),
@@ -573,6 +577,8 @@ impl Keyring for SubjectKeys {
         })
     }
 
+    /// Returns whether a record that names the encryption key `id` counts as erased. Subjects are compared by their
+    /// fingerprints, which are hashes of their names.
     fn is_erased(&self, id: KeyId, topic: &str, record_key: Option<&[u8]>) -> Result<bool, KeyringError> {
         // Also try the subject that earlier versions computed, which did not look into keys in JSON.
         let subjects = [self.inner.subject(topic, record_key), (self.inner.subject_of)(topic, record_key)];
@@ -580,11 +586,13 @@ impl Keyring for SubjectKeys {
         let cache = self.inner.cache.read();
         Ok(match cache.ids.get(&id) {
             Some(KeyStatus::Active(_)) => false,
-            // The record must be of the subject that had the key. If that subject is not known, any record counts.
+            // The key was deleted. The record is erased if it belongs to the subject that had the key, or if that
+            // subject is not known.
             Some(KeyStatus::Deleted(subject)) => {
                 subject.is_none_or(|subject| fingerprints.contains(&subject))
             }
-            // An unknown key can be a lost one of a subject that was forgotten.
+            // The key is unknown, for example because the keys were restored from an older backup. The record is erased
+            // if its subject was forgotten.
             None => {
                 fingerprints.iter().any(|subject_fingerprint| cache.forgotten.contains(subject_fingerprint))
             }
