@@ -414,7 +414,9 @@ impl<A> CacheEntry<A> {
         }
         let mut retained = self.earlier().to_vec();
         retained.insert(insert_at, cached.clone());
-        // Evict each state whose removal leaves a gap of at most twice its age. Both count events.
+        // Evict a state if the gap between its two neighbours is at most twice `age`, the distance from the newer
+        // neighbour to the latest state. Gaps and ages are numbers of events. The first, the last and the new state
+        // always stay.
         for index in (1..retained.len().saturating_sub(1)).rev() {
             let is_new_state = retained[index].state.version == version;
             let previous_version = retained[index - 1].state.version;
@@ -449,8 +451,8 @@ pub(super) fn decode_preview<A: Aggregate>(
 impl Events {
     /// Returns a handle for commands on aggregates of this type. Keep it, because it remembers their states.
     ///
-    /// From now on, queries by kind also match the events that this type reads as one of their kinds: see
-    /// [`guide::changing_events`](crate::guide::changing_events).
+    /// From now on, a query by kind also matches an event that was stored with another kind, if this type reads it as
+    /// one of the kinds that the query names: see [`guide::changing_events`](crate::guide::changing_events).
     pub fn aggregates<A: Aggregate>(&self) -> Aggregates<A> {
         self.inner.types.add(A::changes());
         let states = Arc::new(Mutex::new(TwoGenerationCache::new(CACHED_STATES)));
@@ -531,6 +533,8 @@ impl<A: Aggregate> Aggregates<A> {
     /// Returns the errors of [`Aggregates::load`].
     pub fn load_at_time(&self, stream: &str, timestamp_ms: i64) -> Result<Loaded<A>> {
         let scope = Scope::stream(stream);
+        // `None`: the state is not cached, so it needs no epoch, by which the cache would detect that it has become
+        // invalid.
         let mut cached = CachedAggregate::empty(None);
         let mut parts = Vec::new();
         for event in self.events.read(&scope.query, ..)? {
@@ -543,9 +547,10 @@ impl<A: Aggregate> Aggregates<A> {
         Ok(cached.state)
     }
 
-    /// Loads the state after the committed events up to `limit`. It starts from a cached state, a snapshot or the
-    /// default state, and replays the events after that.
+    /// Loads the state of `scope`, a stream or a query, after its committed events up to `limit`. It starts from a
+    /// cached state, a snapshot or the default state, and replays the events after that.
     pub(super) fn load_up_to(&self, scope: &Scope, limit: Limit) -> Result<CachedAggregate<A>> {
+        // A state from another epoch is invalid.
         let epoch = self.epoch(scope)?;
         let is_usable = |cached: &&CachedAggregate<A>| {
             cached.epoch == epoch && limit.allows(cached.state.version, cached.next)
@@ -561,7 +566,8 @@ impl<A: Aggregate> Aggregates<A> {
             Some(cached) => self.catch_up(scope, cached, limit),
             None => Ok(None),
         };
-        // When an earlier version is requested, a snapshot can be closer to it than the cached state.
+        // For an earlier version, a snapshot can be closer to `limit` than the cached state. Only a snapshot that ends
+        // after `cached_end`, the position that the cached state has reached, is loaded.
         let cached_end = from_cache.as_ref().map_or(0, |cached| cached.next);
         let wants_current = limit == Limit::NONE;
         let nearer_snapshot =
@@ -571,7 +577,8 @@ impl<A: Aggregate> Aggregates<A> {
                 return Ok(cached);
             }
         }
-        // When the current state is requested, the snapshot is read only if no cached state is usable.
+        // For the current state, the snapshot is read only now, when no cached state was usable. With the lower bound
+        // 0, it may end at any position.
         if wants_current && let Some(cached) = catch_up(self.snapshot(scope, limit, 0, epoch))? {
             return Ok(cached);
         }
@@ -579,13 +586,17 @@ impl<A: Aggregate> Aggregates<A> {
         Ok(catch_up(Some(CachedAggregate::empty(epoch)))?.unwrap_or_else(|| CachedAggregate::empty(epoch)))
     }
 
-    /// Returns the current epoch for the states of `scope`, or `None` if their invalidation cannot be detected.
+    /// Returns the current epoch of `scope`: a value that changes whenever committed events may have been removed. A
+    /// cached state is valid only in the epoch in which it was loaded. Returns `None` if removals cannot be detected,
+    /// because the keyring does not count its deletions.
     ///
     /// All events of a stream have one encryption key, so [`Aggregates::catch_up`] detects its deletion by verifying
     /// the last event. The events of a query can have many keys, so its epoch includes the keyring's count of
     /// deletions.
     fn epoch(&self, scope: &Scope) -> Result<Option<Epoch>> {
         let mut epoch = self.events.epoch()?;
+        // A read-only store can see the erasure of events before that of their snapshots, so its epoch also changes
+        // when the writer erases snapshots.
         epoch.snapshots = self.snapshots.as_ref().and_then(Snapshots::writers_generation);
         if scope.record_key().is_none() && self.events.is_encrypted() {
             let Some(deletions) = self.events.key_deletions()? else {
@@ -611,7 +622,8 @@ impl<A: Aggregate> Aggregates<A> {
         let from = cached.next - Offset::from(verifies_last_event);
         let end = limit.end.min(self.events.inner.partition.try_high_watermark()?);
         let selector = Selector::new(&self.events, (*scope.query).clone());
-        // Only for a query with kinds: it finds the events that match after a conversion of their kind.
+        // `by_kind` is `Some` if the query names kinds. The read then also returns events that were stored with another
+        // kind, and that a known event type converts to one of those kinds.
         let by_kind = selector.filter().map(Selector::ByKind);
         let mut events = self.events.read_with(selector, from..end)?;
         if verifies_last_event {
@@ -627,10 +639,12 @@ impl<A: Aggregate> Aggregates<A> {
             if event.version() > limit.version {
                 break;
             }
+            // If `cached` has a large state that others share, try to get an unshared one, so that `apply` need not
+            // clone it.
             self.unshare(scope, &mut cached);
             cached.apply(scope, &event, &mut parts)?;
-            // `selector.query()` matches by the stored kind. An event that was read and fails it has matched only after
-            // a conversion.
+            // `selector.query()` compares the stored kind. So an event that it rejects was read only because of its
+            // converted kind, and `note_converted` remembers the request ids of such events.
             if by_kind.as_ref().is_some_and(|selector| !selector.query().matches(&event)) {
                 cached.note_converted(&event);
             }
@@ -642,16 +656,16 @@ impl<A: Aggregate> Aggregates<A> {
         Ok(Some(cached))
     }
 
-    /// Avoids cloning a large state that readers share, before it is mutated. If the spare state is close enough, it is
-    /// caught up to the same version and replaces the state in `cached`. If not, the next mutation clones the state.
+    /// Tries to give `cached` a state that nobody else refers to, so that the next mutation need not clone a large
+    /// state. The replacement is the cache's spare, an older state of the same stream or query, which is caught up to
+    /// the version of `cached`. Without a usable spare, `cached` stays as it is.
     pub(super) fn unshare(&self, scope: &Scope, cached: &mut CachedAggregate<A>) {
         // `copy_cost` is the number of events whose replay takes as long as a clone. A small state is simply cloned.
         let Some(copy_cost) = cached.copy_cost() else { return };
         if !cached.is_shared() {
             return;
         }
-        // The spare is the previous cached state of this scope. It must be from the same epoch, at most `copy_cost`
-        // events behind, and not shared itself.
+        // The spare must be at most `copy_cost` events behind, from the same epoch, and not shared itself.
         let is_usable = |spare: &mut CachedAggregate<A>| {
             let is_near =
                 spare.next <= cached.next && cached.state.version.abs_diff(spare.state.version) <= copy_cost;
@@ -667,7 +681,8 @@ impl<A: Aggregate> Aggregates<A> {
         }
     }
 
-    /// Returns the snapshots and the key of `scope` in them, or `None` if this scope has no snapshots.
+    /// Returns the aggregate's snapshot storage, and the key under which it stores the snapshots of `scope`, a stream
+    /// or a query. Returns `None` if no snapshots are stored for `scope`.
     fn snapshot_key(&self, scope: &Scope) -> Option<(&Snapshots, String)> {
         let snapshots = self.snapshots.as_ref()?;
         let key = match scope.stream_name() {
@@ -700,14 +715,16 @@ impl<A: Aggregate> Aggregates<A> {
         Some(CachedAggregate { state, next, snapshot_version: version, epoch, converted: None })
     }
 
-    /// Caches a state, and stores it as a snapshot if one is due. With [`Retain::ForRepeats`] it can also be kept among
-    /// the earlier states, for a request that is repeated after later events.
+    /// Caches the state of `scope`, a stream or a query, and stores it as a snapshot if one is due. With
+    /// [`Retain::ForRepeats`] it can also be kept among the earlier states, for a request that is repeated after later
+    /// events.
     pub(super) fn cache(&self, scope: &Scope, mut cached: CachedAggregate<A>, retain: Retain) {
-        // Without an epoch, nothing would detect that the state has become invalid.
+        // A state without an epoch is not cached, because nothing would detect that it has become invalid.
         if cached.epoch.is_none() {
             return;
         }
-        // Do not snapshot a state that is older than the cached one.
+        // Do not snapshot a state that is older than the cached one. `next` is the position up to which a state has
+        // read the events.
         let latest_cached =
             self.states.lock().get(scope).map(|existing| (existing.last.epoch, existing.last.next));
         let is_superseded =
@@ -722,8 +739,8 @@ impl<A: Aggregate> Aggregates<A> {
             Some(existing) if existing.last.next > cached.next => existing.last.clone(),
             _ => cached.clone(),
         };
-        // A large state that is superseded now becomes the spare, which a later command catches up instead of cloning
-        // the latest state.
+        // If the cached state is large and is replaced by a newer one now, keep it as the spare. A later command
+        // applies the missing events to the spare, which is cheaper than cloning the latest state.
         let spare = existing.and_then(|existing| {
             if existing.last.state.version < last.state.version {
                 let is_large = existing.last.copy_cost().is_some();
@@ -746,9 +763,9 @@ impl<A: Aggregate> Aggregates<A> {
     /// returned, because the events are already stored.
     fn save_snapshot_if_due(&self, scope: &Scope, cached: &mut CachedAggregate<A>) {
         let is_due = cached.state.version >= cached.snapshot_version.saturating_add(self.every);
-        // `converted` is set if the state includes events that match its query only after their old kind was converted
-        // to a new one. It has their request ids, against which `check_converted` checks a repeated request. A snapshot
-        // cannot store these ids, so such a state gets none.
+        // `converted` is `Some` if the state includes events that match its query only after their old kind was
+        // converted to a new one. `converted` then holds the request ids of those events, which `check_converted` needs
+        // to recognize a repeated request. A snapshot cannot store these ids, so such a state gets no snapshot.
         if !is_due || cached.converted.is_some() {
             return;
         }
@@ -766,7 +783,9 @@ impl<A: Aggregate> Aggregates<A> {
         };
         // `None` means that an erasure is running.
         let Some(writing) = snapshots.begin_writing() else { return };
-        // No erasure can begin while `writing` is held, so the epoch stays valid until the snapshot is written.
+        // The epoch changes whenever events may have been removed, so write the snapshot only if the state is from the
+        // current epoch. No erasure can begin while `writing` is held, so this check stays valid until the snapshot is
+        // written.
         let is_same_epoch = self.epoch(scope).is_ok_and(|epoch| epoch == cached.epoch);
         if !is_same_epoch {
             return;

@@ -90,8 +90,8 @@ impl Append {
         Append::default()
     }
 
-    /// Adds events for a stream, which must have the expected version. Without events, only the version is
-    /// checked. If the stream was named before, the version includes the events that were added there.
+    /// Adds events for a stream, which must have the expected version. Without events, only the version is checked. If
+    /// an earlier call has added events for the same stream to this append, `expected` must count those events too.
     #[must_use]
     pub fn to(
         mut self,

@@ -34,14 +34,15 @@ impl<K: Hash + Eq, V> TwoGenerationCache<K, V> {
         self.young.insert(key, value);
     }
 
-    /// If the young generation is full, makes it the old one, drops the old entries that are not pinned, and returns
-    /// `true`.
+    /// If the young generation is full, makes it the old one, drops the entries of the previous old generation, and
+    /// returns `true`. Entries for which `is_pinned` returns true stay in the cache.
     pub(super) fn evict(&mut self, is_pinned: impl Fn(&V) -> bool) -> bool {
         if self.young.len() < self.capacity {
             return false;
         }
         let evicted = std::mem::replace(&mut self.old, std::mem::take(&mut self.young));
-        // A pinned entry moves to the young generation, unless a newer value of its key exists, which it would shadow.
+        // A pinned entry moves to the young generation, but only if `self.old` has no newer value for its key. Lookups
+        // try the young generation first, so the pinned entry would hide that value.
         let stays = |(key, value): &(K, V)| is_pinned(value) && !self.old.contains_key(key);
         self.young.extend(evicted.into_iter().filter(stays));
         true

@@ -293,7 +293,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
         // The other streams whose turns this command holds. They are known only after a decision has loaded them.
         let mut streams_with_turn = SortedSet::new();
         let mut own_conflicts = 0;
-        // `terms` say how this command waits for a turn, and for how long it may keep waiting threads out.
+        // `terms` say whether this command waits for a turn as a thread or as a task, and for how long it may hold the
+        // turn. After that time, a waiting thread may take the turn away from it.
         let mut terms = TurnTerms::first(wait);
         let mut turns = self.take_turns(&streams_with_turn, terms).await?;
         loop {
@@ -341,7 +342,9 @@ impl<'a, A: Aggregate> Command<'a, A> {
                     Err(error) => return Err(error.into()),
                 },
             };
-            // Take all turns again if one was taken away, or if the decision has loaded further streams.
+            // Take all turns again if a waiting thread has taken one away, or if the decision has loaded further
+            // streams. After a lost turn the command may hold its turns twice as long, so that other commands cannot
+            // starve it.
             let has_lost_turn = !turns.iter().all(|turn| turn.keep(terms));
             if has_lost_turn {
                 terms = terms.doubled();
@@ -364,8 +367,9 @@ impl<'a, A: Aggregate> Command<'a, A> {
             .any(|query| store.inner.turns.is_holder_retrying(&query) && !deciding::has_turn(store, &query))
     }
 
-    /// Takes the turns for the command's own scope and for the `others` streams. Streams are taken in the order of
-    /// their names, and a query before them. A turn that an outer decision on this thread holds is skipped.
+    /// Takes the turns for the command's own scope and for the `others` streams. To avoid deadlocks, the turns of
+    /// streams are taken in the order of their names. If the own scope is a query and no stream, its turn is taken
+    /// first.
     async fn take_turns(&self, others: &SortedSet<String>, terms: TurnTerms) -> Result<Vec<CommandTurn<'a>>> {
         let store = &self.aggregates.events;
         let mut queries = Vec::from_iter(others.iter().map(|stream| Arc::new(Query::stream(stream))));
@@ -374,6 +378,9 @@ impl<'a, A: Aggregate> Command<'a, A> {
         queries.insert(self.scope.stream_name().map_or(0, count_before), Arc::clone(&self.scope.query));
         let mut turns = Vec::with_capacity(queries.len());
         for query in queries {
+            // The command may be called from the `decide` function of another command on this thread. If that one has
+            // the same query, it holds the turn already. Then the call is an error if it uses the same handle of the
+            // event store, and with another handle the turn is not taken again.
             deciding::check_outside(store, &query)?;
             if !deciding::has_turn(store, &query) {
                 turns.push(store.inner.turns.take(query, terms).await);
@@ -436,10 +443,11 @@ impl<'a, A: Aggregate> Command<'a, A> {
                 let decision = Decision { cached, events, next_state, others: other_streams, appended };
                 Ok(DecisionResult::Append(append, decision))
             }
-            // `decide` has returned no events, or an error. No append validates what it has read, so do that here.
+            // `decide` has returned no events, or an error. So there is no append whose conditions would detect that
+            // `decide` has read outdated states, and that is checked here instead.
             decided => {
                 self.cache(cached.clone());
-                // A decision that has appended directly is not repeated.
+                // If `decide` has appended events directly, the check is left out, and `decide` is not called again.
                 if appended.is_empty() && self.are_reads_outdated(&cached, &touched, awaited)? {
                     return Ok(DecisionResult::Outdated(touched.loaded_names()));
                 }
@@ -454,8 +462,9 @@ impl<'a, A: Aggregate> Command<'a, A> {
         }
     }
 
-    /// For a decision that has loaded other streams: returns whether its states may not be a consistent snapshot, or
-    /// may lack events that were written before the command began.
+    /// For a decision that has loaded other streams: returns true if the states that the decision has read may not be a
+    /// consistent snapshot, or may lack events that were written before the command began. `awaited` are the streams
+    /// for whose uncommitted events the command has waited before the decision.
     fn are_reads_outdated(
         &self,
         cached: &CachedAggregate<A>,
@@ -556,8 +565,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
         self.aggregates.events.read(&query, ..)?.collect()
     }
 
-    /// Returns an error if the request id is on an event of the state whose kind was converted. The caller has not
-    /// found the id under any known form of the query, so it cannot tell whether the request is a duplicate.
+    /// Returns an error if it cannot be told whether the request is a duplicate. The caller has searched for the
+    /// request id with the current and the former kind names of the query, and has found nothing. But the id may be in
+    /// `cached.converted`, which has the request ids of those stored events that match the query only after their kinds
+    /// were converted to new ones.
     fn check_converted(&self, cached: &CachedAggregate<A>) -> Result<()> {
         match (&self.request, &cached.converted) {
             (Some(id), Some(converted)) if converted.contains(id) => {
@@ -610,7 +621,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
         };
         let mut next_state = cached.clone();
         let mut encoded = Vec::with_capacity(events.len());
+        // `is_exact` becomes false when an event is applied as a preview, without its real position and timestamp.
         let mut is_exact = true;
+        // If readers share a large state, try to replace it by an unshared one, so that applying the events need not
+        // clone it.
         self.aggregates.unshare(&self.scope, &mut next_state);
         for event in events {
             let (mut event, decoded) = A::encode_and_decode(event);
@@ -649,6 +663,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// meanwhile.
     fn append(&self, cached: &CachedAggregate<A>, events: Vec<Event>) -> Append {
         let mut append = self.conditions.clone();
+        // The request id is stored as a tag: `across_tag` on the events for other streams, and `own_tag` on the
+        // command's own events. With `None` the append fails if an event with the tag exists at any position.
         if let Some(tag) = self.across_tag() {
             append = append.unless(Query::tags([tag]), None);
         }
@@ -711,6 +727,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
                 };
                 (next_state.state.clone(), Some(next_state))
             }
+            // The state was computed with provisional positions and timestamps. So the committed events are read back
+            // and applied to the old state, and the provisional state is returned only if that fails.
             NextState::Preview(next_state) => {
                 match self.aggregates.catch_up(&self.scope, cached, Limit::end(positions.end)) {
                     Ok(Some(read_back)) => (read_back.state.clone(), Some(read_back)),

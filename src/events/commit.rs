@@ -168,8 +168,9 @@ impl Events {
         let partition = &self.inner.partition;
         // Refuses a handle that a forked process has inherited.
         partition.topic().check_process()?;
-        // Add the former names of kinds to each condition, and find the number of known types whose conversions they
-        // need.
+        // Add the former names of its kinds to each condition. The event types that the program has registered can also
+        // convert a stored event to other kinds. `needed_types` is the number of registered types whose conversions the
+        // conditions must take into account, or 0 if the stored kinds are enough.
         let type_counts = append.conditions.iter_mut().map(|condition| self.widen(&mut condition.query));
         let needed_types = type_counts.max().unwrap_or(0);
         for condition in append.conditions.iter().filter(|condition| condition.query.has_kinds()) {
@@ -189,8 +190,9 @@ impl Events {
                 AppendAttempt::CacheOutdated { generation, end } => {
                     wait.until_committed(partition, end.offset).await?;
                     let mut heads = self.inner.heads.lock();
-                    // Skip the reset if another thread has already done it, because the heads may hold uncommitted
-                    // events again.
+                    // `heads` is the cache of stream versions and recent events, and each reset gives it a new
+                    // generation. Reset it only if no other thread has done so meanwhile, because after that reset it
+                    // may hold uncommitted events again.
                     if heads.generation == generation {
                         heads.reset(end);
                     }
@@ -208,8 +210,8 @@ impl Events {
                     return wait.until_committed(partition, end).await.map(|()| end..end);
                 }
                 AppendAttempt::Written(offsets) => {
-                    // If this thread is inside a command's decision, that command must learn which events it has
-                    // appended directly.
+                    // The user's function that decides a command may itself call an append. If this thread is inside
+                    // such a function, tell the command which events were appended in this way.
                     deciding::note_append(self, &offsets);
                     let committed = wait.until_committed(partition, offsets.end).await;
                     // After a failed commit the events are in doubt, but the cache already has them.
@@ -243,16 +245,20 @@ impl Events {
         }
         self.inner.topic.check_process()?;
         let mut query = query.clone();
+        // Add the former names of its kinds to the query. `needed_types` is the number of registered event types that
+        // must convert an event to its newer kinds before it is matched, or 0 if the stored kind is enough.
         let needed_types = self.widen(&mut query);
         let locked = self.lock_heads()?;
         let log_end = self.log_end()?;
         let heads = &locked.heads;
+        // `heads` caches the uncommitted events of this handle. It can answer if nobody else has appended since, and if
+        // its events have the converted kinds that the query needs.
         let cache_can_answer = heads.end == Some(log_end) && heads.types >= needed_types;
         // Find the end of the last written event that matches.
         let match_end = match &query.items[..] {
             // Assume that any uncommitted event matches.
             _ if !cache_can_answer => Some(log_end.offset),
-            // A query for one stream: its head suffices.
+            // For a query of one stream, the cached end of the stream's last append suffices.
             [QueryItem { stream: Some(stream), .. }] => heads.of(stream).map(|head| head.end),
             _ => heads.last_match(&query, high_watermark).map(|last| last + 1),
         };
@@ -273,8 +279,12 @@ impl Events {
         Ok(RecordedEvent::new(self.inner.partition.preview(batch)?).expect("it has a kind and a version"))
     }
 
-    /// Makes one attempt, under the lock of the heads, to check the versions and conditions and to write the events.
-    /// `needed_types` is the number of known event types whose conversions the conditions need.
+    /// Makes one attempt to check the versions and conditions and to write the events. It runs under the lock of the
+    /// heads: the cache that has the latest version (head) of each recently written stream, and the recent events.
+    ///
+    /// A registered event type can convert a stored event to other kinds. `needed_types` is the number of registered
+    /// types whose conversions the conditions must take into account. `lookups` has what earlier attempts have read
+    /// from the log.
     fn try_append(
         &self,
         append: &mut Append,
@@ -283,7 +293,8 @@ impl Events {
         lookups: &mut Lookups,
     ) -> Result<AppendAttempt> {
         let mut locked = self.lock_heads()?;
-        // The cached events lack the conversions of newly known types.
+        // If the cached events were converted by fewer types than are needed, the cache cannot check the conditions and
+        // must be reset.
         if locked.heads.types < needed_types {
             locked.heads.types = needed_types;
             locked.heads.invalidate();
@@ -310,8 +321,10 @@ impl Events {
         if heads.end != Some(end) {
             return Ok(AppendAttempt::CacheOutdated { generation: heads.generation, end });
         }
-        // Fail a command whose state was loaded before an erasure. An erasure ends by appending a record, so an append
-        // that passes this check is either written before that record or fails the comparison of the log end.
+        // `removals` counts the erasures that have found events. If it has changed since a command loaded its state,
+        // that state may include erased events, so the command fails. An erasure that is counted after this check
+        // appends a record before it returns. So this append is either written before that record, or fails because the
+        // log end has moved.
         if append.removals.is_some_and(|before| before != self.removals()) {
             return Err(self.condition_failed(end.offset - 1));
         }
@@ -358,10 +371,12 @@ impl Events {
         Ok(LogEnd { instance: log.instance(), offset: log.log_end() })
     }
 
-    /// Returns the head of the stream of each part, from the cache or from `lookups`. Returns `None` if a head is
-    /// missing, or if a condition covers events that are neither cached nor checked. The caller then calls
-    /// [`Events::look_up`].
+    /// Returns the head of each stream to which `append` writes. It comes from the cache `heads`, or from `lookups`,
+    /// which has what was read from the log. Returns `None` if the log must be read first, with [`Events::look_up`]:
+    /// either a head is in neither place, or a condition cannot be checked.
     fn resolve_heads(&self, append: &Append, heads: &Heads, lookups: &Lookups) -> Option<Vec<Head>> {
+        // `checked` is the position up to which the log was searched for a condition. The cache must have all events
+        // from there on.
         if !lookups.checked.iter().all(|checked| heads.has_events_from(*checked)) {
             return None;
         }
@@ -375,12 +390,15 @@ impl Events {
         append.parts.iter().map(head).collect()
     }
 
-    /// Fills `lookups` from the committed log, without the lock of the heads: reads the last event of each stream, and
-    /// checks the conditions up to the high watermark. Returns an error if a condition fails.
+    /// Reads into `lookups` what the cache of versions and recent events may lack, while that cache is not locked. It
+    /// reads the head (the version and the end of the last event) of each stream, and checks each condition up to the
+    /// high watermark. Returns an error if a condition fails.
     fn look_up(&self, append: &Append, lookups: &mut Lookups) -> Result<()> {
         for part in &append.parts {
             if part.has_stream() && !lookups.heads.contains_key(&part.stream) {
                 let last = self.last_of(&part.stream)?;
+                // `key` is the id of the encryption key that this handle has used for the event, which is unknown for
+                // an event that is read from the log.
                 let head =
                     last.map(|last| Head { version: last.version(), end: last.position() + 1, key: None });
                 lookups.heads.insert(Arc::clone(&part.stream), head.unwrap_or_default());
@@ -444,8 +462,9 @@ impl Events {
         ErrorKind::ConditionFailed { store: self.name().to_owned(), position }.into()
     }
 
-    /// Writes the events as one batch, if the log still ends where the heads expect it, and adds them to the cache.
-    /// Does not wait for the commit.
+    /// Writes the events as one batch, and adds them to the locked cache. The write fails if the log does not end where
+    /// that cache expects it. `stream_heads` has the current head of each stream of `append`. Does not wait for the
+    /// commit.
     fn write(
         &self,
         mut locked: HeadsGuard<'_>,
@@ -455,6 +474,7 @@ impl Events {
     ) -> Result<Range<Offset>> {
         let topic = &self.inner.topic;
         let partition = &self.inner.partition;
+        // `end` is `None` only in an invalidated cache, which the caller has ruled out under this lock.
         let Some(end) = locked.heads.end else { return Err(ErrorKind::Closed.into()) };
         // Build the records. Each event gets its version in its stream, as text for the header.
         let versioned_events = append.parts.iter().zip(stream_heads).flat_map(|(part, head)| {
@@ -470,7 +490,8 @@ impl Events {
         });
         // The cache evicts only committed entries, so a stale high watermark merely makes it keep more.
         let high_watermark = partition.try_high_watermark()?;
-        // `Some(end.offset)` makes this a compare-and-append. `Acks::Leader` returns before the sync.
+        // `use_for` makes the append encrypt with the keys that were chosen in advance. `Some(end.offset)` makes it a
+        // compare-and-append. `Acks::Leader` returns before the sync.
         let offsets = keys.use_for(|| partition.append(records, Some(end.offset), Acks::Leader))?.offsets;
         // Update the cache: first the head of each stream that has got events.
         let new_heads = append.parts.iter().zip(stream_heads).filter(|(part, _)| !part.events.is_empty());
@@ -482,8 +503,8 @@ impl Events {
             )
         });
         let new_heads: Vec<_> = new_heads.collect();
-        // Then the events. Their kinds and tags are moved out of `append`. The position and `later_kinds` are
-        // placeholders, which the next step fills in.
+        // Then the events. Their kinds and tags are moved out of `append`. The position and `later_kinds`, the other
+        // kinds to which an event is converted, are placeholders that are filled in below.
         let events = append.parts.iter_mut().flat_map(|part| {
             let stream = &part.stream;
             part.events.iter_mut().map(|event| RecentEvent {

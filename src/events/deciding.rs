@@ -45,8 +45,9 @@ pub(super) fn has_turn(events: &Events, query: &Query) -> bool {
     DECISIONS.try_with(|all| all.borrow().iter().any(is_same)).unwrap_or(false)
 }
 
-/// Calls `decide`, and tracks it as a running decision meanwhile. Returns its result, and the positions of the events
-/// that it has appended to this event store.
+/// Calls `decide`, the user's function that chooses the events of a command. During the call, the decision is on this
+/// thread's stack `DECISIONS`, so that a nested command can detect that it would wait for itself. Returns the result of
+/// `decide`, and the positions of the events that `decide` has appended directly to this event store.
 pub(super) fn run<T>(
     events: &Events,
     query: &Arc<Query>,

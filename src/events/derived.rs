@@ -63,9 +63,10 @@ impl Events {
     /// Appends one batch to the topic of a view or of snapshots. If it exceeds `max.message.bytes`, raises that limit
     /// and retries.
     ///
-    /// A subject may have been forgotten since the records were computed, and its old data must not be encrypted with
-    /// its next key. So for an encrypted topic, `is_current` is called after the keys are chosen. If it returns
-    /// `false`, nothing is appended and the result is `None`.
+    /// In an encrypted topic each subject, such as a customer, has an encryption key, and forgetting the subject
+    /// deletes that key. If that has happened since the records were computed, they must not be stored under a new key
+    /// of the subject. So `is_current` is called after the keys are chosen. If it returns `false`, nothing is appended
+    /// and the result is `None`.
     pub(super) fn append_derived<'r>(
         &self,
         to: &Partition,
@@ -75,7 +76,7 @@ impl Events {
         is_current: &dyn Fn() -> Result<bool>,
     ) -> Result<Option<BatchReceipt>> {
         let is_outdated = || Ok::<_, Error>(self.is_encrypted() && !is_current()?);
-        // The first check only avoids making a key for a forgotten subject.
+        // The first of the two checks only avoids that `prepare_keys` makes a new key for a forgotten subject.
         if is_outdated()? {
             return Ok(None);
         }

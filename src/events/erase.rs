@@ -62,11 +62,13 @@ impl ErasureWatch {
         Ok(watch)
     }
 
-    /// Returns whether there was an erasure since the last call, or an error if the event store was deleted.
+    /// Returns whether there may have been an erasure since the last call, or an error if the event store was deleted.
     pub(super) fn has_erased(&mut self) -> Result<bool> {
         let topic = self.partition.topic();
         topic.check_not_deleted()?;
         let calls = self.erasures.calls.load(Ordering::SeqCst);
+        // `calls` counts only the erasures of this store. A read-only store detects those of the writer by the log's
+        // generation, which changes whenever committed records may have been removed.
         let generation = if topic.is_read_only() { Some(self.partition.generation()?) } else { None };
         let has_erased = calls != self.calls || generation != self.generation;
         self.calls = calls;
@@ -105,10 +107,10 @@ impl Events {
     /// streams with one call. If a crash interrupts it, the next call erases the rest. Events that are appended to the
     /// streams at the same time remain, with their versions. Events whose encryption key is lost are erased too.
     ///
-    /// Commands and loads can run meanwhile. When this returns, no snapshot of these streams or of a query has the
-    /// data, and no state that is loaded. A snapshot that the program has saved under another key keeps it.
-    /// The first erasure after the event store was opened reads all snapshots. It also erases those of earlier versions
-    /// of this crate, because these can have data that was erased before.
+    /// Commands and loads can run meanwhile. When this returns, the data is in no snapshot of these streams, in no
+    /// snapshot of a query, and in no state that a load returns. A snapshot that the program has saved under another
+    /// key keeps the data. The first erasure after the event store was opened reads all snapshots. It also erases the
+    /// snapshots that earlier versions of this crate have written, because these can have data that was erased before.
     ///
     /// [`guide::events`](crate::guide::events) has the steps for the other places that can have the data, such as
     /// views, timers, dead letters and backups.
@@ -143,9 +145,9 @@ impl Events {
     /// ```
     ///
     /// # Errors
-    /// Returns [`ErrorKind::InvalidConfig`] and erases nothing if a name is empty, as that of all events without a
-    /// stream is. Returns [`ErrorKind::Corrupt`] if a segment with such events is damaged, and the errors of
-    /// [`Events::append`]. Some of the events may be erased then.
+    /// Returns [`ErrorKind::InvalidConfig`] and erases nothing if a name is empty, because all events without a stream
+    /// have the empty name. Returns [`ErrorKind::Corrupt`] if a segment with events to erase is damaged, and the errors
+    /// of [`Events::append`]. Some of the events may be erased then.
     pub fn erase<'s>(&self, streams: impl IntoIterator<Item = &'s str>) -> Result<()> {
         let streams: Vec<&str> = streams.into_iter().collect();
         if streams.contains(&"") {
@@ -165,7 +167,7 @@ impl Events {
     ///
     /// The other events of their streams stay, with their versions. Such a stream has the version of its last event
     /// that is left, and its state follows from the events that are left. **So tag only events on which no state
-    /// depends**: an aggregate would get a `Returned` without its `Lent`.
+    /// depends**: an aggregate could otherwise get the event `Returned` of a book without the event `Lent` before it.
     ///
     /// ```
     /// use logstead::Store;
@@ -217,8 +219,9 @@ impl Events {
         let erasing = self.inner.erasures.gate.begin_erasing();
         snapshot_erasure::erase(self, streams, &positions)?;
         let erased = self.inner.partition.erase("Events::erase", &positions);
-        // Count the erasure even if it has failed, because some events may be gone. `calls` invalidates loaded states.
-        // `removals` makes running commands decide again, and grows only if events were found.
+        // Count the erasure even if it has failed, because some events may be gone. A change of `calls` invalidates the
+        // states that were loaded from the events. `removals` grows only if events were found: a running command then
+        // cannot append its events, and must load its state and decide again.
         self.inner.erasures.calls.fetch_add(1, Ordering::SeqCst);
         let has_found_events = !positions.is_empty();
         self.inner.erasures.removals.fetch_add(u64::from(has_found_events), Ordering::SeqCst);

@@ -111,6 +111,7 @@ impl Event {
     /// Returns an error if the event could not be encoded, uses a reserved header name, or has no kind.
     pub(super) fn check(&self, is_encrypted: bool) -> Result<()> {
         if let Some(Unencodable { event_type, why, why_without_values }) = self.unencodable.as_deref() {
+            // For an encrypted event store, use the reason that quotes nothing from the event's data.
             let why = if is_encrypted { why_without_values } else { why }.clone();
             return Err(ErrorKind::UnencodableEvent { event_type, why }.into());
         }

@@ -67,6 +67,7 @@ pub(super) struct Heads {
 }
 
 impl Heads {
+    /// Creates an empty cache, which is invalid until `reset` gives it a log end.
     pub(super) fn new() -> Heads {
         Heads {
             end: None,
@@ -110,8 +111,8 @@ impl Heads {
         events.filter(matches).map(|event| event.position).next()
     }
 
-    /// Caches the result of an append: the new log end, the new head of each stream, and the events. Then evicts old
-    /// entries, but only those below the high watermark.
+    /// Caches the result of an append: the new log end, the new head (the last event) of each stream, and the events.
+    /// Then evicts old entries, but only those below the high watermark.
     pub(super) fn record_append(
         &mut self,
         end: LogEnd,
@@ -123,8 +124,10 @@ impl Heads {
         for (stream, head) in heads {
             self.streams.insert(stream, head);
         }
-        // A head is pinned while its events are uncommitted, because a lookup in the log would not find them.
+        // A head stays in the cache while its event is above the high watermark, because a lookup in the log would not
+        // find that event.
         let has_evicted = self.streams.evict(|head| head.end > high_watermark);
+        // A new generation tells other threads that what they have looked up in the log may be out of date.
         if has_evicted {
             self.generation += 1;
         }

@@ -99,7 +99,8 @@ pub(super) struct KnownTypes(Mutex<Types>);
 impl Attachment for KnownTypes {}
 
 impl KnownTypes {
-    /// Registers an event type unless it is known, and records the kinds that it disputes with the known types.
+    /// Registers an event type unless it is known. Also records its disputed kinds: the stored kinds that the new type
+    /// and a known type read as different kinds, because one of the two has renamed them.
     pub(super) fn add(&self, changes: Changes) {
         let kinds = (changes.kinds)();
         let convert = OnceLock::new();
@@ -135,7 +136,8 @@ impl Types {
         self.0.iter().any(|known| known.convert().is_some())
     }
 
-    /// Returns the other kinds to which the known types convert an event. This runs user code.
+    /// Runs the conversions of the registered event types on a stored event, and returns the new kinds that they give
+    /// it. The conversions are code of the user.
     pub(super) fn later_kinds(&self, kind: &str, data: &[u8]) -> Vec<String> {
         let mut later_kinds = Vec::new();
         // A type that does not list the kinds which it converts may convert any.
@@ -144,6 +146,8 @@ impl Types {
         for known in self.0.iter().filter(may_convert) {
             let Some(convert) = known.convert() else { continue };
             for later in convert(kind, data) {
+                // Remember the conversion: an earlier version of the program may have queried these events by the
+                // stored kind.
                 known.observed_conversions.lock().insert((kind.to_owned(), later.clone()));
                 later_kinds.push(later);
             }
@@ -151,7 +155,8 @@ impl Types {
         later_kinds
     }
 
-    /// Widens `query` so that it also matches each event that a type may convert to one of its kinds.
+    /// Returns a wider query, which also matches each stored event that a registered event type may convert to a kind
+    /// that `query` asks for.
     fn candidates(&self, query: &Query) -> Query {
         let mut wider = query.clone();
         for known in self.0.iter().filter(|known| known.convert().is_some()) {
@@ -194,8 +199,9 @@ impl Types {
         names
     }
 
-    /// Returns an error if the widened `query` asks for a disputed kind, one that two known types read as different
-    /// kinds, without restricting it to a stream or a prefix.
+    /// Returns an error if `query` asks for a disputed kind without restricting it to a stream or a prefix. A stored
+    /// kind is disputed if two registered event types read it as different kinds. `query` must already include the
+    /// former names of its kinds.
     pub(super) fn check_kinds(&self, query: &Query) -> Result<()> {
         for known in self.0.iter() {
             let is_queried = |kind: &str| {
@@ -259,6 +265,8 @@ struct ReadProgress {
 impl std::panic::RefUnwindSafe for KindFilter {}
 
 impl Selector {
+    /// Creates a selector for `query` that takes the renames and conversions of the registered event types into
+    /// account.
     pub(super) fn new(events: &Events, mut query: Query) -> Selector {
         if !query.has_kinds() {
             return Selector::Plain(query);
@@ -287,10 +295,12 @@ impl Selector {
         }
     }
 
-    /// Records that the reader is about to filter the events at `positions`, and picks up newly registered types.
-    /// Returns an error if the reader has already skipped an event that matches with such a type.
+    /// Records that the reader is about to filter the events at `positions`, and picks up event types that were
+    /// registered since the last call. Returns an error if the reader has already skipped an event that matches the
+    /// query once such a type renames or converts it.
     pub(super) fn begin(&mut self, events: &Events, positions: &Range<Offset>) -> Result<()> {
         let Selector::ByKind(filter) = self else { return Ok(()) };
+        // `covered` is the range of positions that the reader has filtered so far.
         let mut covered = filter.read.lock().positions.clone();
         // Types are only added, so another count means that a type was registered since this filter was made.
         if filter.types.len() != events.inner.types.now().len() {
@@ -332,6 +342,8 @@ impl KindFilter {
         if self.query.matches(event) {
             return true;
         }
+        // `candidates` matches the stored events that a conversion may give a queried kind. It is `None` if no type
+        // converts events.
         let may_be_converted = self.candidates.as_ref().is_some_and(|candidates| candidates.matches(event));
         if !may_be_converted {
             return false;
@@ -353,8 +365,9 @@ impl KindFilter {
         self.check(&Events { inner })
     }
 
-    /// Returns an error if the reader has skipped an event that matches with the types that are known now. It reads the
-    /// covered positions again if a newly registered type can change kinds.
+    /// Returns an error if the reader has skipped an event that matches its query with the event types that are
+    /// registered now. If a newly registered type renames or converts kinds, this reads the positions again that the
+    /// reader has filtered so far.
     fn check(&self, events: &Events) -> Result<()> {
         let types = events.inner.types.now();
         let ReadProgress { positions, checked_types } = self.read.lock().clone();

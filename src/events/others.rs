@@ -55,8 +55,8 @@ impl<'c> OtherStreams<'c> {
     }
 
     /// Adds events for a stream. They get the headers and tags of the command. The stream is loaded and the events are
-    /// applied to its state, so that it can still be loaded when they are stored. If the stream has events that this
-    /// aggregate cannot decode, it has no such state, and the new events are only decoded.
+    /// applied to its state, which proves that the stream can still be loaded after they are stored. If the stream has
+    /// events that this aggregate cannot decode, it has no such state, and the new events are only decoded.
     ///
     /// # Errors
     /// Returns [`ErrorKind::UnencodableEvent`] if an event could not be read again, and the other errors of
@@ -77,8 +77,8 @@ impl<'c> OtherStreams<'c> {
             cached => Some(cached?),
         };
         let first_version = entry.version.unwrap_or(0) + entry.events.len() as u64 + 1;
-        // Encodes an event, and proves that it can be decoded and applied. If the decoded value is not known in
-        // advance, a preview of the record is decoded.
+        // Encodes an event, and proves that it can be decoded and applied. If `encode_and_decode` does not return the
+        // decoded value, a preview is decoded: the event as a read would return it after the append.
         let encode_and_check = |(event, version)| {
             let (mut event, decoded) = A::encode_and_decode(&event);
             add_metadata(&mut event);
@@ -120,8 +120,8 @@ impl<'c> OtherStreams<'c> {
 }
 
 impl OtherStream {
-    /// Loads the stream and applies the events that the decision has added. The first load pins the version, so later
-    /// loads in the same decision see the same stored events.
+    /// Loads the stream, and applies the events that the command's decision has added to it so far. The first load
+    /// fixes the version, so later loads in the same decision see the same stored events.
     fn load<A: Aggregate>(
         &mut self,
         aggregates: &Aggregates<A>,
@@ -130,6 +130,8 @@ impl OtherStream {
         let mut cached = aggregates.load_up_to(scope, self.version.map_or(Limit::NONE, Limit::version))?;
         aggregates.cache(scope, cached.clone(), Retain::Latest);
         self.version.get_or_insert(cached.state.version());
+        // A preview is an added event as a read would return it after the append. The empty vector is a scratch buffer
+        // for decoding.
         for preview in self.previews(&aggregates.events) {
             cached.apply(scope, &preview?, &mut Vec::new())?;
         }

@@ -62,8 +62,11 @@ impl Events {
         let Range { start, end } = positions;
         let start = start.max(partition.try_log_start_offset()?);
         let positions = start..end.min(partition.try_high_watermark()?).max(start);
-        // Updates the selector with newly registered event types, and records that these positions are read.
+        // `begin` updates the selector with newly registered event types. It also notes the positions that this reader
+        // covers, so that it can fail later if a new type matches an event that was already skipped.
         selector.begin(self, &positions)?;
+        // `candidates` is the query, widened to all stored kinds that can be converted to a wanted kind. Each of its
+        // alternatives adds inputs: index searches or a full scan, whose events the iterator merges by position.
         let mut inputs = Vec::new();
         for item in &selector.candidates().items {
             self.add_inputs(item, &positions, &mut inputs)?;
@@ -283,7 +286,8 @@ impl RecordSource {
 }
 
 impl MergeInput {
-    /// Fills the slot of `end` with the next event, and returns its position. Skips records that are no events.
+    /// Returns the position of the next event at the front or the back of this input, as `end` says. The event is read
+    /// ahead into the slot for that side, unless the slot is filled already. Skips records that are no events.
     fn peek(&mut self, end: End) -> Result<Option<Offset>> {
         while self.slot(end).is_none() {
             let Some(record) = self.source.take(end) else {
@@ -324,8 +328,8 @@ impl MergeInput {
 }
 
 impl EventIter {
-    /// Returns the next matching event from `end` of the merged inputs. An event that is in several inputs is returned
-    /// once. Events that were erased, or whose key was deleted, are skipped.
+    /// Returns the next matching event from the front or the back of the merged inputs, as `end` says. An event that is
+    /// in several inputs is returned once. Events that were erased, or whose encryption key was deleted, are skipped.
     fn take(&mut self, end: End) -> Result<Option<RecordedEvent>> {
         if self.watch.has_erased()? {
             for input in &mut self.inputs {
@@ -351,8 +355,8 @@ impl EventIter {
                     candidate = Some(event);
                 }
             }
-            // The inputs have only candidates, so match the query here. The event's key may have been deleted since it
-            // was read.
+            // The inputs can have events that do not match the query, so `chosen` checks that here. `forgotten` returns
+            // `None` unless the event's encryption key was deleted since the event was read.
             if let Some(event) = candidate.and_then(|event| event.chosen(&self.selector))
                 && event.record.forgotten(&self.keyring)?.is_none()
             {

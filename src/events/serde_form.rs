@@ -78,8 +78,11 @@ fn object(key: &str, value: Value) -> Value {
 }
 
 impl Form {
-    /// Returns the form of `T`, from the thread's cache or by probing.
+    /// Returns the form of `T`, which says where its JSON has the name of the variant. The form comes from the thread's
+    /// cache, or else from a trial deserialization of `T` (`Form::probe`).
     pub(super) fn of<T: DeserializeOwned>() -> Rc<Form> {
+        // The address of this function is the cache key for `T`. A `TypeId` cannot be used, because `T` need not be
+        // `'static`.
         let probe: fn() -> Form = Form::probe::<T>;
         // A thread that is ending has no thread-local storage any more.
         if let Ok(Some(form)) = FORM_CACHE.try_with(|known| known.borrow().get(&(probe as usize)).cloned()) {
@@ -115,8 +118,9 @@ impl Form {
         }
     }
 
-    /// Probes an untagged type with an unknown variant name, first as a key and then as the value of a tag. The
-    /// resulting errors list the known variants.
+    /// Finds the form of an untagged type. The type is offered `NO_NAME`, a name that no variant has, first as the key
+    /// of a map and then, if it has a tag, as the value of that tag. It rejects the name with errors that list its
+    /// tagged variants.
     fn probe_untagged<T: DeserializeOwned>() -> Form {
         let (catch_all_value, variants, first_error) = Form::probe_with_key::<T>(NO_NAME);
         let (layout, variants) = match first_error {
@@ -127,13 +131,16 @@ impl Form {
             }
             _ => (Layout::Key, variants),
         };
+        // A type without tagged variants has no kind in its JSON, so the name of the type serves as the kind.
         let layout = if variants.is_empty() { Layout::TypeName } else { layout };
+        // If `T` has accepted even `NO_NAME`, the resulting variant is a catch-all: it accepts any input.
         let catch_all = catch_all_value.as_ref().map(variant_of);
         Form { layout, variants, is_untagged: true, catch_all, has_aliases: false }
     }
 
-    /// Deserializes `T` from the map `{key: NO_NAME}`. Returns the value if `T` accepts that, the variants that its
-    /// errors list, and the first error.
+    /// Deserializes `T` from the map `{key: NO_NAME}`, to learn its variants from the errors. `NO_NAME` is a name that
+    /// no variant has, so serde's "unknown variant" error lists the real ones. Returns the value if `T` accepts the
+    /// map, the listed variants, and the first error.
     fn probe_with_key<T: DeserializeOwned>(
         key: &'static str,
     ) -> (Option<T>, Vec<&'static str>, Option<SerdeError>) {
@@ -146,7 +153,9 @@ impl Form {
         (value, Vec::from_iter(lists.flatten().copied()), errors.first().copied())
     }
 
-    /// Returns the kinds that `T` decodes without a conversion, as far as probing reveals them.
+    /// Returns the event kinds that `T` decodes as they are, without being renamed or upgraded: the names of its
+    /// variants, or else the name of the type. The names are found by trial deserializations (probes), which may not
+    /// reveal all.
     pub(super) fn kinds<T: DeserializeOwned>() -> Vec<&'static str> {
         let form = Form::of::<T>();
         match form.layout {
@@ -260,13 +269,15 @@ impl Form {
         }
     }
 
-    /// Deserializes an event of a partly untagged enum whose kind is no tagged variant. The data alone is tried first.
-    /// If only the catch-all variant accepts it, that variant gets the kind together with the data.
+    /// Deserializes an event of an enum that has both tagged and untagged variants, when `kind` is not the name of a
+    /// tagged one. The data is tried alone first, and then together with the kind.
     fn untagged_value<T: DeserializeOwned>(&self, kind: &str, data: Value) -> Result<T, CodecError> {
         // An untagged variant is stored with the name of the type as its kind.
         if kind == name_of::<T>() {
             return Ok(T::deserialize(&data)?);
         }
+        // Use the data alone if it does not look like a tagged variant, and if the variant that accepts it is not the
+        // catch-all, which accepts any input. The catch-all gets the kind together with the data, below.
         if self.variant_in(&data).is_none()
             && let Ok(value) = T::deserialize(&data)
             && self.catch_all != Some(variant_of(&value))
@@ -365,21 +376,24 @@ impl<'de> Deserializer<'de> for Probe {
         visitor.visit_map(MapDeserializer::new(iter::empty::<((), ())>()))
     }
 
-    /// `variants` includes aliases, which have no index of their own. So the enum has aliases if it rejects the last
-    /// index.
+    /// Reports that the probed type is an externally tagged enum. `Probe` has no data, so it returns its finding as the
+    /// error.
     fn deserialize_enum<V: Visitor<'de>>(
         self,
         name: &'static str,
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, ProbeResult> {
+        // `variants` includes aliases, which have no index of their own. So ask the enum for the variant with the last
+        // index: if it rejects that index as invalid, it has aliases.
         let last = visitor.visit_enum(U32Deserializer::new(variants.len().saturating_sub(1) as u32));
         let has_aliases = matches!(last, Err(ProbeResult::SerdeError(Some(SerdeError::InvalidValue))));
         Err(ProbeResult::Enum { name, variants, has_aliases })
     }
 
-    /// Detects an enum with `#[serde(tag, content)]`: it requests a struct of two fields, the first of which is an enum
-    /// of the same name.
+    /// Reports whether the probed type is an enum with `#[serde(tag, content)]` or a plain struct. `Probe` has no data,
+    /// so it returns its finding as the error. Such an enum requests a struct of two fields, and its first field, the
+    /// tag, requests an enum with the same name as that struct.
     fn deserialize_struct<V: Visitor<'de>>(
         self,
         name: &'static str,

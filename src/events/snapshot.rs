@@ -101,12 +101,14 @@ impl Events {
 }
 
 impl Snapshots {
+    /// Opens the snapshots that the program calls `name`, and creates their topic if necessary.
     fn open(events: &Events, name: &str) -> Result<Snapshots> {
         // Snapshots can be rebuilt from the events, so their writes do not wait for a sync.
         let config =
             TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).durability(Durability::PageCache);
-        // In an encrypted event store the record key must be the name of the stream, so that a snapshot is forgotten
-        // with it. There the name of the snapshots is in the topic's name, and not in a suffix of the key.
+        // In an encrypted event store, the record key must be exactly the name of the stream, so that deleting the
+        // stream's encryption key also makes its snapshots unreadable. So `name` becomes part of the topic's name
+        // there. In any other event store, `name` is a suffix of the record key.
         let (topic_name, suffix) = if events.is_encrypted() {
             (TopicRole::Snapshots.name_with(events.name(), &format!(".{name}")), String::new())
         } else {
@@ -178,13 +180,15 @@ impl Snapshots {
         Some(format!("\0{}", query.stable_text()))
     }
 
-    /// Parses and validates a snapshot record. Returns `None` if it belongs to another type, is rejected by `fits`, or
-    /// may not reflect the events that the store has now.
+    /// Parses and validates a snapshot record. Returns `None` if it belongs to another type of aggregate, or may not
+    /// reflect the events that the store has now. Also returns `None` if `fits` rejects its version and `next`, the
+    /// position after the last event that it can include.
     fn decode(&self, record: &RecordRef<'_>, fits: &dyn Fn(u64, Offset) -> bool) -> Option<Snapshot> {
         if !self.is_own(record) {
             return None;
         }
-        // A snapshot in the old format can contain erased events.
+        // A snapshot without the header `FORMAT` is from a version that could store a state with erased events. It is
+        // rejected if an erasure has ever rewritten the events.
         if record.headers().get(FORMAT).is_none() && self.events.inner.partition.was_rewritten().ok()? {
             return None;
         }
@@ -213,8 +217,11 @@ impl Snapshots {
     /// Returns the errors of [`Partition::append`].
     pub fn save(&self, key: &str, version: u64, state: &[u8]) -> Result<bool> {
         self.topic.check_process()?;
+        // No snapshot may be written during an erasure.
         let Some(writing) = self.begin_writing() else { return Ok(false) };
         let last = self.events.last_position()?;
+        // The state can include all events before the position `next`. `omitted` is a hash of the fields that a codec
+        // has left out, and is 0 because the caller has encoded the state.
         let snapshot =
             Snapshot { version, next: last.map_or(0, |last| last + 1), state: state.to_vec(), omitted: 0 };
         // Compare-and-append: retry if another snapshot was written after the version check.
@@ -230,8 +237,9 @@ impl Snapshots {
         }
     }
 
-    /// Appends a snapshot record. Returns `false` if its last event was erased or forgotten meanwhile. The `Writing`
-    /// guard proves that no erasure is running.
+    /// Appends a snapshot record, provided that the topic of the snapshots ends at `expected_end`, if that is given.
+    /// Returns `false` if the last event that the snapshot can include was erased meanwhile, or if its encryption key
+    /// was deleted. The `Writing` guard proves that no erasure is running.
     pub(super) fn write(
         &self,
         _: &Writing<'_>,
@@ -242,7 +250,8 @@ impl Snapshots {
         let key = self.key(key);
         let version = saved.version.to_string();
         let next = saved.next.to_string();
-        // The checksum of the last event that the snapshot can include. `None` if that event is gone.
+        // The checksum of the last event that the snapshot can include, which is the one before the position `next`.
+        // `None` if that event is gone.
         let Some(sum) = sum_before(&self.events, saved.next)? else { return Ok(false) };
         let sum = sum.to_string();
         // A checksum of the encryption keys that are lost now, if any. The snapshot is valid only while that set stays
@@ -257,6 +266,8 @@ impl Snapshots {
         }
         headers.extend(lost_keys.as_ref().map(|sum| header(LOST_KEYS, sum)));
         let record = Record::to(&self.topic).key(&key).value(&saved.state).headers(&headers);
+        // In an encrypted event store, `append_derived` repeats the check for that event after it has chosen the
+        // encryption key. So the old data of a stream whose key was deleted meanwhile is not encrypted with a new key.
         let is_current = || Ok(sum_before(&self.events, saved.next)?.is_some());
         let records = [record].into_iter();
         let to = &self.partition;

@@ -56,8 +56,9 @@ struct SurveyBlock {
     positions: Range<Offset>,
 }
 
-/// Erases the snapshots of `streams`, and all others that can have erased data (see the top of this file). `erased` has
-/// the ascending positions of the events that are about to be erased.
+/// Erases the snapshots that can have data of erased events: those of `streams`, those of queries, those whose last
+/// event no longer exists, and those in the old format. `erased` has the ascending positions of the events that are
+/// about to be erased.
 pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Result<()> {
     let topic_prefix = TopicRole::Snapshots.name(events.name());
     let streams = &streams.iter().map(|stream| stream.as_bytes()).collect();
@@ -75,7 +76,8 @@ pub(super) fn erase(events: &Events, streams: &[&str], erased: &[Offset]) -> Res
     Ok(())
 }
 
-/// Erases the affected snapshots in one topic, and stores the survey of those that are left.
+/// Erases the affected snapshots in one topic. Keeps a survey of the remaining ones in memory, which is a summary that
+/// lets the next erasure find snapshots without reading them all.
 fn erase_in_topic(events: &Events, topic: &Topic, streams: &HashSet<&[u8]>, erased: &[Offset]) -> Result<()> {
     let surveys = &events.inner.erasures.surveys.0;
     let snapshots = &topic.partition(0)?;
@@ -85,11 +87,12 @@ fn erase_in_topic(events: &Events, topic: &Topic, streams: &HashSet<&[u8]>, eras
         snapshots: snapshots.opened()?.instance(),
     };
     let mut search = SnapshotSearch { events, snapshots, streams, erased, to_erase: Vec::new() };
-    // A survey summarizes the snapshots that earlier erasures have checked. It is put back only after success.
+    // Take the survey of the earlier erasures out of the map. It is put back only if this erasure succeeds.
     let previous = surveys.lock().remove(topic.name());
     let is_usable = |survey: &Survey| survey.instances == instances && survey.suffixes.len() <= SUFFIXES_MAX;
-    // Fall back to a full scan if the survey is outdated or the search with it fails. The index can be disabled, and a
-    // search in it stops at a record whose encryption key is lost.
+    // Use the previous survey if neither log was reopened since, and if it has few enough key suffixes to look up each
+    // of them. Begin an empty survey, which leads to a full scan, if it is unusable or the search with it fails. The
+    // search can fail because the index by key is disabled, or because the encryption key of a record is lost.
     let mut survey = match previous {
         Some(previous) if is_usable(&previous) && search.search_surveyed(&previous).is_ok() => previous,
         _ => Survey { instances, ..Survey::default() },
@@ -119,8 +122,11 @@ fn key_splits(key: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
 }
 
 impl Survey {
-    /// Records a snapshot that is kept: the possible suffixes of its key, and the position of its last event.
+    /// Adds a snapshot that is kept to this summary, so that a later erasure can find it by its key, or by
+    /// `last_event`, the position of the last event that it includes.
     fn add(&mut self, offset: Offset, key: &[u8], last_event: Option<Offset>) {
+        // The key is a stream name followed by a suffix. The border between them is not known, so record each possible
+        // suffix.
         for (_, suffix) in key_splits(key) {
             // Stop one above the limit, which is enough for `erase` to see that there are too many.
             if self.suffixes.len() <= SUFFIXES_MAX {
@@ -128,6 +134,7 @@ impl Survey {
             }
         }
         let Some(last) = last_event else { return };
+        // A block summarizes consecutive snapshots by the range of their offsets and the range of their last events.
         match self.blocks.last_mut().filter(|block| block.count < BLOCK_SNAPSHOTS) {
             Some(SurveyBlock { offsets, count, positions }) => {
                 offsets.end = offset + 1;
@@ -160,9 +167,10 @@ struct SnapshotSearch<'s> {
 }
 
 impl SnapshotSearch<'_> {
-    /// Searches the snapshots that `survey` covers without reading them all: by key for the erased streams, and by a
-    /// scan of each block in which a snapshot can end with an erased event.
+    /// Finds the snapshots to erase among those that `survey` summarizes, without reading them all.
     fn search_surveyed(&mut self, survey: &Survey) -> Result<()> {
+        // The key of a snapshot is the name of its stream followed by a suffix. Look up each erased stream with each
+        // known suffix.
         for stream in self.streams {
             for suffix in survey.suffixes.iter() {
                 for record in self.snapshots.of_key(&[stream, &suffix[..]].concat(), ..survey.next)? {
@@ -171,12 +179,15 @@ impl SnapshotSearch<'_> {
                 }
             }
         }
+        // A block describes consecutive snapshots: their `offsets`, and the range of the `positions` of their last
+        // events. Scan each block whose range contains an erased event.
         for SurveyBlock { offsets, positions, .. } in &survey.blocks {
             let index = self.erased.partition_point(|position| *position < positions.start);
             let has_erased_position =
                 self.erased.get(index).is_some_and(|position| positions.contains(position));
             if has_erased_position {
-                // These snapshots are in `survey` already, so the scan fills one that is thrown away.
+                // These snapshots are in `survey` already, so the scan adds them to an empty survey that is thrown
+                // away.
                 self.scan(offsets.clone(), &mut Survey::default())?;
             }
         }
@@ -226,16 +237,19 @@ impl SnapshotSearch<'_> {
         Ok(verdict)
     }
 
-    /// Decides whether the record at `offset` must be erased. `key_matches` means that its key is that of an erased
-    /// stream or of a query.
+    /// Decides whether the record at `offset` must be erased. `key_matches` means that its key is that of a snapshot of
+    /// an erased stream, or of a query, which can include events of any stream. `Keep` carries the position of the
+    /// snapshot's last event, or `None` if the record is no snapshot.
     fn classify(&self, offset: Offset, key_matches: bool) -> Result<Verdict> {
         let Some(stored) = self.snapshots.get(offset)? else { return Ok(Verdict::Keep(None)) };
         let record = stored.record();
-        // Only erase what can be a snapshot, because a topic of the user can have such a name too.
+        // A topic of the user can have the name of a snapshot topic, so a matching key is not enough. The record must
+        // also have the header `next` of a snapshot, or be unreadable because its encryption key was deleted.
         if key_matches && (record.is_erased() || record.headers().get(NEXT).is_some()) {
             return Ok(Verdict::Erase);
         }
-        // A record without a numeric version and a valid `next` position is no snapshot.
+        // `next` is the position after the last event that a snapshot includes. A record without a numeric version and
+        // a valid `next` is no snapshot.
         let version = number::<Offset>(&record, VERSION);
         let next = number::<Offset>(&record, NEXT);
         let (Some(_), Some(next @ 0..)) = (version, next) else {

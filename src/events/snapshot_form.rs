@@ -37,12 +37,14 @@ pub(super) fn encode<A>(codec: &dyn SnapshotCodec<A>, state: &A) -> Result<Optio
         .unwrap_or_else(|_| Err(Fixed::error("saving it panicked")))
 }
 
-/// Decodes a snapshot. Returns `None` if that fails, or if encoding the state again gives other bytes, which means that
-/// the type has changed since the snapshot was saved.
+/// Decodes a snapshot. Returns `None` if that fails, or if encoding the state again gives a different result, which
+/// means that the type has changed since the snapshot was saved. The order of the bytes does not count, because a hash
+/// map serializes its entries in any order.
 pub(super) fn decode<A>(codec: &dyn SnapshotCodec<A>, snapshot: &Snapshot) -> Option<A> {
     let state = catch_unwind(AssertUnwindSafe(|| codec.load(&snapshot.state))).ok()??;
     // An aggregate that implements `load` but not `save` must validate its snapshots itself.
     let Some((reencoded, omitted)) = encode(codec, &state).ok()? else { return Some(state) };
+    // `omitted` is a hash of the fields that the encoding leaves out.
     if reencoded.len() != snapshot.state.len() || omitted != snapshot.omitted {
         return None;
     }

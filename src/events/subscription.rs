@@ -221,11 +221,13 @@ impl Subscription {
     pub fn next_within(&mut self, timeout: Duration) -> Result<Option<RecordedEvent>> {
         // `None` means no deadline: the timeout is too long for an `Instant`.
         let deadline = Instant::now().checked_add(timeout);
+        // `begin_next` marks the previous event as handled, and drops the buffered events that are outdated.
         self.begin_next()?;
         if self.is_woken() {
             return Ok(None);
         }
-        // The first poll does not block, so that `Progress` is up to date before a later one does.
+        // The first poll does not block. It steps over records that do not match, so that `Progress` is up to date
+        // before a later poll blocks.
         let mut poll_timeout = Duration::ZERO;
         while self.ready.is_empty() {
             self.store_position()?;
@@ -321,7 +323,9 @@ impl Subscription {
         handler(&self.ready.make_contiguous()[..count], &txn)?;
         let member = self.consumer.group_metadata()?;
         let next_position = self.ready[count - 1].position() + 1;
-        // The position is in doubt from here until `end_transaction`.
+        // Until `end_transaction` confirms the commit, it is unknown whether the new position takes effect. If that
+        // call never comes, `must_seek` makes the next read continue at the group's committed offset. Without
+        // `handled`, no position is stored meanwhile.
         self.must_seek = true;
         self.handled = None;
         txn.commit_offsets_of(&member, [(self.events.name(), 0, next_position)])?;
@@ -358,7 +362,8 @@ impl Subscription {
     /// Prepares for returning the next event: resolves a transaction in doubt, discards outdated buffered events, marks
     /// the previous event as handled, and stores the position if that is due.
     fn begin_next(&mut self) -> Result<()> {
-        // The last transaction is in doubt. The group's committed offset shows whether it has taken effect.
+        // `must_seek` is set if the outcome of the last transaction is unknown. The group's committed offset shows
+        // whether it has taken effect, so continue there.
         if self.must_seek {
             self.consumer.seek_to_committed()?;
             self.ready.clear();
@@ -371,12 +376,15 @@ impl Subscription {
         if is_due { self.store_position() } else { Ok(()) }
     }
 
-    /// Discards the events that were read ahead, if some of them may have been erased or forgotten since.
+    /// Discards the events that were read ahead, if some of them may since have been erased or have lost their
+    /// encryption key.
     fn discard_outdated(&mut self) -> Result<()> {
         let keyring = self.events.inner.store.keyring();
+        // `watch` reports each erasure in the event store once.
         let has_erased = self.watch.has_erased()?;
         match self.ready.front() {
-            // Read again from the first buffered event.
+            // An event was erased or an encryption key was deleted, so read again from the first buffered event. An
+            // event store has only partition 0.
             Some(first_buffered) if has_erased || first_buffered.record.may_be_forgotten(keyring)? => {
                 let position = first_buffered.position();
                 // If the seek fails, rewind the watch so that the next call detects the erasure again.
@@ -397,6 +405,7 @@ impl Subscription {
         // Fail if the topic was deleted. The group would continue with a new topic of the same name, whose positions
         // restart.
         self.events.inner.topic.check_not_deleted()?;
+        // An event store has only partition 0.
         let read_to = self.consumer.position(self.events.name(), 0).ok();
         // The selector picks up newly registered event types. It fails if one of them matches an event that was already
         // skipped.
@@ -418,6 +427,7 @@ impl Subscription {
             // it at its position.
             let _ = self.search_backlog(from);
         }
+        // Advance the handled position over the records that did not match, up to the first buffered event.
         self.mark_handled();
         Ok(())
     }
@@ -429,13 +439,16 @@ impl Subscription {
         if end - from <= MIN_INDEXED_BACKLOG || !self.events.is_indexed(self.selector.candidates()) {
             return Ok(());
         }
+        // Search the index for the *candidates*: the events whose stored kind is wanted, or can be converted to a
+        // wanted kind. `chosen` applies the exact query below.
         let query = self.selector.candidates().clone();
         let search = self.events.read_with(Selector::Plain(query.clone()), from..end)?;
         let candidates: Vec<RecordedEvent> = search.take(SEARCHED_EVENTS).collect::<Result<_>>()?;
         // If the limit was reached, the search has covered only the positions up to its last event.
         let end = candidates.get(SEARCHED_EVENTS - 1).map_or(end, |last| last.position() + 1);
+        // `begin` updates the selector with event types that were registered meanwhile.
         self.selector.begin(&self.events, &(from..end))?;
-        // Discard the result if a type was registered meanwhile that widens the query.
+        // Use the result only if no such type has widened the query. If one has, the search may have missed events.
         if *self.selector.candidates() == query {
             self.consumer.seek(self.events.name(), 0, end)?;
             self.read_to = Some(end);
@@ -468,9 +481,9 @@ impl Subscription {
         Ok(self.ready.pop_front())
     }
 
-    /// Stores that all events that were returned are handled, including the last one. After this, not even a power
-    /// cut makes the subscription return them again. Does nothing if the subscription has no name, or if it
-    /// has not taken over from another one of the same name.
+    /// Stores that all events that were returned are handled, including the last one. After this, not even a power cut
+    /// makes the subscription return them again. Does nothing if the subscription has no name, or while it still waits
+    /// to take over the position from another subscription of the same name.
     ///
     /// # Errors
     /// Returns the errors of [`Consumer::commit`](crate::Consumer::commit).
@@ -479,6 +492,7 @@ impl Subscription {
         if self.name.is_some()
             && let Some(handled) = self.handled
         {
+            // An event store has only partition 0.
             self.consumer.commit_offsets([(self.events.name(), 0, handled)])?;
             self.committed = self.handled;
         }

@@ -69,8 +69,9 @@ pub(super) struct CommandTurn<'t> {
 }
 
 impl Turns {
-    /// Waits for the turn on `query`. A thread checks every [`FIRST_TURN`] whether it can take the turn away. A task
-    /// only waits.
+    /// Waits until the calling command has the turn among the commands that read the events of `query`. A blocked
+    /// thread checks at intervals of `FIRST_TURN` whether it may take the turn away from a holder that has kept it too
+    /// long. An async task never takes it away.
     pub(super) async fn take(&self, query: Arc<Query>, terms: TurnTerms) -> CommandTurn<'_> {
         let turn = CommandTurn { turns: self, query, ticket: Ticket::default() };
         if turn.acquire_or_enqueue(terms) {
@@ -110,8 +111,8 @@ impl CommandTurn<'_> {
         true
     }
 
-    /// Takes the turn away if its holder has exceeded its time and this is the first waiting thread. Returns whether
-    /// the wait is over.
+    /// Takes the turn away from its holder, if the holder has kept it longer than allowed and this command is the first
+    /// in the queue that waits on a blocked thread. Returns whether this command can stop waiting.
     fn take_over(&self, terms: TurnTerms) -> bool {
         let mut queues = self.turns.0.lock();
         // Without a queue there is no holder to wait for.

@@ -121,6 +121,8 @@ impl<A: TypedAggregate> Aggregate for A {
         event: &RecordedEvent,
         events: &mut Vec<Self::Event>,
     ) -> Result<(), Box<dyn StdError + Send + Sync>> {
+        // The event type can split one stored event into several, or into none. `None` means that it is decoded as one
+        // event.
         match split::<Self::Event>(event.kind(), event.data())? {
             Some(parts) => events.extend(parts),
             None => events.push(decode(event)?),
@@ -206,8 +208,10 @@ impl RecordedEvent {
     }
 }
 
-/// Encodes `value` like [`encode`], but puts a failure into the event, so that the append returns it.
+/// Returns the event for `value` and the value that a read will decode from it, like [`encode`]. If the encoding fails,
+/// returns no decoded value and a placeholder event that carries the error, so that the append returns it.
 fn encode_and_decode<T: EventType>(value: &T) -> (Event, Option<T>) {
+    // The reason is kept in two forms. The one for encrypted event stores (`true`) quotes nothing from the value.
     encode(value).unwrap_or_else(|why| {
         let unencodable = Unencodable {
             event_type: type_name::<T>(),
@@ -222,9 +226,11 @@ fn encode_and_decode<T: EventType>(value: &T) -> (Event, Option<T>) {
 /// or `None` if [`EventType::split`] replaces the event.
 fn encode<T: EventType>(value: &T) -> Result<(Event, Option<T>), CodecError> {
     let form = Form::of::<T>();
+    // `form` describes how serde represents `T`. `divide` separates the JSON into the kind of the event and its data.
     let (kind, data) = form.divide::<T>(serde_json::to_value(value)?)?;
     let bytes = data.as_ref().map(serde_json::to_vec).transpose()?.unwrap_or_default();
-    // Only the nesting depth can keep the text of a `Value` from parsing back to the same `Value`, so check just that.
+    // The check below decodes `data` without parsing `bytes`. Parsing would give the same `Value` unless the JSON is
+    // nested too deeply, so only the depth of `bytes` needs a check.
     json::check_levels(&bytes)?;
     let decoded = match split::<T>(&kind, &bytes).map_err(json::unreadable)? {
         Some(_) => None,
@@ -264,7 +270,8 @@ fn decode<T: EventType>(event: &RecordedEvent) -> Result<T, CodecError> {
     decode_json(&Form::of::<T>(), event.kind(), event.data(), parse(event.data())?)
 }
 
-/// Upgrades and deserializes an event. `stored` is its stored kind, `bytes` its data, and `data` the parsed `bytes`.
+/// Converts a stored event to the current form of `T`, and deserializes it. `stored` is its stored kind, `bytes` its
+/// data, and `data` the parsed `bytes`.
 fn decode_json<T: EventType>(
     form: &Form,
     stored: &str,
@@ -272,6 +279,8 @@ fn decode_json<T: EventType>(
     mut data: Value,
 ) -> Result<T, CodecError> {
     let kind = upgrade::<T>(form, stored, &mut data);
+    // The event may be read as another kind than the stored one: through `upgrade`, a serde alias or an untagged
+    // variant. Queries by kind find it then only if `CONVERTED_KINDS` lists the stored kind, so check that.
     if kind != stored || form.has_aliases || form.is_partly_untagged() {
         check_listed::<T>(stored, bytes)?;
     }
@@ -282,19 +291,24 @@ fn split<T: EventType>(stored: &str, data: &[u8]) -> Result<Option<Vec<T>>, Code
     T::split(stored, data)?.map(|parts| check_listed::<T>(stored, data).map(|()| parts)).transpose()
 }
 
-/// Returns an error if queries by kind miss this event, because [`EventType::CONVERTED_KINDS`] lacks its kind.
+/// Returns an error if `T` converts this event to another kind, although [`EventType::CONVERTED_KINDS`] does not list
+/// its kind `stored`. Queries for the other kind would miss the event.
 fn check_listed<T: EventType>(stored: &str, data: &[u8]) -> Result<(), CodecError> {
     if T::CONVERTED_KINDS.is_none_or(|listed| listed.contains(&stored)) {
         return Ok(());
     }
+    // Returns whether `kind` results from a conversion that has to be listed. Queries follow `RENAMED` by themselves,
+    // so a renaming need not be.
     let is_converted = |kind: &String| {
         if kind == Changes::latest(T::RENAMED, stored) {
             return false;
         }
-        // Each variant of a partly untagged type also counts as the name of the type, without a conversion.
+        // In an enum with both tagged and untagged variants, each variant also counts under the name of the type, which
+        // is no conversion either.
         let is_type_name = Form::of::<T>().is_partly_untagged() && kind == name_of::<T>();
         !is_type_name
     };
+    // `later_kinds` returns the kinds other than `stored` as which `T` reads the event.
     if !later_kinds::<T>(stored, data).iter().any(is_converted) {
         return Ok(());
     }
@@ -308,15 +322,17 @@ fn check_listed<T: EventType>(stored: &str, data: &[u8]) -> Result<(), CodecErro
 /// Applies [`EventType::upgrade`] and [`EventType::RENAMED`] to an event of the kind `stored`. Updates `data` in place,
 /// and returns the current kind.
 fn upgrade<T: EventType>(form: &Form, stored: &str, data: &mut Value) -> String {
+    // The *tag* is the field of the data that names the variant, in an enum with `#[serde(tag)]`.
     let tag_in = |data: &Value| Some(data.get(form.tag()?)?.as_str()?.to_owned());
     let mut kind = stored.to_owned();
     let tag_before = tag_in(data);
-    // An empty kind would be taken for a probe. Only an event from another program can have one.
+    // `T::upgrade` is not called for an empty kind, because `converter` uses that argument to test whether the method
+    // is overridden. Only an event from another program can have an empty kind.
     if !kind.is_empty() {
         T::upgrade(&mut kind, data);
     }
-    // The kind of a tagged enum is in its data too, and `upgrade` can change either.
-    // The tag decides, unless `upgrade` has changed only `kind`.
+    // The kind of a tagged enum is in the tag too, and `T::upgrade` can change either. The tag decides, unless
+    // `T::upgrade` has changed only `kind`.
     if let Some(tag) = tag_in(data) {
         let has_changed_only_kind = kind != stored && Some(&tag) == tag_before.as_ref();
         if !has_changed_only_kind {
@@ -353,8 +369,9 @@ fn changes<T: EventType>() -> Changes {
 /// Returns the function that computes the converted kinds of an event. Returns `None` if `T` has no aliases, is not
 /// partly untagged, and overrides neither `upgrade` nor `split`, so that only [`EventType::RENAMED`] can change a kind.
 fn converter<T: EventType>() -> Option<Convert> {
-    // Called with an empty kind, the default `upgrade` and `split` answer with the name of the type. Any other answer,
-    // or a panic, comes from an override.
+    // Test whether `T` overrides the two methods, by calling them with an empty kind. For that kind, the default
+    // `upgrade` writes the name of the type into `data`, and the default `split` returns that name as its error. Any
+    // other behavior, including a panic, comes from an override.
     let has_default_conversions = || {
         let mut kind = String::new();
         let mut data = Value::Object(Map::new());
@@ -389,17 +406,19 @@ fn converted_kinds<T: EventType>(stored: &str, data: &[u8]) -> Result<Vec<String
         return parts.iter().map(kind_of).collect();
     }
     let mut data = parse(data)?;
-    // An event of another type can have a field with the name of the tag. Its value is no conversion, unless
-    // `upgrade` changes it.
+    // The *tag* is the field that names the variant in an enum with `#[serde(tag)]`, and `upgrade` returns its value as
+    // the kind. An event of another type can have a field of that name by chance. So the kind counts as converted only
+    // if it differs from the stored value of that field.
     let stored_tag = form.tag().and_then(|tag| Some(data.get(tag)?.as_str()?.to_owned()));
     let kind = upgrade::<T>(&form, stored, &mut data);
     let mut kinds = Vec::new();
     if Some(&kind) != stored_tag.as_ref() {
         kinds.push(kind.clone());
     }
+    // A *partly untagged* type is an enum with both tagged and untagged variants.
     if form.is_partly_untagged() {
-        // Earlier versions stored all events of such a type under the name of the type, with the whole value as
-        // their data.
+        // Earlier versions stored all events of such a type under the name of the type, with the whole value as their
+        // data. So an event under that name also counts as its variant, and a variant also counts under that name.
         if stored == name_of::<T>() {
             kinds.extend(form.variant_in(&data).map(str::to_owned));
         } else if form.has_variant(&kind) {

@@ -232,7 +232,8 @@ impl Events {
             stored_position(&topic.partition(0)?, settings.version)?;
         } else {
             let can_continue = Position::can_continue(&topic.partition(0)?, settings.version, self)?;
-            // The second check finds handles that are open with another version and have stored nothing yet.
+            // Rebuild the view if its stored rows cannot be continued, or if other handles are open with another
+            // version. Such handles may have stored nothing yet, so `can_continue` does not see them.
             if !can_continue || open_version(&topic)?.0 != settings.version {
                 store.delete_topic(topic.name())?;
                 topic = self.view_topic(name)?;
@@ -254,7 +255,8 @@ impl Events {
             position_interval: POSITIONS,
         };
         let projector = Some(Box::new(projector));
-        // In a read-only store there is nothing to apply.
+        // All events before `seen` count as applied. A read-only store applies none itself, so there all events count
+        // as applied.
         let seen = if is_read_only { Offset::MAX } else { 0 };
         let state = Mutex::new(ViewState { seen, unstored: None, projector });
         let events = self.clone();
@@ -365,9 +367,9 @@ impl View {
         }
     }
 
-    /// Applies all events that were committed before this call, and stores the position after them. The other calls
-    /// apply them, too. If there are many events, for example because the view is new, call it before the view is
-    /// needed, in a thread of its own.
+    /// Applies all events that were committed before this call, and stores the position after them. The calls that read
+    /// rows also apply these events. If there are many events, for example because the view is new, call `update`
+    /// before the view is needed, in a thread of its own.
     ///
     /// # Errors
     /// Returns [`ErrorKind::ViewFailed`] if the function of the view fails. The view stays before this event then, and
@@ -375,8 +377,10 @@ impl View {
     /// [`ErrorKind::Full`] or [`ErrorKind::StoreFull`] the events are applied, and their changes are kept in memory
     /// until this call or the next event stores them.
     pub fn update(&self) -> Result<()> {
+        // `no_space` is the error of a full store, if changes had to stay in memory.
         let no_space = self.catch_up(Storing::Position)?;
         if self.inner.settings.is_ordered {
+            // A view that is read in the order of its keys also brings its sorted copy of the rows up to date.
             self.inner.with_replica(Replica::follow)?;
         }
         match no_space {
@@ -400,6 +404,8 @@ impl View {
         callback::check_outside("View::update")?;
         let view = &*self.inner;
         let end = view.events.inner.partition.opened()?.high_watermark();
+        // The projector has the user's function and its state, and one thread uses it at a time. `None` means that
+        // there is nothing left to apply or store.
         let Some(mut projector) = view.take_projector(end, storing) else { return Ok(None) };
         // Another thread may already have published progress beyond the high watermark that was read above.
         let end = end.max(view.state.lock().seen);
@@ -412,7 +418,7 @@ impl View {
             // Lack of space is no error if only the position could not be stored.
             Ok(if projector.rows.changed.is_empty() { None } else { no_space })
         }));
-        // This error is a panic. The unstored changes may be incomplete.
+        // `result` is an error only after a panic. The unstored changes may then be incomplete, so drop them.
         if result.is_err() {
             projector.reset();
         }
@@ -420,7 +426,8 @@ impl View {
         view.progressed.notify_all();
         let result: Result<Option<Error>> = result.unwrap_or_else(|panic| resume_unwind(panic));
         let no_space = result?;
-        // Readers get their rows from memory and see no error, so report it to the store's list of failures.
+        // Readers get their rows from memory and see no error, so report the lack of space to the store's list of
+        // failures.
         let stored = match &no_space {
             Some(error) => Err(error.clone()),
             None => Ok(()),
@@ -430,8 +437,9 @@ impl View {
     }
 }
 
-/// Brings `replica` up to date, and returns its first `count` rows of `range`, overlaid with the `unstored` changes.
-/// Returns `None` if the two are not consistent with the view's topic, so that the caller has to try again.
+/// Brings `replica`, the sorted copy of the view's topic, up to date, and returns its first `count` rows of `range`.
+/// They are overlaid with `unstored`, the changes that are only in memory because the store was full. Returns `None` if
+/// the replica or the changes are outdated, so that the caller has to try again.
 fn read_page(
     replica: &mut Replica,
     unstored: Option<&Unstored>,
@@ -441,8 +449,8 @@ fn read_page(
     let replica_end = replica.follow()?;
     let mut page = Page::default();
     let no_changes = Overlay::default();
-    // The in-memory changes are outdated if the topic has grown since, because space was freed and newer values were
-    // stored.
+    // The in-memory changes are based on the topic up to `unstored.end`. If the topic has grown since, it has newer
+    // values. The scan below also sets `is_outdated`, if the replica refers to a record that is gone.
     let mut is_outdated = unstored.is_some_and(|unstored| unstored.end != replica_end);
     if count > 0 && !is_outdated {
         let changes = unstored.map_or(&no_changes, |unstored| &unstored.changes);
@@ -471,15 +479,17 @@ impl fmt::Debug for View {
 }
 
 impl ViewInner {
-    /// Takes the projector, and waits while another thread has it. Returns `None` if there is nothing left to do: the
-    /// events before `end` are applied, and what `storing` asks for is stored.
+    /// Takes the projector, which has the user's function and its state, and waits while another thread has it. Returns
+    /// `None` if there is nothing left to do: the events before `end` are applied, and what `storing` asks for is
+    /// stored.
     fn take_projector(&self, end: Offset, storing: Storing) -> Option<Box<Projector>> {
         let mut state = self.state.lock();
         loop {
             let cursor = state.projector.as_ref().and_then(|projector| projector.cursor);
             let has_position = cursor.is_some_and(|cursor| cursor.stored >= end);
-            // New changes are stored when events are applied, so they need no check. A read-only store can store
-            // nothing.
+            // `NewChanges` asks only for the changes of the events that this call applies, so nothing earlier must be
+            // stored. `Changes` also asks for those that were left in memory for lack of space. `Position` asks for the
+            // position too, except in a read-only store, which cannot write it.
             let is_stored = match storing {
                 Storing::NewChanges => true,
                 Storing::Changes => state.unstored.is_none(),
@@ -556,12 +566,14 @@ impl Projector {
         self.rows.clear();
     }
 
-    /// Applies the events before `end`. After a conflict it drops the unstored changes, and starts again at the stored
-    /// position.
+    /// Applies the events before `end`. A conflict means that another handle has written to the view, or that an
+    /// encryption key was deleted meanwhile. The unstored changes are then dropped, and the work starts again at the
+    /// stored position.
     fn follow(&mut self, view: &ViewInner, end: Offset) -> Result<()> {
         if view.events.is_encrypted() {
-            // The encryption keys of cached rows can have been deleted since the last call. Such rows must not be
-            // stored again.
+            // The encryption keys of cached rows can have been deleted since the last call, and such rows must not be
+            // stored again. So drop the cache. If it has unstored changes, also drop the cursor, so that their events
+            // are applied again from the stored position.
             if !self.rows.changed.is_empty() {
                 self.cursor = None;
             }
@@ -587,8 +599,9 @@ impl Projector {
         }
     }
 
-    /// Applies the events from the cursor up to `end`, and stores their changes in batches. The first batch has at most
-    /// `batch_events` events, and each further one at most as many as all before it.
+    /// Applies the events from `cursor.seen`, the first position that is not applied yet, up to `end`, and stores their
+    /// changes in batches. The first batch has at most `batch_events` events. After each batch, the limit on the events
+    /// of this call is raised to twice the number applied so far, if that is more.
     fn apply_events(
         &mut self,
         view: &ViewInner,
@@ -601,13 +614,14 @@ impl Projector {
         };
         self.cursor = Some(cursor);
         if self.rows.changed.is_empty() {
+            // Tell waiting readers how far the events are applied. `None` says that no changes are only in memory.
             view.publish_progress(cursor.seen, None);
         }
         // The monotonic time of the last write.
         let mut stored_at = view.events.now();
         let positions = cursor.seen..end.max(cursor.seen);
-        // The selector picks up newly registered event types. It fails if one of them matches an event that was already
-        // skipped.
+        // The selector picks up newly registered event types. That fails if, with such a type, the view's query matches
+        // an event that was already skipped.
         self.selector.begin(&view.events, &positions)?;
         for (count, event) in (1..).zip(view.events.read_with(self.selector.clone(), positions)?) {
             let event = event?;
@@ -671,6 +685,8 @@ impl Projector {
     /// the position is written only every `position_interval` events. Stores nothing once `no_space` is set.
     fn store(&mut self, view: &ViewInner, seen: Offset) -> Result<StoreOutcome> {
         let Some(cursor) = &mut self.cursor else { return Ok(StoreOutcome::Continue) };
+        // `cursor.stored` is the position that the view's topic has, and `cursor.seen` the one up to which events were
+        // applied before.
         let needs_write = !self.rows.changed.is_empty() || seen - cursor.stored >= self.position_interval;
         let has_progress = cursor.seen < seen;
         let is_due = has_progress || needs_write;
@@ -679,9 +695,11 @@ impl Projector {
         }
         if needs_write {
             let version = view.settings.version;
+            // `last` is a checksum of the event before `seen`, which detects that a power cut has replaced that event.
             let position = Position { seen, last: view.events.sum_before(seen)?, version }.to_string();
-            // A value of `None` is a tombstone. For a view with a database, record the offset at which the rows of this
-            // batch end, so that all tombstones are before it.
+            // `deletions_end` is an offset of the view's topic below which all tombstones lie, and only a view with a
+            // database tracks it. If this batch has a tombstone (a value of `None`), move it to the end of the batch's
+            // rows.
             if cursor.deletions_end.is_some() && self.rows.changed.values().any(Option::is_none) {
                 cursor.deletions_end = Some(cursor.end + self.rows.changed.len() as Offset);
             }
@@ -739,6 +757,8 @@ impl Cursor {
         let end = view.partition.opened()?.log_end();
         view.partition.wait_committed(end, None)?;
         let seen = stored_position(&view.partition, view.settings.version)?;
+        // Only a view with a database tracks the offset below which all tombstones of its topic lie. If the topic does
+        // not record that offset, the end of the topic is a safe bound.
         let deletions_end = if view.settings.storage.is_database() {
             Some(deletions_end(&view.partition)?.unwrap_or(end))
         } else {

@@ -42,6 +42,7 @@ impl Position {
     /// Parses `stored`, the last record of the view with the key [`POSITION`]. Without one, the position is 0.
     fn decode(view: &Partition, stored: Option<SharedRecord>) -> Result<Position> {
         let Some(stored) = stored else { return Ok(Position::default()) };
+        // An erased record is one whose encryption key was deleted, so that its value cannot be read.
         if stored.record().is_erased() {
             let why =
                 "the key of its position is lost; open the view in a writable store, which builds it again";

@@ -189,14 +189,16 @@ pub struct RowIter<K, V> {
 }
 
 impl<K: 'static, V: 'static> RowIter<K, V> {
-    /// Returns the next row. Reads a new page after the last returned key if the current page is used up, or may have
-    /// rows that were erased since.
+    /// Returns the next row. Rows are read in pages. A new page, which begins after the last returned key, is read when
+    /// the current page is used up, or when its remaining rows may have been erased since it was read.
     fn next_row(&mut self) -> Result<Option<(K, V)>> {
         let Some(range) = &mut self.range else { return Ok(None) };
-        // These counters change with each erasure, compaction and deletion of an encryption key.
+        // These counters change with each erasure, compaction and deletion of an encryption key. `self.removals` is
+        // `None` at first, so the first call reads a page.
         let removals = Some(range.view.removals()?);
         if self.returned == ROWS_AT_ONCE || removals != self.removals {
             let last_returned = self.returned.checked_sub(1).and_then(|index| self.page.get(index));
+            // `range.keys` is an error if a bound of the range could not be encoded. `next_page` returns that error.
             if let (Some((key, _)), Ok(keys)) = (last_returned, &mut range.keys) {
                 keys.cursor = Some(key.to_owned());
             }

@@ -93,9 +93,12 @@ impl Replica {
     pub(super) fn open(events: &Events, partition: &Partition, storage: &StateStorage) -> Result<Replica> {
         let has_file = storage.is_database() && !partition.topic().is_read_only();
         let erasures = if has_file { Some(erasures(events)?) } else { None };
-        // A database is valid for one count of erasures, its generation.
+        // A database is stamped with the event store's count of erasures, called its generation, and is valid only
+        // while that count is unchanged.
         let generation = erasures.unwrap_or(0);
         let instance = partition.opened()?.instance();
+        // `shares: 1` means that no other database shares the memory. `patience` is how long to wait until an earlier
+        // user has closed the file.
         let usage = Usage { shares: 1, generation: erasures, is_temporary: false, patience: CLOSE_WAIT_MAX };
         let rows = storage.open(partition, usage)?;
         // The offset of the view's topic that an existing database has reached. `None` if the rows start empty.
@@ -105,6 +108,8 @@ impl Replica {
             // otherwise be written to the new file, and remain in its free pages.
             events.inner.store.compact_now(partition.topic().name())?;
         }
+        // The number of segment exchanges in the view's topic, which has nothing to do with `generation` above. A
+        // replica that starts empty remembers it, to notice later compactions.
         let exchanges = partition.generation()?.exchanges;
         Ok(Replica {
             rows,
@@ -124,11 +129,14 @@ impl Replica {
         Ok(self.instance == self.partition.opened()?.instance())
     }
 
-    /// Updates a database after an erasure of events. Returns `false` if the replica must be opened again.
+    /// Brings a database to the event store's current count of erasures, if events were erased since the last check.
+    /// Returns `false` if the replica must be opened again: the log of its topic was reopened, or the database file can
+    /// still have traces of deleted rows.
     pub(super) fn refresh_after_erasure(&mut self, events: &Events) -> Result<bool> {
         if !self.has_same_log()? {
             return Ok(false);
         }
+        // `erasures` is `None` if the rows are in memory.
         let Some(known_erasures) = self.erasures else { return Ok(true) };
         let current_erasures = erasures(events)?;
         if current_erasures == known_erasures {
@@ -136,11 +144,14 @@ impl Replica {
         }
         self.erasures = Some(current_erasures);
         let end = self.follow()?;
+        // `renew` commits the rows under the new count, or returns `false` if the file can have such traces.
         self.rows.renew(end, current_erasures)
     }
 
     /// Returns whether a gap after `next` can have contained the tombstone of a row that the replica has.
     fn may_miss_deletion(&self) -> Result<bool> {
+        // `self.exchanges` is the topic's count of segment exchanges when the replica started empty, or `None` if it
+        // has resumed a database. If the count is unchanged, no compaction has run since that start.
         let may_be_compacted = self.exchanges != Some(self.partition.generation()?.exchanges);
         if !may_be_compacted {
             return Ok(false);
@@ -148,7 +159,8 @@ impl Replica {
         if self.next < self.partition.try_log_start_offset()? {
             return Ok(true);
         }
-        // All tombstones are before this offset, if the topic records it.
+        // The topic can record an offset that all its tombstones lie before. One may be missed if that offset is
+        // unknown or beyond `next`.
         Ok(deletions_end(&self.partition)?.is_none_or(|end| end > self.next))
     }
 
@@ -178,8 +190,9 @@ impl Replica {
             self.apply(&records)?;
             self.next = cursor.next;
         }
-        // Commit a deletion as soon as a segment is closed. A compaction follows then, after which its tombstone could
-        // not be read again.
+        // If the replica has applied a tombstone, its database is committed as soon as the topic closes a segment,
+        // which shows as a change of `closed_bytes`. A compaction can then remove the tombstone, so that it could not
+        // be applied again after a crash.
         let previous_closed_bytes = std::mem::replace(&mut self.closed_bytes, self.partition.closed_bytes()?);
         let is_urgent = self.has_uncommitted_deletion && previous_closed_bytes != self.closed_bytes;
         if is_rebuilt || is_urgent || self.uncommitted_bytes >= COMMIT_BYTES {
@@ -191,11 +204,13 @@ impl Replica {
     /// Writes the rows and the tombstones among these records of the view's topic to the replica.
     fn apply(&mut self, records: &Records) -> Result<()> {
         for record in records {
-            // A record without a key is skipped like the position.
+            // The record with the key `POSITION` says how far the view has read the events, and is no row. It is
+            // skipped, and so is a record without a key.
             let key = record.key().unwrap_or(POSITION);
             self.uncommitted_bytes += key.len() + record.value().map_or(0, <[u8]>::len);
             if key != POSITION {
                 self.has_uncommitted_deletion |= record.value().is_none();
+                // For an encrypted topic the replica stores the offset of the record in place of its value.
                 let offset = record.offset().to_be_bytes();
                 let value = record.value().map(|value| if self.stores_offsets { &offset } else { value });
                 self.rows.set(key, value)?;
@@ -236,7 +251,7 @@ impl Replica {
                 Err(_) => Ok(None),
             };
             match stored {
-                // Skip a row whose value is unreadable because its key was deleted.
+                // The value is `None` if its encryption key was deleted. Such a row is skipped, and the scan goes on.
                 Ok(Some(stored)) => return stored.record().value().is_none_or(|value| visit(key, value)),
                 Ok(None) => *is_outdated = true,
                 Err(error) => failure = Err(error),
