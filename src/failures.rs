@@ -254,7 +254,8 @@ impl Failures {
             let failure =
                 Failure { work, place: key.1.clone(), since_ms: SystemClock.now_ms(), error: error.clone() };
             state.add(Level::Warn, format!("{} has failed: {}", failure.subject(), error.without_data()));
-            // Besides a success, the end of its partition or the deletion of the damaged records can end the failure.
+            // Besides a success, two events can end the failure: its partition is deleted or reopened (`partition`), or
+            // the damaged records that it is about are deleted (`is_damage`).
             let partition = if work.ends_with_partition() { place.partition() } else { None };
             let is_damage = work == Work::Reading || matches!(place, FailureSite::SkippedDamage { .. });
             state.current.insert(key, ActiveFailure { failure, partition, is_damage });
@@ -358,7 +359,8 @@ impl Failures {
     pub(crate) fn flush(&self) {
         let Some(mut state) = self.lock() else { return };
         self.start_thread(&mut state);
-        // No thread has taken the messages, because the store has none or it could not be started.
+        // `can_log` is true if messages are queued and no thread is logging them, because the store has no threads or
+        // none could be started. The caller then logs them itself.
         if state.can_log() {
             self.log_all(state);
         } else {
