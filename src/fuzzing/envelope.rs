@@ -7,8 +7,10 @@ use crate::record::{BatchBuilder, Compression, RecordIter, unpacked};
 use crate::sync::Arc;
 use crate::types::TopicName;
 
-/// Reads the input as the content of a record that somebody with the key has encrypted, and as the envelope itself.
-/// Nothing may panic, and no result may be larger than the limit.
+/// Decrypts two batches that are made from the input. An encrypted record has an envelope as its value, which contains
+/// its real value and its headers. In the first batch, the input is the content of an envelope that was made with the
+/// right key. In the second, the input is the envelope itself. Nothing may panic, and no result may exceed the limit
+/// for unpacked records by more than the size of the input.
 pub fn envelope(data: &[u8]) {
     let key = Key::from_bytes([7; 32]);
     let mut bytes = Bytes(data);

@@ -12,18 +12,21 @@ use crate::sync::Arc;
 pub fn keys(data: &[u8]) {
     let disk = SimDisk::in_memory();
     let dir = Path::new("/");
+    // Build the head of an index file from the first bytes of the input. The rest of the input is its content.
     let mut bytes = Bytes(data);
     let from = (bytes.number::<5>() >> 1) as i64;
     let head = Head {
         from,
         to: from + 1 + bytes.number::<5>() as i64,
-        // With the largest numbers the directory has another form.
+        // With 131,080 entries, the file's directory has the start of each bucket. With few, it has the bucket of each
+        // entry.
         count: if bytes.byte() == 0 { 131_080 } else { bytes.number::<1>() as u32 },
         last: Mark { base_offset: from, crc: 0 },
         secret: [0; 16],
         settings: 0,
     };
     let hashes = [0, u64::MAX >> 16, bytes.number::<6>(), bytes.number::<6>()];
+    // First pass: the rest of the input is the whole file.
     let path = dir.join(head.name());
     disk.write_file(&path, bytes.0).expect("a disk in memory");
     assert!(
@@ -32,6 +35,7 @@ pub fn keys(data: &[u8]) {
             .is_none_or(|run| run.head.name() == head.name())
     );
 
+    // Second pass: the rest of the input begins the body of a file with a valid head and correct checksums.
     let file = head.file_with(bytes.0);
     disk.write_file(&path, &file).expect("a disk in memory");
     let run = Run::open(&disk, dir, &head.name()).expect("a disk in memory").expect("a valid head");
@@ -49,6 +53,7 @@ pub fn keys(data: &[u8]) {
             }
         }
         let runs = [Arc::new(run)];
+        // Merge without a sync (`false`), and never ask the merge to stop.
         if let Ok(merged) = Run::merge(&disk, dir, &runs, false, &|| false) {
             assert_eq!(merged.head.count, head.count);
         }

@@ -125,6 +125,7 @@ fn check_offset_index(entries: &[u8], base: i64, log_bytes: u64, target: i64, ta
     let sane = offset_index::sane_prefix(entries, log_bytes);
     assert_eq!(offset_index::is_sane(entries, log_bytes), sane.len() == entries.len());
     for target in targets {
+        // A lookup in the unchecked entries only has to return without a panic.
         let _ = offset_index::lookup(entries, base, target);
         let scanned = sane
             .chunks_exact(offset_index::ENTRY_BYTES)
@@ -142,6 +143,7 @@ fn check_offset_index(entries: &[u8], base: i64, log_bytes: u64, target: i64, ta
         let found = offset_index::lookup(sane, base, target);
         assert_eq!(found.map(|found| (found.offset, found.position)), scanned);
     }
+    // The size limit of the index (4,096) and the file position of the new entry (7) are arbitrary.
     let mut index = offset_index::OffsetIndex::from_bytes(base, sane.to_vec(), 4_096);
     // An offset is never negative.
     index.append(target & i64::MAX, 7);
@@ -236,6 +238,7 @@ pub fn checkpoint(data: &[u8]) {
 pub fn offsets(data: &[u8]) {
     if let Ok(value) = OffsetValue::decode(data) {
         let again = OffsetValue::decode(&value.encode()).expect("our own");
+        // An expiry time survives the encoding only if it says that the offset never expires (`is_kept`).
         assert_eq!(again, if value.is_kept() { value } else { OffsetValue { expire_ms: None, ..value } });
     }
     if let Ok(value) = GroupValue::decode(data) {
@@ -261,7 +264,7 @@ fn check_store_with_offset_records(data: &[u8]) {
     let mut bytes = Bytes(data);
     while !bytes.0.is_empty() {
         let kind = bytes.byte();
-        // Most of the keys are valid.
+        // Half of the kinds give a valid key, of an offset or of a group. The other half take raw bytes as the key.
         let key = match kind % 4 {
             0 => Key::offset("g", "t", i32::from(kind >> 4)),
             1 => Key::group("g"),
@@ -274,11 +277,13 @@ fn check_store_with_offset_records(data: &[u8]) {
         let value = bytes.take(len);
         let is_tombstone = kind & 8 != 0;
         let value = if is_tombstone { None } else { Some(value) };
-        // No public call appends to this topic, so the batch is built here.
+        // No public call appends to this topic, so the batch is built here: one record with the timestamp 0 and no
+        // headers, without compression.
         let mut builder = BatchBuilder::new(0);
         builder.push(0, Some(&key), value, &[]).expect("pushed");
         let batch = builder.seal(Compression::None, None, &mut Vec::new()).expect("sealed");
         let log = topic.inner.log(0).expect("opened");
+        // `None`: the append does not depend on where the log ends.
         log.append_blocking(&mut [batch], None, crate::log::Purpose::Records)
             .and_then(|_| log.sync_all())
             .expect("appended");

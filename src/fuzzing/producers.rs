@@ -61,6 +61,8 @@ fn read_snapshot(content: &[u8]) {
     if let Ok(mut state) = snapshot::decode(&file, offset) {
         let again = snapshot::encode(&state);
         assert_eq!(snapshot::decode(&again, offset).as_ref(), Ok(&state));
+        // Queries and expiry must not panic, even with extreme times and expiration periods. The 0 is the log start,
+        // and the closures say that no transaction is decided and that no producer must be kept.
         let _ = state.first_unstable(0, |_, _, _| false);
         state.expire(i64::MAX, 1, |_| false);
         state.expire(i64::MIN, u64::MAX, |_| false);
@@ -104,10 +106,13 @@ fn batches(content: &[u8]) {
         // Batches that a client may not send can still be in a log.
         let is_forced = flags & 0x80 != 0;
         if checked == Ok(SequenceCheck::Append) || is_forced {
+            // The last argument, taken from a bit of the input, says whether a marker takes effect for readers at once.
             let aborted = state.apply(&header, Some(&marker), flags >> 6 & 1 == 0);
             assert!(aborted.is_none_or(|txn| txn.first_offset < txn.last_offset));
             next = header.next_offset();
             if header.producer_id >= 0 && !header.is_control() {
+                // A repetition of the batch must now be recognized as a duplicate. As a data batch, it has no marker
+                // (`None`).
                 let again = state.check(&BatchHeader { base_offset: next, ..header }, None);
                 assert!(matches!(again, Ok(SequenceCheck::Duplicate(_))), "{again:?}");
             }
@@ -115,6 +120,8 @@ fn batches(content: &[u8]) {
         if let Ok(SequenceCheck::Duplicate(known)) = checked {
             assert!(known.last_offset < next);
         }
+        // With the log start 0 and no transaction counted as decided, the first unstable offset must lie inside the
+        // log.
         assert!(state.first_unstable(0, |_, _, _| false).is_none_or(|first| first < next));
         let file = snapshot::encode(&state);
         let read = snapshot::decode(&file, next).expect("our own");
