@@ -46,6 +46,8 @@ pub(super) fn carry_out(store: &Store, request: &Request) -> Outcome {
 fn may_have_changed(op: &Op, error: &Error) -> bool {
     use ErrorKind::{Closed, Full, Io, LockLost, Panicked, Poisoned, ReadOnly, TimedOut, TooManyOpenFiles};
     match error.kind() {
+        // `Store::update_topic` guarantees that it has changed nothing if the disk is full. Other operations may be
+        // partly done.
         Full { .. } => !matches!(op, Op::UpdateTopic { .. }),
         ErrorKind::QueueFull { .. } => true,
         Closed | Io { .. } | LockLost { .. } | Panicked { .. } | Poisoned { .. } => true,

@@ -87,10 +87,14 @@ enum AttemptResult {
 }
 
 impl Caller {
+    /// Creates a caller for the store at `root`, without opening the store.
     pub(super) fn new(options: StoreOptions, root: &Path) -> Result<Caller> {
         let closed = ClosedStore::new(&options, root)?;
+        // `reach` waits for the store's lock itself, for `lock_timeout`. So the options get a timeout of zero, and each
+        // attempt to open the store returns at once.
         let lock_timeout = closed.lock_timeout().max(UNKNOWN_HOLDER_WAIT);
         let mut options = options.maintenance(Maintenance::Manual).lock_timeout(Duration::ZERO);
+        // A visitor opens the store for one call only.
         options.inbox = InboxRole::Visitor;
         options.opener = Opener::Tool { may_create: false };
         let dir = InboxDir::new(&closed.storage, &closed.root);
@@ -102,6 +106,7 @@ impl Caller {
             lock_timeout,
             tell: None,
             store_id: Mutex::new(store_id),
+            // A pool of file system watches, each of which is created on first use.
             watches: Mutex::new((0..WATCHES_MAX).map(|_| None).collect()),
         })
     }
@@ -127,8 +132,9 @@ impl Caller {
             // Each arm returns, retries, or yields the error with which the request stays in doubt.
             let (error, is_running) = match attempt {
                 Ok(AttemptResult::Answered(Outcome::Done { answer })) => return Ok(answer),
-                // Retry on a full queue only if a running program has answered, because only its consumers can free
-                // space.
+                // Retry on a full queue only if the answer came through the inbox, which `running` shows, because only
+                // the consumers of a running program can free space. If this caller has opened the store itself,
+                // `running` is `None`.
                 Ok(AttemptResult::Answered(Outcome::Refused { error }))
                     if matches!(error.kind(), ErrorKind::QueueFull { .. })
                         && running.is_some()
@@ -193,7 +199,8 @@ impl Caller {
     ) -> Result<AttemptResult> {
         let may_ask_to_close = true;
         if let Some(store) = self.reach(&self.options, deadline, may_ask_to_close)? {
-            // The result is already durable, so an error from closing the store does not concern the caller.
+            // The store is closed when it is dropped at this return. The result is already durable then, so an error of
+            // the close does not concern the caller.
             return Ok(AttemptResult::Answered(apply::carry_out(&store, request)));
         }
         let mut bytes = format::encode(REQUEST, request);
@@ -237,8 +244,9 @@ impl Caller {
         Err(ErrorKind::NotAStore { path: self.root.clone(), why: why.to_owned() }.into())
     }
 
-    /// Waits until either a writer accepts requests, and returns `None`, or the store can be opened, and returns it.
-    /// With `may_ask_to_close`, a command that holds the store until it is wanted is asked to close it.
+    /// Waits until either a writer accepts requests, and returns `None`, or the store can be opened, and returns it. A
+    /// stand-in is a process that keeps the store open only until another one asks for it. With `may_ask_to_close`,
+    /// such a process is asked to close the store.
     pub(super) fn reach(
         &self,
         options: &StoreOptions,
@@ -279,8 +287,8 @@ impl Caller {
                             self.root.display()
                         ));
                     }
-                    // `lock_timeout` runs only while the holder is not known to serve the inbox or to release the store
-                    // soon.
+                    // `lock_timeout` begins anew while the holder of the lock is a stand-in that is asked to close, a
+                    // server of the inbox, or a visitor, which has opened the store for one call only.
                     if may_ask_to_close && InboxRole::is_stand_in(holder) {
                         asking.ask()?;
                         unknown_since = Instant::now();
@@ -301,7 +309,8 @@ impl Caller {
     /// Waits for the answer to the request `id`, with a watch on the inbox if one is available, and otherwise by
     /// polling.
     fn wait(&self, id: u128, deadline: &Deadline) -> AttemptResult {
-        // Take a slot of the pool, if one is left, and create its watch on first use.
+        // `watches` is a pool of limited size, whose entries are `None` until their watch is first needed. Take an
+        // entry, and create its watch if necessary. If the pool is empty, this call has no watch.
         let idle = self.watches.lock().pop();
         let watch = idle.map(|idle| idle.unwrap_or_else(|| self.dir.storage.watch()));
         let began = Instant::now();

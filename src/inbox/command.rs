@@ -71,7 +71,9 @@ impl Inbox {
         Inbox::for_command_with(options, dir, maintenance, stay, drop)
     }
 
-    /// Like `for_command`. `tell` is called with a message about each long wait.
+    /// Opens or creates the store for a command, unless a program with an inbox has it open. Then calls are sent to
+    /// that program, and wait as long as it works on them. `stay` says how long the command keeps a store that it has
+    /// opened, and `tell` is called with a message about each long wait.
     pub fn for_command_with(
         options: StoreOptions,
         dir: &Path,
@@ -79,11 +81,14 @@ impl Inbox {
         stay: Stay,
         tell: fn(String),
     ) -> Result<Inbox> {
+        // `Caller::new` overwrites `opener`, which says who opens the store and whether it may be created. It is put
+        // back below.
         let opener = options.opener;
         let mut caller = Caller::new(options, dir)?;
         caller.tell = Some(tell);
         let mut options = caller.options.clone().maintenance(maintenance);
         options.opener = opener;
+        // A visitor has the store for one task. A stand-in has it until a program or another command asks for it.
         options.inbox = match stay {
             Stay::Short => InboxRole::Visitor,
             Stay::UntilWanted | Stay::UntilWantedIfFree => InboxRole::StandIn,
@@ -118,8 +123,8 @@ impl Inbox {
         self.call(Op::ForgetProducer { name: name.to_owned() }).map(drop)
     }
 
-    /// Returns a producer for a topic. With a name, it fences earlier producers of that name and knows their last
-    /// records.
+    /// Returns a producer that sends records to a topic through the inbox. With a name, it fences earlier producers of
+    /// that name, and `Feed::last` returns the last record that this name has stored in a partition.
     pub fn feed(&self, topic: &Topic, name: Option<&str>, compression: Compression) -> Result<Feed> {
         super::records::check_topic(topic)?;
         let answer = match name {
@@ -129,7 +134,9 @@ impl Inbox {
                 Answer::Producer { id: new.id, epoch: new.epoch, among: topic.partitions(), last: Vec::new() }
             }
         };
+        // `among` is the number of partitions over which keys are distributed.
         let Answer::Producer { id, epoch, among, last } = answer else { return Err(unexpected()) };
+        // `turn` chooses the partition for records without a key, and begins at a random one.
         Ok(Feed {
             inbox: self.clone(),
             topic: topic.clone(),
@@ -202,8 +209,8 @@ impl Feed {
         if is_request_full || self.failure.is_some() {
             self.flush()?;
         }
-        // A named producer keeps its number of partitions when the topic grows, so it chooses the partition for a key
-        // here.
+        // A named producer goes on distributing keys over the same number of partitions when the topic grows. `push`
+        // would use the topic's current number, so the partition for a key is chosen here.
         if self.is_named {
             record.partition = record.partition.or_else(|| record.key.map(|key| self.partition_for_key(key)));
         }
@@ -229,7 +236,8 @@ impl Feed {
         }
     }
 
-    /// Sends the buffered records as one request, and updates the sequence numbers and the last offsets.
+    /// Sends the buffered records as one request. Updates the next sequence numbers, and in `self.last` the offset and
+    /// the sequence number of the last stored record of each partition.
     fn request(&mut self) -> Result<()> {
         // For each partition of the topic in this request, the sequence number after its records.
         let mut next_sequences = Vec::new();
@@ -250,6 +258,7 @@ impl Feed {
         let send = Batches { producer_id: self.id, epoch: self.epoch, compression: self.compression, parts };
         let Answer::Sent { receipts } = self.inbox.call(Op::Send { send })? else { return Err(unexpected()) };
         self.stored += receipts.len() as u64;
+        // For records without a key, the next request tries the next partition first.
         self.turn = self.turn.wrapping_add(1);
         for (partition, next) in next_sequences {
             let last = receipts.iter().rfind(|receipt| receipt.partition == partition);

@@ -359,12 +359,14 @@ impl Wire for Error {
     }
 
     fn get(from: &mut Reader<'_>) -> Decoded<Self> {
+        // The first kind is one that all versions know. For a newer error it is only a fallback, and the exact kind
+        // follows with its partition.
         let compatible = ErrorKind::get(from)?;
-        // If the exact kind follows and this version knows it, it replaces the fallback.
+        // Use the exact kind if it is there and this version can decode it, and else the first kind.
         let (mut kind, partition): (_, Option<TopicPartition>) =
             Wire::get(from).unwrap_or((compatible, None));
         if let ErrorKind::QueueFull { holder, .. } = &mut kind {
-            // Earlier versions do not send it.
+            // The holder comes last. Earlier versions do not send a holder.
             *holder = Wire::get(from).unwrap_or(None);
         }
         let error = Error::from(kind);

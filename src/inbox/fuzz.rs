@@ -21,6 +21,7 @@ pub fn inbox(data: &[u8]) {
     store.producer().and_then(|producer| producer.send_all([Record::to("t").key("k")])).expect("a record");
     let mut data = data.to_vec();
     let id = topic.id().expect("an id");
+    // The id of the topic is random, so an input names it by the placeholder `ID`. Replace that by the real id.
     while let Some(at) = data.windows(ID.len()).position(|bytes| bytes == ID) {
         data[at..at + ID.len()].copy_from_slice(id.as_bytes());
     }

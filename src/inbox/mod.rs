@@ -127,6 +127,7 @@ impl Inbox {
             None => caller.options.clone().open_read_only(dir)?,
         };
         if store.is_read_only() {
+            // Make the request files of this process get the owner and the mode of the store's files.
             caller.dir.storage.follow_access(&store.env().root)?;
         }
         let shared = Arc::new(Shared { caller, store, producers: Mutex::default() });
@@ -156,10 +157,14 @@ impl Inbox {
         self.call_with(op, ObservedState { commits, ..ObservedState::default() })
     }
 
-    /// Sends a request to the writer, or executes it directly if this process has the store open for writing.
+    /// Sends a request to the writer, or executes it directly if this process has the store open for writing. `seen` is
+    /// the state of the store that the caller has read before, with which the writer checks the request or a repeat of
+    /// it.
     fn call_with(&self, op: Op, seen: ObservedState) -> Result<Answer> {
+        // `expires_ms` is only a placeholder: `Caller::call` sets it for each attempt.
         let request = Request { is_repeat: false, begun_ms: now_ms(), expires_ms: 0, op, seen };
         if self.shared.store.is_read_only() {
+            // `None` says that there is no earlier attempt to wait for.
             return self.shared.caller.call(request, None, self.timeout);
         }
         match apply::carry_out(&self.shared.store, &request) {
@@ -342,7 +347,8 @@ impl Inbox {
     pub fn create_topic(&self, name: &str, config: TopicConfig) -> Result<()> {
         let store = &self.shared.store;
         let op = Op::CreateTopic { name: name.to_owned(), settings: config.to_settings()? };
-        // A repeat uses the state of the catalog to rule out a deletion of the topic. Without it, it stays in doubt.
+        // If the request has to be repeated, the writer uses this state of the catalog to rule out that the topic was
+        // created and then deleted. An error is ignored: a repeat that finds no topic then stays in doubt.
         let catalog = store
             .deletions_checksum()
             .ok()

@@ -31,8 +31,9 @@ pub(super) fn check_topic(topic: &Topic) -> Result<()> {
     topic.inner.check_user_topic().and_then(|()| check_destination(topic))
 }
 
-/// Returns a partition for records without a key, starting at `turn` modulo the number of partitions. In a queue it is
-/// the next partition that is at most half full, or else the smallest one.
+/// Returns a partition for records without a key. `turn` is any number by which the caller spreads its records, and the
+/// result is normally `turn` modulo the number of partitions. If the topic is a queue, the search begins at that
+/// partition and returns the first one that is at most half full, or else the smallest one.
 pub(super) fn any_partition(topic: &Topic, turn: u32) -> i32 {
     let count = topic.partitions().max(1);
     let first = turn % count;
@@ -71,8 +72,9 @@ pub(super) struct Outgoing {
 }
 
 impl Outgoing {
-    /// Adds a record to the batch of its partition. `turn` chooses the partition for records that have neither a key
-    /// nor a partition.
+    /// Adds a record to the batch of its partition. The records of a topic that have neither a key nor a partition all
+    /// go to one partition, which `keyless` remembers. `any_partition` chooses it, beginning at `turn` modulo the
+    /// number of partitions.
     pub(super) fn push(&mut self, store: &Store, record: &Record<'_>, now_ms: i64, turn: u32) -> Result<()> {
         let key = record.key;
         let value = record.value;
@@ -111,6 +113,7 @@ impl Outgoing {
             self.keyless.insert(name.to_owned(), partition);
             partition
         };
+        // `0` is the initial capacity of the builder.
         let batch = batches.entry(partition).or_insert_with(|| BatchBuilder::new(0));
         // The offset of a record is its index in the request, by which the writer orders the receipts.
         batch.push_at(self.count as i32, record.timestamp_ms.unwrap_or(now_ms), key, value, headers)?;
@@ -126,7 +129,9 @@ impl Outgoing {
         mut sequence: impl FnMut(&str, i32, u32) -> i32,
     ) -> Result<Vec<PartitionBatch>> {
         let env = store.env();
-        // The recovery point is a lower bound for the log end. Without it, a repeat scans the whole partition.
+        // If the request is repeated, the writer searches the log for the earlier attempts from the offset `since` on,
+        // so `since` must not be beyond the present log end. The recovery point is such an offset. If it is unknown,
+        // `since` is 0, and the whole partition is searched.
         let recovery_points =
             read_offsets(env.storage.as_ref(), &env.root.join(RECOVERY_POINTS)).unwrap_or_default();
         let mut parts = Vec::new();
@@ -184,6 +189,8 @@ pub(super) fn append(store: &Store, request: &Request, send: &Batches) -> Result
     // refused only if that sync succeeds.
     let may_reappear = |part: &Incoming| has_begun_writing && part.log.sync_all().is_err();
     let is_partly_stored = parts.iter().any(|part| !part.stored.is_empty());
+    // The parts are appended in order until one fails. So if nothing is stored, only the first part can have had such a
+    // write.
     if is_partly_stored || parts.first().is_some_and(may_reappear) {
         Err(Outcome::InDoubt { error })
     } else {
@@ -249,7 +256,7 @@ pub(super) fn answer(parts: &[Incoming]) -> Outcome {
         if let Err(error) = part.log.wait_committed(part.end(), None) {
             return Outcome::InDoubt { error };
         }
-        // Ignore an error, because it affects only later records.
+        // Sync if too many bytes or files are unsynced. Ignore an error, because it affects only later records.
         let _ = part.log.bound_unsynced();
         let partition = part.partition.number();
         let durability = Some(part.log.durability(part.end()));
@@ -333,8 +340,9 @@ impl Incoming {
         }
     }
 
-    /// Scans the log from `part.since` to its end, and adds the consecutive batches of this request to `stored`.
-    /// Returns whether records of that range were deleted.
+    /// Scans the log for the batches that earlier attempts of this request have stored, and adds them to `stored` as
+    /// long as their sequence numbers are consecutive. The scan begins at `part.since`, which is at or before the log
+    /// end at the first attempt. Returns whether records were deleted between there and the end of the log.
     fn collect_stored_batches(&mut self, send: &Batches, part: &PartitionBatch) -> Result<bool> {
         let end = self.log.log_end();
         self.log.wait_committed(end, None)?;

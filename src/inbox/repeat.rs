@@ -16,8 +16,8 @@ pub(super) enum Repeat {
     MayBeDone,
 }
 
-/// Compares a repeated request with the current state of the store, and decides whether to execute it. An error means
-/// that the request stays in doubt.
+/// Compares a repeated request with the current state of the store, and decides whether to execute it. The request
+/// stays in doubt if this function returns an error.
 pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
     Ok(match &request.op {
         // Sending is idempotent: it skips the records that it finds in the log.
@@ -74,15 +74,17 @@ pub(super) fn decide(store: &Store, request: &Request) -> Result<Repeat> {
         }
         // These do whatever is due when they run, and can be partly done after any error.
         Op::SendBack { .. } | Op::Compact { .. } | Op::Retention => Repeat::AsFirst,
-        // Only the command line tool uses these names, so nothing of the program is overwritten.
+        // Only the command line tool uses the names of these producers, so nothing of the program is overwritten.
         Op::OpenProducer { .. } | Op::ForgetProducer { .. } => Repeat::MayBeDone,
     })
 }
 
-/// Decides on a repeated commit of a consumer's positions. The offsets that it would still move must be unchanged
-/// since the first attempt.
+/// Decides on a repeated commit of a consumer's positions. Returns `MayBeDone`, which executes the request again, or an
+/// error if an offset that it would move may have changed since the first attempt.
 fn decide_advance(group: &Group, request: &Request, moves: &[OffsetAdvance]) -> Result<Repeat> {
     let committed = group.committed()?;
+    // A move is a compare-and-set. It is due if the group has no offset, or still has the one that the consumer has
+    // seen and that differs from the new position.
     let is_due = |advance: &&OffsetAdvance| {
         let current = committed.iter().find(|(at, _)| advance.place.is(&at.topic, at.partition));
         advance.is_due(current.map(|(_, commit)| commit.offset))
@@ -96,8 +98,9 @@ fn decide_advance(group: &Group, request: &Request, moves: &[OffsetAdvance]) -> 
     Ok(Repeat::MayBeDone)
 }
 
-/// Decides on a repeated commit of `offsets`. It is done if the group has all of them. The offsets that differ must
-/// be unchanged since the first attempt.
+/// Decides on a repeated commit of `offsets`. Returns `Done` if the group has all of them already. If some differ,
+/// returns `MayBeDone`, which executes the request again, or an error if one of those may have changed since the first
+/// attempt.
 fn decide_commit(store: &Store, group: &Group, request: &Request, offsets: &[NewOffset]) -> Result<Repeat> {
     let committed = group.committed()?;
     let is_committed = |new: &NewOffset| {
@@ -120,10 +123,12 @@ fn check_unchanged<'t>(
 ) -> Result<()> {
     let partitions = Vec::from_iter(partitions);
     let is_unchanged = match request.seen.commits {
+        // Before its first attempt, the caller has read where the log of the group's commits ended.
         Some(end) => group.is_unchanged_since(end, &partitions)?,
         None => {
-            // The timestamps of commits can be compared with that of the request only if the store uses the system
-            // clock.
+            // The caller has sent no such end, so each partition must have a commit from before the request began.
+            // These times can be compared only if the store uses the system clock. With another clock, `i64::MIN` makes
+            // every commit count as too late.
             let begun_ms = if group.store().has_system_clock() { request.begun_ms } else { i64::MIN };
             group.has_committed_before(begun_ms, &partitions)?
         }

@@ -70,7 +70,8 @@ fn start(store: &Store) -> Result<Arc<dyn InboxServer>> {
     let env = store.env();
     let dir = InboxDir::new(&env.storage, &env.root);
     let is_open = match dir.open() {
-        // A full disk must not prevent the store from opening. The next round retries.
+        // A full disk must not prevent the store from opening. The next scan of the inbox tries again to open the
+        // folder.
         Err(error) if error.is_full() => false,
         opened => opened.map(|()| true)?,
     };
@@ -82,7 +83,8 @@ fn start(store: &Store) -> Result<Arc<dyn InboxServer>> {
         is_stopped: AtomicBool::new(false),
         state: Mutex::new(Some(ServerState { is_open, ..ServerState::default() })),
     });
-    // After an error the first round tries again.
+    // Restore the disk space that is reserved for writing a request on a full disk. If the listing fails here, the
+    // first scan of the inbox does this.
     if is_open && let Ok(listing) = server.dir.list() {
         server.keep_reserve(&listing);
     }
@@ -92,7 +94,8 @@ fn start(store: &Store) -> Result<Arc<dyn InboxServer>> {
         let failed = |error| Error::io(&server.dir.path, "start thread", &error);
         server.threads.lock().push(thread.map_err(failed).inspect_err(|_| server.dir.delete())?);
     }
-    // The store finds the server among its attachments, and so can call `maintain`.
+    // Attach the server to the store, which can then call its `maintain`. A store has only one server, so the key is
+    // always 0.
     Ok(store.attached(0, || Ok(RunningServer(server)))?)
 }
 
@@ -105,12 +108,13 @@ impl Server {
         let Some(watch) = &self.watch else { return };
         let mut last_work = Instant::now();
         while !self.is_stopped.load(Ordering::SeqCst) {
-            // The watch reports only the next rename, so it is renewed each time. That comes before serving, so that a
-            // request that arrives meanwhile ends the wait.
+            // The watch reports only one rename, so it is renewed in each iteration. It is renewed before the requests
+            // are served, so that a request that arrives during the serving ends the wait below.
             let is_watched = watch.watch_renames(&self.dir.path).is_some();
             // After an error or a panic, the callers repeat their requests or run out of time.
             let served = catch_unwind(AssertUnwindSafe(|| self.serve()))
                 .unwrap_or_else(|_| Err(ErrorKind::Panicked { work: "served the inbox" }.into()));
+            // The name of the activity is empty, because this result concerns the inbox as a whole.
             self.report("", &served);
             // `Ok(true)` means that a request was claimed.
             if matches!(served, Ok(true)) {
@@ -155,13 +159,15 @@ impl Server {
         if self.is_stopped.load(Ordering::SeqCst) {
             return Ok(Vec::new());
         }
-        // Recreate the folder if it was never opened or has been removed.
+        // The inbox folder is open if it has the marker file that tells callers that it is served. Open it anew if this
+        // server has not opened it yet, or if the marker was removed. That discards the requests in it.
         if !(state.is_open && listing.is_open) {
             state.is_open = false;
             self.dir.open()?;
             state.is_open = true;
             return Ok(Vec::new());
         }
+        // Restore the reserved disk space, which a caller may have released to write its request on a full disk.
         self.keep_reserve(&listing);
         let mut requests = Vec::new();
         let first_seen_times = std::mem::take(&mut state.waiting);
@@ -276,11 +282,11 @@ impl Server {
     /// Overwrites the claimed request with its answer, and renames the file so that the caller finds it.
     fn answer(&self, id: u128, outcome: &Outcome) {
         let file = self.dir.storage.open(&self.dir.file(id, Stage::Claimed), Open::Write);
-        // After an error the caller finds no file or no valid answer, and repeats the request.
+        // If the write or the rename fails, the caller finds no file or no valid answer, and repeats the request.
         let written = file.and_then(|file| file.write_at(&format::encode(ANSWER, outcome), 0));
         let renamed = self.dir.rename(id, Stage::Claimed, Stage::Answer);
         if renamed.is_err() {
-            // If this fails too, the next round removes it.
+            // If the removal fails too, the next scan of the inbox removes the claimed file.
             let _ = self.dir.remove(id, Stage::Claimed);
         }
         self.report("answers", &written.and(renamed));
@@ -314,7 +320,8 @@ impl InboxServer for RunningServer {
         if let Some(watch) = &server.watch {
             watch.wake();
         }
-        // If this fails, callers see that the lock is gone, and `finish` tries again.
+        // `shut` removes the marker file that tells callers that the inbox is served. Its error can be ignored: callers
+        // also notice when the store's lock is released, and `finish` later deletes the whole folder.
         let _ = server.dir.shut();
         while began.elapsed() < CLOSING_TIME
             && server.dir.list().is_ok_and(|listing| !listing.files.is_empty())
