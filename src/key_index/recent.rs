@@ -88,8 +88,9 @@ impl Recent {
         self.to = to;
     }
 
-    /// Adds an entry. Its offset must not be smaller than that of an earlier one, nor 2^32 or more above the
-    /// first offset. It is found after [`Recent::link`].
+    /// Adds an entry. Its offset must not be smaller than that of an earlier one, nor 2^32 or more above the first
+    /// offset. Searches find the entry only after the next call of `link`, which chains it to the earlier entries with
+    /// its hash by setting `previous` and `skip`.
     pub(crate) fn push(&mut self, entry: Entry) {
         let delta = u32::try_from(entry.offset - self.from).unwrap_or(u32::MAX);
         self.links.push(ChainEntry {
@@ -101,7 +102,7 @@ impl Recent {
         });
     }
 
-    /// Removes the entries for whose offsets `is_removed` returns `true`, and rebuilds the chains if there were any.
+    /// Removes the entries for whose offsets `is_removed` returns `true`.
     #[cfg(any(feature = "events", feature = "encryption"))]
     pub(crate) fn remove(&mut self, is_removed: &dyn Fn(Offset) -> bool) {
         let mut kept_count = 0;
@@ -111,6 +112,8 @@ impl Recent {
                 kept_count += 1;
             }
         }
+        // The entries of each hash are chained by their indexes, which have changed if any entry was removed. So clear
+        // the hash table `last`, and chain all entries again.
         if kept_count < self.links.len() {
             self.links.truncate(kept_count);
             self.last.fill(0);

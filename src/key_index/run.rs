@@ -218,13 +218,14 @@ impl Run {
         }
         // The top 16 of the hash's 48 bits select the bucket.
         let bucket = self.bucket((hash >> 32) as usize % BUCKETS)?;
-        // A bucket is sorted by one number: the low 32 bits of the hash, followed by the relative offset.
+        // A bucket is sorted by one number: the low 32 bits of the hash, followed by 32 bits of the offset relative to
+        // `from`. A relative offset that does not fit is capped at 2^32, which sorts after all entries of this hash.
         let sort_key = |offset: Offset| {
             let delta = ((offset - from) as u64).min(1 << 32);
             (u64::from(hash as u32) << 32).saturating_add(delta)
         };
         let begin = self.lower_bound(sort_key(start), bucket.clone())?;
-        // Most values have few entries, so try a short linear scan before the binary search for the end.
+        // Most hashes have few entries, so try a short linear scan before the binary search for the end.
         for next in begin..bucket.end.min(begin + 8) {
             let (next_key, _) = self.read_entry(next)?;
             if next_key >= sort_key(end) {

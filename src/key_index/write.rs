@@ -62,7 +62,8 @@ fn sums(bytes: &[u8]) -> impl Iterator<Item = u8> + '_ {
     bytes.chunks(BLOCK_BYTES).flat_map(|block| crc32c::crc32c(block).to_le_bytes())
 }
 
-/// Writes the directory. `starts` has the index of the first entry of each bucket, followed by the number of entries.
+/// Fills the directory of a run. The entries of a run are grouped into buckets by their hashes, and the directory says
+/// where each bucket is. `starts` has the index of the first entry of each bucket, followed by the number of entries.
 fn fill_directory(directory: &mut [u8], head: &Head, starts: &[u32]) {
     if head.has_full_directory() {
         let slots = directory.as_chunks_mut().0.iter_mut();
@@ -71,7 +72,8 @@ fn fill_directory(directory: &mut [u8], head: &Head, starts: &[u32]) {
         }
         return;
     }
-    // The small form has one slot for each entry, with the number of its bucket.
+    // A run with few entries has a shorter form of the directory: one slot for each entry, with the number of that
+    // entry's bucket.
     let slots = directory.as_chunks_mut().0;
     for (bucket, bounds) in starts.windows(2).enumerate() {
         let entries = bounds[0] as usize..bounds[1] as usize;
@@ -95,8 +97,8 @@ fn parse(entry: &[u8; ENTRY_BYTES]) -> (u64, u32) {
     (u64::from_le_bytes([a, b, c, d, e, f, g, h]), u32::from_le_bytes(position))
 }
 
-/// Creates the file for a run. An older file with this name may be mapped, or have other names, so it is
-/// removed and not overwritten.
+/// Creates the file for a run. An older file with this name may be mapped or have other hard links, so it is removed
+/// and not overwritten.
 fn create(storage: &dyn Storage, dir: &Path, head: &Head) -> Result<Arc<dyn File>> {
     let path = dir.join(head.name());
     match storage.open(&path, Open::New) {
@@ -121,7 +123,7 @@ impl Run {
         if let Some((storage, dir)) = location
             && let Ok(file) = create(storage, dir, &head)
         {
-            // An index can be rebuilt, so it is written as a hint, which needs no sync.
+            // An index can be rebuilt, so it is written with `write_hint`, whose bytes may be lost and need no sync.
             let written = file.write_hint(&bytes, 0).and_then(|()| Run::open(storage, dir, &head.name()));
             drop(file);
             if let Ok(Some(run)) = written {
@@ -132,8 +134,8 @@ impl Run {
         Ok(Run::in_memory(head, bytes.to_vec()))
     }
 
-    /// Merges adjacent runs into a new file, and opens it. The file is synced if `sync` is set. Returns
-    /// [`ErrorKind::Closed`] if `stop` returns `true`.
+    /// Merges runs with adjacent ranges of offsets into a new file, and opens it. The file is synced if `sync` is set.
+    /// Returns [`ErrorKind::Closed`] if `stop` returns `true`, or if `runs` is empty.
     pub(crate) fn merge(
         storage: &dyn Storage,
         dir: &Path,
@@ -144,7 +146,8 @@ impl Run {
         let (Some(first), Some(last)) = (runs.first(), runs.last()) else {
             return Err(ErrorKind::Closed.into());
         };
-        // The merged run records the last batch of the newest run that has one.
+        // A `Mark` identifies the last batch that a run has indexed. The merged run gets the mark of the newest run
+        // that has one.
         let marks = runs.iter().rev().map(|run| run.head.last);
         let last_batch = marks.into_iter().find(|mark| *mark != Mark::NONE).unwrap_or(Mark::NONE);
         let head = Head { from: first.head.from, last: last_batch, ..last.head };
@@ -152,8 +155,8 @@ impl Run {
         Run::of_inputs(storage, dir, head, inputs, sync, stop)
     }
 
-    /// Like [`Run::merge`], but returns this run with the entries of `parts` in place of its own for `offsets`. The new
-    /// file takes the name of the old one.
+    /// Rewrites this run: drops its entries for `offsets`, and merges in the entries of the runs `parts` instead. The
+    /// new file takes the name of the old one. Returns `ErrorKind::Closed` if `stop` returns `true`.
     pub(crate) fn patched(
         &self,
         storage: &dyn Storage,
@@ -166,7 +169,8 @@ impl Run {
         let mut inputs = vec![MergeInput::new(self, head.from)?.without(offsets)?];
         for part in parts {
             inputs.push(MergeInput::new(part, head.from)?);
-            // If the replaced offsets reach the end of the run, its last batch comes from `parts`.
+            // The head of a run identifies the last batch that it has indexed. If the replaced offsets reach the end of
+            // this run, that batch comes from `parts`.
             if offsets.end == head.to && part.head.last != Mark::NONE {
                 head.last = part.head.last;
             }
@@ -184,7 +188,7 @@ impl Run {
         sync: bool,
         stop: &dyn Fn() -> bool,
     ) -> Result<Run> {
-        // `last_run` only gives its name to errors.
+        // `last_run` is needed only so that an error about damage can name a file.
         let last_run = inputs.last().ok_or(ErrorKind::Closed)?.run;
         // The last of the bucket starts is the number of entries.
         let entry_count = inputs.iter().map(|input| u64::from(input.kept_starts()[BUCKETS])).sum::<u64>();
@@ -203,8 +207,8 @@ impl Run {
     }
 }
 
-/// Returns the bytes of a run's file. The entries are distributed to their buckets by a counting sort, and each bucket
-/// is then sorted.
+/// Returns the bytes of a run's file. The entries are distributed to buckets by their hashes with a counting sort, and
+/// each bucket is then sorted. They are preceded by the directory, a table that says where each bucket is.
 fn encode(head: &Head, entries: impl Iterator<Item = Entry> + Clone) -> MappedVec<u8> {
     let bucket = |entry: &Entry| (entry.hash >> 32) as usize % BUCKETS;
     let starts = &mut *MappedVec::filled(0, BUCKETS + 1);
@@ -290,7 +294,8 @@ impl<'r> MergeInput<'r> {
         Ok(MergeInput { run, starts, shift, next: 0, chunk: Vec::new(), chunk_start: 0, excluded: None })
     }
 
-    /// Excludes the entries of these offsets from the merge. The merged run must begin where this one does.
+    /// Excludes the entries for `offsets` from the merge. The merged run must have the same first offset as the run of
+    /// this input, because `keeps` takes the offset in a sort key as relative to that of this input.
     fn without(mut self, offsets: &Range<Offset>) -> Result<Self> {
         // Set `excluded` first, because `keeps` reads it. One pass then counts the kept entries of each bucket, and the
         // input is rewound.
@@ -322,8 +327,8 @@ impl<'r> MergeInput<'r> {
         self.excluded.as_ref().is_none_or(|(offsets, _)| !offsets.contains(&offset))
     }
 
-    /// Returns the sort key, rebased to the merged run, and the position of the next entry. Returns `None` at the end
-    /// of `bucket`.
+    /// Returns the next entry of this input without consuming it: its sort key, and the position of its batch in the
+    /// segment. Returns `None` at the end of `bucket`.
     fn peek(&mut self, bucket: usize) -> Result<Option<(u64, u32)>> {
         if self.next >= self.starts[bucket + 1] as usize {
             return Ok(None);
@@ -336,6 +341,8 @@ impl<'r> MergeInput<'r> {
         }
         let entry = self.chunk.as_chunks::<ENTRY_BYTES>().0.get(self.next - self.chunk_start);
         let (sort_key, position) = entry.map(parse).ok_or_else(|| self.run.damaged())?;
+        // The low bits of a sort key are the record's offset, relative to the first offset of its index file. Adding
+        // `shift` makes it relative to the first offset of the merged file.
         Ok(Some((sort_key.wrapping_add(self.shift), position)))
     }
 }
@@ -347,7 +354,8 @@ fn merge_into(
     mut inputs: Vec<MergeInput<'_>>,
     stop: &dyn Fn() -> bool,
 ) -> Result<()> {
-    // First the directory: each bucket starts at the sum of its starts in the inputs.
+    // First write the directory, the table that says at which entry each hash bucket starts. A bucket of the merged
+    // file starts at the sum of its starts in the inputs.
     let mut starts = MappedVec::filled(0, BUCKETS + 1);
     for input in &inputs {
         for (merged_start, input_start) in starts.iter_mut().zip(input.kept_starts()) {
