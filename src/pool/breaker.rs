@@ -75,10 +75,13 @@ impl CircuitBreaker {
     /// closes.
     pub(super) fn begin(&mut self, now: Duration, config: &PoolConfig) -> bool {
         let longest = Duration::from_millis(config.breaker_pause_max_ms);
-        // The breaker stays open during the trial. If that hangs, the next one may begin after the longest pause.
+        // The breaker stays open during the trial. If the trial hangs, the next trial may begin after the longest
+        // pause.
         if self.open_until.is_some() {
             self.open_until = Some(now.saturating_add(longest));
         }
+        // `new_from` would let a record that was never tried begin while the breaker is open. That permission ends with
+        // any attempt that begins.
         self.new_from = None;
         self.has_trial = self.open_until.is_some();
         self.has_trial

@@ -44,10 +44,12 @@ pub(super) struct Share {
 }
 
 impl Share {
+    /// Returns the read-ahead limit of one of `partitions` partitions: an equal part of the pool's buffer
+    /// (`of_buffer`), but at least two batches for the handler (`least`).
     pub(super) fn new(config: &PoolConfig, partitions: usize) -> Share {
         let part = |all: usize| (all / partitions.max(1)).max(1);
         let batch = config.batch_limits();
-        // Without batches, the minimum is reached by any one record.
+        // If the handler takes one record at a time, the minimum is a single record of any size.
         let least = if batch.records == 1 {
             Amount { records: 1, bytes: 1 }
         } else {

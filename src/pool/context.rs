@@ -105,6 +105,8 @@ struct Attempt {
 }
 
 impl PoolContext {
+    /// Creates the state that the threads of a pool share, and registers the pool with its store. `exactly_once` begins
+    /// the transactions, if the pool uses any. `waker` wakes the thread that polls.
     pub(super) fn new(
         group: &Group,
         config: PoolConfig,
@@ -125,7 +127,9 @@ impl PoolContext {
         let context = Arc::new(PoolContext {
             group: group.clone(),
             committing: Turn::default(),
-            // `attached` returns the store's one value of this type under the key 0, so all its pools share the turn.
+            // `suspects` is held while a record is handled that may have crashed the process. All pools of the store
+            // share this turn: `attached` returns the store's one `Turn` under the key 0, and creates it if there is
+            // none.
             suspects: group.store().attached(0, || Ok(Turn::default()))?,
             config,
             clock,
@@ -151,18 +155,21 @@ impl PoolContext {
 
     // ───────── for the worker threads
 
-    /// Records the outcome of the thread's last attempt, and blocks until it can begin the next one. Returns `None`
-    /// when the pool stops.
+    /// Records the outcome of a worker thread's last attempt, and blocks until the thread can begin the next one.
+    /// Returns `None` when the pool stops. The *reader* is the pool's thread that polls and commits.
     pub(super) fn next(&self, thread: usize, mut last_attempt: Option<(Task, Outcome)>) -> Option<Task> {
         loop {
             // Counts the changes of the clock. If it changes after `now` was read, this thread must not sleep.
             let clock_changes = self.watch.changes();
             // The clock may be the user's code, so it is read without holding the lock.
             let now = catch_unwind(AssertUnwindSafe(|| self.clock.monotonic())).unwrap_or_else(|panic| {
-                // The pool stops, and the reader must not wait for this record. The next pool gets it again.
+                // The clock has panicked, so the pool stops. End the last attempt first, because the reader would wait
+                // for it.
                 if let Some((task, _)) = last_attempt.take() {
-                    // Its transaction may be committed, so the reader must not commit its offset.
+                    // The attempt's transaction may be committed already, so the reader must not commit an offset for
+                    // it. The error prevents that.
                     self.set_error(ErrorKind::Panicked { work: "read the clock" }.into());
+                    // 0: none of the task's records counts as done here.
                     self.change(|schedule| schedule.finish(task, 0));
                     self.state.lock().running[thread] = None;
                 }
@@ -214,7 +221,9 @@ impl PoolContext {
             Outcome::Handled(_) | Outcome::Released => None,
         };
         let is_released = matches!(outcome, Outcome::Released);
-        // Without one of these reasons, the attempt unblocks at most one record, which this thread takes itself.
+        // The attempt can unblock several records if it has failed, if the breaker was open, if records are handled in
+        // batches, or if its record ran alone because it may have crashed the process (`is_suspect`). Any other attempt
+        // unblocks at most one record, which this thread takes itself.
         let unblocks_others = handler_error.is_some()
             || breaker_was_open
             || self.config.batch_records.is_some()
@@ -223,8 +232,8 @@ impl PoolContext {
             self.set_error(error);
         }
         let breaker_is_open = state.scheduler.breaker.view() != BreakerState::Closed;
-        // The store lists a failure while the breaker is open, and the entry is cleared when it closes. A released job
-        // says nothing about the handler.
+        // The store lists a failure while the breaker is open, and the entry is cleared when it closes. A job that was
+        // only given back (`Released`) says nothing about the handler, so it changes no entry.
         if (breaker_was_open || breaker_is_open) && !is_released && !self.is_stopping() {
             let advice = "the pool pauses between attempts until one succeeds, so fix the cause";
             let outcome = match handler_error {
@@ -236,6 +245,7 @@ impl PoolContext {
         if unblocks_others {
             self.work.notify_all();
         }
+        // Wake the threads that wait for progress of the pool.
         state.moved(&self.moved);
         unblocks_others
     }
@@ -300,6 +310,8 @@ impl PoolContext {
     /// Reports a transient error, and then waits for one second, or until the pool stops.
     pub(super) fn pause_after(&self, activity: Activity, error: &Error) {
         self.report::<()>(activity, &Err(error.clone()));
+        // While this guard exists, the pool's thread that polls counts as blocked, so receivers of jobs do not wait for
+        // that thread.
         let _unavailable = self.mark_reader_blocked();
         let deadline = Instant::now() + Duration::from_secs(1);
         let mut state = self.state.lock();
@@ -342,8 +354,9 @@ impl PoolContext {
         self.failures.report(Work::Pool, format_args!("{}: {activity}", self.group.id()), result);
     }
 
-    /// Clears the failures of the pool's activities, and reports the error with which the pool has ended, if any. That
-    /// stays listed until another pool of the group starts.
+    /// Clears the store's entries for the failures of the pool's activities, except those for skipped damage and for
+    /// the list of done records. Then reports the error with which the pool has ended, if any. The store lists that
+    /// error until another pool of the group starts.
     pub(super) fn report_end(&self) {
         for activity in
             [Activity::Read, Activity::Keys, Activity::Commit, Activity::Growth, Activity::Breaker]
@@ -384,6 +397,8 @@ impl PoolContext {
     /// Stops handing out records of these partitions and waits until none of them is being handled, for at
     /// most `timeout` on the store's clock.
     pub(super) fn drain(&self, partitions: &[TopicPartition], timeout: Option<Duration>) {
+        // The caller is the pool's thread that polls. While this guard exists, receivers of jobs do not wait for that
+        // thread, because it may be waiting for their jobs.
         let _unavailable = self.mark_reader_blocked();
         let mut wait_began = self.start_of_wait(self.clock.monotonic());
         // `leave` stops handing out records of a partition, and returns how many are still being handled. It can be
@@ -394,7 +409,8 @@ impl PoolContext {
         loop {
             let clock_changes = self.watch.changes();
             let now = self.clock.monotonic();
-            // If the pool has begun to stop meanwhile, this also starts the timeout that its later drains share.
+            // A pool that stops drains several times, and these drains share one timeout. `start_of_wait` returns when
+            // the first of them began to wait, or `now` if the pool is not stopping.
             wait_began = wait_began.min(self.start_of_wait(now));
             let time_left = timeout.map(|timeout| timeout.saturating_sub(now.saturating_sub(wait_began)));
             let mut state = self.state.lock();
@@ -402,7 +418,8 @@ impl PoolContext {
             if records_in_flight == 0 || time_left == Some(Duration::ZERO) {
                 return;
             }
-            // If the clock has changed since `now` was read, `time_left` is computed again instead.
+            // Sleep until the pool makes progress (`moved`), provided that the clock has not changed since `now` was
+            // read. After a change, the loop computes `time_left` again.
             if clock_changes == self.watch.changes() {
                 state.watchers += 1;
                 self.moved
@@ -431,12 +448,13 @@ impl PoolContext {
         });
         let Counts { handled, failures, panics, skipped, dead_lettered, missed, damaged } =
             state.scheduler.counts;
+        // Here `in_hand` lists the running attempts. The field of that name in each partition is only a count.
         let in_hand = running.collect();
         let views = state.scheduler.schedule.view();
         let breaker = state.scheduler.breaker.view();
         let last_error = state.scheduler.last_error.clone();
         drop(state);
-        // If the high watermark cannot be read, the partition shows no lag.
+        // If the high watermark cannot be read, `end` gets the value of `done`, so that the partition shows no lag.
         let partitions = views.into_iter().map(|view| PartitionProgress {
             end: self.end_of(&view.name).unwrap_or_else(|_| view.done.unwrap_or(0)),
             topic: view.name.topic.to_string(),
@@ -450,6 +468,7 @@ impl PoolContext {
         let partitions = partitions.collect();
         let end_reason =
             || self.signal.result().map_or_else(|error| error.to_string(), |()| "it was stopped".to_owned());
+        // The caller fills in `missing_topics`.
         PoolProgress {
             partitions,
             handled,
@@ -503,7 +522,7 @@ impl PoolContext {
                 }
                 (state.scheduler.schedule.view(), state.moves)
             };
-            // A pool without partitions has not caught up.
+            // The pool has caught up only if it has at least one partition, and all are done.
             let mut caught_up = !views.is_empty();
             for view in &views {
                 let end = match ends.get(&view.name) {
@@ -511,7 +530,8 @@ impl PoolContext {
                     None => *ends.entry(view.name.clone()).or_insert(self.end_of(&view.name)?),
                 };
                 let is_done = view.done.is_some_and(|done| done >= end);
-                // The pool may not have noticed yet that the topic was deleted and created again.
+                // `view.topic` is a checksum of the id of the topic that the pool has read. It must match the current
+                // topic, because the pool may not have noticed yet that the topic was deleted and created again.
                 caught_up &= is_done && view.topic == self.topic_checksum(&view.name);
             }
             if caught_up {

@@ -63,13 +63,16 @@ pub(super) struct CrashNotes {
 }
 
 impl CrashNotes {
-    /// Parses the note of the last pool. Other metadata counts as no note. `end` returns the end of the partition.
+    /// Parses the crash note that the previous pool has left in the metadata of the committed offset. The note has an
+    /// upper bound of the offsets that the handler has got, followed by the suspects: ranges of records that were
+    /// running at a crash. Other metadata counts as no note. `end` returns the end offset of the partition.
     pub(super) fn read(metadata: &str, end: impl FnOnce() -> Option<Offset>) -> CrashNotes {
         let mut words = metadata.strip_prefix(PREFIX).unwrap_or_default().split(' ');
         let Some(handed_to) = words.next().and_then(|word| word.parse::<Offset>().ok()) else {
             return CrashNotes::default();
         };
-        // Records beyond the end of the partition cannot have caused the crash.
+        // The records below `watched_to` may have crashed the previous pool, so this pool lists each in its note while
+        // the handler has it. Records beyond the end of the partition cannot have caused the crash.
         let watched_to = end().map_or(handed_to, |end| end.min(handed_to));
         let suspects =
             words.filter_map(Suspects::parse).filter(|suspects| suspects.first < watched_to).collect();
@@ -96,14 +99,18 @@ impl CrashNotes {
         self.noted_to = self.handed_to;
     }
 
-    /// Notes that a thread passes a record to the handler. `crashes` is the number of its earlier crashes. A watched
-    /// record is listed with one more, in case the process crashes now.
+    /// Records for the crash note that a thread passes a record to the handler. `crashes` is the number of the record's
+    /// earlier crashes. If the record is listed in the note, it gets one more, in case the process crashes now.
     pub(super) fn begin(&mut self, thread: usize, offset: Offset, crashes: u32) {
+        // From now on the committed offset may have a note.
         self.is_written = true;
+        // `handed_to` is an upper bound of the offsets that the handler has got. It is set far ahead, so that one note
+        // covers many records.
         if offset >= self.handed_to {
             self.handed_to = offset.saturating_add(OFFSETS_AHEAD);
         }
-        // Only watched records are listed one by one. For the others the upper bound is enough.
+        // Only the records below `watched_to`, which may have crashed the previous pool, are listed one by one. For the
+        // others the upper bound is enough.
         if offset >= self.watched_to {
             return;
         }
@@ -120,33 +127,40 @@ impl CrashNotes {
         }
     }
 
-    /// Notes that the handler has returned on a thread. Returns `true` if that changes the note.
+    /// Records that the handler has returned on a thread. Returns `true` if that changes the crash note.
     pub(super) fn end(&mut self, thread: usize) -> bool {
         let Some(at) = self.running.iter().position(|(other, _)| *other == thread) else { return false };
         let (_, ended) = self.running.swap_remove(at);
-        // `crashes` includes the one that `begin` has added, so above 1 the record was a suspect. It has not crashed
-        // the process now, and is cleared.
+        // `crashes` includes the one that `begin` has added, so a value above 1 means that the record was a suspect: it
+        // was running at an earlier crash. It has not crashed the process now, so it is no longer a suspect.
         if ended.crashes > 1 {
             self.suspects.retain(|suspects| (suspects.first, suspects.last) != (ended.first, ended.last));
         }
         true
     }
 
-    /// Returns the note for the committed offset `done`, or an empty string if none is needed. With `is_leaving` the
-    /// pool gives the partition back in order, so the note has only what earlier pools have left.
+    /// Returns the crash note for the committed offset `done`, or an empty string if none is needed. The note tells the
+    /// next pool which records may have crashed the process: an upper bound of their offsets, followed by ranges of
+    /// records with their numbers of crashes.
+    ///
+    /// `is_leaving` means that the pool gives the partition back without a crash. The note then has only the suspicions
+    /// that earlier pools have left.
     pub(super) fn text(&self, done: Offset, is_leaving: bool) -> String {
-        // The upper bound. A note is not needed if all records below it are done.
+        // `watched_to` is the upper bound that the previous pool has left, and `handed_to` that of the offsets which
+        // this pool has passed to the handler. No note is needed if all records below the bound are done.
         let to = if is_leaving { self.watched_to } else { self.watched_to.max(self.handed_to) };
         if to <= done {
             return String::new();
         }
+        // `suspects` were running at an earlier crash, and `running` are with the handler now.
         let mut ranges = Vec::from_iter(self.suspects.iter().copied());
         if !is_leaving {
             ranges.extend(self.running.iter().map(|(_, range)| *range));
         }
         ranges.retain(|range| range.last >= done);
         if ranges.len() > RANGES_MAX {
-            // The ranges with the fewest crashes are merged into one. That only makes more records run alone.
+            // Too many ranges would not fit into the metadata, so those with the fewest crashes are merged into one. A
+            // listed record is handled alone, so the merge only makes more records run alone.
             sort_by_key(&mut ranges, |range| std::cmp::Reverse(range.crashes));
             let join = |a: Suspects, b: Suspects| Suspects {
                 first: a.first.min(b.first),

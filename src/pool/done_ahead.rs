@@ -62,11 +62,13 @@ impl StoredDoneList {
 }
 
 impl DoneAhead {
-    /// Parses the done list in the metadata of an offset. Returns `None` if there is none, if it is malformed, or if
-    /// `is_same_log` finds that it belongs to another log.
+    /// Parses the done list in the metadata of a committed offset. Returns `None` if there is no list, if it is
+    /// malformed, or if `is_same_log` finds that it belongs to another log.
     pub(super) fn read(metadata: &str, is_same_log: impl FnOnce(&LastDone) -> bool) -> Option<DoneAhead> {
         let word = metadata.split(' ').find_map(|word| word.strip_prefix(DONE_AHEAD))?;
-        // The parts are the numbers, the checksum of the topic, and the keys that only earlier versions wrote.
+        // The list has parts between semicolons: first the numbers, then a checksum of the topic's id. Only earlier
+        // versions wrote further parts. Each of those has the hash of a key, and the offset from which that key's
+        // records are not done although they lie in a range.
         let mut parts = word.split(';');
         let word = parts.next()?;
         let topic = parts.next().and_then(|sum| sum.parse().ok());
@@ -77,7 +79,8 @@ impl DoneAhead {
         }
         let numbers = word.split(',').map(|number| number.parse().ok().filter(|number| *number >= 0));
         let numbers: Vec<Offset> = numbers.collect::<Option<_>>()?;
-        // The numbers are pairs: first `<last>,<sum>`, and then `<gap>,<length>` for each range.
+        // The numbers are pairs. The first pair is the greatest done offset and the checksum of its batch. Each further
+        // pair is a range: its gap from the previous range, and its length.
         let ([[last, sum], ranges @ ..], []) = numbers.as_chunks() else { return None };
         let mut earlier_ranges = Vec::new();
         let mut previous_end = 0;
@@ -126,8 +129,9 @@ impl DoneAhead {
         self.last.is_some_and(|(last, _)| last >= offset)
     }
 
-    /// Appends the done list to the metadata of the offset `read.start`, and returns whether all ranges fit. `read` are
-    /// the offsets that this pool has read, and `open` those of them that are not done, in ascending order.
+    /// Appends the done list to the metadata with which the offset `read.start` is committed, and returns whether the
+    /// whole list fits. `read` are the offsets that this pool has read, and `open` those of them that are not done, in
+    /// ascending order.
     pub(super) fn write(
         &self,
         metadata: &mut String,
@@ -135,6 +139,8 @@ impl DoneAhead {
         open: &mut dyn Iterator<Item = Offset>,
     ) -> bool {
         let fits = self.write_up_to(NOTE_BYTES_MAX, metadata, read, open);
+        // If the list was cut short and a whole one is stored in a topic, add the offset and the checksum of that
+        // record.
         if !fits && let Some(StoredDoneList { offset, sum }) = self.stored {
             metadata.push_str(&format!("{MORE}{offset},{sum}"));
         }
@@ -148,7 +154,9 @@ impl DoneAhead {
         word
     }
 
-    /// Like [`DoneAhead::write`] without the reference to a stored list, with as many ranges as fit into `bytes_max`.
+    /// Appends the done list from `read.start` on to `metadata`. Writes as many ranges as keep `metadata` within
+    /// `bytes_max`, and returns whether all fit. `read` are the offsets that this pool has read, and `open` those of
+    /// them that are not done, in ascending order.
     fn write_up_to(
         &self,
         bytes_max: usize,
@@ -156,7 +164,8 @@ impl DoneAhead {
         read: Range<Offset>,
         open: &mut dyn Iterator<Item = Offset>,
     ) -> bool {
-        // If no record after the committed offset is done, there is no list, and so nothing that does not fit.
+        // `last` is the greatest offset that is done, and `sum` the checksum of its batch. If no record from
+        // `read.start` on is done, the list is empty, which counts as fitting.
         let Some((last, sum)) = self.last else { return true };
         if !self.has_any_from(read.start) {
             return true;
@@ -164,10 +173,11 @@ impl DoneAhead {
         let separator = if metadata.is_empty() { "" } else { " " };
         metadata.push_str(&format!("{separator}{DONE_AHEAD}{last},{sum}"));
         let open = open.filter(|offset| read.contains(offset));
-        // The ranges of earlier pools that this pool has not read yet are carried over.
+        // Earlier pools have done `earlier_ranges`. Those that reach beyond what this pool has read are carried over.
         let unread =
             &self.earlier_ranges[self.earlier_ranges.partition_point(|range| range.end <= read.end)..];
-        // The suffix has the checksum of the topic, and the keys that are exceptions from the carried ranges.
+        // The suffix has a checksum of the topic's id, and the exceptions from the carried ranges: each is the hash of
+        // a key, and the offset from which that key's records are not done.
         let mut suffix = format!(";{}", self.topic.map_or_else(String::new, |sum| sum.to_string()));
         if !unread.is_empty() {
             suffix.extend(
@@ -194,7 +204,8 @@ impl DoneAhead {
             metadata.push_str(&text);
             previous_end = range.end;
         }
-        // The suffix fits if any range was written. Without a range it has no meaning.
+        // For each range that it wrote, the loop has left space for the suffix. So the suffix can be left out only from
+        // a list without ranges, where it has no meaning.
         if metadata.len() + suffix.len() <= bytes_max {
             metadata.push_str(&suffix);
         }

@@ -18,7 +18,8 @@ fn key(group: &Group, name: &TopicPartition) -> String {
     format!("{}-{} {}", name.topic, name.partition, group.id())
 }
 
-/// Appends the done list of a partition durably, and returns the reference to it.
+/// Appends the done list of a partition durably, and returns a reference to it for the metadata of the committed
+/// offset.
 pub(super) fn store(group: &Group, name: &TopicPartition, list: &str) -> Result<StoredDoneList> {
     let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
     // The list belongs to a commit, so it is stored even in a full store and on a full disk.
@@ -30,8 +31,10 @@ pub(super) fn store(group: &Group, name: &TopicPartition, list: &str) -> Result<
     Ok(StoredDoneList { offset: receipt.offsets.start, sum: crc32c::crc32c(list.as_bytes()) })
 }
 
-/// Reads the done list that `stored` refers to. Returns `None` if it no longer exists or has another checksum: it was
-/// replaced before a crash, or the offset was copied from another store.
+/// Reads the done list that `stored`, from the metadata of a committed offset, refers to.
+///
+/// Returns `None` if the list no longer exists or has another checksum. In that case a newer list replaced it before a
+/// crash, or the committed offset was copied from another store.
 pub(super) fn load(group: &Group, stored: StoredDoneList) -> Result<Option<String>> {
     let record = match group.store().topic(TOPIC).and_then(|topic| topic.partition(0)?.get(stored.offset)) {
         Err(error)

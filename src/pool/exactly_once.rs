@@ -22,7 +22,8 @@ pub(super) fn process<E: From<Error>>(
 ) -> Result<usize, E> {
     let txn = producer.begin()?;
     let count = work(&txn)?;
-    // In a transactional pool each queue is one partition, and its records are adjacent in `items`.
+    // The schedule keeps `items` in queues. In a transactional pool each queue is one partition, and its records are
+    // adjacent in `items`. So this is the last processed record of each partition.
     let last_of_each_queue = items[..count].chunk_by(|a, b| a.queue == b.queue).filter_map(<[Item]>::last);
     let (member, offsets) = context.schedule(|schedule| {
         let with_next_offset = |item| (item, schedule.offset_after(item));

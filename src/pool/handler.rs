@@ -40,8 +40,8 @@ impl Handler {
         if let Handler::Transactional(_, producer) = self { Some(producer) } else { None }
     }
 
-    /// Calls the handler for the records of a task, and turns a panic into an error. Returns how many records are done:
-    /// see [`Outcome::Handled`](super::outcome::Outcome).
+    /// Calls the handler for the records of a task, and turns a panic into an error. Returns how many records are done,
+    /// counted from the first. The others were not begun, for example because the pool stops.
     pub(super) fn call(
         &self,
         context: &PoolContext,
@@ -50,6 +50,7 @@ impl Handler {
     ) -> Result<usize, Failed> {
         let record = Cell::new(None);
         caught(&|| self.call_for(context, thread, task, &record)).map_err(|error| {
+            // The failed call counts as an attempt for each record that the handler has got.
             task.count_call(record.get());
             Failed { error, record: record.get() }
         })
@@ -65,8 +66,9 @@ impl Handler {
         current: &Cell<Option<usize>>,
     ) -> Count {
         let items = &task.items;
-        // The crash notes cover only the calls of the handler. A crash during the beginning or the commit of a
-        // transaction is not the fault of a record.
+        // A crash note is metadata of a committed offset that names the records which the handler has, so that the next
+        // run can find a record that crashes the process. The notes cover only the calls of the handler, because a
+        // crash during the beginning or the commit of a transaction is not the fault of a record.
         let call_for_records = |handler: &dyn Fn(RecordRef<'_>) -> Handled| {
             with_crash_notes(context, thread, task, &|| call_for_each(context, items, current, handler))
         };
@@ -99,7 +101,8 @@ fn with_crash_notes(context: &PoolContext, thread: usize, task: &Task, call: &dy
 }
 
 /// Calls `handler` for one record after another, with its index in `current`, and returns how many it has processed.
-/// After the first record it ends early if the pool stops, or if the encryption key of the next one may be deleted.
+/// After the first record it ends early if the pool stops, if the encryption key of the next record was deleted, or if
+/// the check of that key fails.
 fn call_for_each(
     context: &PoolContext,
     items: &[Item],
@@ -129,13 +132,15 @@ fn caught(call: &dyn Fn() -> Count) -> Count {
     catch_unwind(AssertUnwindSafe(call)).unwrap_or_else(|payload| Err(HandlerError::panicked(&*payload)))
 }
 
-/// Changes the crash notes with `note`, and commits the offsets that it returns, without a sync. A failure is only
-/// reported: it means that a crash would not be counted, which is no reason to stop.
+/// Changes the crash notes with `note`, and commits the offsets that `note` returns, without a sync. A crash note is
+/// metadata of a committed offset that names the records which the handler has, so that the next run can count their
+/// crashes. A failed commit is only reported: it means that a crash would not be counted, which is no reason to stop.
 pub(super) fn commit_notes(
     context: &PoolContext,
     note: impl FnOnce(&mut Schedule) -> Vec<(TopicPartition, OffsetAndMetadata)>,
 ) {
-    // The turn keeps the reader from committing later offsets between their choice here and their commit.
+    // The pool's polling thread commits offsets too. The turn keeps it from committing later ones after `note` has
+    // chosen these, whose commit would then move an offset back.
     let _turn = context.committing.take();
     let (noted, member) = context.schedule(|schedule| (note(schedule), schedule.member.clone()));
     let offsets =

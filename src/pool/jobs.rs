@@ -212,7 +212,8 @@ impl Jobs {
         }
     }
 
-    /// Polls for the next job. It is `None` once the pool stops. If there is none yet, `waiter` is notified later.
+    /// Polls for the next job. While no job is available, returns `Pending` and notifies `waiter` later. Once the pool
+    /// stops, returns the error that has stopped it, or `None` if there was no error.
     fn take(&self, waiter: Option<&Arc<Notify>>) -> Poll<Result<Option<Job>>> {
         loop {
             let Some((slot, task)) = ready!(self.context().receive(waiter)) else {
@@ -224,8 +225,9 @@ impl Jobs {
         }
     }
 
-    /// Polls for a job, and returns `NoneNow` only after the reader has caught up with the logs. `read_request` keeps
-    /// the number of the request to the reader from one poll to the next.
+    /// Polls for a job, and returns `NoneNow` if there is none although all committed records were read. To be sure of
+    /// that, it asks the reader, the pool's thread that polls the topics, to catch up with the logs, and waits for the
+    /// answer. `read_request` keeps the number of that request from one poll to the next.
     fn take_now(&self, waiter: Option<&Arc<Notify>>, read_request: &OnceLock<u64>) -> Poll<Result<Received>> {
         loop {
             // This is checked before `take`, so that `take` sees all records that the reader has added for the request.
@@ -244,17 +246,19 @@ impl Jobs {
         }
     }
 
-    /// Turns a task into a job, with the checks that a worker thread makes before it calls the handler: for removed
-    /// records, deleted encryption keys, and crashes. Returns `None` if the record was given up or put back. It is put
-    /// back wherever a worker thread would block.
+    /// Turns a task, which holds one record, into a job. It first makes the checks that a worker thread makes before it
+    /// calls the handler: for removed records, deleted encryption keys, and crashes. Returns `None` if the record was
+    /// given up or put back into the schedule. It is put back wherever a worker thread would block. `slot` numbers the
+    /// job among those that run at the same time.
     fn prepare(&self, slot: usize, task: Task) -> Option<Job> {
         let context = self.context();
         let failed_checks = &self.0.suspect_checks;
         // From here on the record gets an outcome even if the user's keyring panics.
         let mut job = Job { task: Some(task), slot, turn: None, jobs: self.clone() };
         let task = job.task.as_mut()?;
-        // A removed record is put back with its mark, and then counts as done. After an error the check is repeated a
-        // second later.
+        // `mark_removed` flags the record if it was removed from its log after it was read. A flagged record is put
+        // back, and then counts as done. After an error the record is put back too, and the check is repeated a second
+        // later.
         let removed = worker::mark_removed(context, task);
         if !matches!(removed, Ok(false)) {
             context.report(Activity::Read, &removed);
@@ -272,7 +276,9 @@ impl Jobs {
             context.give_up_later(slot, job.task.take()?, error);
             return None;
         }
-        // Only one suspect is handled at a time in a store, unless the wait for that takes too long.
+        // A suspect is a record that may have crashed the process. A store handles one suspect at a time, so that a
+        // crash can be attributed. A suspect that does not get the turn is put back, until it has waited for
+        // `SUSPECT_WAIT_MAX`.
         if task.is_suspect {
             job.turn = context.suspects.try_take_owned();
             // The wait is measured by the number of failed checks in a row.
@@ -285,6 +291,7 @@ impl Jobs {
             }
             failed_checks.store(0, Ordering::Relaxed);
         }
+        // Commit a note that the handling of the record begins, so that the next run can count a crash against it.
         if task.needs_note {
             commit_notes(context, |schedule| schedule.note_begin(slot, task));
         }
@@ -329,8 +336,9 @@ impl Waiter<'_> {
         }
     }
 
-    /// Like [`Waiter::block`], as a future and without a timeout.
+    /// Calls `poll` until it is ready, and suspends the task in between until it is notified. There is no timeout.
     async fn wait<T>(mut self, poll: impl Fn(Option<&Arc<Notify>>) -> Poll<T>) -> T {
+        // The first poll registers no `Notify`, so none is allocated if the result is ready at once.
         if let Poll::Ready(value) = poll(None) {
             return value;
         }
@@ -442,20 +450,24 @@ impl Job {
             // In a forked process no lock may be taken.
             _ => return std::mem::forget(self.turn.take()),
         };
+        // Withdraw the committed note that would count a crash of the process against this record.
         if task.needs_note {
             commit_notes(context, |schedule| schedule.note_end(slot, &task));
         }
-        // Lets other pools handle their suspects again.
+        // If the record was suspected of crashing the process, this job may have held the store's turn for such
+        // records. Pass it on.
         self.turn = None;
         let error = match ending {
             Ending::Done => return context.end_job(slot, task, Outcome::Handled(1)),
-            // A program that stops cancels its work, which is not the fault of the record. So the job is released
-            // below.
+            // A failure counts if it is permanent, or if the pool is not stopping. Any other failure may come from a
+            // program that cancels its work in order to stop, so the next arm releases the record without blaming it.
             Ending::Failed(error) if error.is_permanent() || !context.is_stopping() => error,
             Ending::Failed(_) | Ending::Released => return context.end_job(slot, task, Outcome::Released),
         };
+        // Count the failed attempt. Here and in `after`, `None` stands for the index of the failed record in a batch,
+        // which a job does not have.
         task.count_call(None);
-        // `None` means that the record is given up.
+        // `retry` is `None` if the record is to be given up.
         let retry = NextAction::after(&error, None, &task, &context.config);
         if retry.is_none() && matches!(context.config.on_error, OnError::DeadLetter(_)) {
             return context.give_up_later(slot, task, error);

@@ -353,8 +353,9 @@ impl StopHandle {
 }
 
 impl WorkerPool {
-    /// Starts the reader thread and the worker threads. Without a `handler`, the program receives the records as jobs,
-    /// and two helper threads replace the workers. `name` identifies the handler in dead letters.
+    /// Starts the reader thread and the worker threads. Without a `handler`, the program itself fetches the records,
+    /// which are then called jobs, and two helper threads replace the workers. `name` identifies the handler in dead
+    /// letters.
     fn start(
         group: &Group,
         mut consumer: Consumer,
@@ -362,6 +363,7 @@ impl WorkerPool {
         handler: Option<Handler>,
         name: &'static str,
     ) -> Result<WorkerPool> {
+        // The consumer must have subscribed as a member of `group`, and must not commit automatically.
         consumer.check_commits_by_hand(group)?;
         let dead_letters = match &config.on_error {
             // The pool would read its own dead letters again and again.
@@ -371,6 +373,8 @@ impl WorkerPool {
             }
             _ => None,
         };
+        // Give the consumer the defaults of a pool: it reads only committed records, and stays a member however long it
+        // does not poll.
         consumer.drive_for_handlers();
         let clock = group.store().clock();
         let waker = consumer.waker();

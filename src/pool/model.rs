@@ -50,6 +50,8 @@ fn written() -> Vec<Vec<SharedRecord>> {
     let store = Store::in_memory().unwrap();
     let value = [0; RECORD_BYTES_MAX];
     let keys = Vec::from_iter((0..RECORDS).map(|offset| [key(offset) as u8]));
+    // `number` counts the partitions of all topics, two for each. The key has one byte, so the value is one byte
+    // shorter than the size that `bytes` gives for the record.
     let write = |number: usize| {
         let topic = store.open_topic(TOPICS[number / 2], TopicConfig::default().partitions(2)).unwrap();
         let partition = topic.partition(name(number).partition).unwrap();
@@ -199,7 +201,8 @@ impl Run<'_> {
         for (partition, is_paused) in self.is_paused.iter_mut().enumerate() {
             *is_paused = pause.contains(&name(partition)) || *is_paused && !resume.contains(&name(partition));
         }
-        // The least urgent partitions come first.
+        // The reader takes the partitions in turn, in descending order. So it begins with the least urgent ones, which
+        // have the highest numbers.
         let mut turns = (1..=PARTITIONS).map(|step| (self.turn + PARTITIONS - step) % PARTITIONS);
         let next = turns.find(|at| self.read_count[*at] < RECORDS && !self.is_paused[*at]);
         self.poll_at = next.map(|_| self.now + self.case.poll_time);
@@ -208,6 +211,8 @@ impl Run<'_> {
         self.turn = partition;
         self.read_count[partition] += records.len();
         assert!(self.scheduler.schedule.add(&name(partition), records.cloned(), self.now));
+        // Tell the scheduler which partitions of the preferred topics have records that were not read yet. Those topics
+        // are the first ones, and have two partitions each.
         let preferred = 0..2 * self.case.config.preferred_topics.len();
         let behind = Vec::from_iter(preferred.filter(|at| self.read_count[*at] < RECORDS).map(name));
         self.scheduler.schedule.set_behind(&behind);
@@ -224,9 +229,12 @@ impl Run<'_> {
         assert!(held <= most, "memory: {held} bytes of partition {partition}, and {most} are allowed");
     }
 
-    /// Asserts that no new record of a more urgent rank than `rank` could begin.
+    /// Asserts that no new record of a more urgent rank than `rank` could begin. A lower rank is more urgent: it is the
+    /// position of the record's topic among the preferred topics.
     fn check_priority(&self, rank: usize) {
         for partition in (0..PARTITIONS).filter(|partition| self.rank(*partition) < rank) {
+            // If the pool is running all records that it holds of this partition, the records that the reader has not
+            // fetched yet are checked too.
             let has_no_backlog = self.held(partition).all(|at| self.known[partition][at].is_running);
             let offsets_to_check = if has_no_backlog { RECORDS } else { self.read_count[partition] };
             for at in 0..offsets_to_check {
@@ -252,11 +260,13 @@ impl Run<'_> {
             assert!(!known.is_running && !known.is_done, "order: {id:?} comes twice");
             assert!(self.ahead_of(*id).all(|other| ids[..number].contains(&other)), "order: {ids:?}");
             assert!(known.not_before <= self.now, "pause: {id:?} comes before {:?}", known.not_before);
+            // A record that is retried must come in the same batch as before.
             assert!(known.batch.as_ref().is_none_or(|batch| *batch == ids), "identity: {ids:?}");
             self.check_priority(self.rank(id.0));
             self.known[id.0][id.1].is_running = true;
         }
         self.calls.push((self.now, ids.len(), size));
+        // Receivers keep their jobs for different times. `key` only serves as a pseudo-random number here.
         let factor = if self.case.handler == Handler::Jobs { 1 + key(self.calls.len()) as u32 } else { 1 };
         self.running.push((self.now + self.case.call_time * factor, self.calls.len() - 1, task));
     }
@@ -308,6 +318,9 @@ impl Run<'_> {
             if let Some((record, error)) = &failed
                 && record.is_none_or(|record| record == number)
             {
+                // The retry must not begin before `not_before`, the end of a pause that the handler has asked for.
+                // `due` is the latest end of the pause, so the backoff is computed with 1.0, the greatest random
+                // jitter.
                 known.not_before = self.now + error.retry_wait().unwrap_or_default();
                 known.backoffs += u32::from(error.retry_wait().is_none());
                 known.due =
@@ -344,9 +357,12 @@ impl Run<'_> {
         for partition in 0..PARTITIONS {
             let last = self.committed.iter().rfind(|(other, _)| *other == name(partition));
             let last = last.map_or(0.into(), |(_, offset)| offset.clone());
+            // The metadata of the committed offset lists the later records that are done already (`DoneAhead`). The
+            // list is used only if the batch of its last record still has the same checksum.
             let is_same = |offset, sum| self.written[partition][offset as usize].batch_crc() == sum;
             let ahead =
                 DoneAhead::read(&last.metadata, |last| is_same(last.offset, last.sum)).unwrap_or_default();
+            // `None`: there are no notes about an earlier crash.
             self.scheduler.schedule.assign(&name(partition), Some(last.offset), None);
             self.scheduler.schedule.set_done_ahead(&name(partition), ahead);
             self.read_count[partition] = last.offset as usize;
@@ -371,7 +387,8 @@ impl Run<'_> {
             let mut due = None;
             while self.running.len() < self.case.config.threads {
                 if self.case.handler == Handler::Jobs && self.now.as_secs() % 5 == 4 {
-                    // All futures are dropped for this second.
+                    // In every fifth second no receiver waits for a job, as if all their futures were dropped. So
+                    // nothing begins until the next second.
                     due = Some(Duration::from_secs(self.now.as_secs() + 1));
                     break;
                 }
@@ -394,6 +411,7 @@ impl Run<'_> {
                 let (_, call, task) = self.running.remove(at);
                 self.end(call, task);
             }
+            // Each entry of `restarts` is a number of calls after which the pool is restarted.
             if restarts.pop_if(|calls| *calls <= self.calls.len()).is_some() {
                 self.restart();
             }
@@ -409,10 +427,13 @@ impl Run<'_> {
         if config.breaker_failures > 0 || !config.preferred_topics.is_empty() {
             return;
         }
+        // `time` is how long an amount of records or bytes takes at a rate per second, rounded up.
         let time =
             |amount: usize, rate: Option<u64>| ms(rate.map_or(0, |rate| amount as u64 * 1_000 / rate + 1));
         let rate_allows_at =
             *began + time(*records, config.records_per_second).max(time(*bytes, config.bytes_per_second));
+        // `known.due` is the latest end of a record's pause, and `known.batch` is set if the record waits for a retry.
+        // The thread must wake for the first retry. Without one, it may wait for all pauses and for `batch_wait`.
         let open = || self.known.iter().flatten().filter(|known| !known.is_done && !known.is_running);
         let first_retry_due = open().filter(|known| known.batch.is_some()).map(|known| known.due).min();
         let all_due = || open().map(|known| known.due).fold(self.now + config.batch_wait, Duration::max);
@@ -441,6 +462,8 @@ impl Run<'_> {
     }
 }
 
+// The scheduler gets the fixed seed 1 for the jitter of its backoff. Each partition is assigned with the committed
+// offset 0, and without notes about an earlier crash.
 proptest! {
     #[test]
     fn the_promises_hold_with_any_settings(case in case()) {

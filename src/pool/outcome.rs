@@ -53,8 +53,9 @@ pub(super) fn tries_again(error: &HandlerError, task: &Task, config: &PoolConfig
 }
 
 impl NextAction {
-    /// Decides how the records of a failed task are tried again. Returns `None` if it has a single record, which is to
-    /// be given up. `failed_index` is the index of the record that has failed, if that is known.
+    /// Decides how the records of a failed task are tried again: all of them together (`Retry`), the failed one alone
+    /// (`Isolate`), or in two halves (`Split`). Returns `None` if the task has a single record, which is to be given
+    /// up. `failed_index` is the index of the record that has failed, if that is known.
     pub(super) fn after(
         error: &HandlerError,
         failed_index: Option<usize>,
@@ -62,6 +63,8 @@ impl NextAction {
         config: &PoolConfig,
     ) -> Option<NextAction> {
         let is_batch = task.items.len() > 1;
+        // The pause that the handler has asked for. `None` stands for that of `retry.backoff.ms`, and
+        // `unwrap_or_default` below makes it zero instead.
         let pause = error.retry_wait();
         let tries_again = tries_again(error, task, config);
         Some(match failed_index {

@@ -94,8 +94,11 @@ impl PartitionState {
         self.added.front().map(|first| first.offset).or(self.position)
     }
 
+    /// Adds a record that was read to `added`, the list of records in offset order, and counts it as buffered and as
+    /// open (not done).
     pub(super) fn add(&mut self, item: &Item) {
-        // Purge the done records, or the list would grow for as long as its first record is unfinished.
+        // `finish` drops done records only at the front of `added`. Purge the others here, or the list would grow for
+        // as long as its first record is unfinished.
         if self.added.len() > DONE_KEPT + 2 * self.open {
             self.added.retain(|record| !record.is_done);
         }
@@ -105,9 +108,11 @@ impl PartitionState {
         self.open += 1;
     }
 
-    /// Marks a record as done, and drops the done records at the front of the list.
+    /// Marks a record as done, and drops the done records at the front of `added`, the list of records in offset order.
     pub(super) fn finish(&mut self, item: &Item) {
         let offset = item.offset;
+        // `ahead` notes the highest done offset and the checksum of its batch. Commits store both, so that the next
+        // pool can skip records that are done beyond the committed offset.
         self.ahead.finish(offset, item.record.batch_crc());
         // Usually the oldest record finishes first, which needs no search.
         let index = match self.added.front() {
@@ -118,6 +123,7 @@ impl PartitionState {
             && !record.is_done
         {
             record.is_done = true;
+            // `open` counts the records that are not done, and `finished.now` all that this pool has finished.
             self.open -= 1;
             self.finished.now += 1;
         }
@@ -131,7 +137,8 @@ impl PartitionState {
         OffsetAndMetadata::from(offset).metadata(self.note(offset).0)
     }
 
-    /// Returns the whole done list, if the partition is given back and the list is too long for the metadata.
+    /// Returns the complete done list for a commit of `offset`, but only if the pool is giving up the partition and the
+    /// list is too long for the metadata of the committed offset. The caller then stores it separately.
     pub(super) fn done_list_to_store(&self, offset: Offset) -> Option<String> {
         if !self.leaving {
             return None;

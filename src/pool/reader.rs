@@ -51,6 +51,8 @@ pub(super) struct Reader {
 impl Reader {
     pub(super) fn new(context: &Arc<PoolContext>, mut consumer: Consumer) -> Self {
         consumer.on_rebalance(Listener(Arc::clone(context)));
+        // A poll syncs uncommitted records only if the pool has a use for them: they could be handled now, or would
+        // complete a batch.
         let pool = Arc::clone(context);
         consumer.sync_only_if(Box::new(move |name, count| pool.wants_sync_for(name, count)));
         let committed_at = context.clock.monotonic();
@@ -74,9 +76,11 @@ impl Reader {
             self.context.fail(error);
         }
         let all = self.context.schedule(|schedule| schedule.names());
-        // With jobs the wait has a timeout, because the thread that stops the pool may hold a job itself.
+        // If the program takes the records as jobs instead of giving a handler, the wait has a timeout, because the
+        // thread that stops the pool may hold a job itself.
         let config = &self.context.config;
         let timeout = config.has_jobs.then(|| Duration::from_millis(config.revoke_timeout_ms));
+        // Stop handing out records, and wait for those that are being handled. Then commit all partitions (`None`).
         self.context.drain(&all, timeout);
         let committed = match commit(&self.context, &mut self.consumer, None) {
             Err(error) if is_topic_gone(error.kind()) => {
@@ -95,7 +99,7 @@ impl Reader {
     }
 
     /// The poll loop, until the pool stops: pauses and resumes partitions, commits when that is due, and adds the
-    /// polled records to the schedule.
+    /// polled records to the schedule, from which the workers take them.
     fn read(&mut self) -> Result<()> {
         while !self.context.is_stopping() {
             // `Jobs::try_recv` asks the reader to read all committed records. While such a request is open, polls do
@@ -104,7 +108,8 @@ impl Reader {
             // Look up where reading begins in newly assigned partitions.
             let unread = self.context.schedule(|schedule| schedule.unread());
             self.update_positions(unread);
-            // Both calls release records that have waited, and return the time until they have to be called again.
+            // Hand out records that were held back: those of keys that have moved to another partition, and those of
+            // incomplete batches. Each call returns the time until it has to be made again.
             let check_in = self.release_moved().min(self.release_batches());
             self.pause_and_resume()?;
             let timeout = self.commit_if_due()?.min(check_in);
@@ -124,7 +129,8 @@ impl Reader {
                     }
                 }
                 Err(error) => match error.kind() {
-                    // The consumer rejoins with the next poll. The listener has been notified of the lost partitions.
+                    // After a wake-up the loop just continues. After a removal from the group, the consumer rejoins
+                    // with the next poll, and the listener has already been notified of the lost partitions.
                     ErrorKind::Woken | ErrorKind::RemovedFromGroup { .. } => {}
                     ErrorKind::KeyringFailed { .. } | ErrorKind::TooManyOpenFiles { .. } => {
                         self.context.pause_after(Activity::Read, &error)
@@ -142,8 +148,8 @@ impl Reader {
         self.context.schedule(|schedule| behind.iter().all(|name| schedule.is_paused(name)))
     }
 
-    /// Seeks past the damaged records that `error` reports, and counts them, if `skip_damaged` is set. Returns the
-    /// error if it is not, or if the error has no later offset to resume at.
+    /// Seeks past the damaged records that `error` reports, and counts them. Returns the error instead if the pool is
+    /// not configured to skip damage, or if the error has no later offset to resume at.
     fn skip_damage(&mut self, error: Error) -> Result<()> {
         if !self.context.config.skips_damaged {
             return Err(error);
@@ -152,6 +158,7 @@ impl Reader {
         let position = self.consumer.position(&name.topic, name.partition).ok();
         let Some(position) = position.filter(|position| *position < next) else { return Err(error) };
         self.consumer.seek(&name.topic, name.partition, next)?;
+        // All skipped offsets are counted, because none of them is known to have had no record (`without_records`).
         self.context.count_gap(
             &Gap { partition: name.clone(), offsets: position..next, without_records: 0 },
             GapCause::Damaged,
@@ -183,8 +190,10 @@ impl Reader {
         true
     }
 
-    /// Releases the withheld records of moved keys whose earlier records in the old partitions are done. For partitions
-    /// of other members it goes by the committed offsets of the group. Returns the time until the next check.
+    /// When a topic grows, a key can move to another partition. Its records there are withheld until its earlier
+    /// records in the old partition are done. Releases the withheld records that need not wait any more, and returns
+    /// the time until the next check. If another member of the group has the old partition, the committed offset says
+    /// how far that is done.
     fn release_moved(&self) -> Duration {
         let context = &self.context;
         // `topics` are those whose records wait for partitions of other members.
@@ -192,8 +201,8 @@ impl Reader {
         if !topics.is_empty() {
             let lag = context.group.lag_of(topics.iter().map(|topic| &**topic));
             context.report(Activity::Growth, &lag);
-            // A partition without lag is done to its end, even if the offset is before it. Deleted records count as
-            // done too.
+            // A partition without lag is done to its end, even if its committed offset is below that end. Records below
+            // the log start are deleted, and count as done too.
             has_released |= context.schedule(|schedule| {
                 for partition_lag in lag.into_iter().flat_map(|lag| lag.partitions) {
                     let done_to = match partition_lag.committed {
@@ -220,8 +229,8 @@ impl Reader {
         }
     }
 
-    /// Suspends `batch_wait` while a queue of the group is nearly full, because no more records may come. Returns the
-    /// time until the next check.
+    /// Suspends `batch_wait` while a queue of the group is nearly full, because a full queue accepts no records that
+    /// could complete a batch. Returns the time until the next check.
     fn release_batches(&self) -> Duration {
         let context = &self.context;
         if context.config.batch_wait.is_zero() {
@@ -245,10 +254,12 @@ impl Reader {
     fn adopt_assignment(&mut self) {
         let name = |(topic, partition): (&str, i32)| TopicPartition { topic: topic.into(), partition };
         let names: Vec<TopicPartition> = self.consumer.assignment().map(name).collect();
-        // The consumer may have moved on since the committed offsets.
+        // Add the partitions to the schedule. Reading continues at the consumer's positions, because the consumer may
+        // have read beyond the committed offsets.
         assign(&self.context, &self.consumer, &names, ReadingStarts::AtPosition);
         for name in &names {
-            // An assigned partition can always be resumed.
+            // Resume the partition in case the program has paused it. The result is ignored, because the call fails
+            // only for a partition that is not assigned.
             let _ = self.consumer.resume(&name.topic, name.partition);
         }
         self.update_positions(names);
@@ -257,9 +268,12 @@ impl Reader {
     /// Adds the records of a poll to the schedule, with the new positions, and wakes the workers.
     fn enqueue(&mut self, records: &Records) -> Result<()> {
         let member = self.consumer.group_metadata()?;
-        // The earlier membership is dropped after the lock is released.
+        // Other threads commit with the consumer's current membership in the group, so store it in the schedule. The
+        // previous one is dropped only after the lock of the schedule is released.
         let _earlier_membership = self.context.schedule(|schedule| schedule.member.replace(member));
         self.commit_starts(records)?;
+        // To keep the order of each key, the schedule must know how the topics have grown. The call returns `false`
+        // only if the pool is stopping, so the records are not needed then.
         if self.context.config.order == OrderBy::Key && !self.load_growth_histories(records) {
             return Ok(());
         }
@@ -268,7 +282,8 @@ impl Reader {
         let now = if batches_wait { self.context.clock.monotonic() } else { Duration::ZERO };
         let config = &self.context.config;
         let positions = self.consumer.take_moved_positions();
-        // The partitions of preferred topics that have more records to read. Less urgent records wait for them.
+        // `behind` are the partitions that have more records to read and belong to a topic that the pool is configured
+        // to prefer. The records of less urgent topics wait for them.
         let preferred_count = config.preferred_topics.len();
         let behind = if preferred_count == 0 {
             Vec::new()
@@ -277,15 +292,16 @@ impl Reader {
         };
         // An origin lets a worker check whether a record has been removed from its log since this poll.
         let origins = self.consumer.take_origins();
-        // The records and the partitions with a backlog are published under one lock, so that no urgent record is
-        // overtaken.
+        // The records and `behind` are published under one lock, so that no worker takes a less urgent record before an
+        // urgent one.
         let has_new_work = self.context.advance(|schedule| {
             for (name, origin) in origins {
                 schedule.set_origin(&name, origin);
             }
             for (topic, partition, records) in records.by_partition() {
                 if !schedule.add(&TopicPartition { topic: topic.into(), partition }, records.shared(), now) {
-                    // If the pool continued, these records would be lost.
+                    // The schedule does not know the partition and has refused the records. Stop the pool, because they
+                    // would be lost if it continued.
                     return Err(ErrorKind::NotAssigned { topic: topic.to_owned(), partition });
                 }
             }
@@ -301,13 +317,15 @@ impl Reader {
         Ok(())
     }
 
-    /// Commits the first offset of partitions that have no committed offset yet.
+    /// For each partition of `records` that has no committed offset yet, commits the offset of its first record. So
+    /// after a crash, `auto.offset.reset` does not choose the start a second time.
     fn commit_starts(&mut self, records: &Records) -> Result<()> {
         let first = |(topic, partition, mut records): (&str, i32, RecordsIter<'_>)| {
             let name = TopicPartition { topic: topic.into(), partition };
             records.next().map(|first| (name, first.offset().into()))
         };
         let mut starts: Vec<_> = records.by_partition().filter_map(first).collect();
+        // `begins` returns true if the partition has no committed offset, and no worker can be committing one.
         self.context.schedule(|schedule| starts.retain(|(name, _)| schedule.begins(name)));
         let committed = commit_offsets(&self.context, &mut self.consumer, &starts);
         ignore_recoverable(committed)
@@ -348,6 +366,8 @@ impl Reader {
     /// A worker interrupts that wait when there is something to commit again.
     fn commit_if_due(&mut self) -> Result<Duration> {
         let interval = self.context.group.commit_interval(self.context.config.commit_interval_ms);
+        // After the start of the pool, the interval begins short and doubles with each commit, so that a program that
+        // is killed again and again still makes progress.
         let interval = commit_pause(interval, self.started_at, self.committed_at);
         // `has_moved` says that there may be offsets to commit.
         if !self.context.schedule(|schedule| schedule.has_moved) {
@@ -357,10 +377,13 @@ impl Reader {
         let due = self.committed_at.saturating_add(interval);
         if now < due {
             let sleep_time = self.context.watch.sleep_time(due - now);
+            // The interval becomes shorter when a queue is nearly full, so a group that reads a queue checks again
+            // soon.
             let has_queue = self.context.group.has_queue();
             return Ok(if has_queue { sleep_time.min(TIGHT_CHECK_INTERVAL) } else { sleep_time });
         }
-        // The flag is cleared before the commit, so that a record which is done meanwhile sets it again.
+        // The flag is cleared before the commit of all partitions (`None`), so that a record which is done meanwhile
+        // sets it again.
         self.context.schedule(|schedule| schedule.has_moved = false);
         let committed = commit(&self.context, &mut self.consumer, None);
         // `Ok(false)` means that there was nothing to commit. A failed commit starts a new interval too.
@@ -385,15 +408,19 @@ fn ignore_recoverable(committed: Result<()>) -> Result<()> {
     }
 }
 
-/// Commits the offsets of done records: of the given partitions, or of all if `only` is `None`. Done lists that are too
-/// long for the metadata are stored in their topic first. Returns whether there was anything to commit.
+/// Commits the offsets of done records: of the given partitions, or of all if `only` is `None`. Returns whether there
+/// was anything to commit.
+///
+/// A done list that is too long for the metadata of its offset is stored in a separate topic first.
 fn commit(context: &PoolContext, consumer: &mut Consumer, only: Option<&[TopicPartition]>) -> Result<bool> {
     let _turn = context.committing.take();
-    // Transactions commit the offsets of their records themselves. The reader then commits only where it cannot move
-    // such an offset back.
+    // In a transactional pool, the transactions commit the offsets of their records. The reader must not move such an
+    // offset back, so it commits only partitions whose records are all done (`Idle`), or that are being given back and
+    // have no record in flight (`IdleOrLeft`).
     let which = || match context.exactly_once {
         None => Commit::All,
-        // After an error a transaction may be in doubt.
+        // The pool has failed, so a transaction may be in doubt. Only partitions whose records are all done are safe to
+        // commit.
         Some(_) if context.signal().result().is_err() => Commit::Idle,
         Some(_) => Commit::IdleOrLeft,
     };
@@ -410,14 +437,15 @@ fn commit(context: &PoolContext, consumer: &mut Consumer, only: Option<&[TopicPa
     Ok(!offsets.is_empty())
 }
 
-/// Stores the done lists that do not fit into the metadata of these offsets, and makes the metadata refer to them.
+/// Stores the done lists that do not fit into the metadata of these offsets in a separate topic, and makes the metadata
+/// refer to them.
 fn store_long_done_lists(context: &PoolContext, offsets: &mut [(TopicPartition, OffsetAndMetadata)]) {
     for (name, offset) in offsets {
         let Some(list) = context.schedule(|schedule| schedule.done_list_to_store(name, offset.offset)) else {
             continue;
         };
-        // If the list cannot be stored, the next pool repeats some records. It would repeat even more without the
-        // commit.
+        // An error is only reported, and the offset is still committed. Without the stored list the next pool repeats
+        // some records, but without the commit it would repeat even more.
         let stored = done_topic::store(&context.group, name, &list);
         context.report(Activity::DoneRecords, &stored);
         if let Ok(stored) = stored {
@@ -457,7 +485,8 @@ enum ReadingStarts {
     AtPosition,
 }
 
-/// Adds partitions to the schedule, with the crash notes and the done lists of their committed offsets.
+/// Adds partitions to the schedule, with the crash notes and done lists that earlier pools have left in the metadata of
+/// the committed offsets. Crash notes say which records may have crashed the process.
 fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartition], start: ReadingStarts) {
     let committed = consumer.committed(partitions.iter().map(|name| (&*name.topic, name.partition)));
     // If the offsets cannot be read, the next poll returns the error, or the pool goes on without their notes.
@@ -477,6 +506,8 @@ fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartiti
         };
         let done_list =
             committed.as_ref().and_then(|committed| done_ahead(context, name, &committed.metadata));
+        // The lists that this pool writes get the checksum of the topic's id, by which a later pool recognizes the
+        // topic.
         let done_list = done_list.unwrap_or_default().of_topic(context.topic_checksum(name));
         (name, committed.map(|committed| committed.offset), notes, done_list)
     }));
@@ -488,12 +519,14 @@ fn assign(context: &PoolContext, consumer: &Consumer, partitions: &[TopicPartiti
     });
 }
 
-/// Reads the done list that earlier pools have left in `metadata`, or in the topic that it refers to. Records whose
-/// list cannot be read are handled again.
+/// Reads the done list that earlier pools have left in `metadata`, or in a separate topic to which `metadata` refers.
+/// If a list cannot be read, its records are handled again.
 fn done_ahead(context: &PoolContext, name: &TopicPartition, metadata: &str) -> Option<DoneAhead> {
     let report = |error| context.report::<()>(Activity::DoneRecords, &Err(error));
+    // A list has the checksum of the batch of its last record, and is ignored if it belongs to another log.
     let is_same_log = |last: &LastDone| context.has_batch(name, last).map_err(report).unwrap_or(false);
-    // The metadata has only the first ranges. The whole list replaces them if it is stored and can be read.
+    // The metadata has only the first ranges of a long list. The whole list replaces them if it is stored and can be
+    // read. `word` is the stored list as text.
     let first_ranges = DoneAhead::read(metadata, is_same_log)?;
     let all = StoredDoneList::of(metadata).and_then(|stored| {
         let word = done_topic::load(&context.group, stored).map_err(report).ok()??;
@@ -506,7 +539,8 @@ struct Listener(Arc<PoolContext>);
 
 impl RebalanceListener for Listener {
     fn assigned(&mut self, consumer: &mut Consumer, partitions: &[TopicPartition]) -> Result<()> {
-        // A pattern may match the dead-letter topic only after the start.
+        // A subscription by pattern can begin to match the dead-letter topic after the pool has started, so the check
+        // of the start is repeated here.
         if let Some(dead_letters) = &self.0.dead_letters
             && partitions.iter().any(|name| *name.topic == *dead_letters.topic())
         {

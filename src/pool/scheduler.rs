@@ -56,16 +56,19 @@ impl Scheduler {
 
     /// Begins an attempt, if one may begin at `now`.
     pub(super) fn next(&mut self, now: Duration) -> Next {
+        // The circuit breaker says which records may be tried, or `None` while it blocks all attempts.
         let Some(choice) = self.breaker.choice(now) else { return Next::Wait(self.breaker.due(now)) };
         if let Some(due) = self.rate.due().filter(|due| now < *due) {
             return Next::Wait(Some(due));
         }
         let Some(mut task) = self.schedule.take(now, choice) else {
-            // This thread is idle, so the reader may have to force a sync for more records.
+            // The calling worker has nothing to do. Records that are appended but not synced are not readable yet, so
+            // let the thread that polls decide again whether to force a sync for them.
             self.schedule.want_more();
             return Next::Wait(self.schedule.next_due(now).into_iter().chain(self.breaker.due(now)).min());
         };
         self.rate.count(&mut task, now);
+        // A trial is an attempt whose outcome decides whether an open breaker closes.
         task.is_trial = self.breaker.begin(now, &self.config);
         Next::Run(task)
     }
@@ -77,6 +80,8 @@ impl Scheduler {
             // The handler was not called, because records were removed from their logs. Those that a compaction or an
             // erasure has removed do not count as missed.
             Outcome::Handled(0) if task.items.iter().any(|item| item.removal.is_some()) => {
+                // The rate limit was charged for all records of the task, and the handler has got 0 of them, so refund
+                // that.
                 self.rate.correct(&task, 0);
                 let deleted = task.items.iter().filter(|item| item.removal == Some(Removal::Deleted));
                 self.counts.missed += deleted.count() as u64;
@@ -92,6 +97,8 @@ impl Scheduler {
                 Ok(())
             }
             Outcome::Failed(failure) => self.fail(task, failure, now),
+            // The record was given back, which says nothing about the handler. `finish` with 0 done records returns it
+            // to its queue.
             Outcome::Released => {
                 if task.is_trial {
                     self.breaker.cancel_trial(now);
@@ -104,11 +111,12 @@ impl Scheduler {
 
     /// Counts a failed attempt, updates the circuit breaker, and carries out `failure.next`.
     fn fail(&mut self, mut task: Task, failure: Failure, now: Duration) -> Result<()> {
-        // Refund the rate for the records that the handler has not got.
+        // The rate limit was charged for all records of the task. Refund those that the handler has not got.
         self.rate.correct(&task, task.handed);
         self.counts.failures += 1;
         self.counts.panics += u64::from(failure.panicked);
-        // This is the first failure of these records in this batch.
+        // At the first failure of this batch, reset its backoff, and note how many records the pool has handled.
+        // `update_breaker` sees from that count whether other records succeed while this batch fails.
         if task.failures() == 0 {
             for item in &mut task.items {
                 item.handled_before = self.handled_count();
@@ -151,15 +159,18 @@ impl Scheduler {
     fn update_breaker(&mut self, task: &Task, failure: &Failure, now: Duration) {
         let is_narrowing = matches!(failure.next, NextAction::Split(_) | NextAction::Isolate(..));
         let have_others_succeeded = task.first().handled_before != self.handled_count();
-        // A permanent error, or one that names its own pause, shows that the handler works.
+        // An expected error is one that is permanent or names its own pause. It shows that the handler works, so it
+        // counts as a success.
         if failure.is_expected {
             self.breaker.succeeded();
         } else if task.is_trial || !(is_narrowing || have_others_succeeded) {
-            // Narrowing a batch down to its bad record fails many times in a row, which is no sign of an outage.
-            // Neither are the retries of a record that was failing while others succeeded.
+            // A trial, whose outcome decides whether an open breaker closes, always counts as a failure. Two other
+            // cases are no sign of an outage, and do not count: narrowing a batch down to its bad record, which fails
+            // many times in a row, and the retries of a record that fails while others succeed.
             self.breaker.failed(task.is_trial, now, &self.config);
         }
-        // The trial was a retry, which says little about other records.
+        // If the failed trial was the retry of a record that had failed before, it says little about other records. So
+        // let a record that was never tried begin after a short pause.
         if task.is_trial && task.failures() > 0 && matches!(failure.next, NextAction::Retry(_)) {
             self.breaker.allow_new_record(now, &self.config);
         }

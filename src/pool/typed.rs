@@ -55,11 +55,15 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
         move |record, transaction| topic.handle(record, |record| handler(record, transaction))
     }
 
+    /// Decodes a record and calls `handler` with it. A record that cannot be decoded fails permanently, so it is not
+    /// retried.
     fn handle(
         &self,
         record: RecordRef<'_>,
         handler: impl FnOnce(TypedRecord<'_, K, V>) -> Result<(), HandlerError>,
     ) -> Result<(), HandlerError> {
+        // Two kinds of records count as done without the handler: one whose encryption key was deleted, unless values
+        // are optional, and the empty record that ends an erasure.
         if self.skips(&record) {
             return Ok(());
         }

@@ -74,7 +74,9 @@ fn stop(context: &PoolContext, task: &Task, payload: Box<dyn Any + Send>) -> Out
 /// Makes one attempt for a task: checks for removed records, deleted encryption keys and earlier crashes, calls the
 /// handler, and decides what follows from a failure.
 fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &Handler) -> Outcome {
-    // `Handled(0)` returns the records to their queues without an attempt. Those marked as removed then count as done.
+    // The task ends early if some of its records were removed from the log since they were read, or if a check cannot
+    // be completed. `Handled(0)` returns all records to their queues without using an attempt, and those marked as
+    // removed then count as done.
     match mark_removed(context, task) {
         Ok(false) => {}
         Ok(true) => return Outcome::Handled(0),
@@ -90,6 +92,8 @@ fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &
     let (Failed { error, record }, kind) = if let Some(error) = check_crashes(context, thread, task) {
         (Failed { error, record: None }, FailureKind::Failed)
     } else {
+        // A suspect is a record that may have crashed the process before. The pools of a store handle one suspect at a
+        // time, so that the next crash is blamed on the right record.
         let _turn = if task.is_suspect { Some(wait_for_other_suspects(context)) } else { None };
         let failed = match handler.call(context, thread, task) {
             Ok(count) => return Outcome::Handled(count),
@@ -121,7 +125,8 @@ pub(super) fn check_crashes(context: &PoolContext, thread: usize, task: &Task) -
         return None;
     }
     if context.config.on_error == OnError::Stop {
-        // Clear the crashes of the record, so that the next pool tries it again, as after any other failure.
+        // Clear the crash count of the record, so that the next pool tries it again, as after any other failure. To do
+        // so, note that the handler has got the record, and then commit a note that the handler has returned.
         context.schedule(|schedule| schedule.note_begin(thread, task));
         commit_notes(context, |schedule| schedule.note_end(thread, task));
     }
@@ -159,7 +164,8 @@ pub(super) fn try_erase_forgotten(context: &PoolContext, task: &mut Task) -> Res
     Ok(())
 }
 
-/// Like [`try_erase_forgotten`]. Waits while the keyring fails, and returns `false` if the pool stops meanwhile.
+/// Erases the values and headers of the records whose encryption keys were deleted since they were read. Retries while
+/// the keyring fails, and returns `false` if the pool stops meanwhile.
 fn erase_forgotten(context: &PoolContext, task: &mut Task) -> bool {
     while let Err(error) = try_erase_forgotten(context, task) {
         if context.is_stopping() {
@@ -213,11 +219,10 @@ pub(super) fn give_up(
             Ok(()) => NextAction::Skip,
             Err(error) => NextAction::Stop(error),
         },
-        // A pool that receives records of its own dead-letter topic is about to stop.
         (OnError::DeadLetter(_), Some(dead_letters)) if dead_letters.topic() != record.topic() => {
             send_dead_letter(context, dead_letters, worker, task, error)
         }
-        // `OnError::Stop`, or a record of the dead-letter topic itself.
+        // Stop the pool. The policy is `OnError::Stop`, or the record comes from the dead-letter topic itself.
         _ => {
             let kind = context.handler_failed(task, error.to_string());
             let advice = error.is_permanent().then_some(AFTER_PERMANENT);
@@ -244,12 +249,14 @@ fn send_dead_letter(
     let sent = dead_letters.send_by(record, &failure, &|letter| {
         let letter = letter.for_purpose(Purpose::ResultOf(&handling));
         let Some(producer) = &context.exactly_once else { return dead_letters.store(letter) };
-        // The dead letter and the offset of the one processed record are committed together.
+        // Commit the dead letter and the offset of the record in one transaction. The closure returns the number of
+        // processed records, which is 1.
         exactly_once::process(context, producer, &task.items, |txn| txn.send(letter).map(|_| 1)).map(drop)
     });
     match sent {
         Ok(()) => NextAction::DeadLettered,
-        // The record is left to the next pool.
+        // The pool is stopping, which has ended the wait for space. The record stays unfinished, so the next pool of
+        // the group gets it again.
         Err(error) if context.is_stopping() && matches!(error.kind(), ErrorKind::QueueFull { .. }) => {
             NextAction::Retry(None)
         }

@@ -48,8 +48,9 @@ pub(super) struct Receivers {
 }
 
 impl PoolContext {
-    /// Takes the next record with a free slot for it. Returns `None` if the pool stops. If no record can begin, it
-    /// returns `Pending`, and `waiter` is notified later.
+    /// Hands the next record to a receiver: a thread or async task of the user that asks for a job. Returns the record
+    /// with a slot, a number below `config.threads` that the job occupies until it ends. Returns `None` if the pool
+    /// stops. If no record can begin, it returns `Pending`, and `waiter` is notified later.
     pub(in crate::pool) fn receive(&self, waiter: Option<&Arc<Notify>>) -> Poll<Option<(usize, Task)>> {
         let now = self.now_or_fail();
         let mut state = self.state.lock();
@@ -75,7 +76,7 @@ impl PoolContext {
             }
             Next::Wait(due) => {
                 receivers.add(waiter);
-                // The thread of `wake_receivers_in_time` waits on `work`, and has to learn of an earlier time.
+                // The thread of `wake_receivers_in_time` sleeps on `work` until `wake_at`. Wake it if `due` is earlier.
                 let is_earlier = due.is_some_and(|due| receivers.wake_at.is_none_or(|wake_at| due < wake_at));
                 if is_earlier {
                     receivers.wake_at = due;
@@ -84,7 +85,7 @@ impl PoolContext {
                 Poll::Pending
             }
         };
-        // No receiver is woken here, only the reader if it is needed.
+        // Wake 0 receivers. The call still wakes the reader, if the scheduler needs it.
         self.unlock_and_wake(state, 0);
         received
     }
@@ -104,17 +105,19 @@ impl PoolContext {
         self.unlock_and_wake(state, count);
     }
 
-    /// Records the outcome of a job, frees its slot, and wakes the receivers that can continue.
+    /// Records the outcome of a job, and frees its slot. Then wakes the receivers that can continue.
     pub(in crate::pool) fn end_job(&self, slot: usize, task: Task, outcome: Outcome) {
         let now = self.now_or_fail();
         let mut state = self.state.lock();
-        // Receivers that found no free slot have not learned when the next retry is due, so all of them are woken.
+        // If all slots were taken, wake all receivers. They went to sleep without asking the scheduler, so they do not
+        // know when the next retry is due.
         let was_full =
             state.receivers.free_slots.is_empty() && state.receivers.slots_used == self.config.threads;
         state.receivers.free_slots.push(slot);
         let unblocks_others = self.end_attempt(&mut state, slot, task, outcome, now) || was_full;
         let receivers_to_wake =
             if unblocks_others { usize::MAX } else { usize::from(state.scheduler.schedule.has_ready()) };
+        // While the pool stops, the end of each job also wakes the pool's thread that polls and commits (the reader).
         state.scheduler.schedule.needs_reader |= self.is_stopping();
         self.unlock_and_wake(state, receivers_to_wake);
     }
@@ -132,7 +135,9 @@ impl PoolContext {
         self.given_up.notify_all();
     }
 
-    /// Waits for a record to give up. Returns `None` when the pool has ended.
+    /// Waits for the next failed job that is to be given up, and returns its slot number, its record and its error. A
+    /// thread of its own calls this, because storing a dead letter waits for the disk. Returns `None` when the pool has
+    /// ended.
     pub(in crate::pool) fn next_to_give_up(&self) -> Option<(usize, Task, HandlerError)> {
         let mut state = self.state.lock();
         while !state.receivers.has_ended {
@@ -144,8 +149,10 @@ impl PoolContext {
         None
     }
 
-    /// The loop of the timer thread for jobs: wakes all receivers when a pause ends, or when a receiver that was woken
-    /// has not taken its record in time. Returns when the pool has ended.
+    /// The loop of the pool's thread that wakes receivers: the user's threads or async tasks that wait for a job. It
+    /// wakes all of them at `wake_at`, when a pause such as that before a retry ends. It also wakes all at
+    /// `answer_due`, if a receiver that was woken has still not taken the ready record. Returns when the pool has
+    /// ended.
     pub(in crate::pool) fn wake_receivers_in_time(&self) {
         loop {
             // Counts the changes of the clock. If it changes after `now` was read, this thread must not sleep.
@@ -201,8 +208,9 @@ impl PoolContext {
         self.unlock_and_wake(state, usize::MAX);
     }
 
-    /// Marks the reader as blocked until the result is dropped. Receivers must not wait for it meanwhile, because it
-    /// may be waiting for their jobs.
+    /// Marks the reader, the pool's thread that polls the topics, as blocked until the result is dropped. Receivers
+    /// must not wait for a poll meanwhile, because the reader may itself be waiting for their jobs to end. So all of
+    /// them are woken.
     pub(super) fn mark_reader_blocked(&self) -> impl Sized + '_ {
         struct Waiting<'c>(&'c PoolContext);
         impl Drop for Waiting<'_> {
@@ -223,13 +231,14 @@ impl PoolContext {
         self.wake_workers();
     }
 
-    /// Releases the lock, and then wakes up to `count` receivers, and the reader if it is needed. Waking runs code of
-    /// async runtimes, so it must not happen under the lock.
+    /// Releases the lock, and then wakes up to `count` receivers. Also wakes the reader, if the scheduler needs it.
+    /// Waking runs code of async runtimes, so it must not happen under the lock.
     pub(super) fn unlock_and_wake(&self, mut state: MutexGuard<'_, PoolState>, count: usize) {
         let needs_reader = std::mem::take(&mut state.scheduler.schedule.needs_reader);
         let count = count.min(state.receivers.waiting.len());
         let woken = Vec::from_iter(state.receivers.waiting.drain(..count));
-        // Some receivers stay asleep. The timer thread wakes them if the woken ones do not take the record in time.
+        // A woken async task may never be polled. So if other receivers stay asleep, set a deadline: the thread of
+        // `wake_receivers_in_time` wakes them then, if the record is still not taken.
         if count > 0 && !state.receivers.waiting.is_empty() && state.receivers.answer_due.is_none() {
             state.receivers.answer_due = Some(Instant::now() + ANSWER_TIME);
             self.work.notify_all();

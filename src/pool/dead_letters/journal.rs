@@ -37,8 +37,11 @@ pub(super) struct Journal {
 }
 
 impl Journal {
-    /// Replays the journal of the dead-letter topic `letters`. It is empty if its topic does not exist.
+    /// Reads the journal of the dead-letter topic `letters`: a second topic, which records which dead letters were sent
+    /// back. The journal is empty if that topic does not exist.
     pub(super) fn read(store: &Store, letters: &str) -> Result<Journal> {
+        // The journal's topic is named after `letters`, which is cut to `STEM_BYTES_MAX` so that the name is not too
+        // long.
         let mut journal = Journal {
             name: TopicRole::SentBack.name(&format!("{letters:.STEM_BYTES_MAX$}")),
             sent: HashSet::new(),
@@ -109,7 +112,9 @@ impl Journal {
         Ok(())
     }
 
-    /// Appends the intent entry: `producer` is about to send the records with these `origins` to `destination`.
+    /// Appends an entry which says that `producer` is about to send the records with these `origins` to `destination`.
+    /// The entry also has the end offset of `destination` and the producer's next sequence number there. If the sending
+    /// is interrupted, they show later how many of the records were stored.
     pub(super) fn begin(
         &mut self,
         store: &Store,
@@ -134,8 +139,8 @@ impl Journal {
         self.append(store, &entry)
     }
 
-    /// Resolves the pending intent, if there is one: finds out how many of its records were stored, and appends that
-    /// number.
+    /// If the last entry announces records to send, finds out how many of them were stored in their destination, and
+    /// appends that number as the next entry.
     pub(super) fn resolve_pending(&mut self, store: &Store, producer: &Producer) -> Result<()> {
         let Some(pending) = &self.pending else { return Ok(()) };
         let stored = match pending.stored(store, producer) {
@@ -155,16 +160,19 @@ impl Journal {
 }
 
 impl Pending {
-    /// Returns how many of the records were stored. It does not matter whether they still exist.
+    /// Returns how many of the records that were about to be sent (`origins`) were stored in their destination. It does
+    /// not matter whether they still exist there.
     fn stored(&self, store: &Store, producer: &Producer) -> Result<i64> {
         let Some(Origin { topic, partition, .. }) = self.origins.first() else { return Ok(0) };
-        // If the producer has no record from `end` on, none was stored.
+        // `end` is where the destination ended before the sending. If the producer has no record from there on, none
+        // was stored.
         let Some(last_offset) =
             producer.last_offset(topic, *partition)?.filter(|last_offset| *last_offset >= self.end)
         else {
             return Ok(0);
         };
-        // The producer's entry is found by its last offset.
+        // Among the producers of the partition, this one is recognized by its last offset. Its sequence numbers since
+        // `first_sequence` count the stored records.
         let producers = store.describe_producers(topic, *partition)?;
         if let Some(first_sequence) = self.sequence
             && let Some(state) = producers.iter().find(|state| state.last_offset == last_offset)

@@ -43,6 +43,9 @@ impl DeadLetter {
         DeadLetter { origin: letter.read_origin(), ..letter }
     }
 
+    /// Reads the topic, partition, offset and timestamp of the failed record from the headers
+    /// `__connect.errors.<name>`. Returns `None` if a header is invalid or missing, except that the letter's own
+    /// timestamp replaces a missing one.
     fn read_origin(&self) -> Option<Origin> {
         let letter_timestamp_ms = self.record().timestamp_ms();
         Some(Origin {

@@ -85,6 +85,8 @@ impl DeadLetterTopic {
         let _turn = turn.take();
         let mut sender = Sender::begin(&self.store, self.topic.name())?;
         for letter in self.letters() {
+            // `sender.journal` lists the letters that were sent back before, and `with_state` notes in the letter
+            // whether it is one of them.
             match letter.map(|letter| with_state(letter, &sender.journal)) {
                 Ok(letter) if is_chosen(&letter) => sender.add(&letter)?,
                 Ok(_) => {}
@@ -157,7 +159,9 @@ impl Letters {
                     return Ok(Some(DeadLetter::new(record)));
                 }
             }
-            // If this fails, the scan below returns the error, and the earlier origin remains valid.
+            // `origin` notes the state of the log before a read, so that `removal` can tell whether a record was
+            // removed since. Renew it for the next read. If that fails, the earlier origin remains valid, and the scan
+            // below returns the error.
             if let Ok(origin) = self.partition.origin() {
                 self.origin = origin;
             }

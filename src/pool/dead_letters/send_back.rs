@@ -58,8 +58,9 @@ struct Original {
 }
 
 impl Original {
-    /// Rebuilds the record that a letter stands for. If the letter omits a part, the record is read from its own
-    /// partition. Fails if that is impossible, or if its topic would refuse it.
+    /// Rebuilds the record whose failure has caused the dead letter `letter`. If the letter omits a part of the record,
+    /// the record is read from the partition that it came from. Fails if it is no longer there, or if its original
+    /// topic would refuse it now.
     fn of(letter: &DeadLetter, store: &Store) -> Result<Original> {
         let refuse = |why| Error::from(ErrorKind::InvalidRecord { why });
         let origin = letter.origin().ok_or_else(|| refuse("it does not say from where it came"))?.clone();
@@ -85,7 +86,8 @@ impl Original {
             }
         };
         let record = source.record();
-        // A compacted dead-letter topic gives this key to a record that has none.
+        // If the original had no key, a compacted dead-letter topic has given the letter this placeholder as its key.
+        // The record is then sent back without a key.
         let placeholder_key = format!("{}-{}-{}", origin.topic, origin.partition, origin.offset);
         let now_ms = store.clock().now_ms();
         let keeps_timestamp = can_keep_timestamp(&config, origin.timestamp_ms, now_ms);
@@ -172,7 +174,9 @@ impl<'s> Sender<'s> {
         if is_full { self.send() } else { Ok(()) }
     }
 
-    /// Sends the queued records, one partition at a time, each between an intent and a result in the journal.
+    /// Sends the queued records back to their original partitions, one partition at a time. `self.journal` is a topic
+    /// that records which dead letters were sent back, and is unrelated to the store's journal. For each partition it
+    /// gets one entry with the intent before the records are sent, and one with the result afterwards.
     pub(super) fn send(&mut self) -> Result<()> {
         let mut by_partition: SortedMap<(&str, i32), Vec<&Original>> = SortedMap::new();
         for original in &self.waiting {
@@ -207,8 +211,9 @@ impl<'s> Sender<'s> {
     }
 }
 
-/// Moves the records to `refused` that are not the last ones of their keys in a compacted partition. They would replace
-/// a newer value, or bring a deleted key back.
+/// Removes the outdated records from `originals`, and adds their dead letters to `refused`. A record is outdated unless
+/// it is still the last one with its key in `destination`, the compacted partition that it came from. Sending it back
+/// would replace a newer value, or bring a deleted key back.
 fn refuse_outdated(
     destination: &Partition,
     originals: &mut Vec<&Original>,
@@ -216,7 +221,8 @@ fn refuse_outdated(
 ) {
     let last_by_key = last_offsets(destination, originals);
     originals.retain(|original| {
-        // A record stays if it is the last one of its key. If the partition could not be read, all are refused.
+        // Keep a record if it is the last one with its key. Refuse it if not, and also if the partition could not be
+        // read.
         let error = match &last_by_key {
             Ok(last_by_key)
                 if original.record().key.and_then(|key| last_by_key.get(key))
@@ -236,14 +242,18 @@ fn refuse_outdated(
     });
 }
 
-/// Returns the offset of the last record for the key of each original. Records of open transactions count too.
+/// Returns, for the key of each record in `originals`, the offset of the last record with that key in `partition`.
+/// Records of open transactions count too.
 fn last_offsets<'o>(partition: &Partition, originals: &[&'o Original]) -> Result<HashMap<&'o [u8], Offset>> {
     let keys = HashSet::<&[u8]>::from_iter(originals.iter().filter_map(|original| original.record().key));
     let mut last_by_key = HashMap::new();
     let lowest_offset = originals.iter().map(|original| original.origin.offset).min().unwrap_or_default();
     let mut from = lowest_offset.max(partition.try_log_start_offset()?);
-    // The first pass reads the committed records, and the second one all records from the last stable offset on.
+    // The first pass reads the committed records. It skips aborted ones, but ends at the last stable offset. The second
+    // pass reads all records from there on, to cover the open transactions.
     for level in [IsolationLevel::ReadCommitted, IsolationLevel::ReadUncommitted] {
+        // A scan ends at the high watermark, so wait until that has passed all records written so far. `None` means no
+        // timeout.
         partition.wait_committed(partition.try_log_end_offset()?, None)?;
         let last_stable_offset = partition.last_stable_offset()?;
         for records in

@@ -13,8 +13,9 @@ use crate::pool::config::OrderBy;
 pub(super) const FILL_TIME: Duration = Duration::from_millis(100);
 
 impl Schedule {
-    /// Returns whether a sync for `count` more records of a partition is useful, because they could begin or would
-    /// complete a batch. `is_failing` says that the circuit breaker is not closed.
+    /// Returns whether the pool should force a sync to make `count` appended records of a partition readable. That is
+    /// useful if the handler could begin with them, or if they would complete a batch. `is_failing` says that the
+    /// circuit breaker is not closed.
     pub(in crate::pool) fn wants_sync_for(
         &mut self,
         name: &TopicPartition,
@@ -24,21 +25,24 @@ impl Schedule {
     ) -> bool {
         let Some(&assignment) = self.assigned.get(name) else { return true };
         let Some(progress) = self.partitions.get(&assignment) else { return true };
+        // `ready` lists the queues of records that could begin now, among the topics with the same priority (rank).
         let ready = &self.ranks[self.config.rank_of(&name.topic)].ready;
         let by_key = self.config.order == OrderBy::Key;
-        // A partition without unfinished records always wants more. Otherwise none are wanted while the handler fails.
+        // `progress.open` counts the unfinished records of the partition, and a partition without any always wants
+        // more. A partition that has some wants none while the handler fails.
         let is_useful = match self.batch_due.filter(|due| now < *due) {
             _ if progress.open == 0 => true,
             _ if is_failing => false,
-            // An incomplete batch waits, and these records could join it. They are fetched if it is nearly due, or if
-            // they may fill it.
+            // An incomplete batch waits, and these records could join it. They are fetched if the batch is nearly due,
+            // or if they may fill it.
             Some(due) if ready.iter().any(|id| by_key || id.assignment == assignment) => {
                 let is_nearly_due = due - now <= FILL_TIME;
-                // The other partitions may have as many unsynced records.
+                // Assume that each partition has `count` unsynced records.
                 let expected_records = count.saturating_mul(self.partitions.len() as u64);
                 is_nearly_due || expected_records >= self.batch_vacancies as u64
             }
-            // No batch waits for them. Only records of other keys could begin, and are needed only if none is ready.
+            // No batch waits for these records. They could begin only if the pool orders by key, and are needed only if
+            // no other record is ready.
             _ => by_key && ready.is_empty(),
         };
         self.has_declined_sync |= !is_useful;

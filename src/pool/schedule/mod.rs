@@ -130,7 +130,8 @@ impl Schedule {
     /// Stops handing out records of a partition, and drops those that are buffered or wait for a retry. Returns how
     /// many of its records are still being handled.
     pub(super) fn leave(&mut self, name: &TopicPartition) -> usize {
-        // The reader is going to wait for the handlers, so they must not wait for it to read a backlog.
+        // `behind` lists the preferred partitions with unread records, for which the handler threads wait. The polling
+        // thread is about to wait for those threads, so clear the list, or each would wait for the other.
         self.behind.clear();
         let Some(&assignment) = self.assigned.get(name) else { return 0 };
         let Some(progress) = self.partitions.get_mut(&assignment) else { return 0 };
@@ -173,8 +174,8 @@ impl Schedule {
         }
     }
 
-    /// Adds records of one partition, in order, to their queues. Skips those that an earlier pool has done, and
-    /// withholds those of moved keys. Returns `false`, and adds none, if the partition is not assigned.
+    /// Adds records of one partition, in order, to their queues. Skips the records that an earlier pool has done.
+    /// Returns `false`, and adds none, if the partition is not assigned.
     pub(super) fn add(
         &mut self,
         name: &TopicPartition,
@@ -183,6 +184,7 @@ impl Schedule {
     ) -> bool {
         let Some(&assignment) = self.assigned.get(name) else { return false };
         let Some(progress) = self.partitions.get_mut(&assignment) else { return false };
+        // `rank` is the priority of the topic, and `history` has the numbers of partitions that the topic has had.
         let rank = self.config.rank_of(&name.topic);
         let history = self.moved.histories.get(&name.topic).cloned();
         // The queue of the previous record, which saves a lookup if the next one belongs to it too.
@@ -203,7 +205,8 @@ impl Schedule {
             }
             let id = QueueId { assignment, key, rank };
             let crashes = progress.notes.as_ref().map_or(0, |notes| notes.crashes_of(offset));
-            // A suspect of a crash gets a part number of its own, so that it is handled alone.
+            // A record is a *suspect* if the process has crashed while the handler had it. Only records with the same
+            // `part` number share a batch, so a suspect gets a new number and is handled alone.
             let is_suspect = crashes > 0;
             self.last_number += u64::from(is_suspect);
             let bytes = record.key().map_or(0, <[u8]>::len) + record.value().map_or(0, <[u8]>::len);
@@ -226,6 +229,8 @@ impl Schedule {
                 removal: None,
             };
             progress.add(&item);
+            // A growth of the topic may have moved the record's key to this partition. Such a record is withheld from
+            // its queue until the records of its key in the old partition are done.
             if history.as_ref().is_some_and(|history| self.moved.withholds(history, &item)) {
                 self.moved.withheld.entry(id).or_default().push_back(item);
                 continue;
@@ -292,7 +297,8 @@ impl Schedule {
     /// the others return to their queues.
     pub(super) fn finish_removed(&mut self, mut task: Task) {
         for items in task.items.chunk_by(|a, b| a.queue == b.queue) {
-            // A queue with records left becomes ready when `finish` returns them to it.
+            // If all of the task's records from this queue were removed, make the queue ready for its next records
+            // here. Any other queue becomes ready below, when `finish` returns the remaining records to it.
             if items.iter().all(|item| item.removal.is_some()) {
                 self.advance_queue(items[0].queue);
             }
@@ -301,21 +307,27 @@ impl Schedule {
             }
         }
         task.items.retain(|item| item.removal.is_none());
+        // 0: none of the remaining records is done.
         self.finish(task, 0);
     }
 
     /// Marks these records of one queue as done in their partition, and asks for a commit.
     fn mark_done(&mut self, items: &[Item]) {
+        // `aside_bytes` is the memory of the records that were set aside because they had to wait for a retry.
         self.aside_bytes -= items.iter().map(Item::aside_bytes).sum::<usize>();
         let Some(progress) = self.partitions.get_mut(&items[0].queue.assignment) else { return };
         progress.in_flight -= items.len();
         for item in items {
             progress.finish(item);
         }
+        // `has_moved` tells the polling thread that there may be offsets to commit, and `needs_reader` has that thread
+        // woken.
         if !self.has_moved {
             self.has_moved = true;
             self.needs_reader = true;
         }
+        // If the partition has no unfinished record left, `want_more` wakes the polling thread in case it has put off a
+        // sync.
         if progress.open == 0 {
             self.want_more();
         }
@@ -336,6 +348,7 @@ impl Schedule {
     pub(super) fn split(&mut self, mut task: Task, due: Duration) {
         let half = task.items.len().div_ceil(2);
         for items in task.items.chunks_mut(half) {
+            // Only records with the same `part` number share a batch, so each half gets a new number.
             let part = self.next_number();
             for item in items {
                 item.part = part;
@@ -344,23 +357,28 @@ impl Schedule {
                 item.is_split = true;
             }
         }
+        // 0: none of the records is done.
         self.finish(task, 0);
     }
 
-    /// Ends a failed task, and returns its records to their queues. The one at `failed_index` has failed, and is
-    /// tried alone from `due` on.
+    /// Ends a failed task, and returns its records to their queues. The record at `failed_index` has caused the
+    /// failure, and is tried alone from `due` on.
     pub(super) fn isolate(&mut self, mut task: Task, failed_index: usize, due: Duration) {
+        // Reset all records to ordinary ones, which have not failed and can share a batch with any other ordinary
+        // record.
         for item in &mut task.items {
             item.part = NO_PART;
             item.time = Duration::ZERO;
             item.failures = 0;
             item.is_split = false;
         }
+        // Only records with the same `part` number share a batch, so a new number isolates the failed record.
         if let Some(item) = task.items.get_mut(failed_index) {
             item.part = self.next_number();
             item.time = due;
             item.failures = 1;
         }
+        // 0: none of the records is done.
         self.finish(task, 0);
     }
 
@@ -396,7 +414,9 @@ impl Schedule {
     /// Makes these records, which are the first of their queues, wait until `due` for their next attempt.
     fn hold(&mut self, mut items: Vec<Item>, due: Duration) {
         let Some(rank) = items.first().map(|item| item.queue.rank) else { return };
-        // With one queue for each partition, reading further would find no record that could be handled.
+        // With one queue for each key, records of other keys can be handled meanwhile, so `hold_up` makes room for them
+        // in the read buffer. With one queue for each partition that would be useless, because all later records have
+        // to wait too.
         if self.config.order == OrderBy::Key {
             for of_queue in items.chunk_by_mut(|a, b| a.queue == b.queue) {
                 self.hold_up(of_queue);
@@ -406,8 +426,9 @@ impl Schedule {
         self.ranks[rank].waiting.insert((due, number), items);
     }
 
-    /// Sets the `waiting` records of a queue aside, and those behind them, as far as `waiting_bytes` allows. That
-    /// frees the buffer for other keys.
+    /// Makes room in the pool's read buffer for other keys, while the first records of a queue, `waiting`, wait for a
+    /// retry. These records and those behind them are *set aside*: they count for the limit `waiting_bytes` instead of
+    /// the buffer, as far as that limit allows.
     fn hold_up(&mut self, waiting: &mut [Item]) {
         let id = waiting[0].queue;
         let Some(queue) = self.queues.get_mut(&id) else { return };
@@ -420,7 +441,8 @@ impl Schedule {
                 break;
             }
         }
-        // The buffer may now be low enough to resume the partition.
+        // Have the polling thread woken if the partition is paused and now has few enough buffered records to be
+        // resumed.
         self.needs_reader |= progress.paused && self.share.is_low(progress.buffered);
     }
 
@@ -428,9 +450,11 @@ impl Schedule {
     fn advance_queue(&mut self, id: QueueId) {
         let Some(queue) = self.queues.get_mut(&id) else { return };
         queue.is_held_up = false;
+        // An ordinary record has `NO_PART`, and its queue goes behind the other ready ones. A record has a part number
+        // if it must be handled alone, or with one half of a failed batch that was split.
         match queue.items.front().map(|next| next.part) {
             Some(NO_PART) => self.ranks[id.rank].ready.push_back(id),
-            // The halves of a split batch go first, so that the bad record is found soon.
+            // Queues that begin with such a record go first, so that the record which causes the failure is found soon.
             Some(_) => self.ranks[id.rank].ready.push_front(id),
             None => {
                 if let Some(ended) = self.queues.remove(&id)
@@ -495,8 +519,9 @@ impl Schedule {
     }
 }
 
-/// Sets a record aside, so that it counts for `waiting_bytes` instead of the buffer. `aside_bytes` has the bytes that
-/// are set aside. Returns `false`, and changes nothing, if the record does not fit.
+/// Sets a record aside, so that it counts for the limit `waiting_bytes` instead of the pool's read buffer.
+/// `aside_bytes` is the total of all records that are set aside. Returns `false`, and changes nothing, if the record
+/// would exceed the limit.
 fn set_aside(
     item: &mut Item,
     progress: &mut PartitionState,
@@ -506,6 +531,7 @@ fn set_aside(
     let fits = item.waiting_bytes() <= config.waiting_bytes - *aside_bytes;
     if fits {
         progress.buffered.remove(item);
+        // Copy the record, so that it does not keep its whole batch in memory while it waits.
         item.record = item.record.detached();
         item.is_aside = true;
         *aside_bytes += item.waiting_bytes();

@@ -33,10 +33,11 @@ impl MovedKeys {
 }
 
 impl Schedule {
-    /// Sets the growth history against which the next records of `topic` are checked. Call it before they are added.
+    /// Sets the growth history against which the next records of `topic` are checked. Call it before they are added. A
+    /// record whose key has moved is withheld until the records of that key in the old partition are done.
     ///
-    /// The history is dropped, and records are not checked, if the topic has never grown, or if nothing is withheld and
-    /// all records from before the last growth are done.
+    /// The history is needed if the topic has grown, and if records are withheld or some records from before the last
+    /// growth are not done. If it is not needed, it is dropped, and records are not checked.
     pub(in crate::pool) fn set_history(&mut self, topic: &str, history: Arc<History>) {
         let last_growth = history.periods.iter().rev().find_map(|period| period.ends.as_ref());
         let needs_history =
@@ -61,8 +62,11 @@ impl Schedule {
         !self.moved.withheld.is_empty()
     }
 
-    /// Moves the withheld records that need not wait any more into their queues. Returns whether there were any, and
-    /// the topics in which records still wait for partitions of other members.
+    /// Moves the withheld records that need not wait any more into their queues. A record is withheld while its key has
+    /// unfinished records in the partition that the key had before the topic grew.
+    ///
+    /// Returns whether any record was released, and the topics in which records still wait for partitions of other
+    /// members of the group.
     pub(in crate::pool) fn release_moved(&mut self) -> (bool, SortedSet<Arc<str>>) {
         let mut released = Vec::new();
         let mut topics = SortedSet::default();
@@ -89,7 +93,8 @@ impl Schedule {
         (!released.is_empty(), topics)
     }
 
-    /// Moves the first `count` withheld records of a key to its queue, and creates that as a ready one if necessary.
+    /// Moves the first `count` withheld records of a key, which have waited for older records in another partition, to
+    /// the queue of that key. A queue that does not exist is created and listed as ready to begin.
     fn release_withheld(&mut self, id: QueueId, count: usize) {
         let Some(mut items) = self.moved.withheld.remove(&id) else { return };
         let queue = self.queues.entry(id).or_insert_with(|| {
@@ -97,7 +102,8 @@ impl Schedule {
             RecordQueue::default()
         });
         for mut item in items.drain(..count) {
-            // A record behind one that waits for a retry counts for `waiting_bytes` if it fits.
+            // If earlier records of the queue wait for a retry, this record waits too. It then counts against the limit
+            // `waiting_bytes` instead of the buffer of its partition, provided that it fits into that limit.
             if queue.is_held_up
                 && let Some(progress) = self.partitions.get_mut(&id.assignment)
             {
@@ -110,13 +116,17 @@ impl Schedule {
         }
     }
 
-    /// Returns a partition that may have an earlier record of the same key which is not done.
+    /// Returns a partition for which `item` has to wait: its key belonged there before the topic grew, and an earlier
+    /// record of the key may still be unfinished there.
     fn awaited_by(&self, item: &Item) -> Option<TopicPartition> {
         let topic = &self.partitions.get(&item.queue.assignment)?.name.topic;
+        // `earlier_ends` yields each former partition of the key, with the offset `end` at which that partition ended
+        // at the growth.
         self.moved.histories.get(topic)?.earlier_ends(item.record.record()).find_map(|(partition, end)| {
             let old_partition = TopicPartition { topic: Arc::clone(topic), partition };
-            // The record waits unless the old partition is done up to the growth, or this pool has that partition and
-            // has done the records of this key there.
+            // `is_key_done` checks the queue that the same key has in the old partition, which is possible only if this
+            // pool has that partition. The record waits if the old partition has unfinished records below `end`, unless
+            // that check shows that none of them has this key.
             let is_key_done =
                 |&assignment: &u64| self.is_queue_done_up_to(QueueId { assignment, ..item.queue }, end);
             let is_awaited = self.done_in(&old_partition) < end

@@ -93,7 +93,8 @@ impl Schedule {
         self.progress(name)?.done_list_to_store(offset)
     }
 
-    /// Makes an offset that is about to be committed refer to a stored done list.
+    /// Makes the metadata of `offset`, which is about to be committed, refer to a done list that was stored in a topic
+    /// because it is too long for the metadata.
     pub(in crate::pool) fn refer_to(
         &mut self,
         name: &TopicPartition,
@@ -113,8 +114,9 @@ impl Schedule {
 
     // ───────── crash notes
 
-    /// Notes that a thread passes records to the handler. Returns the offsets whose crash notes must be committed
-    /// before that.
+    /// Notes that a thread is about to pass the records of `task` to the handler. Returns the offsets that must be
+    /// committed before that. Their metadata has the crash notes, which tell the next pool which records were being
+    /// handled if the process crashes.
     pub(in crate::pool) fn note_begin(
         &mut self,
         thread: usize,
@@ -122,6 +124,7 @@ impl Schedule {
     ) -> Vec<(TopicPartition, OffsetAndMetadata)> {
         self.change_notes(task, |notes, item| {
             notes.begin(thread, item.offset, item.crashes);
+            // With `true`, `change_notes` returns the offset of this record's partition.
             true
         })
     }
@@ -142,8 +145,8 @@ impl Schedule {
         }
     }
 
-    /// Applies `change` to the crash notes for each record of a task. Returns the offset to commit, with its new
-    /// metadata, for each partition in which `change` has returned `true`.
+    /// Calls `change` for each record of a task, with the crash notes of the record's partition. Returns the offset to
+    /// commit, with its new metadata, for each partition for which `change` has returned `true`.
     fn change_notes(
         &mut self,
         task: &Task,
@@ -173,16 +176,19 @@ impl Schedule {
 
 /// Returns the offset of a partition with its metadata, if `which` allows a commit and there is anything new to commit.
 fn offset_to_commit(progress: &PartitionState, which: Commit) -> Option<(TopicPartition, OffsetAndMetadata)> {
-    // A partition that is given back in order withdraws its crash note.
+    // A crash note in the metadata tells the next pool that records were being handled when the process ended. A pool
+    // that gives a partition back (`leaving`) has not crashed, so the note keeps only what earlier pools have left.
     let withdraws_crash_note =
         progress.leaving && progress.notes.as_ref().is_some_and(CrashNotes::is_written);
+    // `open` counts the records that were read and are not done, and `in_flight` those that the handler has now.
     let is_allowed = match which {
         Commit::All => true,
         Commit::Idle => progress.open == 0,
         Commit::IdleOrLeft => progress.open == 0 || withdraws_crash_note && progress.in_flight == 0,
     };
     let done = progress.done()?;
-    // After records were done, the done list may have changed even if the offset has not.
+    // `done` is the lowest offset that is not done. The done list (`ahead`) may have changed even if that offset has
+    // not.
     let has_finished_records = progress.finished.now != progress.finished.committed;
     let has_new_done_list = (progress.leaving || has_finished_records) && progress.ahead.has_any_from(done);
     let has_new_metadata = withdraws_crash_note || has_new_done_list;

@@ -27,16 +27,20 @@ pub(in crate::pool) enum Choice {
 }
 
 impl Schedule {
-    /// Takes the next task that may begin at `now`: a batch of new records, or a retry that is due.
+    /// Takes the next task that may begin at `now`: a batch of new records, or a retry that is due. `choice` says which
+    /// of the two the circuit breaker allows.
     pub(in crate::pool) fn take(&mut self, now: Duration, choice: Choice) -> Option<Task> {
         self.batch_due = None;
-        // Nothing begins while a suspect of a crash is being handled. The loop repeats only after `hold` at its end.
+        // Nothing begins while a suspect is being handled, which is a record that may have crashed the process before.
+        // The loop repeats only if its last statement has postponed the chosen records.
         while !self.has_suspect {
-            // Choose the most urgent rank that has new records, or is about to get some.
+            // A rank is a priority class of topics, and rank 0 is the most urgent. Choose the most urgent rank that has
+            // new records, or is about to get some.
             let has_new = |rank: &usize| !self.ranks[*rank].ready.is_empty() || self.is_being_read(*rank);
             let last_rank = self.ranks.len() - 1;
             let rank = (0..last_rank).find(has_new).unwrap_or(last_rank);
-            // The circuit breaker is open, so this task is its trial.
+            // The circuit breaker is open, so this task is the trial that decides whether it closes. Use the newest
+            // records, which are the least likely to fail.
             if choice != Choice::Any {
                 self.prefer_newest(rank);
             }
@@ -72,15 +76,18 @@ impl Schedule {
             let part = first.part;
             let not_before = first.time;
             let items = self.take_ready(rank, count, part);
-            // No key is ready any more, so the reader may have to force a sync for more records.
+            // No key has a record that could begin any more, so the polling thread may have to force a sync to get more
+            // records.
             if self.config.order == OrderBy::Key && self.ranks[rank].ready.is_empty() {
                 self.want_more();
             }
+            // Ordinary records (`NO_PART`) begin at once. Records that were split off a failed batch (a part) begin at
+            // `not_before`.
             if part == NO_PART || not_before <= now {
                 self.has_retried = false;
                 return Some(self.begin(items));
             }
-            // The records are a part of a failed batch, and their pause has not ended.
+            // The pause of the part has not ended. Make it wait like a retry, and look for another task.
             self.hold(items, not_before);
         }
         None
@@ -130,19 +137,22 @@ impl Schedule {
         self.ranks[rank].ready.iter().filter_map(|id| Some(self.queues.get(id)?.items.iter()))
     }
 
-    /// Returns the size of the next batch of a rank, and until when it waits for more records. It takes nothing. A
-    /// batch that is full or cannot grow is due at once.
+    /// Returns the size of the next batch of a rank, and until when the batch waits for more records. No records are
+    /// removed. A batch that is full or cannot grow is due at once.
     fn batch(&self, rank: usize) -> Option<Batch> {
         let at_once = |count| Some(Batch { count, due: Duration::ZERO });
         if self.limits.records == 1 {
             return self.ranks[rank].ready.front().and(at_once(1));
         }
-        // Only records with the same part number as the first share the batch. A half of a split batch never grows.
+        // `part` identifies a half of a failed batch or a record that must be handled alone, and is `NO_PART` for
+        // ordinary records. Only records with the same number as the first share the batch, and only a batch of
+        // ordinary records can grow.
         let part = self.ready_queues(rank).next()?.next()?.part;
         let mut count = 0;
         let mut bytes = 0_usize;
         let mut oldest_read_at = Duration::MAX;
         let mut can_grow = part == NO_PART;
+        // Each queue has the records of one key or one partition, which must be handled in order.
         for queue in self.ready_queues(rank) {
             let count_before = count;
             for item in queue {
@@ -165,7 +175,8 @@ impl Schedule {
                 break;
             }
         }
-        // A partition with a full buffer gets no more records.
+        // A partition with a full buffer gets no more records, so the batch waits only if all its partitions are still
+        // read. It does not wait either while a queue topic of the group is nearly full (`has_tight_queue`).
         let is_still_read = |assignment| {
             self.partitions.get(assignment).is_some_and(|progress| self.share.is_low(progress.buffered))
         };
@@ -180,7 +191,8 @@ impl Schedule {
         }
     }
 
-    /// Removes the records of [`Schedule::batch`] from their queues.
+    /// Removes the records of the next batch from the ready queues of `rank`. `count` is the size that
+    /// `Schedule::batch` has returned. Only records with the number `part` are taken.
     fn take_ready(&mut self, rank: usize, count: usize, part: u64) -> Vec<Item> {
         let mut items = self.spare_tasks.pop().unwrap_or_default();
         while items.len() < count
@@ -196,6 +208,8 @@ impl Schedule {
 
     /// Makes a task of these records, and counts them as in flight instead of buffered.
     fn begin(&mut self, items: Vec<Item>) -> Task {
+        // A crash note is metadata of a committed offset that says which records the handler has, so that a crash can
+        // be traced to a record. `needs_note` says that one must be committed before the handler is called.
         let mut needs_note = false;
         for items in items.chunk_by(|a, b| a.queue.assignment == b.queue.assignment) {
             let Some(progress) = self.partitions.get_mut(&items[0].queue.assignment) else { continue };
@@ -206,8 +220,10 @@ impl Schedule {
             for item in items {
                 progress.buffered.remove(item);
             }
+            // Wake the polling thread if the buffer of a paused partition is now low enough to resume it.
             self.needs_reader |= progress.paused && self.share.is_low(progress.buffered);
         }
+        // A record that may have crashed the process before is a suspect. No other task begins while it is handled.
         let is_suspect = items.first().is_some_and(|item| item.crashes > 0);
         self.tasks += 1;
         self.has_suspect = is_suspect;
