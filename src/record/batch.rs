@@ -103,6 +103,7 @@ pub(crate) fn decompress(header: &BatchHeader, batch: &[u8]) -> Result<Vec<u8>, 
 pub(crate) fn find_batch(bytes: &[u8], from: usize) -> Option<usize> {
     let mut from = from;
     loop {
+        // With `true`, messages of the legacy formats 0 and 1 are found too.
         let (position, header) = find_header(bytes, from, true)?;
         if verify_crc(&bytes[position..], &header).is_ok() {
             return Some(position);

@@ -211,6 +211,8 @@ impl BatchBuilder {
         key: Option<&[u8]>,
         value: Option<&[u8]>,
     ) -> Option<u32> {
+        // `push` sets up the batch at its first record, and checks negative timestamps and the size limit. A small
+        // record cannot exceed that limit while the batch has at most half of it.
         if self.count == 0 || timestamp < 0 || self.end > BATCH_BYTES_MAX / 2 {
             return None;
         }
@@ -219,6 +221,8 @@ impl BatchBuilder {
         let offset_delta = self.last_offset_delta.wrapping_add(1);
         let spare = self.buffer.get_mut(self.end..)?;
         let len = small::write_record(spare, timestamp_delta, offset_delta.cast_unsigned(), key, value)?;
+        // `chosen_keys` counts keyed records that were not placed by the hash of their key. Every key counts until
+        // `mark_last_as_hashed` takes that back.
         self.chosen_keys += u32::from(key.is_some());
         Some(self.finish_record(len, offset_delta, timestamp))
     }
@@ -288,6 +292,7 @@ impl BatchBuilder {
         writer.varint(count as i32);
         writer.bytes(headers);
         let len = writer.len();
+        // `chosen_keys` counts keyed records that are not known to have been placed by the hash of their key.
         self.chosen_keys += u32::from(record.key.is_some());
         Ok(self.finish_record(len, record.offset_delta, timestamp))
     }
@@ -460,7 +465,8 @@ impl BatchBuilder {
         header.attributes |= i16::from(compression.id());
         header.batch_length = (len - at::UNCOUNTED) as i32;
         header.finish(&mut bytes[..len]);
-        // The key of a marker only says how its transaction has ended.
+        // `has_chosen_keys` says that a keyed record was not placed by the hash of its key. A transaction marker does
+        // not count, because its key only says how the transaction has ended.
         let has_chosen_keys = self.chosen_keys > 0 && !self.fields.control;
         self.clear();
         Ok(Sealed::new(bytes, header, has_chosen_keys))

@@ -43,6 +43,8 @@ impl<'a> Iterator for RecordIter<'a> {
         if self.section.is_empty() {
             return None;
         }
+        // The section was checked before, so no error is expected. If a record is malformed nevertheless, the iteration
+        // ends.
         let record = RawRecord::take(&mut self.section).ok();
         if record.is_none() {
             self.section = &[];

@@ -226,8 +226,8 @@ pub(crate) fn unpack(header: &BatchHeader, batch: &[u8]) -> Result<(BatchHeader,
         let Some(value) = value else {
             return Err(Invalid::Field { name: "value", why: "a compressed set needs a value" });
         };
-        // The first programs that wrote format 0 computed the checksum of the LZ4 frame header differently,
-        // so it is ignored.
+        // The last argument says whether the header checksum of an LZ4 frame is verified. It is verified only in format
+        // 1, because the first programs that wrote format 0 computed that checksum differently.
         compression::decompress_framed(header.compression(), value, unpacked::limit(), header.magic > 0)?
     } else {
         batch.to_vec()
@@ -288,12 +288,13 @@ fn is_relative(outer: &BatchHeader, wrapped: bool) -> bool {
     wrapped && outer.magic > 0
 }
 
-/// Converts a sequence of messages that passed `check_sequence` into the records of a batch with this header,
-/// in place.
+/// Converts a sequence of messages that passed `check_sequence` into the records of a batch with this header, in place.
+/// `wrapped` is true if the messages were the compressed value of an outer message.
 fn convert(header: &BatchHeader, messages: &mut Vec<u8>, wrapped: bool) -> Result<(), Invalid> {
     let mut read_at = 0;
     let mut write_at = 0;
-    // The stored offset that has the delta 0. If the offsets are relative, it is that of the first message.
+    // `base` is the stored offset that gets the offset delta 0. Wrapped messages of format 1 store relative offsets, so
+    // there the loop takes it from the first message. All other messages store absolute offsets.
     let mut base = if is_relative(header, wrapped) { None } else { Some(header.base_offset) };
     while read_at < messages.len() {
         let Message { header: message, key, value, end } = Message::at(messages, read_at)?;

@@ -78,8 +78,9 @@ struct Masked<T> {
 }
 
 impl Layout {
-    /// Returns the layout of a valid `record`. Returns `None` if it has headers, or if the fields before its key take
-    /// more than 8 bytes or more than 2 bytes each.
+    /// Returns the layout of a valid `record`: its size and the positions of its fields, as bit masks by which other
+    /// records with the same layout are recognized without decoding them. Returns `None` if it has headers, or if the
+    /// fields before its key take more than 8 bytes or more than 2 bytes each.
     #[inline(never)]
     fn of(record: &[u8], decoded: &RawRecord<'_>) -> Option<Layout> {
         /// The continuation bit of each byte of a varint.
@@ -117,14 +118,17 @@ impl Layout {
         })
     }
 
-    /// Counts the leading records of `section`, at most `max`, that have this layout and increasing offset deltas above
-    /// `last`. Returns the count and the offset delta of the last one counted.
+    /// Counts the leading records of `section`, at most `max`, that have this layout (the same size and the same
+    /// positions of all fields), and increasing offset deltas above `last`. Returns the count and the offset delta of
+    /// the last one counted.
     #[inline(never)]
     fn count_matching(self, section: &[u8], max: i32, last: i32) -> (i32, i32) {
         // Offset deltas are compared in their zigzag encoding, which is twice their value.
         let mut count = 0;
         let mut last = last as u32 * 2;
         for record in section.chunks_exact(self.size).take(max as usize) {
+            // `start` is the first 8 bytes of the record, with the fields before the key. `value` is the 4 bytes at the
+            // length field of the value. The masks below select the bits of each that the layout fixes.
             let (Some(start), Some(value)) =
                 (record.first_chunk(), record.get(self.value_at..).and_then(<[u8]>::first_chunk))
             else {

@@ -79,7 +79,8 @@ pub(super) fn short_in(word: u64) -> Option<(u64, usize)> {
     }
 }
 
-/// Like [`short_in`], for a varint of up to four bytes.
+/// Reads a varint of up to four bytes from the start of `word`, which holds bytes in little-endian order. Returns its
+/// value, still zigzag-encoded, and its size. Returns `None` for a longer varint.
 #[inline(always)]
 pub(super) fn medium_in(word: u64) -> Option<(u64, usize)> {
     short_in(word).or_else(|| {
@@ -116,10 +117,11 @@ pub(super) fn window_64(window: &Window, at: &mut usize) -> Option<i64> {
     Some(unzigzag_64(window_varint(window, at, MAX_64)?))
 }
 
-/// Reads the varint of at most `max` bytes at `at`, without zigzag decoding, and advances `at`.
+/// Reads the varint of at most `max` bytes at the index `at` of `window`, an array with the first `WINDOW` bytes of a
+/// record. Advances `at`, and returns the value without zigzag decoding.
 #[inline(always)]
 fn window_varint(window: &Window, at: &mut usize, max: usize) -> Option<u64> {
-    // The remainder keeps the index in range, so the compiler removes the bounds checks.
+    // `% WINDOW` shows the compiler that the index is in range, so it removes the bounds checks.
     let first_byte = window[*at % WINDOW];
     if first_byte < 0x80 {
         *at += 1;
@@ -237,7 +239,8 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// Writes a varint of any size, and returns that size. It takes no [`Writer`], so that one can stay in registers.
+/// Writes a varint of any size to the start of `into`, and returns that size. It takes a slice and no `Writer`, so that
+/// the caller's `Writer` can stay in registers.
 #[cold]
 fn write_long(into: &mut [u8], mut u: u64) -> usize {
     let mut at = 0;
