@@ -241,7 +241,8 @@ impl<'f> Batches<'f> {
     }
 
     /// Returns the position and the base offset that the next batch has according to the header at `damage`. Returns
-    /// `None` if that header is invalid, or if the base offset of the damaged batch is not known.
+    /// `None` if that header is invalid, or if the base offset of the damaged batch is not known. It is known only if
+    /// `next_offset` is exact and the segment is contiguous.
     fn predict_next_batch(&mut self, damage: u64) -> Result<Option<(u64, Offset)>> {
         if !self.is_next_offset_exact || !self.range.contiguous {
             return Ok(None);
@@ -282,8 +283,9 @@ impl<'f> Batches<'f> {
         Ok(Ok(()))
     }
 
-    /// Returns true if the neighbours of a batch confirm its base offset. Without gaps, one of these is enough: the
-    /// previous batch, the header of the damaged batch before it, the next batch, or the known end of the segment.
+    /// Returns true if the neighbours of a batch confirm its base offset. In a contiguous segment, one of these is
+    /// enough: the previous batch, the header of the damaged batch before it, the next batch, or the known end of the
+    /// segment.
     fn is_confirmed(&mut self, position: u64, header: &BatchHeader) -> Result<bool> {
         let batch_end = position + header.size() as u64;
         let offset_after = header.next_offset();

@@ -41,8 +41,9 @@ impl Segment {
             // `evictor` keeps this scan from filling the page cache. `reach` reports the progress to it.
             let mut evictor = ReadOnce::begin(file, bytes.clone());
             if bytes.start > 0 && self.is_contiguous() {
-                // The range starts inside the segment, so trust the base offset of its first batch. If that is wrong,
-                // the offsets do not match `end`.
+                // The range starts inside the segment, so the expected first offset is not known. Trust the base offset
+                // of the first batch. If that is wrong, a later check fails, because the batches do not lead up to
+                // `end` without a gap.
                 let first = self.scan(file, bytes.start, bytes.end).header_at(bytes.start)?;
                 next = first.map_or(next, |first| first.base_offset);
             }
@@ -109,8 +110,9 @@ impl Segment {
         };
         offsets.truncate_to(end);
         times.truncate_to(end);
-        // The last time entry must have the largest timestamp. The index covers the batches up to its last entry, so
-        // only the rest must be read.
+        // The last entry of the time index must have the largest timestamp of all batches. The truncated time index
+        // already covers the batches before the last entry of the offset index, so only the batches from that entry on
+        // are read.
         let from = offsets.last().map_or(0, |last| u64::from(last.position));
         let mut scan = self.scan(self.file(Open::Read)?.as_ref(), from, position);
         // -1 stands for "no timestamp".

@@ -144,9 +144,12 @@ fn without_gaps(base: Offset) -> Vec<u8> {
 impl Digested {
     /// The length of the file for a segment without gaps. Every digest is longer.
     pub(crate) const WITHOUT_GAPS_BYTES: usize = HEAD_BYTES + size_of::<u32>();
-    /// Reads the digest or marker file of the segment at `base`. Returns `None` if it is missing or damaged. If the
-    /// length that it records equals `log_bytes`, only its trailer is read; any other length is believed only if the
-    /// whole digest is valid.
+    /// Reads the `seg-<base>.sum` file of a segment. It is either a digest, with the checksums of the batch headers of
+    /// a compacted segment, or a short marker file, which says that the segment has no gaps. Returns `None` if the file
+    /// is missing or damaged.
+    ///
+    /// If a digest records `log_bytes` as the length of the `.log`, only its trailer is read. Any other length is
+    /// believed only if the whole digest is valid.
     pub(crate) fn read(
         storage: &dyn Storage,
         dir: &Path,
@@ -225,6 +228,7 @@ pub(crate) fn entries(
     base: Offset,
     log_bytes: u64,
 ) -> Result<Vec<(u32, Range<u64>)>> {
+    // `false`: read the file instead of mapping it.
     let digest = load(storage, &dir.join(name::digest(base)), base, log_bytes, false)?;
     let entries = digest.as_ref().map(Digest::entries).unwrap_or_default();
     // An entry has the position in its high 32 bits and the checksum in its low 32 bits. A batch ends where the next
@@ -238,8 +242,8 @@ pub(crate) fn entries(
     Ok(entries.zip(ends).map(sum_and_range).collect())
 }
 
-/// Reads the digest at `path`, through a map if `may_map` is set. Returns `None` if it is missing, or not valid for a
-/// `.log` with this base and length.
+/// Reads the digest at `path`. Uses a memory map if `may_map` is set. Returns `None` if the file is missing, or not
+/// valid for a `.log` with this base and length.
 fn load(
     storage: &dyn Storage,
     path: &Path,
@@ -285,8 +289,9 @@ fn map_or_read(file: &dyn File, len: u64, may_map: bool) -> Result<Region> {
 }
 
 impl Segment {
-    /// Returns the digest if the segment is sealed, may have gaps, and has a valid one. The file is read only once.
+    /// Returns the digest, if the segment has a valid one. The file is read only once.
     pub(super) fn digest(&self) -> Result<Option<&Digest>> {
+        // Neither a contiguous nor an active segment has a digest.
         if self.is_contiguous() || !self.is_sealed() {
             return Ok(None);
         }
@@ -307,7 +312,7 @@ impl Segment {
         self.is_contiguous() || matches!(self.digest(), Ok(Some(_)))
     }
 
-    /// Compares the start of a batch at `position` with the digest.
+    /// Returns an error if the segment has a digest that does not list `batch` at `position`.
     #[inline]
     pub(crate) fn check_digest(&self, position: u64, batch: &[u8]) -> Result<(), Fault> {
         if self.is_contiguous() {
@@ -330,14 +335,15 @@ impl Segment {
         }
     }
 
-    /// Returns true if the digest contains a batch with this header at `position`, or if there is no digest.
+    /// Returns true if the digest lists a batch with this header at `position`, or if there is no digest.
     pub(super) fn matches_digest(&self, position: u64, header: &BatchHeader) -> Result<bool> {
         if self.is_contiguous() {
             return Ok(true);
         }
         let Some(digest) = self.digest()? else { return Ok(true) };
         let mut bytes = [0; BATCH_HEADER_BYTES];
-        // The parsed header of an old message cannot be written back to its stored bytes, so read those.
+        // The parsed header of a legacy batch cannot be converted back to the stored bytes, so those are read from the
+        // file.
         if header.is_legacy() {
             let batch = self.read(position, SUMMED_BYTES as u64)?;
             return Ok(digest.contains(position, batch.bytes()));

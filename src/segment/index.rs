@@ -151,7 +151,8 @@ impl Fill {
 }
 
 impl Index {
-    /// Returns the free slots and the timestamps of a growing index. Any other index never counts as full.
+    /// Returns the free slots and the timestamps of the indexes, by which the log decides when to roll. Only a growing
+    /// index can become full. One that is sealed or not loaded reports unlimited slots and no timestamps.
     pub(super) fn fill(&self) -> Fill {
         match self {
             Index::Growing(growing) => Fill {
@@ -232,7 +233,7 @@ impl Segment {
             (name::time_index(self.base), growing.times.bytes()),
             (name::offset_index(self.base), growing.offsets.bytes()),
         ];
-        // The time index comes first: see the first invariant of this module.
+        // The time index is synced first, so that after a crash the offset index never covers more than the time index.
         for (name, bytes) in files {
             let path = self.dir.join(name);
             if storage::read_small(self.storage.as_ref(), &path)?.as_deref() != Some(bytes) {
@@ -282,18 +283,21 @@ impl Segment {
     }
 
     /// Returns true if the index files of the active segment should be written, after a sync that covered
-    /// `synced_bytes`. Recovery must scan the records that these files do not cover. Up to `interval_bytes` of such
-    /// records are tolerated, or more in a bulk load.
+    /// `synced_bytes`. Recovery must scan the records that these files do not cover, so they are due when such records
+    /// reach `interval_bytes`. In a bulk load, whose syncs are large, the threshold rises to the bytes of several
+    /// syncs, but to at most `UNINDEXED_BYTES_MAX`.
     pub(crate) fn is_index_due(&self, interval_bytes: u64, synced_bytes: u64) -> bool {
         let bulk_bytes = synced_bytes.saturating_mul(SYNCS_PER_INDEX_WRITE).min(UNINDEXED_BYTES_MAX);
         let tolerated_bytes = interval_bytes.max(bulk_bytes);
         let written = self.written();
         let is_too_far = |position: u64| written.saturating_sub(position) >= tolerated_bytes;
-        // Check the cached position first, which needs no lock.
+        // `flushed_to` is the position in the `.log` up to which the index files cover it. Check its cached value
+        // first, which needs no lock.
         if self.is_sealed() || !is_too_far(self.index.flushed_to.load(Ordering::Relaxed)) {
             return false;
         }
-        // The cached position may be out of date. If all entries are in the file, nothing up to `written` is due.
+        // The cached value may be too low, so compute it again. If all entries are in the file, the index counts as
+        // covering everything that is written.
         let flushed_to = self.first_unflushed_position().unwrap_or(written);
         self.index.flushed_to.store(flushed_to, Ordering::Relaxed);
         is_too_far(flushed_to)
@@ -308,7 +312,8 @@ impl Segment {
     }
 
     /// Writes the index entries that are only in memory to the files. The time index is synced before the offset index
-    /// is written (the first invariant of this module). The offset index is not synced.
+    /// is written, so that after a crash the offset index never covers more than the time index. The offset index is
+    /// not synced.
     pub(crate) fn flush_index(&self) -> Result<()> {
         // Copy the unwritten tail of each index, so that the lock is not held during the writes. `flushed` has the
         // positions at which these tails belong.
@@ -332,7 +337,8 @@ impl Segment {
             growing.flushed.offsets = flushed.offsets + new_offsets.len();
             growing.flushed.times = flushed.times + new_times.len();
             growing.synced.times = Some(growing.flushed.times);
-            // The file now matches the index in memory, so the entry that a clean stop wrote needs no tracking.
+            // `closing_entry` is a time entry that a clean stop left in the file but not in the index in memory. The
+            // file now matches that index, so there is no such entry any more.
             growing.closing_entry = None;
         }
         Ok(())
@@ -352,7 +358,8 @@ impl Segment {
             growing.flushed.times = position + new_times.len();
             // The file has unsynced bytes now, so the next `flush_index` syncs it.
             growing.synced.times = None;
-            // The file now matches the index in memory, so the entry that a clean stop wrote needs no tracking.
+            // `closing_entry` is a time entry that a clean stop left in the file but not in the index in memory. The
+            // file now matches that index, so there is no such entry any more.
             growing.closing_entry = None;
         }
         Ok(())
@@ -432,7 +439,8 @@ impl Segment {
         }
     }
 
-    /// Like [`Segment::max_timestamp`], for repeated calls: caches the result for a sealed segment, and evicts the
+    /// Returns the largest timestamp of the segment: -1 if no record has one, and `i64::MAX` if the segment is damaged.
+    /// It is meant for repeated calls, so it caches the result for a sealed segment without damage, and evicts the
     /// index again if this call had to load it.
     pub(crate) fn youngest(&self) -> Result<i64, Fault> {
         let cached = self.age.youngest.load(Ordering::Relaxed);
@@ -553,9 +561,10 @@ impl Segment {
         if len == 0 {
             return Ok(Some(Region::heap(Vec::new())));
         }
-        // Only published bytes of a map can be read, so the whole file is published below.
+        // The arguments are the length that the file must have at least, and the length to map.
         let map = if self.config.maps { file.map(len, len)? } else { None };
         if let Some(map) = map {
+            // A map lets readers see only the bytes that were published, which here is the whole file.
             map.publish(len);
             return Ok(Region::map(map, 0..len));
         }
@@ -592,7 +601,8 @@ impl Segment {
     /// damaged, the files are left alone.
     pub(crate) fn renew_index(&self) -> Result<()> {
         let growing = self.build_index_from_log()?;
-        // The index of a damaged segment is incomplete, and the file format has no way to mark that.
+        // Write the files only if the scan has found no damage. The index of a damaged segment is incomplete, and the
+        // file format has no way to mark that.
         if !self.index.damaged.load(Ordering::Acquire) {
             *self.index.entries.write() = Index::Growing(growing);
             // Files that already have this content are kept. An error counts as a difference.
@@ -611,12 +621,13 @@ impl Segment {
         Ok(())
     }
 
-    /// Scans the visible batches and returns their indexes, with the last time entry. Marks the segment as damaged if
-    /// the scan has to skip damage.
+    /// Scans the batches that readers may see, and returns the indexes for them. As for a closed segment, the time
+    /// index ends with an entry for the largest timestamp. Marks the segment as damaged if the scan has to skip damage.
     pub(super) fn build_index_from_log(&self) -> Result<GrowingIndex> {
         let file = self.file(Open::Read)?;
         let mut growing = GrowingIndex::new(self.base, &self.config);
-        // Checksums are verified, because a wrong length would hide batches from all later searches.
+        // `batches` verifies checksums, because a wrong length would hide batches from all later searches. `true` says
+        // that `self.base` is the exact offset to expect first, and not only a lower bound.
         let mut batches = self.batches(file.as_ref(), 0..self.visible(), self.base, true)?;
         loop {
             match batches.next()? {
@@ -629,8 +640,9 @@ impl Segment {
         Ok(growing)
     }
 
-    /// Returns true if no batch after the last offset entry has a larger timestamp than the last time entry. If one
-    /// has, the time index was truncated, and a search by time would miss that batch.
+    /// Returns true if no batch from the last offset entry on has a larger timestamp than the last time entry. Such a
+    /// batch means that the time index was truncated, and a search by time would miss it. Also returns false if the
+    /// scan finds invalid bytes.
     pub(super) fn time_index_covers_tail(&self, offsets: &[u8], times: &[u8]) -> Result<bool> {
         let last_indexed_timestamp = time_index::last(times, self.base).map_or(-1, |last| last.timestamp);
         let from = offset_index::last(offsets, self.base).map_or(0, |last| u64::from(last.position));
@@ -658,7 +670,7 @@ impl Segment {
     ) -> Result<(u64, Offset)> {
         let offsets = self.read_index_file(&name::offset_index(self.base))?;
         let times = self.read_index_file(&name::time_index(self.base))?;
-        // Create the files that are missing or unreadable.
+        // Create an empty file for each index that is missing or unreadable.
         if !read_only && offsets.is_none() {
             self.write_index(&name::offset_index(self.base), &[], 0)?;
         }
@@ -669,8 +681,8 @@ impl Segment {
         let times_len = times.as_ref().map_or(0, Vec::len);
         // A clean stop has synced both files.
         let is_durable = is_clean_stop && offsets.is_some() && times.is_some();
-        // A clean stop leaves a small segment with no offset entry and a single time entry, the closing entry. The
-        // conversion succeeds only if the file holds exactly one entry.
+        // A clean stop leaves a small segment with no offset entry and a single time entry for its largest timestamp,
+        // the *closing entry*. `try_into` succeeds only if the file holds exactly one entry.
         let closing_entry = match times.as_deref() {
             Some(times) if is_durable && offsets_len == 0 => times.try_into().ok(),
             _ => None,
@@ -696,8 +708,8 @@ impl Segment {
             growing.synced.times = closing_entry.is_none().then_some(growing.flushed.times);
             growing.closing_entry = closing_entry;
         }
-        // Remove the entries that were not kept from the files. A single time entry without offset entries may stay,
-        // because recovery ignores the time index then.
+        // Truncate the files to the kept entries. That is skipped if they have only a single time entry and no offset
+        // entry, because recovery ignores the time index then.
         let has_only_one_time = offsets_len == 0 && times_len == time_index::ENTRY_BYTES;
         if !read_only && !has_only_one_time {
             // Truncate the offset index first, so that it never covers more than the time index.
@@ -724,9 +736,10 @@ impl Segment {
         storage::cut(self.storage.as_ref(), &self.dir.join(name), to as u64)
     }
 
-    /// Returns the entries of the index files below the offset `proven` as a growing index, and the position and offset
-    /// after the last indexed batch. Only the last entry of each index is compared with the `.log`, which has `len`
-    /// bytes. Returns `None` if there is no offset entry or a comparison fails.
+    /// Checks the contents of the two index files, `offsets` and `times`, against the `.log`, which has `len` bytes.
+    /// Only the entries below the offset `proven` are used, and only the last one of each index is compared. Returns
+    /// these entries as a growing index, with the position and the offset after the last indexed batch. Returns `None`
+    /// if there is no offset entry or a comparison fails.
     pub(super) fn verified_index_prefix(
         &self,
         offsets: &[u8],
@@ -753,6 +766,7 @@ impl Segment {
         // dropped.
         times.truncate_to(if is_clean_stop { proven } else { last.offset + 1 });
         let mut growing = GrowingIndex::new(self.base, &self.config);
+        // `first_timestamp` is the largest timestamp of the segment's first batch, which is at position 0.
         growing.first_timestamp = self.valid_header_at(0, len)?.map(|first| first.max_timestamp);
         if let Some(last_time) = times.last() {
             if !self.log_confirms_time_entry(last_time, offsets.bytes(), len)? {
@@ -792,11 +806,13 @@ impl Segment {
         Ok(false)
     }
 
-    /// Returns the header at `position`, or `None` if there is no valid one.
+    /// Returns the batch header at `position` of the `.log`, or `None` if there is no valid one whose batch ends within
+    /// the first `len` bytes.
     pub(super) fn valid_header_at(&self, position: u64, len: u64) -> Result<Option<BatchHeader>> {
         if position >= len {
             return Ok(None);
         }
+        // `None`: read from the file, and not from a map.
         match self.header_at(None, position, len) {
             Ok(header) => Ok(Some(header)),
             Err(Fault::Bytes { .. }) => Ok(None),

@@ -238,8 +238,8 @@ impl Segment {
             // Opening creates the empty file. The handle is not needed yet.
             storage.open(&dir.join(index), Open::Truncate)?;
         }
-        // The `.log` comes last. If creating an index failed after it, an empty `.log` would remain, and the
-        // previous segment would grow beyond its base offset.
+        // The `.log` comes last. If it came first and creating an index failed, an empty `.log` would remain, while
+        // appends to the previous segment went on beyond the base offset of that empty file.
         let log = storage.open(&dir.join(name::log(base)), Open::Truncate)?;
         let segment = Segment::existing(storage, dir, base, config, pins);
         *segment.index.entries.write() = Index::Growing(GrowingIndex::new(base, &config));
@@ -348,6 +348,7 @@ impl Segment {
         end < next_base && (self.is_contiguous() || self.lost_from().is_some())
     }
 
+    /// Returns true if the appends of this crate have written the segment, so that its offsets have no gaps.
     pub(crate) fn is_contiguous(&self) -> bool {
         self.config.origin == Origin::Appends
     }
@@ -442,8 +443,9 @@ impl Segment {
         Ok(self.log.get_or_init(|| file))
     }
 
-    /// Opens the `.log`, and loads the indexes and the digest. A thread that holds this segment can then read it even
-    /// after its files were removed or replaced. The disk space is freed when the last reference is dropped.
+    /// Opens the `.log`, and loads the aborted transactions, the indexes and the digest. A thread that holds this
+    /// segment can then read it even after its files were removed or replaced. The disk space is freed when the last
+    /// reference is dropped.
     pub(crate) fn hold_files(&self) -> Result<()> {
         self.file(Open::Read)?;
         self.digest()?;
@@ -757,7 +759,8 @@ impl Segment {
     }
 
     /// Reads and validates the batch header at `position`, from `map` if there is one. The batch must end at or before
-    /// `end`, and match the digest if there is one. The checksum of a batch of format 2 is not verified.
+    /// `end`, and the header must match the digest if there is one. The batch's own checksum is not verified in format
+    /// 2.
     fn header_at(&self, map: Option<&Arc<Map>>, position: u64, end: u64) -> Result<BatchHeader, Fault> {
         let available = end - position;
         let fault = |why| Fault::Bytes { position, why };
@@ -813,8 +816,11 @@ impl Segment {
         next_offset: Offset,
         is_next_offset_exact: bool,
     ) -> Result<Batches<'s>> {
+        // `range` says which offsets are plausible. `end` is the segment's next offset, which is negative while it is
+        // unknown.
         let end = Some(self.ends.next_offset.load(Ordering::Acquire)).filter(|end| *end >= 0);
         let range = OffsetRange { base: self.base, contiguous: self.is_contiguous(), next_base: None, end };
+        // If the segment has a digest, each batch must be listed in it.
         let digest = self.digest()?;
         let digest_check = digest
             .map(|digest| -> BatchCheck<'s> { Box::new(|position, batch| digest.contains(position, batch)) });

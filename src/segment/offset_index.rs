@@ -118,8 +118,9 @@ pub(crate) fn lookup_around(bytes: &[u8], base: Offset, target: Offset, end: u64
     [at.checked_sub(1).map_or(0, position), position(at), position(at + 1)]
 }
 
-/// Like [`lookup_end`], but also estimates how many bytes after the header of its batch the record at `target` starts.
-/// The estimate is good if each batch has an index entry and its records have similar sizes.
+/// Returns the first entry at or after the offset `target`, and an estimate of how many bytes after the header of its
+/// batch the record at `target` starts. The estimate is good if each batch has an index entry and its records have
+/// similar sizes.
 pub(crate) fn lookup_near(bytes: &[u8], base: Offset, target: Offset) -> Option<(OffsetPosition, usize)> {
     let entries = entries(bytes);
     let index = count_below(entries, target.saturating_sub(base));

@@ -39,7 +39,7 @@ pub(super) struct Requests {
 }
 
 impl Segment {
-    /// Requests the bytes that a read of the record at `offset` will need.
+    /// Asks the operating system to read ahead the bytes that a read of the record at `offset` will need.
     pub(crate) fn will_read_offset(&self, offset: Offset) {
         if !self.config.maps {
             return;
@@ -56,6 +56,8 @@ impl Segment {
             self.request_once(before..after);
             return;
         }
+        // `request_once` returns false if the bytes are probably cached or the read is part of a scan. No further
+        // request is needed then.
         let is_requested = self.request_once(here..after);
         if !is_requested {
             return;
@@ -63,6 +65,7 @@ impl Segment {
         let is_in_earlier_batch =
             matches!(self.batch_at(here), Ok(Some(batch)) if batch.header.base_offset > offset);
         if is_in_earlier_batch {
+            // `request_once` has already found that this read needs read-ahead, so this request is unconditional.
             self.request(before..here);
         }
     }

@@ -182,8 +182,9 @@ impl Segment {
     /// is not compressed, and has no gaps between its offsets. Such a batch takes one index lookup, and only its
     /// offsets are checked again. After `None`, the caller must take the general path.
     ///
-    /// Most of the time goes into cache misses, so the header, the estimated record and its entry in [`RecordStarts`]
-    /// are prefetched together.
+    /// Most of the time goes into cache misses. So three things are prefetched together: the batch header, the place
+    /// where the record is estimated to be, and the entry for that place in `starts`, the in-memory index of record
+    /// positions.
     pub(crate) fn find_checked(&self, offset: Offset) -> Option<CheckedBatch> {
         let near = |offsets: &[u8], _: &[u8]| offset_index::lookup_near(offsets, self.base, offset);
         // The estimate is the distance in bytes from the end of the batch header to the record.
@@ -210,6 +211,8 @@ impl Segment {
             return None;
         }
         let header = BatchHeader::parse(bytes).ok()?;
+        // `is_full` means that the batch has a record for each of its offsets. `matches_digest` compares the header
+        // with the checksum that a compaction has stored for it, if there is one.
         let is_plain = !header.is_legacy()
             && !header.is_control()
             && header.is_full()
@@ -247,10 +250,10 @@ impl Segment {
         Ok(Region::pinned(bytes, &self.pins))
     }
 
-    /// Returns the map of the `.log`, with the bytes below `end` published, or `None` if the file must be read without
-    /// a map. `end` must not be above the visible end.
+    /// Returns the map of the `.log`, or `None` if the file must be read without a map. The bytes below `end` are
+    /// published, which means that the map lets readers access them. `end` must not be above the visible end.
     pub(super) fn map(&self, end: u64) -> Result<Option<Arc<Map>>> {
-        // Another process writes the active segment, and may truncate it.
+        // A `followed` segment is written by another process, which may truncate it until it is sealed.
         let may_be_cut = self.config.followed && !self.is_sealed();
         if end == 0 || !self.config.maps || may_be_cut || self.map.is_disabled.load(Ordering::Relaxed) {
             return Ok(None);
@@ -262,8 +265,8 @@ impl Segment {
         self.make_map(end)
     }
 
-    /// The slow path of [`Segment::map`]: maps the file, replacing a map that is shorter than `end`. If the file cannot
-    /// be mapped, maps are disabled for this segment.
+    /// The slow path of [`Segment::map`]: maps the file, replacing a map that is shorter than `end`, and lets readers
+    /// access the bytes below `end` (`publish`). If the file cannot be mapped, maps are disabled for this segment.
     #[cold]
     fn make_map(&self, end: u64) -> Result<Option<Arc<Map>>> {
         // Windows cannot truncate a mapped file, not even above the mapped bytes. So do not map one that may still be
@@ -295,6 +298,7 @@ impl Segment {
             None => self.map.is_disabled.store(true, Ordering::Relaxed),
         }
         if let Some(old) = std::mem::replace(&mut *current_map, map.clone()) {
+            // If a reader still holds the old map, it counts as pinned memory from now on.
             orphan(&old, &self.pins);
         }
         Ok(map)
@@ -325,8 +329,12 @@ impl Segment {
     }
 }
 
-/// Implements [`Segment::record_before`] by a binary search in `starts`, which is filled for the batch on first use.
-/// Returns the first record of the batch if no later start is known.
+/// Returns the start of record `number` of a batch, or of an earlier record from which the caller can step to it.
+/// `section` has the `count` records of the batch, and begins at `position` in the file.
+///
+/// The function does a binary search in `starts`, which has an entry for each KiB of the file that lies completely
+/// inside the batch: the number and the position of the first record that starts in that KiB. The entries of a batch
+/// are filled on first use. Returns the first record of the batch if no later start is known.
 fn record_before(
     starts: &RecordStarts,
     position: u64,
@@ -337,8 +345,9 @@ fn record_before(
     // `first_kib..end_kib` are the numbers of the KiB that have entries for this batch.
     let (first_kib, end_kib) = kibs_inside(position, section);
     let entry = |kib: usize| starts.get(kib).map_or(0, |start| start.load(Ordering::Relaxed));
-    // Decodes the entry of a KiB, whose format `RecordStarts` describes: the remainder removes the flag, and 1 is
-    // subtracted because 0 means not indexed. Gives `None` if no record is known to start there.
+    // Decodes the entry of a KiB, which is `1 + 1024 * record number + position in the KiB`, and may have the flag
+    // `UNIFORM_SIZE`. The remainder removes that flag. Gives `None` if no record starts there, or if the entry is 0,
+    // which means not indexed.
     let start_in = |kib: usize| {
         let stored = entry(kib);
         if stored == NO_RECORD_START {
@@ -356,7 +365,8 @@ fn record_before(
     if entry(first_kib) == 0 {
         index_record_starts(starts, position, section);
     }
-    // Record numbers increase. A KiB in which no record starts counts as "not after", and is skipped backwards below.
+    // Find the first KiB whose record comes after record `number`. A KiB in which no record starts counts as not coming
+    // after it, and the backward search below skips it.
     let mut low = first_kib;
     let mut high = end_kib;
     while low < high {
@@ -392,8 +402,9 @@ fn kibs_inside(position: u64, section: &[u8]) -> (usize, usize) {
     (kib(position + KIB as u64 - 1), kib(position + section.len() as u64))
 }
 
-/// Walks the records of `section`, which starts at `position` in the file, and fills in the entries of `starts` for the
-/// KiB inside it.
+/// Walks the records of `section`, which begins at `position` in the file. For each KiB of the file that lies
+/// completely inside `section`, it stores in `starts` the number and the position of the first record that starts in
+/// that KiB.
 #[cold]
 fn index_record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
     // `next_kib` is the first KiB that no record has reached yet.
@@ -405,8 +416,9 @@ fn index_record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
     };
     let mut records = RecordIter::new(section);
     let mut number = 0;
-    // The entry of the current KiB is stored only when the next one begins, because its flag depends on all of its
-    // records. `uniform_size` is their size as long as it is the same for all.
+    // The entry of a KiB gets the flag `UNIFORM_SIZE` if all records that start in it have the same size, so it is
+    // stored only when the next KiB begins. `uniform_size` is the size of these records as long as it is the same for
+    // all.
     let mut pending_entry: Option<(usize, u32)> = None;
     let mut uniform_size = None;
     let uniform_flag = |uniform_size: Option<usize>| if uniform_size.is_some() { UNIFORM_SIZE } else { 0 };
@@ -427,7 +439,7 @@ fn index_record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
             if let Some((kib, entry)) = pending_entry {
                 set(kib, entry | uniform_flag(uniform_size));
             }
-            // The format of an entry is described at `RecordStarts`.
+            // An entry is `1 + 1024 * record number + position in the KiB`, so that 0 can mean not indexed.
             pending_entry =
                 Some((kib(record_position), number * KIB as u32 + (record_position % KIB as u64) as u32 + 1));
             uniform_size = Some(record_size);

@@ -95,6 +95,8 @@ impl<'f> Scan<'f> {
         self.step(BatchCheck::Header)
     }
 
+    /// Returns the batch at the current position and advances past it. At invalid bytes or at the end, it reports that
+    /// and does not advance. `check` says whether the checksum is verified; that of a legacy batch always is.
     fn step(&mut self, check: BatchCheck) -> Result<ScanStep> {
         let position = self.position;
         if self.ends_at(position)? {
@@ -109,6 +111,7 @@ impl<'f> Scan<'f> {
         if header.size() > bytes_to_end {
             return bad(Invalid::Short { have: bytes_to_end, need: header.size() });
         }
+        // `self.legacy` says whether this file may have batches of the formats 0 and 1.
         if header.is_legacy() && !self.legacy {
             return bad(Invalid::Magic(header.magic));
         }

@@ -65,10 +65,11 @@ pub(crate) fn encoded(entries: &[AbortedTxn]) -> Vec<u8> {
     entries.iter().flat_map(AbortedTxn::encode).collect()
 }
 
-/// Returns the longest prefix of entries that are plausible in a segment with this base: their fields are in range, and
-/// the offsets of their markers increase.
+/// Returns the longest prefix of the `.txnindex` entries in `bytes` that is plausible in a segment with this base: all
+/// fields are in range, and the offsets of the abort markers (`last_offset`) increase.
 pub(crate) fn sane_prefix(bytes: &[u8], base: Offset) -> &[u8] {
-    // A marker follows a record, so its offset is never 0. That rejects an entry of zeros in the first segment too.
+    // The first marker must be above this value, so at `base` or later. It must also be above 0, because a marker
+    // follows a record. That rejects an entry of zeros in the first segment too.
     let mut previous_marker = base.saturating_sub(1).max(0);
     let sane_entries = bytes.as_chunks::<ENTRY_BYTES>().0.iter().take_while(|bytes| {
         let entry = AbortedTxn::decode(bytes);
@@ -204,8 +205,9 @@ impl Segment {
         self.with_entries(KEPT_BYTES_MAX, |bytes, _| query(bytes))
     }
 
-    /// Calls `query` with the encoded entries and with whether all are plausible. Reads the file if they are not in
-    /// memory, and caches them unless the segment is sealed and they have more than `cached_bytes_max` bytes.
+    /// Calls `query` with the encoded entries of the `.txnindex`, and with whether all are plausible. Reads the file if
+    /// the entries are not in memory. They then stay in memory if the segment is active, or if they have at most
+    /// `cached_bytes_max` bytes.
     fn with_entries<T>(&self, cached_bytes_max: usize, query: impl FnOnce(&[u8], bool) -> T) -> Result<T> {
         if let Aborted::Known { bytes, is_sane, .. } = &*self.aborted.entries.read() {
             return Ok(query(bytes, *is_sane));
@@ -221,7 +223,8 @@ impl Segment {
         let is_sane = is_sane(&bytes, self.base);
         let answer = query(&bytes, is_sane);
         if !self.is_sealed() || bytes.len() <= cached_bytes_max {
-            // A file that ends in a partial entry must be rewritten.
+            // `in_file` is how many bytes of the entries the file holds. It is `None` if the file ends in a partial
+            // entry and must be rewritten, and `is_due` then asks the next sync to do that.
             let in_file = bytes.len().is_multiple_of(ENTRY_BYTES).then_some(bytes.len());
             self.aborted.is_due.store(in_file.is_none(), Ordering::Release);
             *aborted = Aborted::Known { bytes, in_file, is_sane };
@@ -252,10 +255,11 @@ impl Segment {
         }
     }
 
-    /// Loads the entries into memory, which [`Segment::add_aborted`] requires. `end` is the end of the log.
+    /// Loads the entries of the `.txnindex` into memory, which `add_aborted` requires. `end` is the end of the log.
     pub(crate) fn load_aborted(&self, end: Offset) -> Result<()> {
-        // Drop implausible entries and those beyond the end of the log, so that new ones do not follow them. Entries
-        // that are missing afterwards are recovered from the log when a reader needs them.
+        // `aborted` leaves out implausible entries, and `retain` drops those whose markers are beyond the end of the
+        // log, so that new entries do not follow either kind. Entries that are missing afterwards are recovered from
+        // the log when a reader needs them.
         let mut valid_entries = self.aborted()?;
         valid_entries.retain(|txn| txn.last_offset < end);
         let len = valid_entries.len() * ENTRY_BYTES;
@@ -265,7 +269,8 @@ impl Segment {
         if !is_up_to_date {
             self.set_aborted(&valid_entries)?;
         }
-        // Entries from `end` on will be added together with their markers, so they need no comparison with the log.
+        // The entries from the offset `compared_from` on are known to agree with the log, so readers need not verify
+        // them. That holds from `end` on, because those entries will be added together with their markers.
         self.aborted.compared_from.fetch_min(end, Ordering::AcqRel);
         Ok(())
     }
@@ -296,15 +301,19 @@ impl Segment {
         Ok(())
     }
 
-    /// Makes the file correct and durable after a recovery. The entries that were read from it may be only in the page
-    /// cache, and after a failed sync another sync would not save them. So the file is replaced.
+    /// Makes the `.txnindex` correct and durable after a recovery, by replacing it with a new file. A sync is not
+    /// enough: the entries that were read from it may be only in the page cache, and after a failed sync another sync
+    /// would not save them.
     pub(crate) fn rewrite_aborted(&self) -> Result<()> {
         let bytes = self.with_aborted(<[u8]>::to_vec)?;
         if !bytes.is_empty() {
+            // `in_file` is how many bytes of the entries the file holds afterwards, or `None` if it must still be
+            // rewritten.
             let in_file =
                 match replace(self.storage.as_ref(), &self.dir.join(name::txn_index(self.base)), &bytes) {
                     Ok(()) => Some(bytes.len()),
-                    // There is no space for a second file, so the flush below truncates and rewrites this one.
+                    // There is no space for a second file, so `sync_aborted` below truncates and rewrites the existing
+                    // one.
                     Err(error) if error.is_full() => None,
                     Err(error) => return Err(error),
                 };
@@ -314,8 +323,9 @@ impl Segment {
         self.sync_aborted()
     }
 
-    /// Returns the entries that are only in memory, and the length of the file's valid part. That length is `None` if
-    /// the file must be rewritten.
+    /// Returns the encoded entries that are not in the `.txnindex` yet, and the length of the file's valid part. That
+    /// length is `None` if the file must be rewritten, and all entries are returned then. The whole result is `None` if
+    /// there is nothing to write.
     fn unflushed_aborted(&self) -> Option<(Vec<u8>, Option<usize>)> {
         if !self.aborted.is_due.load(Ordering::Acquire) {
             return None;
@@ -332,7 +342,7 @@ impl Segment {
     /// stay due for [`Segment::sync_aborted`].
     pub(crate) fn write_aborted_hint(&self) -> Result<()> {
         let Some((unwritten, flushed_len)) = self.unflushed_aborted() else { return Ok(()) };
-        // A file that must be rewritten is only corrected together with a sync.
+        // `flushed_len` is `None` if the whole file must be rewritten. That is left to `sync_aborted`.
         let Some(position) = flushed_len else { return Ok(()) };
         let path = self.dir.join(name::txn_index(self.base));
         // Never truncate here, because another thread may be syncing the same entries.

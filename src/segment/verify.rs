@@ -19,8 +19,8 @@ struct IndexCursor {
 }
 
 impl IndexCursor {
-    /// Reads an index file. One that is missing or damaged counts as empty, and is added to `problems`; a missing one
-    /// only if `report_missing` is set.
+    /// Reads an index file. A damaged file counts as empty, and is added to `problems` with the byte position 0. A
+    /// missing file counts as empty too, and is added only if `report_missing` is set.
     fn read(
         storage: &dyn Storage,
         path: PathBuf,
