@@ -233,7 +233,8 @@ fn follow(context: &Context<'_>, archiver: Archiver, bar: &ProgressBar, is_ended
         let all_removals = stats.rounds_removed;
         stats.rounds_removed -= reported_removals;
         reported_removals = all_removals;
-        // Use standard error, because standard output has only the rounds.
+        // The pruned rounds are printed as a warning, which goes to standard error, because standard output has only
+        // the new rounds.
         warn_of_removed(&stats);
         if let Some(final_round) = final_round {
             return Ok(final_round.map(drop)?);

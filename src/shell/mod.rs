@@ -34,8 +34,9 @@ struct Arguments {
 
 /// Runs `archive`, `history`, `restore` or `repair` with the arguments of this process, and returns the exit code.
 ///
-/// `about` begins the help. `remote` gets the name of an archive that has `://`, and returns its
-/// [`Objects`] or a text for the user. `examples/programs/s3_archive` is such a program.
+/// `about` is the text at the beginning of the help. `remote` is called with the name of an archive if that name
+/// contains `://`. It returns the archive's [`Objects`], or an error message for the user.
+/// `examples/programs/s3_archive` is a program that calls this function.
 pub fn run_archive_command(
     about: &'static str,
     remote: fn(&str) -> Result<Arc<dyn Objects>, String>,
