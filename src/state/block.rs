@@ -125,9 +125,12 @@ impl Block {
         self.bytes.is_empty()
     }
 
-    /// Finds a key without reconstructing the keys of the rows. `shared` is the length of the prefix that `key` shares
-    /// with the last smaller row. If the next row shares more with that row, it is smaller too, and if it shares less,
-    /// it is greater.
+    /// Finds a key without reconstructing the keys of the rows, which are prefix-compressed: `row.shared` is the length
+    /// of the prefix that a row has in common with the row before it.
+    ///
+    /// The variable `shared` is the length of the prefix that `key` has in common with the last row passed, which is
+    /// smaller than `key`. If the next row has a greater `row.shared`, that row is smaller than `key` too. If it has a
+    /// smaller `row.shared`, that row is greater than `key`. Only if the two lengths are equal must bytes be compared.
     pub(super) fn find(&self, key: &[u8]) -> Position {
         let mut at = 0;
         let mut shared = 0;
@@ -201,7 +204,8 @@ impl Block {
         let mut end = position.at;
         if position.at < self.bytes.len() {
             let next = self.row(position.at);
-            // The next row can share more with this key than with the one before.
+            // If the next row has a longer prefix in common with the new key than with its former predecessor, the next
+            // row is written again without these further bytes.
             let further_shared = position.shared_with_next - next.shared;
             if further_shared > 0 {
                 let rest = &self.rest_of_key(next)[further_shared..];
@@ -212,8 +216,9 @@ impl Block {
         self.replace(position.at, end, scratch);
     }
 
-    /// Removes the row at `position`. The next row takes over the bytes of the key that it shared only with the removed
-    /// one.
+    /// Removes the row at `position`. A row omits the prefix that its key has in common with the row before it
+    /// (`shared`). So if the next row omits more bytes than the removed row, the next row is written again with the
+    /// bytes that only the removed row has stored.
     pub(super) fn remove(&mut self, position: &Position, scratch: &mut Vec<u8>) {
         let row = self.row(position.at);
         let mut end = row.end;
@@ -238,7 +243,9 @@ impl Block {
         key: &mut Vec<u8>,
         visit: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> bool {
-        // The prefix that the first of these rows shares with its predecessor is also a prefix of `from`.
+        // A row omits the prefix that its key has in common with the row before it, so `key` must have that prefix
+        // before the row is read. For the first row to visit, the omitted prefix is also a prefix of `from`. So `key`
+        // starts as a copy of `from`.
         let mut at = self.find(from).at;
         from.clone_into(key);
         while at < self.bytes.len() {

@@ -50,9 +50,12 @@ pub(super) struct Database {
 }
 
 impl Database {
-    /// Opens the database of a partition. If the file is missing or damaged, or its stamp does not match the topic, it
-    /// begins an empty one.
+    /// Opens the database of a partition. Begins an empty one if the file is missing or damaged, or if its stamp does
+    /// not match the topic. The stamp says up to which offset the rows reflect the topic, and identifies the records
+    /// before that offset.
     pub(super) fn open(partition: &Partition, memory_bytes: usize, usage: Usage) -> Result<Database> {
+        // `usage.shares` databases share the memory. Half of this one's part is for redb's cache, and half for the
+        // buffered changes.
         let mut database = Database {
             rows: None,
             database: None,
@@ -129,10 +132,11 @@ impl Database {
         Err(error)
     }
 
-    /// Adds the prefix [`CLEAN`] to the stamp in the file, or removes it. Does nothing if there is no stamp, or if it
-    /// is marked so already. Writes no rows.
+    /// Adds the prefix `CLEAN` to the stamp in the file, or removes that prefix. The prefix says that the free pages
+    /// have no deleted or replaced row. Does nothing if there is no stamp, or if it is as wanted already. Writes no
+    /// rows.
     fn set_clean_mark(&mut self, is_clean: bool) -> Result<()> {
-        // The stamp is taken out, so it is marked or unmarked only once after each write.
+        // `take_if` leaves `None` in `self.stamp`, so later calls do nothing until `write` stores a new stamp.
         let Some((stamp, _)) = self.stamp.take_if(|(_, is_marked)| *is_marked != is_clean) else {
             return Ok(());
         };
@@ -144,15 +148,17 @@ impl Database {
         })
     }
 
-    /// Writes the buffered changes and replaces the stamp, in one transaction. `None` removes the stamp. The file stops
-    /// being clean if a row is deleted or replaced.
+    /// Writes the buffered changes and replaces the stamp, in one transaction. The stamp records the position of the
+    /// rows in the topic, and `None` removes it. If a row is deleted or replaced, `is_clean` becomes false, because the
+    /// old value can remain in a free page of the file.
     fn write(&mut self, stamp: Option<&str>, durability: Durability) -> Result<()> {
-        // An open snapshot would keep the old pages from being used again.
+        // Close the read transaction in `rows`, which would keep redb from reusing the old pages.
         self.rows = None;
         self.position = None;
+        // An interrupted write can leave any row in a free page, so the file must not say meanwhile that it is clean.
         self.set_clean_mark(false)?;
         self.stamp = None;
-        // The field stays `false` if the write fails.
+        // `take` leaves `false` in `self.is_clean`, and it stays so if the write fails.
         let mut is_clean = std::mem::take(&mut self.is_clean);
         self.guarded(|| {
             let mut transaction = self.database()?.begin_write()?;
@@ -193,7 +199,8 @@ impl Database {
         let mut key = Vec::new();
         let mut value = Vec::new();
         loop {
-            // The row is copied, so that a panic of `visit` does not count as damage.
+            // `guarded` takes any panic for damage of the file. So the row is copied, and `visit` is called outside of
+            // `guarded`.
             let is_found = self.guarded(|| {
                 let row = if range.is_backward { rows.next_back() } else { rows.next() };
                 let Some((row_key, row_value)) = row.transpose()? else { return Ok(false) };
@@ -228,12 +235,14 @@ impl OrderedStore for Database {
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
         let bytes = |value: Option<&[u8]>| key.len() + value.map_or(0, <[u8]>::len) + CHANGE_BYTES;
         let old = self.changes.0.insert(key.to_owned(), value.map(<[u8]>::to_vec));
-        // A value that is replaced in the buffer makes the database unclean too: the topic still has it, and is
-        // compacted when the database is rebuilt.
+        // `is_clean` means that no deleted or replaced value remains. A value that is replaced in the buffer never
+        // reaches the file, but the topic still has it. So the flag is cleared here too: an erasure then rebuilds the
+        // database, and compacts the topic for that.
         let replaces_other_value = matches!(&old, Some(Some(old)) if Some(&old[..]) != value);
         self.is_clean &= !replaces_other_value;
         self.changed_bytes = self.changed_bytes + bytes(value) - old.map_or(0, |old| bytes(old.as_deref()));
-        // A full buffer is written without a stamp and without a sync.
+        // A full buffer is written without a sync. `None` removes the file's stamp, because the rows match no position
+        // until the next commit.
         if self.changed_bytes > self.half_bytes { self.write(None, Durability::None) } else { Ok(()) }
     }
 
@@ -245,7 +254,8 @@ impl OrderedStore for Database {
     fn clear(&mut self) -> Result<()> {
         self.close();
         self.stamp = None;
-        // Cleanness is tracked only for an owner with generations.
+        // The new file is clean. That matters only to views, whose generation is the count of erasures. A stream
+        // application has no generation, and its file never counts as clean.
         self.is_clean = self.usage.generation.is_some();
         self.lease.remove()?;
         self.is_damaged.set(false);
@@ -258,7 +268,9 @@ impl OrderedStore for Database {
         self.position
     }
 
-    /// Keeps the file only if it is clean: its free pages have no row that was deleted or replaced.
+    /// Commits the rows under a new `generation`, the count of erasures, and returns true. That is possible only if the
+    /// file is clean: its free pages have no row that was deleted or replaced. If it is not, returns false and keeps
+    /// the old generation.
     #[cfg(feature = "events")]
     fn renew(&mut self, position: Offset, generation: u64) -> Result<bool> {
         // Only writing the changes shows whether they replace rows.
@@ -268,7 +280,8 @@ impl OrderedStore for Database {
         // `commit` may have cleared `is_clean`.
         if self.is_clean {
             self.usage.generation = Some(generation);
-            // Without a position, `commit` writes the stamp even though no row has changed.
+            // Forget the position, so that `commit` writes the new generation to the file even though no row has
+            // changed.
             self.position = None;
             self.commit(position)?;
         }
@@ -279,7 +292,7 @@ impl OrderedStore for Database {
         if self.position == Some(position) && self.changes.0.is_empty() {
             return Ok(());
         }
-        // A file without a stamp is never used again.
+        // A temporary file gets no stamp, so that no later open uses its rows.
         let stamp = if self.usage.is_temporary {
             None
         } else {
@@ -293,6 +306,7 @@ impl OrderedStore for Database {
 
 impl Drop for Database {
     fn drop(&mut self) {
+        // Record in the file that it is clean, so that it can be kept after an erasure.
         if self.is_clean && !self.is_damaged.get() {
             // If the mark cannot be written, the file stays valid, but the next erasure rebuilds it.
             let _ = self.set_clean_mark(true);

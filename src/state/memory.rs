@@ -52,11 +52,12 @@ impl MemoryStore {
         (group, block)
     }
 
-    /// Inserts or replaces a row, and splits its block and its group if they get too large.
+    /// Inserts or replaces a row. The sorted rows are stored in small blocks, and the blocks in groups. A block or a
+    /// group that gets too large is split.
     fn put(&mut self, key: &[u8], value: &[u8]) {
         let last = self.last.get_mut();
-        // Reuse the result of the last lookup if it was for this key. It is taken in any case, because this write can
-        // move rows.
+        // Reuse the location that the last `get` has cached, if it was for this key. The cache is cleared even if it
+        // was for another key, because this write can move rows.
         let KeyLocation { group, at, position } = match last.found.take() {
             Some(found) if last.key == key => found,
             _ => {
@@ -80,8 +81,10 @@ impl MemoryStore {
         }
     }
 
-    /// Removes a row. An empty block or group is removed too, unless it is the only one.
+    /// Removes a row. The sorted rows are stored in small blocks, and the blocks in groups. A block or a group that
+    /// becomes empty is removed too, unless it is the last one of the store.
     fn delete(&mut self, key: &[u8]) {
+        // Forget the location that the last `get` has cached, because this removal can move rows.
         self.last.get_mut().found = None;
         let (group, block_index) = self.find(key);
         let block = &mut self.groups[group][block_index];

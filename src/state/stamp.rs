@@ -17,13 +17,16 @@ const SEARCHED: Offset = 64;
 /// How many offsets the second line describes.
 const NEIGHBOURS: Offset = 4;
 
-/// Returns the stamp for `position`, or `None` if no record is near it. Syncs the partition up to the last record, if
-/// this thread may wait.
+/// Returns the stamp for `position`: a text that a database stores to check later that the partition still has the same
+/// records up to there. Its first line identifies the last record before `position`. Its second line identifies the few
+/// records before that one, in case a compaction removes it. Returns `None` if the last `SEARCHED` offsets have no
+/// record.
 pub(super) fn write(partition: &Partition, generation: u64, position: Offset) -> Result<Option<String>> {
     let first = (position - SEARCHED).max(partition.try_log_start_offset()?);
     for last in (first..position).rev() {
         let Some(line) = describe(partition, generation, position, last)? else { continue };
-        // A view can be dropped in a callback that must not wait for a sync. The stamp then has no second line.
+        // The second line may be written only when the last record is durable. A view can be dropped in a callback that
+        // must not wait for a sync, and the stamp then has only the first line.
         if callback::check_outside("View::drop").is_err() {
             return Ok(Some(line));
         }
@@ -33,9 +36,12 @@ pub(super) fn write(partition: &Partition, generation: u64, position: Offset) ->
     Ok(None)
 }
 
-/// Returns the position of a stamp, or `None` if the stamp is malformed or does not match the partition.
+/// Checks a stamp, the text with which a database records how far it has read the partition. Returns that position, or
+/// `None` if the stamp is malformed or the partition no longer has the same records. A stamp that was written for
+/// another `generation` of the database does not match either.
 pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Result<Option<Offset>> {
-    // The first line identifies the last record before the position, and the second the records just before that one.
+    // The first line begins with the position and the offset `last` of the last record before it, and identifies that
+    // record. The optional second line has the offsets and checksums of the few records before `last`.
     let (first_line, second_line) = match stamp.split_once('\n') {
         Some((first, second)) => (first, Some(second)),
         None => (stamp, None),
@@ -50,8 +56,9 @@ pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Resu
     }
     let is_valid = match (describe(partition, generation, position, last)?, second_line) {
         (Some(current_line), _) => current_line == first_line,
-        // The last record is gone. The stamp still holds if it has the same owner, a compaction has passed that offset,
-        // and each record that is left before it is in the second line.
+        // The record at `last` is gone. The stamp still holds under three conditions: it is for the same topic,
+        // partition and generation (`owner`), a compaction has passed `last`, and the second line lists each record
+        // that is left just before `last`.
         (None, Some(second_line)) => {
             let is_listed = |record: &String| second_line.split(' ').any(|listed| listed == record);
             first_line.ends_with(&owner(partition, generation))
@@ -78,8 +85,9 @@ fn neighbours(partition: &Partition, last: Offset) -> Result<Vec<String>> {
     Ok(descriptions)
 }
 
-/// Returns the first line of a stamp: `<position> <last> <checksum of that record> <its producer id> <owner>`. `None`
-/// if there is no record at the offset `last`.
+/// Returns the line by which a database that has read up to `position` recognizes its last record, at the offset
+/// `last`: `<position> <last> <checksum of that record> <its producer id> <owner>`. The owner is the format, the topic
+/// id, the partition and the database's `generation`. Returns `None` if there is no record at `last`.
 fn describe(
     partition: &Partition,
     generation: u64,
@@ -87,6 +95,7 @@ fn describe(
     last: Offset,
 ) -> Result<Option<String>> {
     let partition = partition.clone().isolation_level(IsolationLevel::ReadUncommitted);
+    // A limit of 1 byte reads as little as possible.
     let records = partition.read(last, 1)?;
     let Some(record) = records.iter().next().filter(|record| record.offset() == last) else {
         return Ok(None);
