@@ -193,7 +193,8 @@ impl Storage for RawDisk {
         let mode = match how {
             Open::Read => OpenMode::Read,
             Open::Write => OpenMode::Write,
-            // The file is emptied below, once it is known to have no other hard links.
+            // The file is not emptied by the open, but below, after `pool.open` has refused a file with other hard
+            // links.
             Open::Truncate => OpenMode::Create,
             Open::New => OpenMode::CreateNew,
         };
@@ -220,6 +221,8 @@ impl Storage for RawDisk {
         self.check_locks(&absolute(to)?)?;
         match uninterrupted(|| std::fs::hard_link(from, to)) {
             Ok(()) => Ok(true),
+            // No link is possible here, for example because the paths are on different file systems. `false` tells the
+            // caller so.
             Err(error) if error.raw_os_error().is_some_and(|code| sys::code::NO_LINK.contains(&code)) => {
                 Ok(false)
             }
@@ -260,9 +263,10 @@ impl Storage for RawDisk {
         let is_unsupported = |error: &io::Error| {
             error.raw_os_error().is_some_and(|code| sys::code::NO_DIRECTORY_SYNC.contains(&code))
         };
-        // `true` makes it a full `fsync`. A backup may be on a file server that cannot sync directories, which is
-        // tolerated there.
+        // `true` makes it a full `fsync`.
         match sys::fs::sync_once(&handle, true) {
+            // The file system cannot sync directories. That is tolerated inside or above the target directory of a
+            // backup or a restore (`copies`), which may be on a file server.
             Err(error) if is_unsupported(&error) && self.pool.access.copies.is_near(dir) => Ok(()),
             synced => synced.map_err(|error| sync_error(dir, "sync directory", &error)),
         }
@@ -270,8 +274,8 @@ impl Storage for RawDisk {
 
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
         let path = absolute(path)?;
-        // Fails in a forked process, and after another program has taken the store. The path only appears in that
-        // error.
+        // The check fails in a forked process, and after another program has taken the store. Its closure only supplies
+        // the name that the error shows.
         self.pool.writer.check(|| Path::new("the store").into())?;
         let lock = Arc::new(self.pool.with_spare(|| lock::lock(&path))?);
         // The guard is created first, so that an error below releases the lock.
@@ -531,6 +535,7 @@ impl File for DiskFile {
     }
 
     fn map(&self, min_file_len: u64, len: u64) -> Result<Option<Arc<Map>>> {
+        // The number and the total size of maps are limited. After `None`, the caller reads the file without a map.
         let Some(permit) = MapPermit::take(&self.pool.maps, MAPS_MAX, self.slot.id(), len) else {
             return Ok(None);
         };
@@ -550,7 +555,7 @@ impl File for DiskFile {
         }
         let Some(map) = self.with("map", |file| Ok(Map::new(file, permit)))? else { return Ok(None) };
         let map = Arc::new(map);
-        // Remember the map, so that `set_len` refuses to truncate the file below its published end.
+        // Remember the map, so that `set_len` refuses to truncate bytes that readers may access through it.
         *self.map.get_or_init(Mutex::default).lock() = Arc::downgrade(&map);
         Ok(Some(map))
     }

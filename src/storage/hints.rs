@@ -36,7 +36,8 @@ pub(crate) struct HintWriter {
 }
 
 impl HintWriter {
-    /// Writes each hint to the beginning of its map. The maps belong to files of the store in `root`.
+    /// Writes each of `hints`, a few bytes that need not be durable, to the beginning of a file through the file's map.
+    /// The files belong to the store in `root`.
     ///
     /// Returns false if the caller must also write each file with an ordinary write. That is the case if the write
     /// through the maps has failed, or if a reader in another process relies on inotify, which does not report such
@@ -50,6 +51,8 @@ impl HintWriter {
         if maps.is_empty() {
             return false;
         }
+        // A `Scatter` writes all bytes to a pipe, and reads them from there into the maps, which takes two system calls
+        // in all.
         let Some(scatter) = self.scatter.take().or_else(|| Scatter::new(root)) else { return false };
         // A failed write consumes the `Scatter`, because its pipe may still hold bytes.
         self.scatter = scatter.write(&maps, &bytes);

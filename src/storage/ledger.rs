@@ -88,12 +88,14 @@ impl Ledger {
 
     /// Appends a line durably. Returns `false`, without changing the file, if the caller must replace it instead.
     pub(crate) fn add(&mut self, storage: &dyn Storage, path: &Path, mut line: String) -> Result<bool> {
-        // `end` is put back only on success, so after any other outcome the next change replaces the file.
+        // `end` has the length and the checksum of the file as this ledger has left it. It is put back only on success,
+        // so after any other outcome the next change replaces the file.
         let Some(end) = self.end.take() else { return Ok(false) };
         let sum = end_with_sum(&mut line, end.sum);
         let len = end.len + line.len() as u64;
-        // Small files are always replaced. A large one is replaced when its length has doubled, so that the amortized
-        // cost of a change stays constant.
+        // A file of up to `ALWAYS_REPLACED_BYTES` is always replaced. A larger one is replaced when its length has
+        // doubled since the last replacement, so that the amortized cost of a change stays constant. Appends also must
+        // not take it beyond `SMALL_FILE_BYTES_MAX`, the most that is read as a whole.
         let is_small = end.replaced_len <= ALWAYS_REPLACED_BYTES;
         let max_len = (2 * end.replaced_len).min(SMALL_FILE_BYTES_MAX);
         if is_small || len > max_len {
@@ -101,7 +103,6 @@ impl Ledger {
         }
         // If the file cannot be opened for writing, it can still be replaced.
         let Ok(file) = storage.open(path, Open::Write) else { return Ok(false) };
-        // The file is not as this ledger has left it.
         if file.len()? != end.len {
             return Ok(false);
         }

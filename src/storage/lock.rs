@@ -77,6 +77,7 @@ impl LockFile {
 
 impl Drop for DirLock {
     fn drop(&mut self) {
+        // A forked child has a copy of this value, and must not release the locks of its parent.
         if !self.process.is_current() {
             return;
         }
@@ -174,9 +175,12 @@ impl DirLock {
     /// the old one.
     fn switch_to(&self, new: LockFile, held: &mut Held) {
         // The lock works without the owner, the mode and the holder's name, so errors in setting them are ignored.
+        // `false` asks `give` to tolerate a missing permission too.
         if let Some(access) = self.access.get() {
             let _ = access.give(&self.path, &new.file, false);
         }
+        // The note is a text that follows the holder's name in the file. The registry keeps it in the entry of the
+        // directory, so the entry of the file has an empty one.
         let note = held.get(&self.root).map_or("", |(_, note)| note);
         let _ = sys::fs::write_at(&new.file, holder_line(note).as_bytes(), 0);
         held.insert(new.id, (self.process, ""));
@@ -222,7 +226,8 @@ pub(super) fn lock(path: &Path) -> Result<DirLock> {
 pub(super) fn may_be_locked(path: &Path) -> bool {
     let held = held().lock();
     let is_inconclusive = |error: io::Error| error.kind() != io::ErrorKind::NotFound;
-    // Closing another descriptor of a file could release the lock that this process holds.
+    // A lock file that this process holds counts as locked without being opened, because closing a second descriptor
+    // could release the lock. Anything that is not a regular file counts as locked too.
     let is_file_locked = |info: FileInfo| {
         if !info.is_file || is_held(&held, info.id) {
             Ok(true)
@@ -344,8 +349,8 @@ fn unshare_lock_file(path: &Path, shared: &LockFile) -> Result<LockFile> {
     try_lock(path, &file, &info)?;
     let mut renamed = std::fs::rename(&tmp, path);
     if sys::HAS_WINDOWS_RULES && renamed.is_err() {
-        // Windows cannot replace the open file, but can move it away. If another store creates a new lock file in
-        // between, this call fails.
+        // Windows cannot replace the open file, but can move it away. If another store creates a new lock file between
+        // the two renames, the second rename fails.
         let old = trash::name_in(parent(path));
         renamed = std::fs::rename(path, &old).and_then(|()| std::fs::rename(&tmp, path));
         let _ = std::fs::remove_file(old);
@@ -359,7 +364,7 @@ fn open(path: &Path, mode: OpenMode) -> Result<File> {
     sys::fs::open(path, mode).map_err(|error| Error::io(path, "open", &error))
 }
 
-/// Locks an open lock file without waiting. If it is taken, the error names the holder.
+/// Locks an open lock file without waiting. If another holder has the lock, the error names that holder.
 fn try_lock(path: &Path, file: &File, info: &FileInfo) -> Result<()> {
     let holder = match sys::lock::try_lock(file).map_err(|error| Error::io(path, "lock", &error))? {
         Locking::Taken => return Ok(()),

@@ -57,8 +57,9 @@ pub(super) struct MapPermit {
 }
 
 impl MapPermit {
-    /// Takes a permit for a map of `bytes` of `file`. `live` counts the permits of the disk. Returns `None` if it has
-    /// reached `cap`, or if the process has too many mapped files or too little address space.
+    /// Takes a permit for a map of `bytes` of `file`. `live` counts the permits that the calling storage backend has
+    /// taken. Returns `None` if `live` has reached `cap`, or if the process has too many mapped files or too little
+    /// address space.
     pub(super) fn take(live: &Arc<AtomicUsize>, cap: usize, file: FileId, bytes: u64) -> Option<Self> {
         let mut mapped = MAPPED.lock();
         if mapped.files.len() >= MAPPED_FILES_MAX {

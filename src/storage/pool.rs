@@ -186,7 +186,8 @@ impl Pool {
         }
     }
 
-    /// Opens a file for a new handle, and registers its slot. A file that may be new gets the store's owner and mode.
+    /// Opens a file for a new handle, and registers the handle's `Slot`: the state that remains when the pool closes
+    /// the descriptor to stay within its limit. A file that may be new gets the store's owner and mode.
     pub(super) fn open(&self, path: PathBuf, mode: OpenMode) -> Result<Arc<Slot>> {
         let writable = mode != OpenMode::Read;
         let mut descriptors = self.descriptors.lock();
@@ -244,7 +245,8 @@ impl Pool {
         Ok(slot.file.read())
     }
 
-    /// Reopens the descriptor of a slot. Returns an error if the name leads to another file by now.
+    /// Opens the descriptor of a file handle (`slot`) again, after the pool has closed it to stay within its limit.
+    /// Returns an error if the path leads to another file by now.
     fn reopen_descriptor(&self, descriptors: &mut Descriptors, slot: &Arc<Slot>) -> Result<()> {
         let path = slot.path();
         let mode = if slot.writable { OpenMode::Write } else { OpenMode::Read };
@@ -292,27 +294,31 @@ impl Pool {
         }
     }
 
-    /// Renames a file or directory, and updates the paths of the slots below it.
+    /// Renames a file or directory. Also updates the paths that the open handles (slots) at or below `from` use to
+    /// reopen their descriptors.
     pub(super) fn rename(&self, from: PathBuf, to: PathBuf) -> Result<()> {
         let mut descriptors = self.descriptors.lock();
         if from == to {
             return rename_raw(&from, &to);
         }
-        // Handles of the file that is replaced must stay usable.
+        // The rename unlinks any file at `to`, whose handles could then not reopen it. So `pin` opens their
+        // descriptors, and keeps the pool from closing them.
         let replaced = self.pin(&mut descriptors, &to)?;
         if let Err(error) = rename_raw(&from, &to) {
             unpin(&replaced);
             return Err(error);
         }
-        // The slots of the replaced file have no path any more.
+        // The handles of the replaced file have no path any more.
         descriptors.by_path.remove(to.as_path());
         descriptors.move_paths(&from, &to);
         Ok(())
     }
 
-    /// Removes a file. Its handles stay usable.
+    /// Removes a file. Its open handles stay usable.
     pub(super) fn remove_file(&self, path: &Path) -> Result<()> {
         let mut descriptors = self.descriptors.lock();
+        // A removed file cannot be reopened by its path. So `pin` opens the descriptors of its handles, and keeps the
+        // pool from closing them.
         let pinned_slots = self.pin(&mut descriptors, path)?;
         if let Err(error) = uninterrupted(|| std::fs::remove_file(path)) {
             unpin(&pinned_slots);
@@ -322,8 +328,9 @@ impl Pool {
         Ok(())
     }
 
-    /// Reopens the descriptors of all handles of `path`, which is about to be unlinked, and pins them. Returns their
-    /// slots.
+    /// Keeps the open handles of `path` usable, because that name is about to be unlinked. Reopens their descriptors
+    /// where the pool has closed them, and pins them, so that the pool never closes them again. Returns the state of
+    /// each handle (its `Slot`), so that the caller can unpin them if the unlink fails.
     fn pin(&self, descriptors: &mut Descriptors, path: &Path) -> Result<Vec<Arc<Slot>>> {
         let slots = descriptors.by_path.get(path).cloned().unwrap_or_default();
         for (i, slot) in slots.iter().enumerate() {
@@ -344,11 +351,13 @@ impl Pool {
         Ok(slots)
     }
 
-    /// Returns an error if another program has removed or replaced the name of a file that is in use.
+    /// Returns an error if another program has removed or replaced the name of the file that the handle `slot` has
+    /// open.
     pub(super) fn check_name(&self, slot: &Slot) -> Result<()> {
         // Holding this lock excludes renames and removals by this process.
         let _descriptors = self.descriptors.lock();
-        // A slot is pinned when its file is, or may be, unlinked on purpose, so a missing name is no error then.
+        // A handle is pinned if this process has unlinked its file on purpose, or expects that the file may be
+        // unlinked. A missing name is no error then.
         if slot.pinned.load(Ordering::Acquire) {
             return Ok(());
         }
@@ -377,8 +386,8 @@ fn unpin(slots: &[Arc<Slot>]) {
 }
 
 impl Descriptors {
-    /// Evicts up to `n` descriptors, the least recently used first. Skips those that are in use, have unsynced data, or
-    /// are pinned.
+    /// Closes up to `n` descriptors, the least recently used first. Skips those that are in use, have unsynced data, or
+    /// are pinned because their file may be unlinked and could not be reopened.
     fn close(&mut self, n: usize) {
         let idle = self.open.values().filter(|slot| !slot.is_dirty() && !slot.pinned.load(Ordering::Acquire));
         let mut idle: Vec<(u64, Arc<Slot>)> =
@@ -390,7 +399,8 @@ impl Descriptors {
                 break;
             }
             let Some(mut file) = slot.file.try_write() else { continue };
-            // Checked again: only now that the slot is locked can no write be in progress.
+            // A write may have finished since the first check above. The lock now excludes further writes, so check
+            // again.
             if slot.is_dirty() {
                 continue;
             }

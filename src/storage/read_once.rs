@@ -27,9 +27,12 @@ impl<'f> ReadOnce<'f> {
         !self.uncached.is_empty()
     }
 
-    /// Advances the pass to `position`, and evicts the pages before it that the pass has brought into the cache.
+    /// Notes that the sequential read of the file has reached `position`, and evicts the pages before it that this read
+    /// has brought into the page cache.
     pub(crate) fn reach(&mut self, position: u64) {
         let end = position - position % STEP_BYTES;
+        // `uncached` has the ranges that were not cached when the read began and are not evicted yet, in ascending
+        // order.
         while let Some(first) = self.uncached.front_mut().filter(|first| first.start < end) {
             self.file.release(first.start..first.end.min(end));
             // If the part ends at or before `end`, this makes it empty.

@@ -79,11 +79,13 @@ impl Storage for SnapshotStorage {
         }
     }
 
-    /// Opens a file of the frozen directory as it was at the snapshot, for reading only. Other paths go to the disk.
+    /// Opens a file of `self.dir`, the directory of the snapshot, as it was when the snapshot was taken, and only for
+    /// reading. Paths outside of that directory go to the disk.
     fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
         let Some(name) = self.name(path) else { return self.disk.open(path, how) };
         if how != Open::Read {
-            // This returns the read-only error, because the path is inside the frozen directory.
+            // `check_outside` returns the read-only error here, because the path is inside the directory of the
+            // snapshot.
             self.check_outside(path)?;
         }
         let listed = self.find(path, name)?;
@@ -96,7 +98,8 @@ impl Storage for SnapshotStorage {
             Kept::Named | Kept::Spare => match self.disk.open(&self.dir.join(&listed.name), Open::Read) {
                 Ok(file) if file.id() == listed.entry.file => file,
                 Err(error) if !error.is_not_found() => return Err(error),
-                // The file was replaced or removed. A `Spare` file then counts as missing; for others it is an error.
+                // The file was replaced or removed. A file of the kind `Spare` is one that the snapshot can do without,
+                // so it counts as missing. For the kind `Named` it is an error.
                 _ if matches!(listed.kept, Kept::Spare) => return Err(gone(path)),
                 _ => return Err(Error::bad_file(path, "another process has replaced it")),
             },
@@ -105,8 +108,9 @@ impl Storage for SnapshotStorage {
         Ok(Arc::new(PinnedFile::Prefix(file, listed.entry.len)))
     }
 
-    /// Links a file of the frozen directory to a path outside of it. If the writer has replaced the file since the
-    /// snapshot, the link is removed again and the file counts as missing.
+    /// Creates the hard link `to`, which must be outside of `self.dir`, the directory of the snapshot. Returns `false`
+    /// if the file system cannot link the file. If `from` is in the snapshot and the writer has replaced the file
+    /// since, the link is removed again and the file counts as missing.
     fn hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
         self.check_outside(to)?;
         let Some(name) = self.name(from) else { return self.disk.hard_link(from, to) };

@@ -163,8 +163,9 @@ impl<S: RawStorage> Tolerant<S> {
         }
     }
 
-    /// Ends a two-step replacement of `path`, if its backup exists: removes the backup if the new file has the name,
-    /// and otherwise renames it back.
+    /// Ends a replacement of `path` in two steps, which first renames the old file to a backup name, and then gives the
+    /// new file the name `path`. If the new file has that name, removes the backup. If no file has it, renames the
+    /// backup back. Does nothing if there is no backup.
     fn end_replacement(&self, path: &Path) -> Result<()> {
         let backup = trash::replaced(path);
         match (self.kind(&backup)?, self.kind(path)?) {
@@ -176,14 +177,16 @@ impl<S: RawStorage> Tolerant<S> {
                 self.discard(&backup)?;
             }
         }
-        // If the backup came back after a crash, it would stand in for the file once that is removed.
+        // Make the end of the backup durable. If the backup came back after a crash and `path` were removed later,
+        // readers would take the backup for `path`.
         self.raw.sync_dir(parent(path))
     }
 
     /// Finishes or rolls back an interrupted replacement of `path`. Called before that name is changed or its file is
     /// written to.
     fn finish_interrupted_replacement(&self, path: &Path) -> Result<()> {
-        // The lookup also fails if the name is too long for the suffix.
+        // A replacement in two steps keeps the old file under a backup name, so it is unfinished if that name exists. A
+        // failed lookup counts as no backup, because it also fails if `path` is too long for the suffix of that name.
         if self.may_be_replacing.load(Ordering::Acquire)
             && self.raw.look_up(&trash::replaced(path)).is_ok_and(|found| found.is_some())
         {
@@ -208,8 +211,9 @@ impl<S: RawStorage> Tolerant<S> {
         self.remove_dir(from)
     }
 
-    /// Removes the trash from a listing, and lists the backups of replacements under their original names unless those
-    /// exist. If this process holds the lock of the directory, it also deletes the trash and ends the replacements.
+    /// Cleans up a listing. Leaves out the trash, the removed files that are not deleted yet. A backup, the old file of
+    /// an unfinished replacement, is listed under its original name if no other file has that name, and is left out
+    /// otherwise. If this process holds the lock of the directory, it also deletes the trash and ends the replacements.
     #[cold]
     fn without_leftovers(&self, dir: &Path, mut entries: Vec<Entry>) -> Result<Vec<Entry>> {
         let holds_lock = self.locked_dir_of(dir).is_some();
@@ -250,8 +254,8 @@ impl<S: RawStorage> Storage for Tolerant<S> {
         if has_leftovers { self.without_leftovers(dir, entries) } else { Ok(entries) }
     }
 
-    /// Opens a file, with retries while it is in use. Falls back to the backup of a file that is being replaced, and to
-    /// a new file or a copy if the file is mapped or hard-linked.
+    /// Opens a file, with retries while it is in use. While a file is being replaced, a reader gets the old file, which
+    /// has a temporary backup name then. A writer gets a new file or a copy if the file is mapped or hard-linked.
     fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
         if how != Open::Read {
             self.finish_interrupted_replacement(path)?;

@@ -163,7 +163,8 @@ mod tests {
             let file = &file;
             scope.spawn(move || {
                 for len in goes {
-                    // The second write happens while the report of the first one ends the watch.
+                    // A watch ends when it has reported one change. The second write races with the end of the watch
+                    // that the first write causes.
                     crate::sys::fs::write_at(file, b"x", len - 2).unwrap();
                     crate::sys::fs::write_at(file, b"y", len - 1).unwrap();
                 }
@@ -172,8 +173,10 @@ mod tests {
                 let mut number = watch.watch(home.path()).unwrap();
                 go.send(len).unwrap();
                 while file.metadata().unwrap().len() < len {
-                    // Polls without sleeping, to read the report before the watch has ended.
+                    // Polls without sleeping, so that the report can be read, and the directory watched again, before
+                    // the system has removed the old watch.
                     let asked = Instant::now();
+                    // `false` in a report means that only the content of a file has changed, and no directory entry.
                     let reported =
                         |changes| matches!(changes, Changes::In(all) if all.contains(&(number, false)));
                     while !reported(watch.wait(NOW)) {
@@ -198,6 +201,8 @@ mod tests {
         // A wait may end early without a change.
         let wait_long =
             || std::iter::repeat_with(|| watch.wait(LONG)).find(|c| *c != Changes::In(vec![])).unwrap();
+        // Makes a change, and checks that it is reported once. `names` is true if the change affects directory entries,
+        // and false if it affects only the content of a file.
         let change = |names: bool, change: &dyn Fn()| {
             let number = watch.watch(&dir).unwrap();
             assert_eq!(watch.wait(NOW), Changes::In(vec![]), "nothing happened yet");

@@ -89,8 +89,8 @@ impl Writer {
         if self.is_fenced.load(Ordering::Acquire) { Err(lost(&path(), TAKEN)) } else { Ok(()) }
     }
 
-    /// Like `check`, but also fails if `path` is in a directory whose lock was lost. Called before a sync, after which
-    /// data is acknowledged, and before a name is created, changed or removed.
+    /// Returns an error if this process may not write at all (`check`), or if `path` is in a directory whose lock was
+    /// lost. Called before a sync, after which data is acknowledged, and before a name is created, changed or removed.
     pub(super) fn check_locks(&self, path: impl Fn() -> Arc<Path>) -> Result<()> {
         self.check(&path)?;
         for lock in self.locks.read().iter().filter_map(Weak::upgrade) {

@@ -42,6 +42,7 @@ impl Storage for SimDisk {
                 Child::File(id) => inner.state.files.get(id).map(|file| (*id, file)),
                 Child::Dir(_) => None,
             };
+            // The field `file` is the device and the inode number. The simulated device is 0.
             match file {
                 Some((id, file)) => Entry {
                     name,
@@ -269,6 +270,7 @@ impl File for SimFile {
 
     fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()> {
         let total_bytes: usize = parts.iter().map(|part| part.len()).sum();
+        // `check` refuses a read-only handle and a file that would become too large, and returns the end of the write.
         let end = self.check("write", position.checked_add(total_bytes as u64))?;
         let mut inner = lock_for(&self.disk, FaultOp::Write);
         let fault = inner.begin(FaultOp::Write);
@@ -279,7 +281,8 @@ impl File for SimFile {
         let bytes_that_fit = inner.len_that_fits(file_len, end).saturating_sub(position);
         bytes_to_write = bytes_to_write.min(usize::try_from(bytes_that_fit).unwrap_or(usize::MAX));
         inner.counts.bytes_written += bytes_to_write as u64;
-        // A disk that simulates crashes records the write as pending. Any other writes the parts in place.
+        // If the disk simulates crashes, `change` applies the write and also records it as pending, for which the parts
+        // are joined. A disk without crashes copies each part directly into the file.
         if inner.state.can_crash {
             let mut bytes = parts.concat();
             bytes.truncate(bytes_to_write);
@@ -339,13 +342,15 @@ impl File for SimFile {
                 None => file.sync(),
                 Some(_) => {
                     file.fail_sync(seq);
+                    // Record that the disk may have lost data that the program wrote.
                     inner.state.lossy = true;
                 }
             }
         }
         drop(inner);
         match fault {
-            // A file without a name is an error only if another program has deleted it.
+            // The sync has succeeded, but the file has no name any more. `check_name` returns an error if another
+            // program has deleted it, and `Ok` if the store itself has.
             None if self.is_unlinked()? => self.check_name(),
             None => Ok(()),
             Some(fault) => Err(sync_error(&self.path, "sync", &fault.kind.error())),
@@ -374,7 +379,8 @@ impl File for SimFile {
         Ok(())
     }
 
-    /// Maps exist only with the rules of Windows. There they cover whole files that do not change, so a copy is enough.
+    /// Returns a map if the disk has the rules of Windows and `len` is the length of the whole file, and else `None`.
+    /// Windows maps only whole files that do not change, so the simulated map is a copy of the bytes.
     fn map(&self, _min_file_len: u64, len: u64) -> Result<Option<Arc<Map>>> {
         let mut inner = self.disk.lock();
         if !inner.state.has_windows_rules {

@@ -75,12 +75,16 @@ pub(super) struct DiskState {
 }
 
 impl FileNode {
+    /// Applies a write or a change of the length to the content that reads return, and not to the durable content.
     pub(super) fn apply(&mut self, op: FileOp) {
         match op {
             FileOp::Write { position, bytes } => self.now.write(&bytes, position),
             FileOp::SetLen(len) => {
                 self.now.set_len(len);
+                // Truncating the file to 0 bytes ends a simulated read failure.
                 self.unreadable &= len > 0;
+                // `lost` has the pages that a failed sync has lost, each with its first lost byte. Forget those whose
+                // lost bytes are cut off.
                 self.lost.retain(|page, first| page * PAGE as u64 + *first < len);
             }
         }
