@@ -77,13 +77,15 @@ impl Builder {
         self
     }
 
-    /// Adds a source for this topic, whose records are decoded by `read`.
+    /// Adds a source step for this topic. `read` is called with the key, the value and the timestamp of each record,
+    /// decodes them, and passes them on.
     pub(super) fn read_raw(
         &self,
         topic: TopicId,
         read: impl Fn(&mut Task, Option<&[u8]>, Option<&[u8]>, i64) -> StepResult + Send + Sync + 'static,
     ) -> StepId {
         let mut graph = self.graph();
+        // A source has no parent steps, hence the empty slice.
         let step = graph.step("KSTREAM-SOURCE", &[], StepKind::Source(topic));
         graph.sources.push(Source { topic, step, read: Box::new(read) });
         step

@@ -61,9 +61,12 @@ impl Graph {
         Ok(may_have_emitted)
     }
 
-    /// Starts the timers that do not run yet. Stream time counts its intervals from 0, and the wall clock from `now`.
+    /// Sets the first due time of the task's timers. A timer on stream time is first due at 0, and one on the wall
+    /// clock one interval after `now`. A due time that was restored is kept, but on the wall clock only if it is at
+    /// most one interval away.
     pub(super) fn start_timers(&self, task: &mut Task, now: i64) {
         for timer in &self.timers {
+            // The timer belongs to a step that this task does not run.
             if !task.has_state(timer.state) {
                 continue;
             }
@@ -105,7 +108,8 @@ impl TimerSpec {
             now = now.max(clock.now);
             clock.now = now;
         }
-        // If several tasks share a processor, only the first of them has a started timer.
+        // Without a due time, the timer does not run in this task. If several tasks share a processor, only the first
+        // task runs its timer.
         let Some(due) = clock.due else { return Ok(()) };
         if now < due {
             // The wall clock may have been set back, or the program may have a shorter interval now.
@@ -115,6 +119,7 @@ impl TimerSpec {
         // Intervals are counted from `due`, so a late call does not shift the later ones.
         let into_interval = now.saturating_sub(due) % self.every;
         clock.due = Some((now - into_interval).saturating_add(self.every));
+        // `detached`: the results of the timer do not get the headers of the current record.
         task.detached(|task| (self.fire)(task, now))
     }
 }

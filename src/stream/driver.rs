@@ -91,7 +91,8 @@ impl TestDriver {
         let shared = states.iter().cloned().map(Some).collect();
         let mut task = Task::new(topology.memories, shared);
         topology.start_timers(&mut task, 0);
-        // A task that skips keeps undo logs, so `finish` can roll back a record that fails.
+        // A task that is set to skip failed records keeps undo logs, with which `finish` rolls back a record that
+        // fails.
         let task = task.skipping();
         Ok(TestDriver { topology, states, task, sent: VecDeque::new(), results: Vec::new(), now: 0 })
     }
@@ -190,9 +191,10 @@ impl TestDriver {
             self.results.truncate(results_before);
             self.task.roll_back_record()
         };
+        // Tell the steps that no message is in flight any more.
         self.task.all_delivered();
-        // Timers and closed windows fail apart from the record, and cause no rollback. Their first fault is reported
-        // only if nothing else has failed. The others are dropped.
+        // `faults` has the failures of results that come from timers or closed windows, and not from the record. They
+        // cause no rollback. The first of them is reported if nothing else has failed, and the rest are dropped.
         let detached_fault = self.task.faults.drain(..).next();
         if let Err(fault) = rollback.and(outcome) {
             return Err(self.error(*fault));

@@ -93,6 +93,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         select: impl Fn(&V) -> K2 + Send + Sync + 'static,
         join: impl Fn(&V, &T) -> R + Send + Sync + 'static,
     ) -> Table<'b, K, R::Inner> {
+        // `false` is `is_left`: this is an inner join.
         self.foreign::<K2, T, R::Inner>(false, other, select, move |left, right| {
             join(left, right?).into_inner()
         })
@@ -105,13 +106,16 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         select: impl Fn(&V) -> K2 + Send + Sync + 'static,
         join: impl Fn(&V, Option<&T>) -> R + Send + Sync + 'static,
     ) -> Table<'b, K, R::Inner> {
+        // `true` is `is_left`: this is a left join.
         self.foreign::<K2, T, R::Inner>(true, other, select, move |left, right| {
             join(left, right).into_inner()
         })
     }
 
-    /// Builds a foreign key join, a left join if `is_left`. It has three stages: changes of left rows send requests,
-    /// the right side stores subscriptions and answers, and the answers are joined with the current left rows.
+    /// Builds a foreign key join of this (left) table with `other` (right), a left join if `is_left`. The two rows can
+    /// be in different tasks, so they exchange messages through two internal topics, in three stages. A changed left
+    /// row sends a request to subscribe to its foreign key. The right side stores the subscription and answers with its
+    /// row. The left side joins the answer with its current row.
     fn foreign<K2: Data, T: Stored, R: Stored>(
         &self,
         is_left: bool,
@@ -140,6 +144,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         // Stage 1: a changed left row unsubscribes from its old foreign key and subscribes to the new one.
         let foreign_key = Arc::new(move |value: &Option<V>| select(value.as_ref()?).into_inner());
         let foreign = Arc::clone(&foreign_key);
+        // A request carries a hash of the left value, and its answers repeat that hash, by which stage 3 recognizes
+        // outdated answers. `request_hashes` has the hash of each left row's last request while messages are in flight.
         let request_hashes = Arc::new(app.memory::<RequestHashes>());
         let sent_hashes = Arc::clone(&request_hashes);
         self.node.out.add(Box::new(move |task, key, change, time| {
@@ -149,6 +155,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let hash = change.new.as_ref().map(hash).transpose()?;
             let RequestHashes(hashes) = task.memory(&sent_hashes);
             hashes.insert(bytes_of(key)?, hash);
+            // With too many hashes, ask the owner of the task to deliver all messages, after which the hashes are
+            // dropped.
             task.is_full |= hashes.len() > REQUEST_HASHES_MAX;
             let mut request = |foreign: &Option<K2::Inner>, instruction| {
                 send_request(task, requests, foreign, key, instruction, hash, time)
@@ -174,8 +182,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
 
         // Stage 2: the right side stores the subscriptions, and answers each request and each change of a right row.
         let read = Arc::clone(&right_row);
-        // The source needs the state of the subscriptions, which can only be added after the source. The cell is filled
-        // below.
+        // The source step needs the state with the subscriptions, but that state can only be added to the graph after
+        // the source. So the source gets a cell, which is filled below.
         let subscriptions_cell = Arc::new(OnceLock::new());
         let subscriptions: Arc<OnceLock<Subscriptions<K2::Inner, K>>> = Arc::clone(&subscriptions_cell);
         let source = app.read_raw(requests, move |task, foreign, request, time| {
@@ -207,6 +215,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let requested_hash =
                 task.memory(&request_hashes).0.get(key.unwrap_or_default()).copied().flatten();
             let key: K = stored(K::load(key.unwrap_or_default()))?;
+            // `foreign_key_mark` is a hash of the foreign key that the answer is about, or `NO_KEY` if the left row had
+            // no foreign key. `answered_hash` is the hash of the left value in the request.
             let Pair { mark: foreign_key_mark, first: right_value, second: answered_hash } =
                 stored(Pair::<T, u64>::load(answer.unwrap_or_default()))?;
             let current = left_row(task, &key)?.map(|(value, _)| value);
@@ -214,17 +224,21 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 Ok(foreign_key_mark != NO_KEY
                     && foreign_key_mark == key_mark(foreign_key(&current).as_ref())?)
             };
-            // The answer is up to date if it has this hash.
+            // The hash that an up-to-date answer has. If a request for this row is in flight, it is the hash in that
+            // request. If none is, the subscription belongs to the current row, so any answer about its foreign key is
+            // up to date.
             let current_hash = match &current {
                 None => None,
                 Some(_) if requested_hash.is_some() => requested_hash,
                 Some(_) if names_current_foreign_key()? => answered_hash,
-                // No request is in flight, so an earlier version of this crate has left this answer in a stored topic.
+                // No request is in flight, and the answer does not name the row's foreign key. So an earlier version of
+                // this crate has left it in a stored topic. Compare with the hash of the current value.
                 Some(value) => Some(hash(value)?),
             };
             let has_result = right_value.is_some() || is_left;
-            // An outdated answer is ignored, unless it deletes the result of an inner join: no later answer may do
-            // that.
+            // An outdated answer is ignored if it would produce a result. An outdated answer that deletes the result of
+            // an inner join may still have to be applied, because an inner join gets no later answer while the right
+            // row is missing.
             let is_outdated = current_hash != answered_hash;
             if is_outdated {
                 if has_result {
@@ -232,9 +246,11 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 }
                 let foreign = foreign_key(&current);
                 match foreign_key_mark {
-                    // Answers about one foreign key come in order, so no newer one has been applied.
+                    // Apply the deletion if it is about the row's current foreign key. Answers about one foreign key
+                    // come in order, so no newer one has been applied.
                     mark if mark == key_mark(foreign.as_ref())? => {}
-                    // The row has a foreign key again, and its answer may or may not have come.
+                    // The row had lost its foreign key and has one again. The answer for that key may have come
+                    // already, or may never come, so request an answer again.
                     NO_KEY => {
                         return send_request(
                             task,
@@ -246,7 +262,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                             time,
                         );
                     }
-                    // The row has another foreign key now, and such a change is always answered.
+                    // Ignore the deletion: the row has another foreign key now, and such a change is always answered.
                     _ => return Ok(()),
                 }
             }
@@ -320,7 +336,9 @@ fn send_answer<K: Stored, K2: Stored, T: Stored>(
     task.send(answers, |out| store_some(Some(key), out), value, time)
 }
 
-/// Handles a request on the right side: stores or deletes the subscription, and answers as the instruction says.
+/// The right side of a foreign key join: handles a request in which a left row subscribes to the right row with the key
+/// `foreign`, or unsubscribes from it. Stores or deletes the subscription, and sends the right row to the topic
+/// `answers` if the request's `Instruction` asks for an answer.
 fn handle_request<K2: Stored, K: Stored, T: Stored>(
     task: &mut Task,
     subscriptions: Subscriptions<K2, K>,
@@ -330,6 +348,7 @@ fn handle_request<K2: Stored, K: Stored, T: Stored>(
     request: Option<&[u8]>,
     time: i64,
 ) -> StepResult {
+    // A request has the number of its instruction (`mark`), the key of the left row, and a hash of the left value.
     let Pair { mark, first: left, second: left_hash } =
         stored(Pair::<K, u64>::load(request.unwrap_or_default()))?;
     let (Some(instruction), Some(left)) = (Instruction::from_mark(mark), left) else {
@@ -354,6 +373,7 @@ fn handle_request<K2: Stored, K: Stored, T: Stored>(
         Instruction::Unsubscribe => Ok(()),
         Instruction::IfFound if row.is_none() => Ok(()),
         Instruction::UnsubscribeAndDelete => {
+            // The left row has lost its foreign key, so the answer has no foreign key and no right row.
             send_answer::<K, K2, T>(task, answers, &left, None, None, left_hash, time)
         }
         Instruction::IfFound | Instruction::Always => {

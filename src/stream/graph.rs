@@ -249,8 +249,8 @@ impl Graph {
         topic
     }
 
-    /// Adds a state, named after its step. `K` is the type of its keys, without the times of the layout, and `V`
-    /// that of its values.
+    /// Adds a state, named after its step. `K` is the type of its keys, and `V` that of its values. For windows and
+    /// joins, `layout` adds times to each stored key, and these are not part of `K`.
     pub(super) fn state<K: Stored, V: Stored>(&mut self, layout: Layout, step: StepId) -> StateId {
         let name = &self.steps[step.0].name;
         let name =
@@ -356,8 +356,9 @@ impl Graph {
         self.upstream_through(step, follows_topic, |_| true)
     }
 
-    /// Like [`Graph::upstream`], but the search stops at the steps for which `follows_inputs` returns `false`. These
-    /// steps are included, and their inputs are not.
+    /// Returns `step` and the steps whose results reach it, sorted. The search continues from a source to the sinks of
+    /// its topic if `follows_topic` returns `true` for that topic. It stops at a step for which `follows_inputs`
+    /// returns `false`: that step is included, and its inputs are not.
     pub(super) fn upstream_through(
         &self,
         step: StepId,
@@ -404,7 +405,8 @@ impl Graph {
         parts.into_iter().map(|(_, steps)| steps).collect()
     }
 
-    /// Returns a label for each step: the lowest index of a step in its part of the topology.
+    /// Returns a label for each step: the lowest index of a step in the same part of the topology. A part, which Kafka
+    /// calls a sub-topology, is a group of steps that are connected directly or read the same topic.
     fn part_labels(&self) -> Vec<usize> {
         // Each step begins in a part of its own, and the parts of connected steps are merged.
         let mut labels: Vec<usize> = (0..self.steps.len()).collect();

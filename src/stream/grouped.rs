@@ -39,7 +39,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         let out: Arc<Records<K, V>> = Edge::new();
         let with_values = Arc::clone(&out);
         let without_values = Arc::clone(&counts);
-        // Each count adds a function to both edges, and any other aggregation only to `out`.
+        // A later step subscribes to an edge by adding a function to it. A count subscribes to both edges, and any
+        // other aggregation only to `out`. So the values are needed if `out` has more subscribers than `counts`.
         let needs_values = move || with_values.functions().len() > without_values.functions().len();
         let keeps_keyless = false;
         let topic = self.send_by_key(keeps_keyless, needs_values.clone());
@@ -135,15 +136,19 @@ impl<K: Data, V: Data> Fold<K, V, V::Inner> {
 }
 
 impl<K: Data, V: Data, R: Stored> Fold<K, V, R> {
+    /// Builds the fold of an aggregation from the user's functions: `init` returns the result of no records, and `add`
+    /// adds a record to a result.
     pub(super) fn aggregate<A: Data<Inner = R>>(
         init: Arc<dyn Fn() -> A + Send + Sync>,
         add: impl Fn(&K::Inner, &V, A) -> A + Send + Sync + 'static,
     ) -> Self {
         let first = Arc::clone(&init);
         let add = move |key: &K::Inner, value: &V, result: Option<R>| {
+            // `result` is `None` for the first record of a group. `data` converts a stored result into the user's type.
             let result = if result.is_some() { data(result)? } else { init() };
             Ok(add(key, value, result).into_inner())
         };
+        // `first` is a second handle of `init`. Kafka Streams sends the initial result as the old value of a new row.
         Fold { method: Method::Aggregate, add: Box::new(add), first: Box::new(move || first().into_inner()) }
     }
 }
@@ -176,6 +181,7 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
             of_all.send(task, key, &value.inner().map(drop), time)
         }));
         self.counts.add(Box::new(move |task, key, value, time| of_counts.send(task, key, value, time)));
+        // `false` is `rekeyed`: the records are in the partitions of their keys already.
         GroupedStream::of(Stream::new(self.stream.app, self.stream.step, out, false), self.fed_by)
     }
 
@@ -219,11 +225,13 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
             let before = rows.get(task, key)?;
             let time = before.as_ref().map_or(time, |(_, row_time)| time.max(*row_time));
-            // The old value of the change, if a later step needs it. The row is read again for it, because `fold.add`
-            // consumes `before`. For a new row, Kafka Streams sends the initial value of the aggregation.
+            // `old` is the row's value before this record, if a later step needs it. The row is read again for it,
+            // because `fold.add` consumes `before`.
             let old = match &before {
                 _ if !results.sends_old() => None,
                 Some(_) => rows.value(task, key)?,
+                // A new row has no old value. But if the application imitates Kafka Streams, the next arm sends the
+                // initial value of the aggregation in its place.
                 None if semantics.has_exact_old_values() => None,
                 None => (fold.first)(),
             };

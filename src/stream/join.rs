@@ -40,7 +40,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         is_left: bool,
         join: impl Fn(&V::Inner, Option<&T>) -> Option<R> + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
-        // Only a left join has results for records without a key, so only it keeps them in a repartition.
+        // `by_key` repartitions the stream if its keys have changed. Only a left join has results for records without a
+        // key, so the repartition keeps such records only if `is_left` is set.
         let (stream, _) = self.by_key(is_left);
         let get_row = table.getter();
         let rekeyed = false;
@@ -61,6 +62,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         let mut graph = self.app.graph();
         graph.steps[joined.step.0].parents.push(table.step);
         graph.joins.push(joined.step);
+        // Record that the step only looks rows up in the table, so that a change of the table causes no result.
         graph.lookups.push((table.step, stream.step));
         drop(graph);
         joined
@@ -107,8 +109,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         self.join_as(JoinKind::Outer, other, join)
     }
 
-    /// Adds a join of two tables. Unless it has to store its pairs, it needs no state: when a row of one table changes,
-    /// it looks up the row of the other.
+    /// Adds a join of two tables. Usually it needs no state: when a row of one table changes, it looks up the row with
+    /// the same key in the other table, the partner.
     fn join_as<T: Stored, R: Stored>(
         &self,
         kind: JoinKind,
@@ -124,6 +126,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let left = self.getter();
         let right = other.getter();
         let step = self.app.graph().join("KTABLE-JOIN", &[self.step, other.step], StepKind::TableChange);
+        // A lookup is not enough if one record can change both tables, or if a window can expire in one table first.
+        // Such a join stores the last pair of rows of each key.
         if self.needs_pairs(other) {
             return self.paired_join(other, step, join);
         }
@@ -141,7 +145,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 task.count_late();
             }
             let has_no_row_before_or_after = change.new.is_none() && change.old.is_none();
-            // Without a partner there is nothing to send in an inner join, or if this row has not existed either.
+            // Without a partner, an inner join has no result. A left or outer join has one only if the changed row
+            // exists or has existed.
             if partner.is_none() && (kind == JoinKind::Inner || has_no_row_before_or_after) {
                 return Ok(());
             }
@@ -183,8 +188,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             )
         }));
 
-        // The hooks for later steps. Old results are computed from the old rows of both tables, so these must send
-        // them even if they need a state for that.
+        // Later steps call `send_old` to get the old result with each change, and `getter` to look results up. An old
+        // result is computed from the old rows, so both input tables must send their old rows, even if they need a
+        // state for that.
         let left_hooks = Rc::clone(&self.hooks);
         let right_hooks = Rc::clone(&other.hooks);
         let joined_node = Arc::clone(&node);

@@ -44,10 +44,13 @@ pub(super) struct SourceKey {
 }
 
 impl SourceKey {
+    /// Describes how a source reads keys of the type `K`. Senders can encode one key in several ways (spellings), such
+    /// as JSON with other white space. All spellings must reach the same task, so `respell` decodes a key and encodes
+    /// it again. It is left out if `K` has only one spelling and is not a window.
     pub(super) fn of<K: Stored>() -> SourceKey {
         let id = TypeId::of::<K>();
-        // Raw bytes and the fixed encodings have one spelling. JSON and the program's own encodings, whose name is
-        // empty, can have several.
+        // Raw bytes and the fixed encodings have one spelling. JSON can have several, and so can an encoding that the
+        // program defines, whose name is empty.
         let has_one_spelling =
             id == TypeId::of::<Vec<u8>>() || K::encodings().iter().all(|name| !["", JSON].contains(name));
         let respell: Respell =
@@ -56,6 +59,10 @@ impl SourceKey {
         SourceKey { id, is_typed: false, is_window: K::IS_WINDOW, respell }
     }
 
+    /// Describes how a source reads the keys of a typed topic. Senders can encode one key in several ways, and all of
+    /// them must reach the same task. So `respell` decodes a key with the topic's codec and appends it to `out` encoded
+    /// again: with `encode`, the encoding of a state, if that is given, or else with the codec. It returns `false` if
+    /// that fails.
     pub(super) fn of_typed<K: 'static, V: 'static>(topic: &TypedTopic<K, V>) -> SourceKey {
         let keys = Arc::clone(&topic.keys);
         let respell: Respell = Arc::new(move |bytes, encode, out| {

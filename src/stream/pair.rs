@@ -15,8 +15,8 @@ pub(super) struct Pair<A, B> {
     pub(super) second: Option<B>,
 }
 
-/// Appends the encoding of a [`Pair`]: the mark, a byte that says which values are present, the first value with its
-/// length, and the second value.
+/// Appends the encoding of a `Pair`: `mark`, a byte that says which values are present, the first value with its
+/// length, and the second value. `mark` is a number whose meaning the stream step that stores the pair defines.
 pub(super) fn write<A: Stored, B: Stored>(
     out: &mut Vec<u8>,
     mark: i64,
@@ -66,6 +66,8 @@ impl<A: Stored, B: Stored> Stored for Pair<A, B> {
     }
 
     fn load(bytes: &[u8]) -> Result<Self, HandlerError> {
+        // The bytes are `mark` (a number whose meaning the stream step defines), a byte that says which values are
+        // present, the first value with its length, and the second value.
         let read = || {
             let (mark, rest) = bytes.split_first_chunk()?;
             let (present, mut rest) = rest.split_first()?;

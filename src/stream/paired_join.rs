@@ -42,12 +42,14 @@ struct Countdown(usize);
 
 impl TaskLocal for Countdown {}
 
-/// Returns true if a lookup in `table` reads a state whose changes also reach `other`.
+/// Returns true if a lookup in `table` reads a state whose changes also reach `other`. A table without stored rows
+/// passes the lookup on to its parent steps.
 fn reads_input_of(graph: &Graph, table: StepId, other: StepId) -> bool {
-    // The state of `suppress` has only the rows that it holds back, so a lookup passes through it.
+    // `has_rows` is false for the state of `suppress`, which holds results back (`close`) and has no windows. That
+    // state has only the rows that are held back, so a lookup passes through it.
     let has_rows = |state: &&StateSpec| state.close.is_none() || state.layout.has_windows();
     if graph.states.iter().filter(has_rows).any(|state| state.step == table) {
-        // `|_| false`: the search follows no topic, so it stays in this part of the topology.
+        // With `|_| false` the search for upstream steps follows no topic, so it stays in this sub-topology.
         graph.upstream(other, |_| false).contains(&table)
     } else {
         graph.steps[table.0].parents.iter().any(|parent| reads_input_of(graph, *parent, other))
@@ -61,15 +63,16 @@ fn holds_results(graph: &Graph, table: StepId) -> bool {
 }
 
 impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
-    /// Returns true if a join with `other` has to store its pairs. Call it after `getter` of both tables, which can add
-    /// states.
+    /// Returns true if a join with `other` has to store its pairs, which are the last rows of both tables for each key.
+    /// Call it after `getter` of both tables, which can add states.
     pub(super) fn needs_pairs<B>(&self, other: &Table<'b, K, B>) -> bool {
         let graph = self.app.graph();
-        // Pairs are needed if both tables have windows, if the windows of one are held back, or if one record can
-        // change the rows of both.
+        // An application that imitates Kafka Streams never stores pairs.
         if !graph.semantics.stores_pairs() {
             return false;
         }
+        // Pairs are needed if both tables have windows, if one holds the results of its windows back until they close,
+        // or if one record can change the rows of both.
         let both_have_windows = self.windows.is_some() && other.windows.is_some();
         let windows_are_held =
             TableWindows::joined(self.windows, other.windows).is_some_and(TableWindows::are_held);
@@ -79,20 +82,22 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
             || reads_input_of(&graph, other.step, self.step)
     }
 
-    /// Adds a join with `other` that stores the last pair of rows of each key.
+    /// Adds a join with `other` that stores a pair for each key: the last row of this table, and that of `other`.
     pub(super) fn paired_join<B: Stored, R: Stored>(
         &self,
         other: &Table<'b, K, B>,
         step: StepId,
         join: Join<A, B, R>,
     ) -> Table<'b, K, R> {
+        // Both are `None` unless the keys have windows. `expiry` says when the pair of a window is removed.
         let windows = TableWindows::joined(self.windows, other.windows);
         let expiry = windows.map(|windows| Expiry::new(self.app, step, windows));
         let pairs = Rows::new(self.app.graph().state::<K, Pair<A, B>>(Layout::Plain, step));
         let paired = Arc::new(PairedJoin { pairs, join, table: TableNode::new(), expiry });
-        // When one table changes, the row of the other is looked up if possible, so that no result pairs a new row with
-        // an outdated one. A table that holds results back is not looked up: that could return a row before it is
-        // emitted.
+        // When one table changes, the row of the other table is looked up if possible, so that no result pairs a new
+        // row with an outdated one. There are two exceptions. A table that delays its results until a stream time, as
+        // `suppress` does, is not looked up, because the lookup could return a row before it is emitted. Nor is a table
+        // with windows, if the changes of windows are held back on either side of the join.
         let can_look_up = |side: StepId, side_windows: Option<TableWindows>| {
             let has_held_windows = side_windows.is_some() && windows.is_some_and(TableWindows::are_held);
             !holds_results(&self.app.graph(), side) && !has_held_windows
@@ -116,7 +121,9 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
             })
         }));
 
-        // The hooks for later steps. Unless the joined table has rows of its own, a lookup joins the stored pair.
+        // Later steps call two functions of the new table while the topology is built. `getter` returns the function
+        // with which they look up a row: it reads the joined table if that stores its rows, and else joins the stored
+        // pair. The closure with `send_old` makes the table send the old value with each change.
         let node = Arc::clone(&paired.table);
         let old = Arc::clone(&paired.table);
         let getter = move |_: &Builder| -> Getter<K, R> {
@@ -138,6 +145,7 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
     /// Returns a function that checks whether the window of a key has expired in a state of this table.
     pub(super) fn has_expired(&self) -> impl Fn(&Task, &K) -> bool + Send + Sync + use<K, A> {
         let graph = self.app.graph();
+        // The steps before this table in its sub-topology: with `|_| false` the search follows no topic.
         let steps_in_part = graph.upstream(self.step, |_| false);
         let states =
             (0..).map(StateId).zip(&graph.states).filter(|(_, state)| steps_in_part.contains(&state.step));
@@ -166,7 +174,8 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
         (self.join)(pair.first.as_ref(), pair.second.as_ref())
     }
 
-    /// Applies `change` to the stored pair of `key`, and sends the change of the joined row on.
+    /// Applies `change` to the stored pair of `key`, which has the last rows of both tables, and sends the change of
+    /// the joined row to the later steps.
     fn update(
         &self,
         task: &mut Task,
@@ -174,8 +183,11 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
         time: i64,
         change: impl FnOnce(&Task, &mut Pair<A, B>) -> StepResult,
     ) -> StepResult {
+        // The field `mark` of a pair is not used in this kind of join.
         let (mut pair, pair_time) =
             self.pairs.get(task, key)?.unwrap_or((Pair { mark: 0, first: None, second: None }, time));
+        // `row` calls the user's join function. If the task skips failed records, `map_old_value` turns a panic for the
+        // old pair into `None`.
         let old = task.map_old_value(|| self.row(&pair));
         let time = time.max(pair_time);
         change(task, &mut pair)?;
@@ -190,8 +202,8 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
         self.remove_expired(task, key)
     }
 
-    /// Removes the pairs of expired windows, if the countdown to the next scan has run out. `changed` is the key that
-    /// was just updated.
+    /// Removes the pairs of expired windows. That needs a scan of all pairs, so it is done only when a countdown in the
+    /// memory of the task has run out. `changed` is the key that was just updated.
     fn remove_expired(&self, task: &mut Task, changed: &K) -> StepResult {
         let (Some(expiry), Some((changed_start, _))) = (&self.expiry, changed.window_bounds()) else {
             return Ok(());
@@ -200,14 +212,16 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
             *changes_until_scan -= 1;
             return Ok(());
         }
-        // Pairs expire by the slowest clock before the join. A step advances its clock before it emits its closed
-        // windows in order, so windows after `changed` may still arrive. Therefore the time is at most the start of
-        // `changed`.
+        // `expiry.clocks` has the states before the join that close windows or hold results back. `now` is their lowest
+        // stream time, but at most the start of the window of `changed`. That limit is needed because a step advances
+        // its stream time before it emits its closed windows in order, so windows after that of `changed` may still
+        // arrive.
         let now = expiry.clocks.iter().map(|state| task.clock(*state).now).fold(changed_start, i64::min);
         let mut expired = Vec::new();
         let mut remaining_pairs = 0;
         self.pairs.scan(task, |stored_key, key, _| {
             match key.window_bounds() {
+                // `expiry.after` is how long a pair stays after the end of its window.
                 Some((_, end)) if end.saturating_add(expiry.after) < now => {
                     expired.push(stored_key.to_owned())
                 }
@@ -225,12 +239,15 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
 }
 
 impl Expiry {
-    /// Keeps a pair for the longest retention of the states before `join`, plus the time for which results are held
-    /// back.
+    /// Computes when the pairs of `join` expire. After the end of its window, a pair stays for the longest retention of
+    /// the states before the join, and at least until the window closes. The time for which results are held back is
+    /// added.
     fn new(app: &Builder, join: StepId, windows: TableWindows) -> Expiry {
+        // Each task counts down in this slot of its memory the changes until its next scan for expired pairs.
         let countdown = app.memory();
         let graph = app.graph();
         let upstream_steps = graph.upstream(join, |_| false);
+        // The stream time of these states decides the expiry: they have windows, or hold results back (`close`).
         let is_upstream_with_clock = |id: &StateId| {
             let state = &graph.states[id.0];
             upstream_steps.contains(&state.step) && (state.layout.has_windows() || state.close.is_some())

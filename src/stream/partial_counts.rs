@@ -80,6 +80,8 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
         let mut graph = self.app.graph();
         let step = graph.step("KSTREAM-KEY-SELECT", &[self.step], StepKind::Processor);
         let topic = graph.repartition_after::<K2::Inner>("KSTREAM", step);
+        // Register how the counts in a task's memory are flushed (released) to the repartition topic, for example
+        // before each commit.
         graph
             .releases
             .push(Release { to: topic, send: Box::new(move |task, to| release(task, &released_slot, to)) });
@@ -88,10 +90,11 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
         self.out.add(Box::new(move |task, key, value, time| {
             let key = select(key, value);
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
+            // A task that skips failed records must be able to take back what such a record has counted.
             let can_undo = task.skips();
             let partial = task.memory(&slot);
             partial.add(key, time, can_undo)?;
-            // `is_full` asks the owner of the task to flush the counts.
+            // If the counts take too much memory, `is_full` makes the engine flush them.
             task.is_full |= partial.bytes() > BYTES_MAX;
             Ok(())
         }));
@@ -106,6 +109,7 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
             let key = decode(key, K2::Inner::load, "the key cannot be decoded")?;
             next.send(task, &key, &records.map_or(1, u64::from_be_bytes), time)
         });
+        // `false` is `rekeyed`: after the repartition, the records are in the partitions of their keys.
         GroupedStream::of(Stream::new(self.app, step, out, false), Some(topic)).fold(Fold::sum_of_counts())
     }
 }
@@ -174,7 +178,11 @@ fn release(task: &mut Task, slot: &MemorySlot<PartialCounts>, to: TopicId) -> St
         return Ok(());
     }
     let mut counts: Vec<_> = partial.counts.drain().collect();
+    // `count.key` is a range in the buffer `keys`, to which keys are appended as they arrive. So the ranges sort by
+    // arrival.
     counts.sort_unstable_by_key(|count| (count.latest, count.key.start, count.key.end));
+    // The counts do not follow from the task's current input record. `detached` keeps that record's headers out of
+    // them.
     task.detached(|task| {
         for count in counts {
             // Returns `true`, which tells `send` that the key or value is present.
@@ -186,6 +194,7 @@ fn release(task: &mut Task, slot: &MemorySlot<PartialCounts>, to: TopicId) -> St
             };
             let key = &keys[count.key];
             let records = count.records.to_be_bytes();
+            // The value is the count after the prefix `MARK`, which tells it from an ordinary record in that topic.
             task.send(to, |out| write(out, &[key]), |out| write(out, &[MARK, &records]), count.latest)?;
         }
         Ok(())

@@ -221,6 +221,8 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
                 graph.record_mistake("a processor acts at intervals of 0 ms".to_owned());
             }
             let state = graph.state::<Vec<u8>, Vec<u8>>(Layout::Plain, step);
+            // Note whether an earlier step may have changed the keys. `method` describes in words how the rows of a
+            // state are computed, which here depends on the clock.
             graph.states[state.0].has_new_keys = self.rekeyed;
             graph.states[state.0].method = match every.clock {
                 TimerClock::Stream => "by stream time".to_owned(),
@@ -228,6 +230,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
             };
             (step, Rows::new(state))
         };
+        // Call the processor for each record of this stream, and from a timer at each interval of `every`.
         let next: Arc<Records<P::Key, P::Value>> = Arc::clone(&out);
         let node = Arc::new(ProcessorNode { next, state, make });
         let timer_node = Arc::clone(&node);

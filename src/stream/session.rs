@@ -101,6 +101,8 @@ where
     ) -> Table<'b, Windowed<K::Inner>, V::Inner> {
         let reduce: Reduce<V> = Arc::new(reduce);
         let merge = Arc::clone(&reduce);
+        // `a` is the merged result of the sessions so far, or `None` if `b` is the first one. `data` converts a stored
+        // value to the type that the user's function takes, and `into_inner` converts it back.
         let merge = move |a: Option<V::Inner>, b| match a {
             Some(_) => Ok(merge(data(a)?, &data(Some(b))?).into_inner()),
             None => Ok(Some(b)),
@@ -121,6 +123,8 @@ where
     ) -> Table<'b, Windowed<K::Inner>, A::Inner> {
         let init: Arc<dyn Fn() -> A + Send + Sync> = Arc::new(init);
         let first = Arc::clone(&init);
+        // `a` is the merged result of the sessions so far, or `None` if `b` is the first one. `data` converts a stored
+        // value to the type that the user's function takes, and `into_inner` converts it back.
         let merge = move |a: Option<A::Inner>, b| {
             let a = if a.is_some() { data(a)? } else { first() };
             Ok(merge(a, data(Some(b))?).into_inner())
@@ -132,14 +136,15 @@ where
     fn fold<R: Stored>(&self, fold: Fold<K, V, R>, merge: Merge<R>) -> Table<'b, Windowed<K::Inner>, R> {
         let app = self.grouped.stream.app;
         let semantics = app.graph().semantics;
+        // `last_ms` is 1, because the end of a session is inclusive. It is 0 if the application imitates Kafka Streams.
         let retention = self.retention.max(self.session.gap + self.session.grace + semantics.last_ms());
         let (step, state) = {
             let mut graph = app.graph();
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
             let layout = Layout::Spans { of: SpansOf::Sessions, retention };
             let state = graph.state::<K::Inner, R>(layout, step);
-            // A record up to one gap later could continue the session, and that record becomes late one more gap after
-            // it.
+            // `length` is how long after its timestamp a record matters, apart from the grace period. That is two gaps:
+            // a record up to one gap later continues the session, and that later record is accepted for another gap.
             let length = self.session.gap.saturating_mul(2);
             graph.states[state.0].closing = Some(Closing { length, grace: self.session.grace });
             graph.states[state.0].method =
@@ -147,6 +152,7 @@ where
             (step, state)
         };
         let rows = Spans::<K::Inner, R>::new(state, retention);
+        // `in_segments` delays the removal of expired rows, as the segmented stores of Kafka Streams do.
         let rows = Arc::new(if self.on_close { rows.in_segments() } else { rows });
         let node = TableNode::new();
         node.set_state(app, state);
@@ -177,6 +183,8 @@ where
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.end, key.start));
         let table = Table::aggregated(app, step, node, Arc::new(getter));
         table.fed_by(self.grouped.fed_by);
+        // Describe the windows for later steps. `shared` is `None` because each key has its own sessions. `held_for` is
+        // `Some(0)` if results are held back, because none comes later than the close of its session.
         Table {
             windows: Some(TableWindows {
                 closes_after: gap + grace + semantics.last_ms(),
@@ -210,7 +218,8 @@ where
     /// Adds a record: merges all sessions of `key` within the gap of `time` into one, deletes those that are replaced,
     /// and emits the changes unless results wait for the close. Sessions that end before `closed_to` are closed.
     fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64, closed_to: i64) -> StepResult {
-        // A closed session is never extended, even if the retention still keeps it.
+        // By default (`closes_first`) a closed session is never extended, even if the retention still keeps it. If the
+        // application imitates Kafka Streams, closed sessions are merged too.
         let min_end =
             if self.semantics.closes_first() { closed_to.max(time - self.gap) } else { time - self.gap };
         // The sessions to merge. A `Span` of a session has its end first, and then its start.
@@ -251,13 +260,15 @@ where
         }
         // Delete the old sessions, and send their tombstones.
         if !old_sessions.is_empty() {
-            // Changes that follow from a timer are not rolled back. So check that the result can be stored before the
-            // sessions that it merges are deleted.
+            // If a timer has caused this record, a failure does not roll the changes back. So check that the result can
+            // be stored before the sessions that it merges are deleted.
             if let Some(result) = &result {
                 self.rows.check(task, result)?;
             }
             for (span, old) in old_sessions {
                 let Span(old_end, old_start) = span;
+                // `put` writes a row and its entry in the index by time, and `replace` only the row. The faster
+                // `replace` is enough for a session whose span stays the same, here and when it is stored again below.
                 if span == Span(end, start) {
                     self.rows.replace(task, key, span, None, end)?;
                 } else {

@@ -47,10 +47,13 @@ where
             task.count_late();
             return Ok(());
         }
-        // A record with a timestamp below the window size closes no window.
+        // Windows begin at 0 or later, so none ends before the window size. A record with a smaller timestamp therefore
+        // closes no window, and only needs to be added.
         if added.time < self.size {
             return self.add_early(task, added);
         }
+        // Add the record, and collect the windows that its timestamp has closed. `add_and_close` chooses the order of
+        // these two steps, which differs if the application imitates Kafka Streams.
         let add = |task: &mut Task| self.add_regular(task, added);
         let rows = add_and_close(task, self.results.semantics, add, |task| self.take_closed(task))?;
         self.results.emit_closed(task, rows)
@@ -79,8 +82,9 @@ where
         self.update_from(task, added, start, (before, is_new))
     }
 
-    /// Like `update`, but a new window can inherit the result of another one. `before` is the result to add to, and
-    /// whether the window is new.
+    /// Adds the record to the window that begins at `start`, unless that window is closed. `before` has the row to
+    /// which the record is added, and whether the window is new. A new window can have such a row too, if it inherits
+    /// the result of another window.
     fn update_from(
         &self,
         task: &mut Task,
@@ -88,6 +92,7 @@ where
         start: i64,
         before: (Option<Row<R>>, bool),
     ) -> StepResult {
+        // A window is closed once its end lies more than the grace period behind the stream time.
         if start + self.size < task.closes(self.state, self.grace) {
             return Ok(());
         }
@@ -109,6 +114,8 @@ where
         let start = added.time + 1;
         let result = Some(result);
         self.rows.put_window(task, added.key, start, &result, time)?;
+        // With `on_close`, the result is emitted only when the window closes. In the other case it is emitted now, with
+        // `&None` as the old value, because the window is new.
         if self.results.on_close {
             Ok(())
         } else {
@@ -193,8 +200,9 @@ where
                 previous_time = Some(latest_time);
             }
         }
-        // Create the window that begins after the previous record, if it contains this one. If it ends with this one,
-        // Kafka Streams creates it here and again below.
+        // Create the window that begins after the previous record, if it contains this record. It has no earlier row
+        // (`None`). `last_ms` is usually 1, which leaves a window that ends exactly with this record to the next step.
+        // It is 0 if the application imitates Kafka Streams, which creates that window here and again below.
         if let Some(previous_time) = previous_time {
             let start = previous_time + 1;
             let contains_record = start + size >= time + self.results.semantics.last_ms();

@@ -189,6 +189,8 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
     pub fn peek(&self, look: impl Fn(&K, &V) + Send + Sync + 'static) -> Stream<'b, K, V> {
         self.step("KSTREAM-PEEK", self.rekeyed, |next| {
             Box::new(move |task, key, value, time| {
+                // While old records are processed again to rebuild a state, steps must have no effects outside of the
+                // application.
                 if !task.is_rebuilding() {
                     look(key, value);
                 }

@@ -82,12 +82,15 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         let (left, _) = self.by_key(keeps_keyless);
         // A stream that is joined with itself goes through one internal topic, not two.
         let is_self_join = same_edge(&self.out).is_some_and(|edge| Arc::ptr_eq(&edge, &other.out));
+        // The last argument of `Stream::new` is `rekeyed`. It is false here and at the end, because these streams are
+        // partitioned by their keys.
         let right = match same_edge(&left.out) {
             Some(out) if is_self_join => Stream::new(app, left.step, out, false),
             _ => other.by_key(keeps_keyless).0,
         };
         let JoinWithin { before, after, grace } = within;
-        // A record is kept for the whole join window and the grace period.
+        // A record is kept for the whole join window and the grace period. `last_ms` is 1 because the end of the window
+        // is inclusive, or 0 with the semantics of Kafka Streams.
         let retention = before + after + grace + app.graph().semantics.last_ms();
         let layout = Layout::Spans { of: SpansOf::Records, retention };
         let (step, states, waiting) = {
@@ -98,7 +101,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
                 graph.state::<K::Inner, V::Inner>(layout, left_step),
                 graph.state::<K::Inner, V2::Inner>(layout, right_step),
             ];
-            // A partner can be later than the record, and is then kept for a whole join window itself.
+            // `length` is how long after its timestamp a record matters, apart from the grace period: its partner can
+            // be up to `before.max(after)` later, and is then kept for a whole join window itself.
             let length = (before + after).saturating_add(before.max(after));
             for state in states {
                 graph.states[state.0].closing = Some(Closing { length, grace });
@@ -119,7 +123,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             };
             (step, states, waiting)
         };
-        // Both sides share one context. The right side calls `join` with its arguments swapped.
+        // Both sides share one context, in which `later` says for each side how much later than a record its partner
+        // can be. The right side calls `join` with its arguments swapped.
         let out = Edge::new();
         let swapped = Arc::clone(&join);
         let swapped: Join<V2::Inner, V::Inner, R> = Arc::new(move |b, a| swapped(a, b));
@@ -275,6 +280,8 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
         let clock = task.clock(context.clock);
         clock.advance(time, context.grace)?;
         let now = clock.now;
+        // `ends_joins_in_time` is false only with the semantics of Kafka Streams. If it is true, each record first
+        // emits the unmatched records whose window and grace period have passed.
         if context.semantics.ends_joins_in_time() {
             context.emit_expired(task, now, context.shortest_wait)?;
         }
@@ -283,7 +290,8 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
         let Some(row_key) = key.inner() else {
             return if self.emits_unmatched { self.emit(task, key, value, None, time) } else { Ok(()) };
         };
-        // Partners have timestamps from `time - max_earlier_ms` to `time + max_later_ms`.
+        // Partners have timestamps from `time - max_earlier_ms` to `time + max_later_ms`. `later.of(is_left)` is how
+        // much later than a record of that side its partner can be.
         let max_earlier_ms = context.later.of(!self.is_left);
         let max_later_ms = context.later.of(self.is_left);
         // Kafka Streams looks for expired records only when a record has the greatest timestamp so far.
@@ -292,8 +300,8 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
         }
         // Store the record. `number` tells it from others with the same key and timestamp.
         let number = self.own_rows.add(task, row_key, time, value)?;
-        // After the topic has got more partitions, the key may come from another task. Records that had expired there
-        // stay expired, and the stream time of that task counts too.
+        // If the topic has got more partitions, this key may have been in another task before, its former task. Records
+        // that would have expired in that task are no partners, and `now` is at least the time that it had reached.
         let min_partner_time = (time - max_earlier_ms).max(self.other_rows.kept_by_former_task(task));
         let partners = self.other_rows.of_key(task, row_key, min_partner_time, time + max_later_ms)?;
         let now = now.max(self.own_rows.former_time(task)).max(self.other_rows.former_time(task));
@@ -350,8 +358,8 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
     /// Emits and removes the unmatched records whose join window and grace period have passed. The rows are scanned
     /// only if the oldest record ([`Clock::oldest`]) has waited for more than `wait_ms` and the grace period.
     ///
-    /// Kafka Streams takes the record at which its last scan ended for the oldest one, and so emits some too late.
-    /// `Semantics::Kafka` imitates that.
+    /// With `Semantics::Kafka`, `oldest` becomes the time of the last record that the scan has visited, and not that of
+    /// the oldest remaining one. Kafka Streams does that, and therefore emits some records too late.
     ///
     /// [`Clock::oldest`]: super::clock::Clock::oldest
     fn emit_expired(&self, task: &mut Task, now: i64, wait_ms: i64) -> StepResult {
@@ -372,8 +380,8 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
         waiting.scan(task, |stored_key, row, value| {
             let time = row.time;
             let is_unexpired = time + self.later.of(row.is_left) + self.grace >= now;
-            // `true` except with `Semantics::Kafka`. The scan then ends where no record of either side can be expired.
-            // Kafka Streams goes on until it has passed an unexpired record of each side.
+            // `is_corrected` is true except with `Semantics::Kafka`. A corrected scan continues only while a record of
+            // this time can be expired. Kafka Streams continues until it has passed an unexpired record of each side.
             let is_corrected = self.semantics.ends_joins_in_time();
             let continues = if is_corrected {
                 time + wait_ms + self.grace < now

@@ -59,8 +59,9 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
     ///
     /// Time advances only with records. So the last windows wait until a later record of any key arrives.
     pub fn suppress_until_window_closes(&self) -> Table<'b, Windowed<K>, V> {
-        // A window that was emitted must accept no more records, whichever task has closed it. So the windows before
-        // this step share their stream time.
+        // A window that was emitted must accept no more records, whichever task has closed it. So in each windowed
+        // state upstream of this step, all tasks share one stream time. The search upstream continues through internal
+        // topics, and stops at other topics.
         let mut graph = self.app.graph();
         let upstream_steps = graph.upstream(self.step, |topic| graph.topics[topic.0].internal);
         for state in graph.states.iter_mut().filter(|state| upstream_steps.contains(&state.step)) {
@@ -97,18 +98,24 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let rows = Rows::new(self.app.graph().state::<K, Pair<V, V>>(Layout::Plain, step));
         let node = TableNode::new();
         let semantics = self.app.graph().semantics;
+        // A place in each task's memory for the index that lists the buffered keys in the order of their emission.
         let queue = self.app.memory();
         let wait = rule.wait;
         let buffer = Arc::new(Buffer { rows, queue, table: Arc::clone(&node), rule, semantics });
+        // When the stream time advances without a record for this step, `close` emits the keys whose wait is over.
         let closing = Arc::clone(&buffer);
         self.app.graph().holds_results(rows.state(), move |task, now| closing.close(task, now));
+        // When a row moves to another task, the indexes of both tasks are updated.
         let indexing = Arc::clone(&buffer);
         self.app.graph().states[rows.state().0].on_move =
             Some(Box::new(move |task, row, direction| indexing.note_move(task, row, direction)));
+        // Each change of the input table is buffered, and then the keys that are due are emitted.
         self.node.out.add(Box::new(move |task, key, change, time| {
             buffer.add(task, key, change, time)?;
             buffer.close(task, time).map(drop)
         }));
+        // `held_for` tells later steps how long after its window has closed a change can still come. The suppression
+        // adds its wait to that.
         let held = |windows: TableWindows| TableWindows {
             held_for: Some(windows.held_for.unwrap_or(0).saturating_add(wait)),
             ..windows
@@ -170,14 +177,15 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
     fn add(&self, task: &mut Task, key: &K, change: Change<'_, V>, time: i64) -> StepResult {
         let new = change.new.as_ref().map(copied).transpose()?;
         let old = || change.old.as_ref().map(copied).transpose();
-        // A buffered row is a `Pair` of the new value and the one that was emitted last. Its mark is the start of the
-        // wait.
+        // A buffered row is a `Pair`: `first` is the new value, `second` the value that was emitted last, and `mark`
+        // the time at which the wait began.
         let (wait_start, last_emitted) = match self.rows.value(task, key)? {
-            // Kafka Streams takes the old value of the latest change.
+            // With the semantics of Kafka Streams, the old value of this change replaces the stored `second`.
             Some(row) if !self.semantics.has_exact_old_values() => (row.mark, old()?),
             Some(row) => (row.mark, row.second),
             None => {
                 let wait_start = (self.rule.wait_start)(key, time);
+                // The key is not buffered yet, so add it to the index.
                 self.keys(task)?.insert(sort_key(wait_start, key)?, bytes_of(key)?);
                 (wait_start, old()?)
             }
@@ -185,10 +193,12 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
         self.rows.put(task, key, &Some(Pair { mark: wait_start, first: new, second: last_emitted }), time)
     }
 
-    /// Updates the index for a buffered row that moves between tasks.
+    /// Updates a task's index of buffered keys, which lists them in the order of their emission, when a row leaves the
+    /// task or arrives in it.
     fn note_move(&self, task: &mut Task, stored_key: &[u8], direction: RowMove) -> StepResult {
         let Some((row, _)) = self.rows.get_stored(task, stored_key)? else { return Ok(()) };
         let key = super::fault::stored(K::load(stored_key))?;
+        // `row.mark` is the time at which the wait of the key began.
         let position = sort_key(row.mark, &key)?;
         match direction {
             RowMove::Leaving => self.keys(task)?.remove(&position),
@@ -197,8 +207,9 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
         Ok(())
     }
 
-    /// Advances the stream time to `time`, and emits the keys whose wait is over or that exceed `max_keys`. Returns the
-    /// stream time at which the next key is due. See [`Close`](super::graph::Close).
+    /// Advances the stream time to `time`, and emits the keys whose wait is over. While more than `max_keys` keys are
+    /// buffered, it also emits the oldest ones early. Returns the stream time at which the next key is due, or
+    /// `i64::MAX` if no key is buffered.
     fn close(&self, task: &mut Task, time: i64) -> StepResult<i64> {
         let clock = task.clock(self.rows.state());
         clock.now = clock.now.max(time);
@@ -220,6 +231,8 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
             if new.is_some() || self.rule.emits_deletions {
                 self.table.put(task, &key, new, time)?;
                 let change = Change { new, old: last_emitted };
+                // The change was not caused by the current input record. With `detached` it does not get that record's
+                // headers, and its failure does not make the application skip that record.
                 task.detached(|task| self.table.out.send(task, &key, change, time))?;
             }
         }
@@ -233,9 +246,10 @@ fn sort_key<K: Stored>(wait_start: i64, key: &K) -> Result<(i64, Vec<u8>), Refus
     key.publish(&mut bytes).map(|()| (wait_start, bytes))
 }
 
-/// Builds the index of the buffered keys from all rows of the state.
+/// Builds the index that lists the buffered keys in the order of their emission, from all rows of the state.
 fn load_keys<K: Stored, V: Stored>(task: &Task, rows: Rows<K, Pair<V, V>>) -> StepResult<Keys> {
     let mut keys = Vec::new();
+    // Returning `true` continues the scan.
     rows.scan(task, |stored_key, key, row| {
         keys.push((row.mark, key, stored_key.to_owned()));
         true

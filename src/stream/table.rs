@@ -181,8 +181,8 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
         self.send(task, key, new, &old, time)
     }
 
-    /// Adds a step that makes a table from records, each of which replaces the row of its key. The table of a topic
-    /// gets a state only if a later step needs one.
+    /// Adds a step that makes a table from records, each of which replaces the row of its key. A table that reads a
+    /// topic directly (`TableOfTopic`) gets a state only if a later step needs one. Any other table gets it at once.
     pub(super) fn source<'b, K0, V0>(
         records: &Stream<'b, K0, V0>,
         name: &str,
@@ -196,7 +196,8 @@ impl<K: Stored, V: Stored> TableNode<K, V> {
         let table = Arc::clone(&node);
         records.out.add(Box::new(move |task, key, value, time| {
             let Some(key) = key.inner() else { return Ok(()) };
-            // The outer result is that of converting the value, and the inner one that of the later steps.
+            // `with_option` returns two nested results. The outer one is that of converting the value, and `stored`
+            // turns its error into a fault. The inner one is that of the later steps, and is returned.
             stored(value.with_option(|value| table.replace(task, key, value, time)))?
         }));
         let step = records.app.graph().step(name, &[records.step], kind);
@@ -218,10 +219,13 @@ pub(super) fn rows_getter<K: Stored, V: Stored>(rows: Rows<K, V>) -> Getter<K, V
 }
 
 impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
-    /// Builds the handle of a table whose rows are replaced as a whole. It gets a state when a later step needs one.
+    /// Builds the handle of a table in which each record replaces the row of its key. The table gets a state
+    /// (`keep_rows`) when a later step needs old values or looks rows up.
     pub(super) fn replaced_by_records(app: &'b Builder, step: StepId, node: Arc<TableNode<K, V>>) -> Self {
         let node_for_old = Arc::clone(&node);
         let node_for_getter = Arc::clone(&node);
+        // A later step calls `send_old` to get the old value with each change. It returns whether the table will send
+        // these, which is impossible without a state.
         let send_old = move |app: &Builder, may_add_state: bool| {
             if node_for_old.rows.get().is_none() && !may_add_state {
                 return false;
@@ -244,6 +248,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         Table::new(app, step, node, move |_, _| old.send_old(), move |_| Arc::clone(&getter))
     }
 
+    /// Builds the handle of a table, with two functions that later steps call while the topology is built. `send_old`
+    /// makes the table send the old value with each change, and returns whether it can. Its flag says whether the table
+    /// may get a state for that. `getter` returns a function that looks up the current row of a key.
     pub(super) fn new(
         app: &'b Builder,
         step: StepId,
@@ -301,6 +308,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     pub fn filter(&self, keep: impl Fn(&K, &V) -> bool + Send + Sync + 'static) -> Table<'b, K, V> {
         let node = TableNode::new();
         let keep = Arc::new(keep);
+        // If the input can send the old value with each change without a further state, this table uses old values too,
+        // to leave out needless tombstones below.
         if self.request_old_values() {
             node.send_old();
         }
@@ -322,11 +331,13 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                     stored_old = rows.value(task, key)?;
                     &stored_old
                 } else {
+                    // `map_old_value` returns `None` if `keep` panics in a task that skips failed records. That old
+                    // value has then never reached the later steps.
                     let old_passed = task.map_old_value(|| Some(passes_filter(change.old))).unwrap_or(false);
                     if old_passed { change.old } else { none() }
                 };
-                // The row is not in the filtered table, before or after. Without old values that is unknown, so a
-                // tombstone is sent.
+                // Send nothing if the row is not in the filtered table, either before or after the change. Without old
+                // values the earlier row is unknown, so a tombstone is sent below.
                 if table.sends_old() && old.is_none() && new.is_none() {
                     return Ok(());
                 }
@@ -356,7 +367,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             StepKind::TableChange,
             Box::new(move |task, key, change, time| {
                 let new = change.new.as_ref().and_then(|value| apply(key, value));
-                // Without a state of its own, the old value is computed again from that of the input.
+                // The old value comes from this table's state. Without a state, it is computed again from the old value
+                // of the input. `map_old_value` returns `None` if `map` panics for it in a task that skips failed
+                // records.
                 let old = if !table.sends_old() {
                     None
                 } else if let Some(rows) = table.rows.get() {
@@ -386,6 +399,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         node: Arc<TableNode<K, V2>>,
         getter: impl Fn(Getter<K, V>) -> Getter<K, V2> + 'static,
     ) -> Table<'b, K, V2> {
+        // A later step calls `send_old` to get the old value with each change. It returns whether the table will send
+        // these. `may_add_state` says whether an earlier table may get a state for that.
         let parent_hooks = Rc::clone(&self.hooks);
         let node_for_old = Arc::clone(&node);
         let send_old = move |app: &Builder, may_add_state: bool| {

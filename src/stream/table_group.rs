@@ -61,6 +61,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 Some((key.into_inner()?, value.into_inner()?))
             };
             let new = group(change.new);
+            // If the application skips failed records, `map_old_value` turns a panic of `select` into `None`. The old
+            // value then failed when it was new too, and never reached a group.
             let old = task.map_old_value(|| group(change.old));
             send_to_groups(task, topic, new, old, time)
         }));
@@ -122,8 +124,9 @@ impl<'b, K: Stored, V: Stored> GroupedTable<'b, K, V> {
         })
     }
 
-    /// Combines the values of each group into one of the same type. `remove` takes a value out again. Both can
-    /// also return an `Option`. After `None`, the group has no result until the next value comes.
+    /// Combines the values of each group into one of the same type. `add` adds a value to the result, and `remove`
+    /// takes one out again. Both functions can also return an `Option`. After `None`, the group has no result until the
+    /// next value comes.
     pub fn reduce<A: Data<Inner = V>, B: Data<Inner = V>>(
         &self,
         add: impl Fn(V, &V) -> A + Send + Sync + 'static,
@@ -190,6 +193,7 @@ impl<'b, K: Stored, V: Stored> GroupedTable<'b, K, V> {
             results.send(task, key, &result, &old, time)
         }));
         let table = Table::aggregated(self.app, step, node, rows_getter(rows));
+        // Link the state to the repartition topic that feeds it, so that naming the table also names that topic.
         table.fed_by(Some(self.fed_by));
         table
     }

@@ -61,7 +61,9 @@ impl<T> MemorySlot<T> {
 }
 
 impl Task {
-    /// `memories` is the number of [`MemorySlot`] slots. `states` has `None` for the states of other parts.
+    /// Creates a task. `memories` is the number of values that its steps keep only in memory, each in a [`MemorySlot`].
+    /// `states` has an element for each state of the application, which is `None` if the state belongs to another
+    /// sub-topology.
     pub(super) fn new(memories: usize, states: Vec<Option<SharedState>>) -> Self {
         Task {
             memories: (0..memories).map(|_| None).collect(),
@@ -101,9 +103,11 @@ impl Task {
         self.committed_clocks.is_some()
     }
 
-    /// Makes the changes of rows, clocks and memories since the last commit or rollback final, by discarding their undo
-    /// logs. Nothing is written to the store.
+    /// Makes the changes since the last commit or rollback final, by discarding their undo logs. That covers the rows
+    /// of the states, their clocks, and the values that steps keep only in memory (`memories`). Nothing is written to
+    /// the store.
     pub(super) fn commit_record(&mut self) {
+        // Only a task that skips failed records keeps undo logs and `committed_clocks`.
         let Some(committed_clocks) = &mut self.committed_clocks else { return };
         committed_clocks.copy_from_slice(&self.clocks);
         for memory in self.memories.iter_mut().flatten() {
@@ -114,8 +118,10 @@ impl Task {
         }
     }
 
-    /// Rolls back the changes of rows, clocks and memories since the last commit or rollback.
+    /// Rolls back the changes since the last commit or rollback. That covers the rows of the states, their clocks, and
+    /// the values that steps keep only in memory (`memories`).
     pub(super) fn roll_back_record(&mut self) -> StepResult {
+        // Only a task that skips failed records keeps undo logs and `committed_clocks`.
         let Some(committed_clocks) = &self.committed_clocks else { return Ok(()) };
         self.clocks.copy_from_slice(committed_clocks);
         // The cached times of the next due results may be wrong now. `i64::MIN` has them computed again.
@@ -198,14 +204,18 @@ impl Task {
     }
 
     /// Calls `send` for a *detached* result: one that follows from a timer or from earlier records, and not from the
-    /// current one. It does not get the headers of the current record. In a task that skips, its failure goes to
-    /// `faults` and does not fail that record: after a rollback the result would be due again, and fail the next record
-    /// too.
+    /// current record. The result does not get the headers of the current record.
+    ///
+    /// If the task skips failed records and the result is at fault, the failure is added to `faults` and the current
+    /// record succeeds. Failing that record would roll it back, so the result would be due again and fail the next
+    /// record too.
     pub(super) fn detached(&mut self, send: impl FnOnce(&mut Task) -> StepResult) -> StepResult {
         let headers = std::mem::take(&mut self.headers);
         let first_sent = self.sent.len();
-        // `former_times` applies only to the key of the current record, so it is set aside like the headers.
+        // `former_times` has the stream times of the task that had the current record's key before the topic grew. They
+        // apply only to that key, so they are set aside like the headers.
         let former_times = std::mem::take(&mut self.former_times);
+        // `guard` turns a panic in the user's code into an error.
         let result = self.guard(send);
         self.former_times = former_times;
         self.headers = headers;

@@ -118,12 +118,14 @@ where
 
     /// Adds the step and the state of the aggregation, for regular or for sliding windows.
     fn fold<R: Stored>(&self, fold: Fold<K, V, R>) -> Table<'b, Windowed<K::Inner>, R> {
-        // One more millisecond keeps a window until it is emitted, if it closes exactly at the end of the retention.
+        // If results are emitted on close, add a millisecond. It keeps a window until it is emitted, even if it closes
+        // exactly at the end of the retention.
         let mut retention = self.retention + i64::from(self.on_close);
         let size = self.windows.size;
         let is_sliding = self.windows.advance.is_none();
         if is_sliding {
-            // Sliding windows need the rows of up to two sizes before a record.
+            // Sliding windows need the rows of up to two sizes before a record. `last_ms` is 1 because their end is
+            // inclusive, or 0 with the semantics of Kafka Streams.
             let last_ms = self.grouped.stream.app.graph().semantics.last_ms();
             retention = retention.max(2 * size + self.windows.grace + last_ms);
         }
@@ -135,7 +137,9 @@ where
             let mut graph = self.grouped.stream.app.graph();
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
             let state = graph.state::<K::Inner, R>(layout, step);
-            // A sliding window can contain the record and a later one, whose own windows reach one more size ahead.
+            // `length` is how long after its timestamp a record matters, apart from the grace period. With sliding
+            // windows it is two sizes: a window can contain the record and a later one, whose own windows reach one
+            // more size ahead.
             let length = if is_sliding { size.saturating_mul(2) } else { size };
             graph.states[state.0].closing = Some(Closing { length, grace: self.windows.grace });
             graph.states[state.0].method = match self.windows.advance {
@@ -175,7 +179,9 @@ where
             None => Ok(()),
         }));
         let getter = move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, key.start);
-        // If results wait for the close, they come no later than that.
+        // `held_for` is how long after the close of its window a result that is held back can still be emitted. Results
+        // that wait for the close are emitted right then, hence 0. `shared` has the size and the retention, because all
+        // keys have the same windows.
         let held_for = self.on_close.then_some(0);
         let windows = TableWindows { closes_after: grace, shared: Some((size, retention)), held_for };
         self.table(step, state, node, getter, windows)
@@ -203,10 +209,13 @@ where
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
             sliding.add(task, &AddedRecord { key, value, time })
         }));
+        // The row of a sliding window is stored under its start, and the second time of the span is always 0.
         let getter =
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.start, 0));
         let closes_after = grace + self.grouped.stream.app.graph().semantics.last_ms();
-        // If results wait for the close, they come no later than that.
+        // `held_for` is how long after the close of its window a result that is held back can still be emitted. Results
+        // that wait for the close are emitted right then, hence 0. `shared` is `None`, because each key has windows of
+        // its own.
         let held_for = self.on_close.then_some(0);
         self.table(step, state, node, getter, TableWindows { closes_after, shared: None, held_for })
     }
@@ -231,6 +240,7 @@ where
     ) -> Table<'b, Windowed<K::Inner>, R> {
         node.set_state(self.grouped.stream.app, state);
         let table = Table::aggregated(self.grouped.stream.app, step, node, Arc::new(getter));
+        // If the records came through an internal topic, record that topic, so that naming the table names it too.
         table.fed_by(self.grouped.fed_by);
         Table { windows: Some(windows), ..table }
     }
@@ -257,6 +267,7 @@ where
     fn add(&self, task: &mut Task, key: &K::Inner, value: &V, time: i64) -> StepResult {
         let size = self.results.size;
         let advance = self.advance;
+        // Advance the stream time. A window is closed if its end is at most `closed_to`.
         let closed_to = task.advance(self.state, time, self.grace)?;
         let last_window_start = time / advance * advance;
         if last_window_start + size <= closed_to {
@@ -275,6 +286,7 @@ where
             }
             Ok(())
         };
+        // Run `add`, and collect the rows of the closed windows. `semantics` decides which of the two comes first.
         let rows =
             add_and_close(task, self.results.semantics, add, |task| self.take_closed(task, closed_to))?;
         self.results.emit_closed(task, rows)
@@ -290,16 +302,15 @@ where
         Ok(now + self.advance - (closed_to - self.results.size).rem_euclid(self.advance))
     }
 
-    /// Returns the windows that have closed since the last call, and notes them as emitted. Returns none unless results
-    /// are emitted on close.
+    /// Returns the windows that have closed since the last call, and notes them as emitted. A window is closed if its
+    /// end is at most `closed_to`. The result is always empty if results are emitted at each change and not on close.
     fn take_closed(&self, task: &mut Task, closed_to: i64) -> StepResult<Closed<K::Inner, R>> {
         let clock = task.clock(self.state);
         let size = self.results.size;
         if !self.results.on_close || closed_to <= clock.emitted_to {
             return Ok(Vec::new());
         }
-        // The earliest start of a window that was not emitted yet. A window is closed when its end is at most
-        // `closed_to`.
+        // The earliest start of a window that was not emitted yet.
         let min_start = if clock.emitted_to == UNKNOWN { 0 } else { clock.emitted_to - size + 1 };
         clock.emitted_to = closed_to;
         // Windows begin at multiples of `advance`, so most of the time none closes.

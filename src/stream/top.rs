@@ -81,7 +81,8 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         count: usize,
         rank: impl Fn(&K, &V) -> R + Send + Sync + 'static,
     ) -> Table<'b, Windowed<()>, Ranking<K, V>> {
-        // After a mistake the topology never runs, so `(1, 1)` is only a placeholder.
+        // `shared` has the size and the retention of the windows, if these are the same for all keys. After a mistake
+        // the topology never runs, so `(1, 1)` is only a placeholder.
         let (size, retention) = self.windows.and_then(|windows| windows.shared).unwrap_or_else(|| {
             let why =
                 "top needs an aggregation in tumbling or hopping windows, which are the same for all keys";
@@ -92,13 +93,14 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         if count == 0 {
             graph.record_mistake("top keeps 0 rows".to_owned());
         }
-        // Send each change with the same empty key, so that one task gets them all. The mark is the start of the
-        // window.
+        // Send each change to an internal topic with the same empty key, so that one task gets them all. The value is a
+        // `Pair` of the row's key and its new value, whose field `mark` has the start of the window.
         let topic = graph.repartition_after::<()>("KTABLE", self.step);
         self.node.out.add(Box::new(move |task, key, change, time| {
             let value = |out: &mut Vec<u8>| {
                 pair::write(out, key.start, Some(&key.key), change.new.as_ref()).map(|()| true)
             };
+            // The closures write the key and the value, and return `true` to say that these are not null.
             task.send(topic, |_| Ok(true), value, time)
         }));
         drop(graph);
@@ -186,8 +188,8 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
         Ok(())
     }
 
-    /// Applies the change of one row, and sends the new ranking of its window on if the row is or was in it. `change`
-    /// has the start of the window as its mark, the key, and the new value.
+    /// Applies the change of one row, and sends the new ranking of its window on if the row is or was in that ranking.
+    /// `change` has the start of the window, the key of the row, and its new value.
     fn change(&self, task: &mut Task, change: &Pair<K, V>, time: i64) -> StepResult {
         let Pair { mark: start, first: Some(key), second: new } = change else {
             return Err(Box::new(Fault::Record("the change of a window has no key".to_owned().into())));
@@ -219,6 +221,7 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
                 all.into_iter().map(|(_, key, value, _)| (key, value)).collect()
             }
             // The old ranking has all other rows that can be in the new one, so only the changed row is replaced.
+            // `copied` stands in for `clone`, which keys and values need not have.
             old => {
                 let mut rows = old.as_ref().map(copied).transpose()?.map_or_else(Vec::new, |old| old.rows);
                 if let Some((_, changed_key_bytes)) = &old_sort_key {

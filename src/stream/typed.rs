@@ -33,6 +33,7 @@ impl Builder {
             next.send(task, &key, &value, time)
         });
         self.graph().source_keys.push((step, source_key));
+        // `false` is `rekeyed`: no step has changed the keys since the records were read.
         Stream::new(self, step, out, false)
     }
 }

@@ -89,7 +89,9 @@ impl<K: Stored, V: Stored> View<K, V> {
     /// Looks the key up in the states of all tasks, and returns the first value that has not expired.
     fn find_row(&self, key: &K) -> StepResult<Option<V>> {
         let bytes = bytes_of(key)?;
+        // `row` is the key under which a state stores the row. A key that cannot have one has no value.
         let Some(row) = self.layout.key_in_state(&bytes) else { return Ok(None) };
+        // While the guard `_moving` exists, no row moves from one task's state to another.
         let (states, _moving) = self.states()?;
         for state in states {
             let mut state = state.lock();
@@ -117,6 +119,7 @@ impl<K: Stored, V: Stored> View<K, V> {
         let mut rows = Vec::new();
         let (states, _moving) = self.states()?;
         for state in states {
+            // The empty key starts the scan at the first row, and `true` continues it.
             self.scan(&state, &[], |row| {
                 rows.push(row);
                 true
@@ -153,6 +156,7 @@ impl<K: Stored, V: Stored> View<K, V> {
             rows.truncate(limit);
         };
         let mut rows = Vec::new();
+        // While the guard `_moving` exists, no row moves from one task's state to another.
         let (states, _moving) = self.states()?;
         for state in states {
             let mut rows_in_range = 0;
@@ -175,14 +179,17 @@ impl<K: Stored, V: Stored> View<K, V> {
         Ok(rows)
     }
 
-    /// Calls `visit` with the rows of a partition from this key of the state on, until it returns `false`.
+    /// Calls `visit` with the rows of one task's `state`, until it returns `false`. The scan begins at `from`, which is
+    /// a key in the form in which the state stores it.
     fn scan(&self, state: &SharedState, from: &[u8], mut visit: impl FnMut(Row<K, V>) -> bool) -> Result<()> {
         let state = state.lock();
+        // `key_of_table` converts a stored key to the key that the user sees. It returns `None` for an entry that is no
+        // row of the table, such as one of the time index.
         let read = state.read_all(from, |key, value, timestamp_ms| match self.layout.key_of_table(key) {
             Some((table_key, _)) if self.is_visible(key, &state) => {
                 Ok(visit(Row { key: stored(K::load(&table_key))?, value, timestamp_ms }))
             }
-            // Skip an expired row, and go on.
+            // The entry is no row, or has expired. `true` continues the scan.
             _ => Ok(true),
         });
         read.map_err(|fault| self.error(*fault))

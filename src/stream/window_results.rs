@@ -43,9 +43,9 @@ where
 /// The start, the key, the result and the timestamp of each window that has closed.
 pub(super) type Closed<K, R> = Vec<(i64, K, R, i64)>;
 
-/// Calls `add`, which adds a record to windows, and `close`, which collects the closed windows, and returns the
-/// latter's result. `close` runs first, because the write of the record can make those windows expire. Kafka Streams
-/// has the opposite order.
+/// Calls `add`, which adds a record to windows, and `close`, which collects the closed windows, and returns the result
+/// of `close`. With the semantics of Kafka Streams, `add` runs first. With the corrected semantics `close` runs first,
+/// because the write of the record can make the closed windows expire.
 pub(super) fn add_and_close<T>(
     task: &mut Task,
     semantics: Semantics,
@@ -63,9 +63,10 @@ impl<K: Data, V: Data, R: Stored> Results<K, V, R>
 where
     K::Inner: Serde,
 {
-    /// Adds a record to the result of a window, and emits the change unless results wait for the close. `before` is the
-    /// previous result with its timestamp. With `is_new`, it is not the row of this window, but the result of the
-    /// records that it shares with another window.
+    /// Adds a record to the result of the window at `start`, and emits the change unless results wait for the close.
+    /// `before` is the result to which the record is added, with its timestamp. `is_new` says that the window has no
+    /// row yet. A new window can still have a `before`: the result of the earlier records that it shares with another
+    /// window.
     #[allow(clippy::too_many_arguments, reason = "they are the record and its window")]
     pub(super) fn update(
         &self,

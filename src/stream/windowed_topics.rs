@@ -65,7 +65,8 @@ impl Builder {
             next.send(task, &key, &value, time)
         });
         self.graph().window_sources.push((step, kind));
-        // The stream counts as rekeyed, because a topic partitions a window by other bytes than a repartition does.
+        // A rekeyed stream is repartitioned before a step that needs all records of a key. That is necessary here,
+        // because the topic was partitioned by other bytes of the windowed key than those that a repartition uses.
         let rekeyed = true;
         Stream::new(self, step, out, rekeyed)
     }

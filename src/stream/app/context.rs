@@ -236,7 +236,9 @@ impl AppContext {
         self.status.inner.lock().waker = Some(waker);
     }
 
-    /// Records that everything before these positions is processed. Returns whether the application may sleep.
+    /// Records that everything before these positions is processed, and that the application is going to sleep. `due`
+    /// is the time at which its next wall-clock timer is due. Returns whether it may sleep, which it may unless it is
+    /// stopping.
     pub(super) fn set_idle(
         &self,
         positions: impl Iterator<Item = (TopicId, i32, Offset)>,
@@ -299,7 +301,7 @@ impl AppContext {
         }
     }
 
-    /// The end of each partition that the application reads.
+    /// Returns the end offset of each partition of the application's input topics. Its internal topics are left out.
     fn ends(&self) -> Result<Vec<((TopicId, i32), Offset)>> {
         let steps: Vec<_> = self.topology.sources.iter().map(|source| source.step).collect();
         let mut ends = Vec::new();

@@ -91,8 +91,8 @@ impl<'a> Engine<'a> {
     where
         'a: 'scope,
     {
-        // Thread 0 is the one that calls the engine. The others take units from `waiting` and return them through
-        // `finished`.
+        // Thread 0 is the one that calls the engine. Each of the others takes a unit (a set of tasks that one thread
+        // runs at a time) from the channel `waiting`, runs it, and returns it through the channel `finished`.
         for number in 1..self.threads() {
             let context = self.context;
             let routes = self.routes;
@@ -145,16 +145,19 @@ impl<'a> Engine<'a> {
         self.finish_round()
     }
 
-    /// Sends the partial counts of all tasks to their tables, and processes the results.
+    /// Flushes the partial counts, which `count_by` adds up in the memory of each task, to their tables, and processes
+    /// the results.
     pub(super) fn release(&mut self) -> Result<()> {
         let topology = &self.routes.plan.topology;
-        // One `count_by` can feed another, so there is one round for each of them.
+        // `releases` has one entry for each `count_by`. The results of one can be counted by another, so the flush is
+        // repeated once for each entry.
         for _ in &topology.releases {
             for unit in &mut self.units {
                 unit.act(self.routes, |task| topology.release(task));
             }
             self.finish_round()?;
         }
+        // Tell each task that no message is in flight any more, so that it can drop what it has kept for such messages.
         for unit_task in self.units.iter_mut().flat_map(|unit| &mut unit.tasks) {
             unit_task.task.all_delivered();
         }
@@ -232,6 +235,9 @@ impl<'a> Engine<'a> {
             let AppContext { topology, is_encrypted, .. } = self.context;
             let to_error = |fault: Box<Fault>| fault.into_error(&topology.name, None, *is_encrypted);
             let mut route = self.router.task_of(&message, offset, &self.units).map_err(to_error)?;
+            // The rows of the key can be in another task in two ways. With `rows_in`, its rows in plain tables are
+            // still there, and are always moved. With `migrates_from`, the topic has got more partitions, and all rows
+            // of the key follow it if that loses no records.
             let moves_rows = route.rows_in.is_some() || route.migrates_from.is_some();
             let is_barrier = moves_rows || route.needs_other_task();
             if input > 0 && is_barrier {
@@ -252,8 +258,9 @@ impl<'a> Engine<'a> {
             }
             let (unit, _) = self.routes.reader(message.topic, partition);
             let message = Message { partition, order: &Order::of_input(input as u32), ..message };
-            // A record that needs another task runs alone, with the times and processors of that task lent to its own.
-            // Any other goes to the inbox of its unit, or in a round of one record is processed at once.
+            // A record that needs another task runs alone. Its own task borrows the stream times and the processors of
+            // the other one before the record runs, and the same two calls undo that afterwards. Any other record is
+            // queued in the inbox of its unit, or is processed at once if the round has only one record.
             if route.needs_other_task() {
                 self.set_former_times(&message, &route.closed_in);
                 self.swap_processors(&message, route.processors_in);
@@ -272,7 +279,7 @@ impl<'a> Engine<'a> {
         }
         let taken = finished + self.origins.len();
         self.finish_round()?;
-        // A task holds too much in memory.
+        // `is_full` is set if a task buffers too many partial counts in memory. `release` flushes them.
         if self.is_full {
             self.release()?;
         }
@@ -298,20 +305,23 @@ impl<'a> Engine<'a> {
         Ok(self.router.stay_in(part, key, message, from))
     }
 
-    /// Sets [`Task::former_times`] in the task of `message`: for each state, the greatest stream time that applies to
-    /// the key in one of `former_tasks`. An empty list resets them.
+    /// Sets `Task::former_times` in the task of `message`, so that windows of its key that have closed in a former task
+    /// stay closed. A former task is one that had the key before its topic got more partitions. Each state gets the
+    /// greatest stream time that applies to the key in one of `former_tasks`. An empty list resets the times.
     fn set_former_times(&mut self, message: &Message<'_>, former_tasks: &[FormerTask]) {
         let plan = self.routes.plan;
         let Some(part) = plan.topics[message.topic.0].reader else { return };
         let mut former_times = Vec::new();
-        // A former task is one that had the key before its topic got more partitions.
         for former in former_tasks {
             let task = self.task(part, former.task);
             former_times.resize(plan.topology.states.len(), None);
             for &id in &plan.parts[part].states {
                 let state = &plan.topology.states[id.0];
+                // `closing` says when windows close. Only the states of windowed aggregations and of joins of streams
+                // have it.
                 let Some(closing) = state.closing else { continue };
-                // The records of a join expire by the newest one of their own side.
+                // Windows close by the stream time of the state. The records of a join expire by the newest row of
+                // their own side instead.
                 let now = if state.layout.has_windows() {
                     task.clock(id).now
                 } else {
@@ -323,12 +333,13 @@ impl<'a> Engine<'a> {
         self.task(part, message.partition).former_times = former_times;
     }
 
-    /// Exchanges the processors of a record's task, with their rows and timers, for those of the task `owner`. A second
-    /// call exchanges them back. Does nothing if `owner` is `None`.
+    /// Exchanges the processors of a record's task, with their rows and timers, for those of the task `owner`, which
+    /// has the processors for the record's key. A second call exchanges them back. Does nothing if `owner` is `None`.
     fn swap_processors(&mut self, message: &Message<'_>, owner: Option<i32>) {
         let Some(owner) = owner else { return };
         let plan = self.routes.plan;
         let Some(part) = plan.topics[message.topic.0].reader else { return };
+        // The processors in `shared` are common to all tasks, and need no exchange.
         for id in plan.parts[part].processors.iter().filter(|id| !plan.parts[part].shared.contains(id)) {
             // Both tasks cannot be borrowed at once, so the state goes through `in_transit`: out of the owner, into the
             // record's task in exchange for its own, and that one into the owner.
@@ -339,9 +350,11 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// Runs the stages in order on the queued messages, sends the results to the outbox, and applies the error policy
-    /// to the failures. Returns the error of the first fatal one.
+    /// Processes the queued messages, sends the results to the outbox, and applies the error policy to the failures.
+    /// Returns the error of the first fatal one.
     fn finish_round(&mut self) -> Result<()> {
+        // A stage is a list of units (sets of tasks) that can run at the same time, and that send messages only to
+        // later stages. `collect` takes the output of a unit, and passes these messages on.
         for stage in &self.routes.stages {
             self.run_stage(stage);
             for index in stage {
@@ -351,6 +364,7 @@ impl<'a> Engine<'a> {
         }
         if !self.results.is_empty() {
             self.send_results()?;
+            // Check again, because a result that its topic has refused is a new failure.
             self.check_failures()?;
         }
         if !self.failures.is_empty() {
@@ -360,8 +374,10 @@ impl<'a> Engine<'a> {
         Ok(())
     }
 
-    /// Runs the units of a stage that have work, and returns when all are done. This thread runs the first one and
-    /// queues the others for the worker threads. Then it takes queued units itself, or waits for finished ones.
+    /// Runs the units with the indexes in `stage` that have work, and returns when all are done. A unit is a set of
+    /// tasks that one thread runs at a time, and the units of one stage can run in parallel. The calling thread runs
+    /// the first one and queues the others for the worker threads. Then it takes queued units itself, or waits for
+    /// finished ones.
     fn run_stage(&mut self, stage: &[usize]) {
         let mut with_work = stage.iter().filter(|index| self.units[**index].has_work());
         let Some(first) = with_work.next() else { return };
@@ -390,18 +406,20 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// Drains the output of a unit: its failures, counts and results, and the messages for later units, which go to
-    /// their inboxes.
+    /// Takes the output of a unit: its failures, its count of records that came too late, and its results for topics of
+    /// the store. Its messages for the tasks of later units (`passed_on`) go to the inboxes of those units.
     fn collect(&mut self, index: usize) {
         let unit = &mut self.units[index];
         self.failures.append(&mut unit.failures);
         self.is_full |= std::mem::take(&mut unit.is_full);
         let late = std::mem::take(&mut unit.late);
-        // There is no outbox during a rebuild, whose records were counted when they were first processed.
+        // Late records are counted only if there is an outbox. There is none while states are rebuilt, and those
+        // records were counted when they were first processed.
         if late > 0 && self.outbox.is_some() {
             self.context.count(|dropped| dropped.late += late);
         }
-        // A swap saves the copy, and leaves nothing for the loop.
+        // If the engine has no results yet, swap the two lists instead of copying. The unit's list is then empty, and
+        // the loop below does nothing.
         if self.results.is_empty() {
             std::mem::swap(&mut self.results, &mut unit.results);
         }
@@ -428,6 +446,8 @@ impl<'a> Engine<'a> {
         // Only a fatal failure is removed. The others stay for `skip_failed_records`.
         let Some(failure) = fatal.map(|at| self.failures.swap_remove(at)) else { return Ok(()) };
         let plan = self.routes.plan;
+        // `failure.input` is the index of the input record in this round. A detached failure was caused by no single
+        // input record, so it has no origin.
         let origin = if failure.is_detached { None } else { self.origins.get(failure.input) };
         let detached_cause = "a timer, a result that was held back, or a count of count_by";
         let place = origin.map_or_else(|| detached_cause.to_owned(), |origin| origin.describe(plan));
@@ -446,16 +466,21 @@ impl<'a> Engine<'a> {
     /// dropped. A result that its topic refuses becomes a failure.
     fn send_results(&mut self) -> Result<()> {
         let plan = self.routes.plan;
+        // A result that a task of this application has already got in memory is written with this header, so that it is
+        // not processed again when it is read from its topic.
         let passed_on_header = [header(PASSED_ON, plan.name())];
         self.results.sort();
-        // `check_failures` has sorted the failures, which the binary search needs.
+        // Collect the indexes of the failed input records. A detached failure, such as that of a timer, fails no
+        // record. `check_failures` has sorted the failures, which the binary search needs.
         let failed_inputs = self.failures.iter().filter(|failure| !failure.is_detached);
         let failed_inputs: Vec<usize> = failed_inputs.map(|failure| failure.input).collect();
         let has_not_failed =
             |message: &Message<'_>| failed_inputs.binary_search(&Order::input(message.order)).is_err();
         for message in self.results.iter().filter(has_not_failed) {
-            // There is no outbox during a rebuild, which drops its results.
+            // There is no outbox while states are rebuilt from records that were processed before. The results are
+            // dropped then.
             let Some(outbox) = &mut self.outbox else { break };
+            // `outbox::record` returns `None` for an internal topic, which is not in the store.
             let Some(record) = outbox::record(plan, &message, &passed_on_header) else { continue };
             match outbox.send_result(record) {
                 Err(error) if is_refusal(&error) => {
@@ -475,8 +500,10 @@ impl<'a> Engine<'a> {
     fn skip_failed_records(&mut self) -> Result<()> {
         let mut last_input = None;
         for Failure { input, is_detached, fault } in self.failures.drain(..) {
-            // There is no outbox during a rebuild, which does not report failures again.
+            // There is no outbox while states are rebuilt from records that were processed before. Their failures are
+            // not reported again.
             let Some(outbox) = &mut self.outbox else { break };
+            // A detached failure, such as that of a timer, has no input record. It is only counted.
             let origin = if is_detached { None } else { self.origins.get(input) };
             // The failures are sorted by input record, so further ones of the same record follow directly.
             if origin.is_some() {
@@ -495,6 +522,7 @@ impl<'a> Engine<'a> {
                         other.into_error(self.context.name(), None, self.context.is_encrypted).to_string()
                     }
                 });
+                // `worker` is the thread number for a header of the dead letter. A stream application always gives 0.
                 dead_letters.send(
                     record,
                     &FailureReport { error: &error, worker: 0 },

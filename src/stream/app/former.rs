@@ -71,13 +71,15 @@ impl FormerTask {
 }
 
 impl FormerTasks {
-    /// Returns `None` if no growth has moved keys between the tasks of the part. `stream_time_max` is its greatest
-    /// stream time.
+    /// Prepares the search for the tasks that had a key before a topic grew, in one part of the topology (a
+    /// sub-topology). Returns `None` if no growth has moved keys between the tasks of the part. `stream_time_max` is
+    /// the greatest stream time of these tasks.
     pub(super) fn new(plan: &Plan, part: &SubTopology, stream_time_max: i64) -> Result<Option<FormerTasks>> {
         let mut inputs = Vec::new();
         for &id in &part.inputs {
             let planned = &plan.topics[id.0];
-            // Only the topics of the user whose partitions have stream times of their own.
+            // Collect the inputs that are topics of the user (`stored`), whose new keys go to the task of their
+            // partition (`has_own_tasks`), and whose rows depend on the stream time of that task (`is_timed`).
             if let Some(topic) = &planned.stored
                 && planned.has_own_tasks
                 && planned.is_timed
@@ -104,8 +106,8 @@ impl FormerTasks {
         Ok(message.time <= input.keys(plan)?.latest)
     }
 
-    /// Returns the former tasks of a record's key that may have closed a window of the record. `message` has the
-    /// partition from which it was read, and `key` is the key that chooses its task.
+    /// Returns the tasks that had a record's key before the topic grew, and that may have closed a window of the record
+    /// already. `message` has the partition from which the record was read, and `key` is the key that chooses its task.
     pub(super) fn ahead_of(
         &mut self,
         plan: &Plan,
@@ -114,7 +116,8 @@ impl FormerTasks {
         key: &[u8],
     ) -> Result<Vec<FormerTask>> {
         self.latest = self.latest.max(message.time);
-        // No window of the record closes before the stream time has passed this.
+        // No window of the record closes before the stream time has passed `open_until`. `self.latest` is an upper
+        // bound of the stream times of all tasks, so up to there no task can have closed one.
         let open_until = message.time.saturating_add(self.grace);
         if self.latest <= open_until {
             return Ok(Vec::new());
@@ -124,7 +127,8 @@ impl FormerTasks {
         };
         let history = Arc::clone(&input.history);
         let keys = input.keys(plan)?;
-        // No partition had got that far before a growth.
+        // `keys.latest` is the greatest timestamp before a growth. If it has not passed `open_until` either, no window
+        // of the record had closed by then.
         if keys.latest <= open_until {
             return Ok(Vec::new());
         }

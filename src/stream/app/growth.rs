@@ -48,8 +48,9 @@ pub(super) fn ends(
     Ok(growths)
 }
 
-/// Returns where each partition ended at a growth that was not recorded. That is after its last record whose key was
-/// placed for a smaller number of partitions.
+/// Returns where each partition ended at a growth that happened during `period`, but was not recorded. A partition is
+/// taken to have ended after its last record in `starts..ends` whose key the hash has placed for a smaller number of
+/// partitions.
 ///
 /// Returns `None` if the producers do not place records by the hash of their key.
 fn ends_at_unrecorded_growth(
@@ -67,7 +68,8 @@ fn ends_at_unrecorded_growth(
         for records in partition.scan(scan_start).map_while(Result::ok) {
             for record in records.iter().filter(|record| record.offset() < *end) {
                 let Some(key) = record.key() else { continue };
-                // A number of partitions for which the hash of the key gives this partition.
+                // `count` is the largest number of partitions that the topic may have had in this period and with which
+                // the key belongs in this partition. Without such a number, the hash has not placed the record.
                 let Some(count) = period.count_for(murmur2(key), number) else { return Ok(None) };
                 if count < period.partitions() {
                     *growth_end = record.offset() + 1;
@@ -92,8 +94,9 @@ fn is_table(topology: &Graph, topic: TopicId) -> bool {
     steps.any(|(id, step)| step.kind == StepKind::TableOfTopic && reads(topology, id, topic))
 }
 
-/// Whether the records go to windows or joins of streams, and to no table that depends on their order. Another order
-/// than that of their timestamps would only make some of them late.
+/// Returns whether the records of `topic` should be processed in the order of their timestamps. That is so if they go
+/// to windows or joins of streams, and to no table that depends on their order. Any other order would gain nothing, and
+/// would make some records late for their windows.
 fn is_ordered_by_time(topology: &Graph, topic: TopicId) -> bool {
     let states = topology.states.iter().filter(|state| reads(topology, state.step, topic));
     // `timed` are the states of windows and stream joins. Each of the others has to be a count, whose result does not

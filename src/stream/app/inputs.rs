@@ -168,7 +168,8 @@ pub(super) fn subscribe(context: &AppContext, plan: &Plan, resume: &Resume) -> R
 }
 
 impl<'a> Inputs<'a> {
-    /// Creates an input for each partition of `topics`. `offsets` has the committed offsets.
+    /// Creates an input for each partition of `topics`, which yields each topic with its id and its number of
+    /// partitions. `offsets` has the committed offsets.
     fn new<'t>(
         context: &'a AppContext,
         plan: &'a Plan,
@@ -181,6 +182,8 @@ impl<'a> Inputs<'a> {
         let precedence = plan.precedence();
         for (id, topic, partitions) in topics {
             by_name.insert(topic.name().to_owned(), inputs.len()..inputs.len() + partitions as usize);
+            // Each input begins with the rank of an ordinary topic (0), and without a limit on its timestamps
+            // (`latest`) or its offsets (`until`, `grows_at`). `resume`, `again` and `poll` set these later.
             inputs.extend(numbers(partitions).map(|number| Input {
                 id,
                 topic: topic.clone(),
@@ -221,8 +224,9 @@ impl<'a> Inputs<'a> {
         consumer: Consumer,
     ) -> Result<Self> {
         let mut inputs = Inputs::new(context, plan, consumer, topics(plan, resume), &resume.offsets);
-        // Records that are left in a stored repartition topic are older than those that the steps before it will send.
-        // So it is read first, and before the leftover topics upstream of it.
+        // `resume.leftovers` are repartition topics of the store in which an earlier run has left unprocessed records.
+        // Those records are older than any that the steps upstream of the topic will send. So a leftover topic is read
+        // before the ordinary inputs, and before the leftover topics upstream of it.
         for (id, _) in &resume.leftovers {
             let steps: Vec<_> =
                 plan.topology.sinks(*id).flat_map(|sink| plan.topology.upstream(sink, |_| true)).collect();
@@ -267,8 +271,10 @@ impl<'a> Inputs<'a> {
         Ok((replay, deleted))
     }
 
-    /// Finds the growths that lie ahead of the inputs, and sets `grows_at` to the first. `start` returns the offset
-    /// from which an input is read.
+    /// Finds the growths that the inputs have yet to pass. A growth is a moment at which partitions were added to a
+    /// topic, and records written after it wait until all records from before it are taken. Sets each input's
+    /// `grows_at` to the offset at which its partition ended at the first such growth, and keeps the later ones in
+    /// `self.growths`. `start` returns the offset from which an input is read.
     fn find_growths(&mut self, start: fn(&Input) -> Offset) -> Result<()> {
         for (id, topic) in self.plan.inputs() {
             let Some(range) = self.by_name.get(topic.name()).cloned() else { continue };
@@ -288,13 +294,16 @@ impl<'a> Inputs<'a> {
         Ok(())
     }
 
-    /// If all partitions of a topic have reached its next growth, moves on to the growth after it, and puts the records
-    /// that have waited on the heap. Returns whether a growth was passed.
+    /// Passes a growth, which is a moment at which partitions were added to a topic. Records written after it (from the
+    /// offset `grows_at` on) wait until the earlier records of all partitions of the topic are taken. If a topic has
+    /// got that far, this puts its waiting records on the merge heap, and sets `grows_at` to its following growth.
+    /// Returns whether a growth was passed.
     fn pass_growth(&mut self) -> Result<bool> {
         if self.growths.is_empty() || !self.inputs.iter().any(|input| input.is_waiting) {
             return Ok(false);
         }
         self.update_positions()?;
+        // An input is not read beyond the offset `until`, so reaching that offset counts as reaching the growth.
         let has_reached_growth =
             |input: &Input| input.position().unwrap_or(0) >= input.grows_at.min(input.until);
         let passed = self
@@ -326,6 +335,7 @@ impl<'a> Inputs<'a> {
             let Some(Head { topic, offset, index, .. }) = self.take_oldest()? else { return Ok(None) };
             self.last = Some(index);
             let input = &mut self.inputs[index];
+            // The input's `origin` tells whether the record has been removed from its log since the poll.
             let removal = match &input.origin {
                 Some(origin) => origin.removal(offset)?,
                 None => None,
@@ -340,7 +350,8 @@ impl<'a> Inputs<'a> {
             }
         };
         let input = &self.inputs[index];
-        // `taken` has been advanced past this record already.
+        // `taken` has been advanced past this record already. `latest` is the greatest timestamp that `max_future_ms`
+        // allowed at the poll.
         Ok(input.messages.get(input.taken - 1).map(|message| InputRecord {
             is_too_new: message.time > input.latest,
             origin: Origin { polled: Rc::clone(&input.polled), topic, partition: input.number, offset },
@@ -348,11 +359,14 @@ impl<'a> Inputs<'a> {
         }))
     }
 
-    /// Removes the next record from the merge. This fast path handles the case that the last input has another record.
+    /// Removes the oldest record from the merge of all inputs. `self.last` is the input whose record was taken last,
+    /// and the heap `heads` has the next record of each other input. The fast path applies if `self.last` has a further
+    /// record buffered, and no topic has got more partitions (`have_grown`).
     #[inline(always)]
     fn take_oldest(&mut self) -> Result<Option<Head>> {
         match self.last.and_then(|index| self.inputs[index].head(index)) {
-            // The heap changes only if another input has the oldest record.
+            // If the top of the heap is older than `head`, take it, and put `head` in its place. If not, take `head`
+            // without changing the heap.
             Some(head) if !self.have_grown => match self.heads.peek_mut() {
                 Some(mut heap_top) if heap_top.0 < head => Ok(Some(std::mem::replace(&mut heap_top.0, head))),
                 _ => Ok(Some(head)),
@@ -361,8 +375,9 @@ impl<'a> Inputs<'a> {
         }
     }
 
-    /// Pops the oldest record from the heap. If the last input has run out of records, or the heap is empty, it polls
-    /// first.
+    /// Pops the oldest record from the merge heap, after it has pushed the next record of `self.last`, the input whose
+    /// record was taken last. It polls first if that input has no record ready, or if there is no such input and the
+    /// heap is empty. Returns `None` if no record is left, or if a topic has got more partitions (`have_grown`).
     #[inline(never)]
     fn read_and_take_oldest(&mut self) -> Result<Option<Head>> {
         let ran_out = match self.last.take() {
@@ -375,12 +390,14 @@ impl<'a> Inputs<'a> {
         Ok(if self.have_grown { None } else { self.heads.pop().map(|Reverse(head)| head) })
     }
 
-    /// Puts the next record of an input on the heap, and returns whether it did. A record beyond the next growth waits
-    /// instead. If the input has no record left, its buffers are cleared and the consumer resumes its partition.
+    /// Puts the next buffered record of an input, its head, on the merge heap, and returns whether it did. A record
+    /// that was written after a growth waits instead, until `pass_growth` finds all earlier records taken. If the input
+    /// has no record left, its buffers are cleared and the consumer resumes its partition.
     fn push_head(&mut self, index: usize) -> Result<bool> {
         let input = &mut self.inputs[index];
         let Some(head) = input.head(index) else {
-            // If records are left although there is no head, the next one is beyond the growth.
+            // `head` also returns `None` if the next record has to wait for a growth. That is the case if records are
+            // left.
             input.is_waiting = input.taken < input.offsets.len();
             if input.is_waiting {
                 return Ok(false);
@@ -390,6 +407,7 @@ impl<'a> Inputs<'a> {
             input.taken = 0;
             input.polled = Rc::default();
             input.origin = None;
+            // The input is read only up to the offset `until`, and `read_to` is how far it has been read.
             let wants_more = input.read_to.is_none_or(|read_to| read_to < input.until);
             if wants_more {
                 self.consumer.resume(input.topic.name(), input.number)?;
@@ -400,12 +418,14 @@ impl<'a> Inputs<'a> {
         Ok(true)
     }
 
-    /// Polls until each partition has a record on the heap or is at its end. The last poll returns nothing, so a
-    /// partition that is at its end has no record that was committed before one of those that were read.
+    /// Polls until each partition has a record on the merge heap or is at its end. A partition counts as being at its
+    /// end only after a poll that has returned nothing. That poll follows those that returned the buffered records, so
+    /// the partition has no unread record that was committed before one of them.
     fn fill(&mut self) -> Result<()> {
         let mut has_waited = false;
         while !self.have_grown && self.heads.len() < self.inputs.len() {
-            // Go on as long as records arrive, or a growth releases some that have waited.
+            // Go on as long as records arrive, or `pass_growth` releases records that have waited for those before a
+            // growth.
             if self.poll(Duration::ZERO)? != PollOutcome::Empty || self.pass_growth()? {
                 continue;
             }
@@ -420,8 +440,9 @@ impl<'a> Inputs<'a> {
     }
 
     /// Waits until the high watermark has reached the log end in each partition without a buffered record, and returns
-    /// whether that made records readable. A producer's records in several partitions are committed one partition after
-    /// the other.
+    /// whether that made records readable. The wait is needed because a producer's records are committed one partition
+    /// after the other. So a newer record can be readable while an older one in another partition still waits for its
+    /// sync.
     fn wait_for_syncs(&self) -> Result<bool> {
         let mut has_new_records = false;
         for input in self.inputs.iter().filter(|input| input.offsets.is_empty()) {
@@ -442,7 +463,8 @@ impl<'a> Inputs<'a> {
     }
 
     /// Polls the consumer once, and buffers the records in their inputs. Each input that got records is paused, and its
-    /// first record goes on the heap. Sets `have_grown`, and buffers nothing, if a topic has got more partitions.
+    /// first record goes on the merge heap. Sets `have_grown`, and buffers nothing, if a topic has more partitions than
+    /// the plan.
     fn poll(&mut self, timeout: Duration) -> Result<PollOutcome> {
         let polled = match self.consumer.poll(timeout) {
             Err(error) if matches!(error.kind(), ErrorKind::Woken) => return Ok(PollOutcome::Woken),
@@ -468,6 +490,7 @@ impl<'a> Inputs<'a> {
         let polled = Rc::new(polled);
         let mut filled_inputs = Vec::new();
         let mut headers = Vec::new();
+        // The greatest timestamp that `max_future_ms` allows now.
         let latest_timestamp = self.context.config.latest_timestamp(self.context.clock.now_ms());
         for (topic, number, records) in polled.by_partition() {
             let index =
@@ -478,7 +501,8 @@ impl<'a> Inputs<'a> {
             let planned = &self.plan.topics[input.id.0];
             for record in records {
                 input.read_to = Some(record.offset() + 1);
-                // The application has written this record itself, and has already processed it in memory.
+                // `is_own`: the application has written this record to its own input, and has marked it with the header
+                // `PASSED_ON`, because it has already processed the record in memory.
                 let is_own = planned.is_passed_on
                     && record.headers().get(PASSED_ON) == Some(self.plan.name().as_bytes());
                 // An erasure in an event store ends with a record without a key and a value, which is no event.
@@ -511,8 +535,8 @@ impl<'a> Inputs<'a> {
         Ok(PollOutcome::Records)
     }
 
-    /// Gives each input the origin of its records from the last poll. With it, `next` checks whether a buffered record
-    /// has been removed from its log since then.
+    /// Gives each input the origin of its records from the last poll: a handle with which `next` checks whether a
+    /// buffered record has been removed from its log since that poll.
     fn store_origins(&mut self) -> Result<()> {
         for (name, origin) in self.consumer.take_origins() {
             let range = self.by_name.get(&*name.topic).cloned();
@@ -524,9 +548,11 @@ impl<'a> Inputs<'a> {
         Ok(())
     }
 
-    /// Moves the positions past offsets without a record, such as those of the markers of transactions.
+    /// Sets `read_to` of each input without a buffered record to the consumer's position. That moves the input past
+    /// offsets without a record, such as those of the markers of transactions.
     pub(super) fn update_positions(&mut self) -> Result<()> {
-        // After a growth, `poll` has discarded records, so the position of the consumer can be too far ahead.
+        // When `poll` finds that a topic has got more partitions, it sets `have_grown` and discards the records that it
+        // has just read. The consumer's position can then be beyond records that were never processed.
         if self.have_grown {
             return Ok(());
         }
@@ -574,15 +600,17 @@ impl<'a> Inputs<'a> {
 }
 
 impl Input {
-    /// Returns the heap entry for the next record. `None` if there is none, or if it is beyond the next growth. `index`
-    /// is that of this input.
+    /// Returns the entry of the merge heap for the next buffered record. Returns `None` if there is no such record, or
+    /// if it has to wait because it was written after the topic got more partitions, which happened at the offset
+    /// `grows_at`. `index` is the index of this input in `Inputs::inputs`.
     #[inline(always)]
     fn head(&self, index: usize) -> Option<Head> {
         let time = self.messages.time(self.taken)?;
         if self.offsets[self.taken] >= self.grows_at {
             return None;
         }
-        // A record with an invalid timestamp is taken first, so that it does not hold up the records behind it.
+        // A timestamp is invalid if it is above `TIME_MAX`, or above `latest`, the limit that `max_future_ms` sets.
+        // Such a record is taken first, so that it does not hold up the records behind it.
         let time = if time > self.latest.min(TIME_MAX) { i64::MIN } else { time };
         let offset = self.offsets[self.taken];
         Some(Head { rank: self.rank, time, precedence: self.precedence, topic: self.id, offset, index })

@@ -31,13 +31,15 @@ pub(super) struct Migration<'m> {
 }
 
 impl Migration<'_> {
-    /// Moves the rows of the key before `message` is processed. Returns `false`, and moves nothing, if the move could
-    /// lose records: the new task may have closed a window of the record, or a row of the key is later than the record
-    /// and could make windows of the new task expire.
+    /// Moves the rows of the key from its former task (`self.from`) to its new task (`self.to`) after a growth of the
+    /// topic, before the record `message` is processed. Returns `false`, and moves nothing, if the move could lose
+    /// records: the new task may have closed a window of the record, or a row of the key is later than the record and
+    /// could make windows of the new task expire.
     #[cold]
     pub(super) fn run(mut self, former: &mut FormerTasks, message: &Message<'_>) -> StepResult<bool> {
         let plan = self.routes.plan;
-        // The key stays if the new task may have closed a window of the record that began before the growth.
+        // The key stays in its former task if the new task is ahead, and the record's windows began before the growth.
+        // The new task may have closed these windows.
         let is_new_task_ahead = self.time_of(self.to) > self.time_of(self.from).max(message.time);
         if is_new_task_ahead && former.is_time_before_growth(plan, message)? {
             return Ok(false);
@@ -56,7 +58,7 @@ impl Migration<'_> {
         for (id, rows) in leaving {
             self.move_rows(id, &rows)?;
         }
-        // A failure of the record must not roll the move back.
+        // Discard the undo logs of both tasks, so that a failure in processing the record does not roll the move back.
         self.task(self.from).commit_record();
         self.task(self.to).commit_record();
         Ok(true)
@@ -67,13 +69,15 @@ impl Migration<'_> {
         &mut self.units[unit].tasks[slot].task
     }
 
-    /// Returns the time by which the rows of a task expire: the greatest of its windows and joins. A stream time that
-    /// all tasks share does not count, because a move does not change it.
+    /// Returns the time by which the rows of the task `number` expire: the greatest time that any of its windowed
+    /// aggregations and stream joins has reached. A stream time that all tasks share does not count, because a move
+    /// does not change it.
     fn time_of(&mut self, number: i32) -> i64 {
         let plan = self.routes.plan;
         let mut time = UNKNOWN;
         for &id in &plan.parts[self.part].states {
             let state_spec = &plan.topology.states[id.0];
+            // Only the states of windowed aggregations and stream joins have `closing`.
             if state_spec.closing.is_none() {
                 continue;
             }
@@ -106,6 +110,8 @@ impl Migration<'_> {
         let _moving = topology.moving.write();
         for StoredRow { key, value } in rows {
             let from = self.task(self.from);
+            // `note_move` informs a step that keeps an index of its rows in memory. The row must be in the task during
+            // that call, so it comes before the removal and after the insertion.
             spec.note_move(from, key, RowMove::Leaving)?;
             from.state(id).replace_row(spec.layout, key, None)?;
             let to = self.task(self.to);
@@ -113,8 +119,9 @@ impl Migration<'_> {
             spec.note_move(to, key, RowMove::Arrived)?;
         }
         if spec.shares_time {
-            // A task updates `emitted_to` only when it has results to emit, so the new task can be behind. It must not
-            // emit the moved windows again.
+            // The new task takes over how far the former one has closed and emitted windows, so that it does not emit
+            // the moved windows again. Although the tasks share the stream time, it can be behind, because a task
+            // updates `emitted_to` only when it has results to emit.
             let former_clock = *self.task(self.from).clock(id);
             let to = self.task(self.to);
             let clock = to.clock(id);

@@ -112,6 +112,7 @@ impl Builder {
         // Fails if an application with this name runs on the store already.
         let name = NameGuard::take(store, &topology.name)?;
         let stored = Progress::read(store, &topology.name)?;
+        // The empty slice lists the states in which two tasks were found to have the same row. None is known yet.
         let plan = Plan::new(&topology, stored.description.as_ref(), &[], store)?;
         let NameGuard(group) = &name;
         let dead_letters = dead_letters(&plan, group, &config)?;

@@ -18,11 +18,16 @@ use crate::{Offset, Result};
 /// [`Fault::DuplicateRow`] if two tasks have a row with the same key.
 pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
     let topology = &plan.topology;
+    // A part is a sub-topology: steps that run together, with one task for each partition.
     for (index, part) in plan.parts.iter().enumerate() {
         // Stray keys are those that are not in the task of their hash. The flag is computed again from the rows below.
         let had_strays = std::mem::take(&mut states.has_strays[index]);
-        // Whether a row may be in the wrong task, so that each has to be checked.
+        // Whether a row may be in the wrong task, so that each has to be checked. `moved` lists the states whose rows
+        // were placed by another rule. `learns_partitions` is set if an earlier version has placed the rows by hash,
+        // and their tasks must now be learned from the partitions of recent records.
         let may_be_misplaced = had_strays || part.learns_partitions || !part.moved.is_empty();
+        // Whether an input sends new keys to the task of their partition, and makes rows that depend on the stream time
+        // of that task.
         let has_time_for_each_partition =
             part.inputs.iter().any(|id| plan.topics[id.0].has_own_tasks && plan.topics[id.0].is_timed);
         let mut key_tasks =
@@ -42,12 +47,13 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
                 start_clocks(entries);
             }
             match part.placement_of(id) {
-                // All rows of a shared processor go to the first task.
+                // The state is that of a processor which all tasks now share, so all its rows go to task 0.
                 Placement::Shared if part.moved.contains(&id) => {
                     move_state(entries, spec.layout, &mut |_, _| 0)?
                 }
-                // A row goes to the task of its hash. In a part that follows partitions, it goes to the task that its
-                // key has in `key_tasks`, which is its present one if the key is new there.
+                // A row goes to the task of its hash, unless the part keeps each key in the task that has its rows
+                // (`follows_partitions`). Then the row goes to the task that `key_tasks` has for its key. A key that is
+                // not there yet is entered with the row's present task.
                 Placement::Hash(count, _)
                     if may_be_misplaced && part.can_move() && !topology.is_of_processor(id) =>
                 {
@@ -61,7 +67,7 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
                 }
                 _ => {}
             }
-            // A shared processor continues at the greatest stream time of all tasks.
+            // A processor that all tasks share continues at the greatest stream time of all tasks.
             if part.shared.contains(&id) {
                 let now = entries.iter().map(|entry| entry.clock.now).fold(UNKNOWN, i64::max);
                 for entry in entries.iter_mut() {
@@ -87,11 +93,13 @@ fn start_clocks(entries: &mut [RestoredState]) {
     }
 }
 
-/// Gives all tasks that share a stream time the same marks of closed and emitted windows. Only a task with results to
-/// emit updates its marks, so another task would emit the rows again that were moved to it.
+/// For a state whose tasks share a stream time: raises `closed_to` and `emitted_to`, the times up to which windows are
+/// closed and emitted, to their maximum over all tasks. A task updates `emitted_to` only when it has results to emit.
+/// So a task that is behind would emit the rows that were moved to it a second time.
 fn level_clocks(entries: &mut [RestoredState]) {
     let Some(now) = entries.iter().map(|entry| entry.clock.now).max() else { return };
-    // Earlier versions of this crate stored a separate time for each task. Such clocks are left to catch up.
+    // Do this only if all tasks have the same stream time. Earlier versions of this crate stored a separate time for
+    // each task, and such clocks are left to catch up.
     if entries.iter().all(|entry| entry.clock.now == now) {
         let greatest = |field: fn(&Clock) -> i64| {
             entries.iter().map(|entry| field(&entry.clock)).fold(i64::MIN, i64::max)
@@ -104,8 +112,8 @@ fn level_clocks(entries: &mut [RestoredState]) {
     }
 }
 
-/// Moves each row of one state to the task that `task_of` returns. `task_of` gets the key of the row and its current
-/// task.
+/// Moves each row of one state to the task that `task_of` returns. `entries` has the state of each task, indexed by the
+/// task's number. `task_of` gets the key of the row and its current task.
 fn move_state(
     entries: &mut [RestoredState],
     layout: Layout,
@@ -120,6 +128,7 @@ fn move_state(
             }
         })?;
         for (to, key, row) in leaving {
+            // `None` removes the row from its old task.
             entries[from].state.lock().replace_row(layout, &key, None)?;
             let was_present = entries[to].state.lock().replace_row(layout, &key, Some(&row))?;
             if was_present {
@@ -134,12 +143,14 @@ fn move_state(
     Ok(())
 }
 
-/// Reads the latest records of those inputs of the part whose partitions have stream times of their own, and assigns
-/// each of their keys to the task of its partition.
+/// Reads the latest records of the inputs of `part`, a sub-topology, and assigns each of their keys to the task of its
+/// partition.
 fn recent_keys(plan: &Plan, part: &SubTopology) -> Result<KeyTasks> {
     let mut tasks = KeyTasks::default();
     let mut buffer = Vec::new();
     let inputs = part.inputs.iter().map(|id| &plan.topics[id.0]);
+    // Only those inputs are read whose new keys go to the task of their partition (`has_own_tasks`), and whose rows
+    // depend on the stream time of that task (`is_timed`).
     for planned in inputs.filter(|topic| topic.has_own_tasks && topic.is_timed) {
         let Some(topic) = &planned.stored else { continue };
         // The first entry of a key stays, so a key that is in several partitions gets the one with the highest number.
@@ -147,7 +158,7 @@ fn recent_keys(plan: &Plan, part: &SubTopology) -> Result<KeyTasks> {
             let mut add = |key: &[u8], _| {
                 tasks.get_or(planned.task_key(Some(key), &mut buffer).unwrap_or(key), number);
             };
-            // A key that is not found stays in its task, so not all records have to be read.
+            // Only the last records are read. The rows of a key that is not among them stay in their present task.
             read_last_keys(topic, number, 0..Offset::MAX, &mut add)?;
         }
     }

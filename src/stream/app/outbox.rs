@@ -105,7 +105,9 @@ impl Drop for Outbox {
     }
 }
 
-/// Returns the record for a result, or `None` if its topic is internal. `passed_on` is the header [`PASSED_ON`].
+/// Builds the record that stores a result. Returns `None` if the result is for an internal topic of the application,
+/// which does not exist in the store. `passed_on` is the header [`PASSED_ON`], which is added if the application reads
+/// the topic too and has already handed the result to its own steps in memory.
 #[inline]
 pub(super) fn record<'a>(
     plan: &'a Plan,
@@ -124,27 +126,30 @@ pub(super) fn record<'a>(
     if !planned.is_passed_on {
         return Some(record);
     }
-    // A record that the application has passed on in memory gets the header, so that it is not processed again when it
-    // is read.
+    // The header keeps the application from processing the record a second time when it reads it from the topic.
     Some(match message.key {
-        // The producer chooses the partition, because only it knows whether the topic has grown since the plan was
-        // made.
+        // With a key, the producer chooses the partition, because only the producer knows whether the topic has grown
+        // since the plan was made.
         Some(_) => record.headers(passed_on),
+        // Without a key, the record goes to the partition that the application has chosen.
         None => record.partition(message.partition).headers(passed_on),
     })
 }
 
-/// Returns the error with which the topic would reject a result. This is checked before the result is sent, while the
-/// input record that caused it can still be rolled back.
+/// Returns the error with which the topic would reject this particular result, for its size, key or timestamp, or
+/// `None` if there is no such error. The check is made before the result is sent, while the input record that caused it
+/// can still be rolled back.
 pub(super) fn refusal(plan: &Plan, message: &Message<'_>) -> Option<Error> {
     let topic = plan.topics[message.topic.0].stored.as_ref()?;
     let config = topic.settings();
     let length = |bytes: Option<&[u8]>| bytes.map_or(0, <[u8]>::len);
     let header_bytes =
         message.headers.iter_bytes().map(|(name, value)| name.len() + length(value) + RECORD_OVERHEAD);
-    // The name of the application is the value of the header `PASSED_ON`.
+    // Estimate the size of the record. It may get the header `PASSED_ON`, whose value is the name of the application,
+    // so that name counts too.
     let bytes = length(message.key) + length(message.value) + header_bytes.sum::<usize>() + plan.name().len();
-    // The exact check copies the record, so it is skipped for a record that clearly passes.
+    // The exact check, `check_storable`, copies the record. Skip it for a record that clearly passes: one that fits
+    // into a batch, takes less than half of the queue's limit, and has an acceptable key and timestamp.
     let fits_batch = bytes + RECORD_OVERHEAD <= config.largest_batch();
     let fits_half_queue = config.get_queue_max_bytes().is_none_or(|limit| (bytes as u64) < limit / 2);
     let lacks_required_key = message.key.is_none() && config.cleanup.compact;

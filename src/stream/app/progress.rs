@@ -87,7 +87,8 @@ impl Placement {
         }
     }
 
-    /// Reads the placement from the description of a state. Older descriptions have only the field `by_key`.
+    /// Reads from the JSON description of a state how its rows are distributed over the tasks. Older descriptions have
+    /// the field `by_key` instead of `placement`. Returns `None` if a field is missing or invalid.
     fn decode(state: &Value) -> Option<Placement> {
         let partitions = field(state, "partitions")?;
         let (name, tasks): (String, u32) = match state.get("placement") {
@@ -95,10 +96,12 @@ impl Placement {
             None if state["by_key"] == true => ("sender".to_owned(), partitions),
             None => return Some(Placement::Partition),
         };
-        // A hash needs at least one task, and no more than the state has partitions.
+        // `tasks` is the number of tasks over which the keys are hashed. It must be between 1 and the number of
+        // partitions of the state.
         if !(1..=partitions).contains(&tasks) {
             return None;
         }
+        // Find the placement that is stored under `name`. A `Spelling` says which encoding of a key is hashed.
         let hashes = [Spelling::Sender, Spelling::Codec, Spelling::State]
             .map(|spelling| Placement::Hash(tasks, spelling));
         let mut candidates = hashes.into_iter().chain([Placement::Partition, Placement::Shared]);

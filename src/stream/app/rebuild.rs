@@ -30,8 +30,9 @@ pub(super) fn fill(
     resume: &Resume,
     states: &mut States<'_>,
 ) -> StepResult<bool> {
-    // A computed state, such as the rankings of `top`, is derived from the rows of another state. If it is new, it
-    // must be empty when its input is processed again. So only the restored ones are computed before that.
+    // A computed state, such as the rankings of `top`, is derived from the rows of another state, its source. In an
+    // encrypted application its rows are not stored, and have to be computed at each start. A new computed state must
+    // be empty while `fill_all` processes its input again, so only those from earlier runs are computed first.
     let is_restored = |id: StateId| resume.starts[id.0] == RowSource::Changelog;
     states.compute_unstored(|computed, _| is_restored(computed))?;
     // First the states that get the old input again, then those that only get the rows of stored tables.
@@ -43,9 +44,10 @@ pub(super) fn fill(
     Ok(is_filled)
 }
 
-/// Fills the states whose [`RowSource`] is `row_source`: replays the old input if they are rebuilt, and then feeds them
-/// the differences between the replayed and the stored tables. Returns `false` if the application is stopped meanwhile,
-/// or needs a new plan.
+/// Fills the new states whose rows come from `row_source`. With `Rebuilt`, it replays the input that the application
+/// has processed before, and with `Empty` it replays nothing. Then it feeds the new states the differences between the
+/// replayed tables and the stored ones. Returns `false` if the application is stopped meanwhile, or needs a new plan
+/// because an input topic has grown.
 fn fill_all(
     row_source: RowSource,
     context: &AppContext,
@@ -60,8 +62,8 @@ fn fill_all(
         Vec::from_iter(all_states.clone().filter(is_new).flat_map(|id| steps_before(plan, id)));
     let replayed_topics =
         if row_source == RowSource::Rebuilt { topology.sources_of(&upstream_steps) } else { Vec::new() };
-    // The stored tables before the new states. A state that holds results back is left out, because its rows are not
-    // those that the later steps have got.
+    // The stored tables that are upstream of the new states. A state that delays its results until a stream time (it
+    // has a `close` function) is left out, because its rows are not those that the later steps have got.
     let mut stored_tables = Vec::from_iter(all_states.filter(|id| {
         let state = &topology.states[id.0];
         resume.starts[id.0] == RowSource::Changelog
@@ -96,6 +98,7 @@ fn fill_all(
     let mut engine = Engine::new(context, &routes, router, units, None);
     // Replay the input up to the committed offsets.
     while !replayed_topics.is_empty() && !context.is_stopping() && engine.work(&mut inputs)? {}
+    // `release` sends the partial counts that the tasks have collected to their tables.
     engine.release()?;
 
     // Correct each copy to the stored rows, and send these changes to the later steps.
@@ -112,11 +115,14 @@ fn fill_all(
             engine.process_pending()?;
         }
     }
+    // The corrections can have produced partial counts again.
     engine.release()?;
-    // The run continues with the clocks that the new states have reached.
+    // The run continues with the stream times that the new states have reached.
     for entry in states.entries.iter_mut().flatten().filter(|entry| is_new(&entry.id)) {
         entry.clock = *engine.task(entry.part, entry.changelog.number()).clock(entry.id);
     }
+    // For each part of the topology, record whether it has stray keys, whose rows are in another task than that of
+    // their hash.
     states.has_strays = (0..plan.parts.len()).map(|part| engine.router.has_strays(part)).collect();
     Ok(!context.is_stopping() && !inputs.have_grown)
 }

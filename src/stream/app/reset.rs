@@ -9,9 +9,9 @@ use crate::{ErrorKind, Result, Store, Topic};
 /// Deletes the tables, clocks, timers and committed offsets of an application. At its next start it processes its
 /// topics from their oldest records. Results that it has written stay, and are written again.
 ///
-/// Call this if a start returns [`ErrorKind::AppChanged`]. The rows in a [`StateStore`](crate::stream::StateStore) of
-/// the program are deleted by the next start. So are the changelogs of an application that has not stored a description
-/// of its tables, because only their names identify their owner.
+/// Call this if a start returns [`ErrorKind::AppChanged`]. Two things are deleted only by the next start: the rows in a
+/// [`StateStore`](crate::stream::StateStore) of the program, and the changelogs of an application that has not stored a
+/// description of its tables. Only the names of such changelogs identify their owner.
 ///
 /// It deletes the consumer group of this name, even if other consumers have used that group.
 ///
@@ -37,7 +37,8 @@ use crate::{ErrorKind, Result, Store, Topic};
 pub fn reset(store: &Store, name: &str) -> Result<()> {
     // The guard keeps the application from starting meanwhile.
     let _name = NameGuard::take(store, name)?;
-    // The offsets are deleted first. If the reset is interrupted, a start then refuses the rows that are left.
+    // The offsets are deleted first. If the reset is interrupted after that, the next start finds rows without offsets,
+    // and refuses to use them.
     match store.group(name).delete() {
         Err(error) if matches!(error.kind(), ErrorKind::UnknownGroup { .. }) => {}
         deleted => deleted?,
@@ -50,6 +51,8 @@ pub fn reset(store: &Store, name: &str) -> Result<()> {
         }
         Err(error) => return Err(error),
     };
+    // Delete the changelogs of the described tables, the repartition topics that still have records (`leftovers`), and
+    // last the topic with the application's progress.
     let changelogs = description.names().map(|state| changelog_name(name, state));
     for topic in changelogs.chain(description.leftovers.clone()).chain([progress::topic_name(name)]) {
         if find_topic(store, &topic)?.is_some() {
@@ -58,7 +61,8 @@ pub fn reset(store: &Store, name: &str) -> Result<()> {
     }
 
     // Further topics with names that fit this application may belong to the user or to another application, so they
-    // stay. An empty description keeps the next start from adopting those that it takes for its own.
+    // stay. But a start that finds no description assumes that each changelog belongs to the table with its name, and
+    // uses its rows. So if such topics remain, store an empty description.
     let roles = [TopicRole::Changelog, TopicRole::Repartition, TopicRole::ForeignKeyJoin];
     let may_be_own = |topic: &Topic| roles.iter().any(|role| role.fits_for(topic.name(), name));
     let remaining_topics: Vec<Topic> = store.topics().into_iter().filter(may_be_own).collect();

@@ -75,7 +75,8 @@ impl Resume {
         let offsets =
             offsets.map(|(at, committed)| ((at.topic.to_string(), at.partition), committed.offset)).collect();
         let comparison = Comparison { plan, store, offsets, stored };
-        // Stored repartition topics: `leftovers` still have records to process, and `drained` can be deleted.
+        // Earlier runs can have left repartition topics in the store. `leftovers` are those that still have records to
+        // process, and `drained` are those that can be deleted.
         let (leftovers, drained) = comparison.leftovers()?;
         // `states` describes the states of the new topology.
         let states = (0..plan.topology.states.len()).map(|id| describe(plan, StateId(id), &leftovers));
@@ -93,6 +94,7 @@ impl Resume {
             Some(description) => description.states.clone(),
             None => comparison.adopt(&states)?,
         };
+        // `kept` are the stored states whose changelogs the application continues to use.
         let mut kept = Vec::new();
         for old in &stored_states {
             if comparison.keeps(old, &states, &stored_states)? {
@@ -100,15 +102,18 @@ impl Resume {
             }
         }
         let is_kept = |state: &StateDescription| kept.iter().any(|kept| kept.name == state.name);
+        // For each state, choose where its rows come from: its changelog, a rebuild from the input, or an empty start.
         let starts = states.iter().map(|state| comparison.row_source(state, is_kept(state))).collect();
 
         // All checks have passed. From here on the store is changed.
         let not_kept = |states: &[StateDescription]| -> Vec<String> {
             states.iter().filter(|state| !is_kept(state)).map(|state| state.name.clone()).collect()
         };
+        // Delete the changelogs of the stored states that are not kept (`discarded`), and any old changelogs of the new
+        // states that have to be filled from scratch (`unfinished`).
         let discarded = not_kept(&stored_states);
         let unfinished = not_kept(&states);
-        // The changelogs that an earlier start had begun and not completed.
+        // An earlier start can have been interrupted while it filled changelogs from scratch. Delete those too.
         let interrupted = comparison.stored.description.iter().flat_map(|stored| &stored.unfinished);
         for name in discarded.iter().chain(&unfinished).chain(interrupted) {
             delete_changelog(store, app, name, &states)?;
@@ -120,7 +125,8 @@ impl Resume {
         let Comparison { offsets, stored, .. } = comparison;
         let leftover_names: Vec<String> =
             leftovers.iter().map(|(_, topic)| topic.name().to_owned()).collect();
-        // The interim description names only the complete changelogs. The first commit replaces it by the final one.
+        // Until the first commit stores the final description, an interim one lists only the kept states, whose
+        // changelogs are complete. So a start that is interrupted can be repeated.
         let interim = Description { states: kept, unfinished, leftovers: leftover_names.clone() };
         let needs_progress_topic = !states.is_empty() || stored.description.is_some();
         let progress =
@@ -187,8 +193,10 @@ impl Comparison<'_> {
         }
     }
 
-    /// Refuses a changelog of another application: the table `b-c` of `a` has the same one as the table `c` of `a-b`.
+    /// Returns an error if the changelog of `state` belongs to another application. The names can collide: the table
+    /// `b-c` of the application `a` has the same changelog as the table `c` of the application `a-b`.
     fn check_owner(&self, state: &StateDescription) -> Result<()> {
+        // There is no collision if this application has stored the state itself, or if no such changelog exists.
         if self.stored.has_state(&state.name) || self.changelog(state)?.is_none() {
             return Ok(());
         }
@@ -219,12 +227,13 @@ impl Comparison<'_> {
         Err(ErrorKind::InvalidTopic { topic: plain.name().to_owned(), why }.into())
     }
 
-    /// Returns the repartition topics that exist in the store: those that still have records to process, and the
-    /// drained ones.
+    /// Returns the repartition topics that earlier runs have left in the store, as two lists: those that still have
+    /// records to process, and those that can be deleted.
     #[allow(clippy::type_complexity, reason = "two lists")]
     fn leftovers(&self) -> Result<(Vec<(TopicId, Topic)>, Vec<Topic>)> {
         let mut unread = Vec::new();
         let mut drained = Vec::new();
+        // In the plan, `stored` is `None` for the internal topics. Look for a topic with each of their names.
         for (id, _) in self.plan.topics.iter().enumerate().filter(|(_, topic)| topic.stored.is_none()) {
             let name = self.plan.topology.topic_name(TopicId(id));
             let Some(topic) = find_topic(self.store, &name)? else { continue };
@@ -234,7 +243,8 @@ impl Comparison<'_> {
                 let position = self.offset(&name, number).unwrap_or(0).max(partition.try_log_start_offset()?);
                 has_unread_records |= position < partition.try_log_end_offset()?;
             }
-            // The records of a topic that the stored description does not list are not processed.
+            // Unread records are processed only if the stored description lists the topic as a leftover, or if there is
+            // no stored description.
             let is_listed =
                 self.stored.description.as_ref().is_none_or(|stored| stored.leftovers.contains(&name));
             if has_unread_records && is_listed {
@@ -252,8 +262,9 @@ impl Comparison<'_> {
         let mut adopted = Vec::new();
         for state in states {
             let Some(changelog) = self.changelog(state)? else { continue };
-            // Such an application has committed offsets only where it had read records. So they count as lost only if
-            // the sources and the changelog have records, and no source has an offset.
+            // An application without a description has committed offsets only for the partitions from which it had read
+            // records. So the offsets count as lost only if the sources and the changelog have records, and no source
+            // has a committed offset above 0.
             let mut has_input = false;
             for source in state.sources.keys() {
                 has_input |= is_used(&self.store.topic(source)?)?;
@@ -261,7 +272,8 @@ impl Comparison<'_> {
             if has_input && !self.has_read(state) && is_used(&changelog)? {
                 return Err(self.offsets_lost(state));
             }
-            // No partition of the sources has to have a committed offset.
+            // The number beside each source says how many of its partitions must have a committed offset. 0 requires
+            // none.
             let sources = state.sources.keys().map(|topic| (topic.clone(), 0)).collect();
             let partitions = changelog.partitions();
             adopted.push(StateDescription {
@@ -297,8 +309,8 @@ impl Comparison<'_> {
         let changelog = self.changelog(old)?;
         let has_rows = changelog.as_ref().map(is_used).transpose()? == Some(true);
         let is_read = |topic: &str| self.plan.inputs().any(|(_, input)| input.name() == topic);
-        // `count` partitions of the topic had an offset when the state was stored. If one is gone, it is unknown which
-        // records the rows include.
+        // When the state was stored, the first `count` partitions of the source topic had a committed offset. If one of
+        // these offsets is gone, it is unknown which input records the rows include.
         let lacks_offset = |(topic, count): (&String, &u32)| {
             is_read(topic) && numbers(*count).any(|number| self.offset(topic, number).is_none())
         };
@@ -306,12 +318,16 @@ impl Comparison<'_> {
             return if has_rows { Err(self.offsets_lost(old)) } else { Ok(false) };
         }
 
+        // `successor` is the index of the new state that can use the rows of `old`. `is_complete` says that the
+        // changelog has lost no records.
         let successor = states.iter().position(|new| continues(old, new));
         let ChangelogCheck { successor, is_complete, were_rows_written } =
             self.check_changelog(old, changelog.as_ref(), successor)?;
+        // `has_rows` says that the changelog has been written to. `had_rows` is also true if the changelog is gone or
+        // empty now, but a commit has recorded that it wrote rows.
         let had_rows = has_rows || were_rows_written;
-        // Whether the rows are in the wrong tasks and cannot be moved. That includes a state computed from misplaced
-        // rows.
+        // Whether the rows of the new state `id` are in other tasks than the records of their keys, and cannot be moved
+        // there. A state also counts as misplaced if it is computed from a misplaced state.
         let is_misplaced = |id: usize| {
             let upstream_steps = steps_before(self.plan, StateId(id));
             let is_upstream =
@@ -329,7 +345,9 @@ impl Comparison<'_> {
             _ => {}
         }
 
-        // A new state with the same input may be meant to replace this one, so it must not start empty.
+        // The old state cannot be continued as it is. It may be discarded if its rows can be computed again from the
+        // input, unless a new state reads one of the same topics and cannot be rebuilt. That new state may be meant to
+        // replace the old one, and would start empty.
         let starts_empty = |new: &StateDescription| {
             new.derived == Derived::Never
                 && !new.meaning.starts_with(CUSTOM_STEP)
@@ -354,8 +372,9 @@ impl Comparison<'_> {
         }))
     }
 
-    /// Checks that the changelog of the stored state `old` is complete, and that its rows can be read by `successor`,
-    /// the index of the state that continues it in the new topology.
+    /// Checks the changelog of the stored state `old`: whether it is complete, which means that it has lost no records,
+    /// and whether the new state with the index `successor` can read its rows. If it cannot, the `successor` of the
+    /// result is `None`.
     fn check_changelog(
         &self,
         old: &StateDescription,
@@ -366,7 +385,7 @@ impl Comparison<'_> {
         let mut is_complete = changelog.is_some();
         for number in numbers(old.partitions) {
             let meta = self.stored.metadata.get(&metadata_key(&old.name, number));
-            // The offset at which the last commit with rows began.
+            // The end offset that this partition of the changelog had before the last commit that wrote rows to it.
             let written = meta.and_then(|meta| meta.written);
             were_rows_written |= written.is_some();
             // A changelog that is missing, or has too few partitions, is incomplete if rows were written to it.
@@ -378,13 +397,15 @@ impl Comparison<'_> {
             let state = successor.map(|id| &self.plan.topology.states[id]);
             let Some(state) = state else { continue };
             is_complete &= !self.is_truncated(state, &partition, meta)?;
-            // Keys that are now encoded to other bytes would never be found.
+            // Earlier versions wrote JSON keys with unsorted maps. A row whose key is now encoded to other bytes would
+            // never be found, so the new state cannot use this changelog.
             if has_json_keys(state) && !old.has_sorted_keys && has_respelled_key(state, &partition)? {
                 successor = None;
             }
             let Some(written) = written else { continue };
-            // The changelog has to reach beyond the offset at which its last commit began.
+            // The last commit with rows has written at the offset `written`, so a complete changelog ends after it.
             is_complete &= partition.try_log_end_offset()? > written;
+            // If the types may have changed, the new state must be able to decode a sample of the rows of that commit.
             if !has_same_types(old, state) && !can_read(state, partition, written) {
                 successor = None;
             }
@@ -392,7 +413,9 @@ impl Comparison<'_> {
         Ok(ChangelogCheck { successor, is_complete, were_rows_written })
     }
 
-    /// Whether retention or `delete_records` has removed the beginning of a changelog, so that rows may be lost.
+    /// Whether retention or `delete_records` has removed the beginning of a changelog, so that rows may be lost. `meta`
+    /// is the metadata that the last commit has stored for this partition of the state. Its `start` is the log start at
+    /// a time when the changelog had all rows.
     fn is_truncated(
         &self,
         state: &StateSpec,
@@ -403,8 +426,10 @@ impl Comparison<'_> {
         if let Some(stored_start) = meta.and_then(|meta| meta.start) {
             return Ok(start > stored_start);
         }
-        // Without a stored start offset, any later start counts as a loss. The exception is a state with windows that
-        // has no metadata: versions of this crate that stored none relied on retention to remove its expired rows.
+        // Without a stored start offset, a start above 0 counts as a loss if the policy has `delete`. The exception is
+        // a state with windows that never had metadata: the versions of this crate that stored none relied on retention
+        // to remove expired rows. The exception does not apply if the topic with the metadata has lost records itself
+        // (`self.stored.is_truncated`), because the metadata may have been among them.
         let may_expire = meta.is_none() && !self.stored.is_truncated && state.layout.retention().is_some();
         Ok(start > 0 && changelog.topic().config().cleanup.delete && !may_expire)
     }
@@ -438,7 +463,9 @@ fn has_encrypted_source(plan: &Plan, state: &StateDescription) -> bool {
 fn continues(old: &StateDescription, new: &StateDescription) -> bool {
     // An empty name stands for an encoding that only the program knows, and fits any other.
     let fits = |(old, new): (&String, &String)| old == new || old.is_empty() || new.is_empty();
-    // Rows that are placed by key can be moved, so their number of tasks is no part of their meaning.
+    // `meaning` is a text that says how the rows are computed. Its words `WINDOWS_TOGETHER` say only in which task the
+    // windows of a key are. Rows that were not placed by the partition of their records can be moved between tasks, so
+    // these words are ignored for them.
     let meaning = |state: &StateDescription| match old.placement {
         Placement::Partition => state.meaning.clone(),
         _ => state.meaning.replace(&format!(" {WINDOWS_TOGETHER}"), ""),
@@ -494,8 +521,8 @@ pub(super) fn steps_before(plan: &Plan, state: StateId) -> Vec<StepId> {
     plan.topology.upstream(plan.topology.states[state.0].step, |topic| plan.topics[topic.0].is_passed_on)
 }
 
-/// Builds the description of a state that is stored, and compared at the next start. `leftovers` are the stored
-/// repartition topics that still have records.
+/// Describes a state of the plan. The description is stored, and the next start compares it with its own plan.
+/// `leftovers` are the repartition topics of earlier runs that still have records to process.
 fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDescription {
     let topology = &plan.topology;
     let steps = steps_before(plan, id);
@@ -506,12 +533,14 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     let sources =
         sources.filter_map(|topic| Some((topic.stored.as_ref()?.name().to_owned(), topic.partitions)));
     let leftover_ids: BTreeSet<TopicId> = leftovers.iter().map(|(id, _)| *id).collect();
-    // Some records of these topics are results of other input, so a replay would count them twice.
+    // Whether a topic has records that the application itself has computed from its other input: it is a leftover, or a
+    // user's topic that the application both writes and reads (`is_passed_on`). A rebuild would read these records and
+    // also compute them again, and so count them twice.
     let has_own_results = |id: &TopicId| {
         let topic = &plan.topics[id.0];
         leftover_ids.contains(id) || (topic.is_passed_on && topic.stored.is_some())
     };
-    // Processors are not called during a rebuild, so rows after one cannot be computed again.
+    // A rebuild does not call the user's processors, so the rows of a state downstream of one cannot be computed again.
     let follows_processor = steps.iter().any(|step| topology.steps[step.0].kind == StepKind::Custom);
     let derived = if follows_processor || read_topics.iter().any(has_own_results) {
         Derived::Never
@@ -540,23 +569,27 @@ fn describe(plan: &Plan, id: StateId, leftovers: &[(TopicId, Topic)]) -> StateDe
     }
 }
 
-/// Returns a text with all that must stay the same for the stored rows of a state to remain valid. `steps` are the
-/// steps upstream of it.
+/// Returns a text that says how the rows of a state are computed. The text is stored, and the rows remain valid only
+/// while it stays the same. `steps` are the steps upstream of the state.
 fn meaning_of(plan: &Plan, state: &StateSpec, steps: &[StepId]) -> String {
     let topology = &plan.topology;
     let kind = topology.steps[state.step.0].kind_name();
     let mut words = vec![kind, &state.method];
-    // The topics that reach the state without a repartition.
+    // The topics from which records reach the state without passing another topic. `|_| false` stops the search at each
+    // topic, instead of following it to the steps that write it.
     let direct = topology.sources_of(&topology.upstream(state.step, |_| false));
     if direct.iter().all(|topic| topology.topics[topic.0].internal) {
         words.push("repartitioned");
     }
-    // An internal topic whose records go to several tasks.
+    // Whether a topic is internal (`stored` is `None`), and its records go to several tasks.
     let is_spread =
         |topic: &PlannedTopic| topic.stored.is_none() && topic.tasks.unwrap_or(topic.partitions) > 1;
+    // `meets_windows` says that the keys of a topic are windows that are combined with those of an aggregation. All
+    // windows of a key then go to one task, which decides where the rows are.
     if direct.iter().map(|id| &plan.topics[id.0]).any(|topic| topic.meets_windows && is_spread(topic)) {
         words.push(WINDOWS_TOGETHER);
     }
+    // Add the kind of windows of each upstream source that reads a topic with windowed keys.
     let window_sources = topology.window_sources.iter().filter(|(source, _)| steps.contains(source));
     words.extend(window_sources.map(|(_, kind)| kind.as_str()));
     if !state.is_named {
@@ -567,9 +600,11 @@ fn meaning_of(plan: &Plan, state: &StateSpec, steps: &[StepId]) -> String {
     words.join(" ")
 }
 
-/// Describes the steps before a state whose change makes its rows invalid. `own_step` is the step of the state, and
-/// `upstream_steps` are all steps upstream of it. If a window changed, the rows of the old windows would stay beside
-/// the new ones. If a step after a table changed, a total would subtract values that it never added.
+/// Describes the upstream steps that must stay the same for the stored rows of a state to remain valid. `own_step` is
+/// the step of the state, and `upstream_steps` are all steps upstream of it.
+///
+/// Two kinds of steps count. If an upstream window changed, the rows of the old windows would stay beside the new ones.
+/// If a step between a table and this state changed, an aggregate would subtract values that it never added.
 fn inputs_of(topology: &Graph, own_step: StepId, upstream_steps: &[StepId]) -> Vec<String> {
     let kind = |step: StepId| topology.steps[step.0].kind_name();
     let passes_changes = |step: StepId| match topology.steps[step.0].kind {
@@ -578,9 +613,10 @@ fn inputs_of(topology: &Graph, own_step: StepId, upstream_steps: &[StepId]) -> V
         StepKind::Source(topic) | StepKind::Sink(topic) => topology.topics[topic.0].internal,
     };
     let is_internal = |topic: TopicId| topology.topics[topic.0].internal;
-    // The steps whose changes of tables reach the state without becoming a stream in between.
+    // The upstream steps from which changes of a table reach the state, without being turned into a stream on the way.
     let table_steps = topology.upstream_through(own_step, is_internal, passes_changes);
-    // The description has the kinds of these steps, the methods of their states, and those of all windows upstream.
+    // The result has the kind of each step in `table_steps` that transforms a table. It also has the `method`, which
+    // says how the rows are computed, of each other state that belongs to `table_steps` or is an upstream window.
     let change_steps = table_steps
         .iter()
         .filter(|step| **step != own_step && topology.steps[step.0].kind == StepKind::TableChange);

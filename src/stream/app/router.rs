@@ -122,7 +122,8 @@ impl<'a> Router<'a> {
     }
 
     /// Chooses the task of an input record, and notes it as the task of the record's key. `message` has the partition
-    /// from which the record was read. The inboxes of `units` have the records that are routed but not processed yet.
+    /// from which the record was read. Each of the `units` runs some tasks, and its inbox has their records that are
+    /// routed but not processed yet.
     #[inline]
     pub(super) fn task_of(
         &mut self,
@@ -133,27 +134,33 @@ impl<'a> Router<'a> {
         let topic = &self.plan.topics[message.topic.0];
         let key = topic.task_key(message.key, &mut self.key);
         let hashed = topic.task_of(key, message.partition);
+        // The task that has the processors for this key, or `None` if that is always the task of the record.
         let processor_task = topic.processors_of(key, message.partition);
+        // `follows_rows` means that a record goes to the task that already has rows of its key. In any other topic the
+        // hash alone decides.
         if !topic.follows_rows {
             return Ok(Route::to(hashed, processor_task));
         }
-        // A record without a key has no rows to follow.
+        // A record without a key has no rows to follow. `part` is the sub-topology that reads the topic.
         let (Some(key), Some(part)) = (key, topic.reader) else {
             return Ok(Route::to(hashed, processor_task));
         };
         let keys = &mut self.parts[part];
-        // The task that the key gets if it has no rows yet.
+        // The task that the key gets if it has no rows yet: with `has_own_tasks` that of its partition, and else that
+        // of its hash.
         let wanted = if topic.has_own_tasks { message.partition } else { hashed };
         // From the first key that is not in the task of its hash (a stray), the task of each key is kept in a map.
         keys.has_strays |= wanted != hashed;
         let mut route = Route::to(hashed, processor_task);
         if keys.has_strays {
+            // When the map has grown to its limit, rebuild it, which evicts the keys whose rows have expired.
             if keys.tasks.tasks.len() >= keys.limit {
                 keys.rebuild(self.plan, part, units)?;
             }
             let current = keys.tasks.entry(key, wanted);
-            // A key is bound to its task by rows of windows or joins. One with only plain rows takes them along to the
-            // task of its first record for a window.
+            // Rows of windows or joins depend on the stream time of their task, so they *bind* their key to it. The
+            // records of a topic that `is_timed` can make such rows. If the key is not bound yet, this record moves it
+            // to `wanted`, and `rows_in` names the task from which its existing rows must be fetched.
             let mut rows_in = None;
             if topic.is_timed && topic.has_own_tasks && !current.is_bound && current.task != wanted {
                 rows_in = Some(current.task);
@@ -161,7 +168,8 @@ impl<'a> Router<'a> {
             }
             current.is_bound |= topic.is_timed;
             route = Route { rows_in, ..Route::to(current.task, processor_task) };
-            // A bound key migrates if a growth has sent it to the partition of its hash.
+            // Even a bound key moves to `wanted` if its topic has grown, and the record has arrived in the partition to
+            // which the key now hashes.
             if current.task != wanted
                 && self.former[part].as_ref().is_some_and(|former| former.has_grown(message.topic))
                 && topic.partition_of(message.key, wanted) == wanted
@@ -170,7 +178,8 @@ impl<'a> Router<'a> {
                 route = Route { migrates_from, ..Route::to(wanted, processor_task) };
             }
         }
-        // After a growth, the former task of the key may have closed the windows of this record.
+        // After a growth, a task that had the key before may have closed the windows of this record. `closed_in` lists
+        // such tasks.
         if let Some(former) = &mut self.former[part]
             && topic.is_timed
         {
@@ -187,8 +196,9 @@ impl<'a> Router<'a> {
         Route::to(task, processor_task)
     }
 
-    /// Moves the rows of a record's key in the plain tables from one task to another. The inboxes of all units must be
-    /// empty.
+    /// Moves the rows of a record's key from the task `from` to the task `to`. Only the rows of *plain* tables move,
+    /// which depend neither on the stream time nor on other rows. No routed record may still be waiting to be
+    /// processed.
     #[cold]
     pub(super) fn move_rows(&mut self, message: &Message<'_>, from: i32, to: i32) -> StepResult {
         let topology = &self.plan.topology;
@@ -196,14 +206,17 @@ impl<'a> Router<'a> {
         let (Some(key), Some(part)) = (topic.task_key(message.key, &mut self.key), topic.reader) else {
             return Ok(());
         };
+        // `part` is the sub-topology that reads the topic. Its states are listed with their tasks.
         let states = &self.parts[part].states;
         let has_windows = self.plan.parts[part].has_windows;
         // All tasks have added their states in the same order.
         let states_of = |task: i32| states.iter().filter(move |(_, owner, _)| *owner == task);
+        // Views read under this lock, so they never see a row between two tasks.
         let _moving = topology.moving.write();
         for ((id, _, from_state), (.., to_state)) in states_of(from).zip(states_of(to)) {
             let spec = &topology.states[id.0];
-            // Only in such a table is the whole key of a row the one that chooses its task.
+            // Move the row if the table is plain, and the row's whole key is the one that chooses its task, so that the
+            // row is stored under exactly `key`.
             if spec.is_plain() && spec.task_key(key, has_windows) == key {
                 from_state.lock().move_row(key, &mut to_state.lock())?;
             }
@@ -213,7 +226,8 @@ impl<'a> Router<'a> {
 }
 
 impl PartKeys {
-    /// Rebuilds the map from keys to tasks, from the rows of the states and the records in the inboxes.
+    /// Rebuilds the map from keys to tasks for the sub-topology `part`. Its keys are those that have rows in its
+    /// states, and those of the records that are routed but still wait in the inboxes of `units`.
     #[cold]
     fn rebuild(&mut self, plan: &Plan, part: usize, units: &[Unit]) -> StepResult {
         let mut tasks = KeyTasks::default();
@@ -224,11 +238,14 @@ impl PartKeys {
                 row_count += 1;
                 let spec = &plan.topology.states[id.0];
                 let key = spec.task_key(row, plan.parts[part].has_windows);
-                // A row binds its key unless `move_rows` can move it: it has to be in a plain table, under exactly this
-                // key.
+                // A row *binds* its key to its task if `move_rows` cannot move it: if its table depends on the stream
+                // time or on other rows (is not plain), or if it is stored under another key than the one that chooses
+                // its task.
                 tasks.entry(key, *task).is_bound |= !spec.is_plain() || key != row;
             })?;
         }
+        // In an inbox, `message.partition` is the task to which the record was routed. A record of a topic that
+        // `is_timed` can make rows that bind its key.
         for message in units.iter().flat_map(|unit| unit.inbox.iter()) {
             let topic = &plan.topics[message.topic.0];
             if !topic.follows_rows || topic.reader != Some(part) {
@@ -238,6 +255,8 @@ impl PartKeys {
                 tasks.entry(key, message.partition).is_bound |= topic.is_timed;
             }
         }
+        // The next rebuild is due after as many new keys as there are rows, plus a minimum. So its cost for each key is
+        // constant.
         self.limit = tasks.tasks.len() + row_count + NEW_KEYS_MIN;
         self.tasks = tasks;
         Ok(())

@@ -18,13 +18,18 @@ pub(super) struct Routes<'a> {
 }
 
 impl<'a> Routes<'a> {
-    /// Groups the tasks into units, and the units into stages. Each task is a unit of its own, but tasks share one if
-    /// they send to each other in a cycle, share their stream time, or roll a record back together. With one thread,
-    /// all tasks share one unit.
+    /// Groups the tasks into units, and the units into stages. A part of the topology is a set of steps that run
+    /// together, with one task for each partition. A unit is a set of tasks that one thread runs at a time. The units
+    /// of a stage can run in parallel, and send only to later stages.
+    ///
+    /// Each task is a unit of its own, but tasks share one if they send to each other in a cycle, share their stream
+    /// time, or roll a record back together. With one thread, all tasks share one unit. `skips` says whether the
+    /// application rolls back and skips a record that fails.
     pub(super) fn new(plan: &'a Plan, threads: usize, skips: bool) -> Self {
         let count = plan.parts.len();
         let reaches = reachability(plan, threads, skips);
-        // Give each task its unit. `unit_sizes` has the number of tasks of each unit so far.
+        // Give each task its unit. `slots[part][partition]` is the unit of a task and the task's index in that unit.
+        // `unit_sizes` has the number of tasks of each unit so far.
         let mut slots = Vec::<Vec<(usize, usize)>>::new();
         let mut stages = vec![Vec::new(); count];
         let mut unit_sizes: Vec<usize> = Vec::new();
@@ -78,13 +83,17 @@ impl<'a> Routes<'a> {
 }
 
 /// Returns a matrix in which `[from][to]` says whether records get from one part of the topology to another, directly
-/// or through others. Parts whose tasks must share a unit are entered as a cycle.
+/// or through others. A part is a set of steps that run together, with one task for each partition.
+///
+/// The caller puts all tasks of a cycle into one unit, which one thread runs at a time. So parts whose tasks must share
+/// a unit are entered as a cycle. `skips` says whether the application rolls back and skips a record that fails.
 fn reachability(plan: &Plan, threads: usize, skips: bool) -> Vec<Vec<bool>> {
     let count = plan.parts.len();
     // With one thread, all tasks share a unit.
     let mut reaches = vec![vec![threads == 1; count]; count];
     for (from, part) in plan.parts.iter().enumerate() {
         let written_topics = outputs(plan, part).map(|topic| &plan.topics[topic.0]);
+        // `is_passed_on`: the records for this topic are passed in memory to the part that reads it.
         for topic in written_topics.filter(|topic| topic.is_passed_on) {
             if let Some(to) = topic.reader {
                 reaches[from][to] = true;
@@ -119,19 +128,20 @@ fn outputs(plan: &Plan, part: &SubTopology) -> impl Iterator<Item = TopicId> {
     })
 }
 
-/// Returns the parts that must finish one input record before any of them begins the next, so that a failure in one of
-/// them can be rolled back in all.
+/// Returns the indexes of the parts of the topology (sets of steps that run together) that must all finish one input
+/// record before any of them begins the next, so that a failure in one of them can be rolled back in all.
 fn rolled_back_together(plan: &Plan) -> Vec<usize> {
-    // The partial counts of `count_by` belong to no input record, so a topic with them ties no parts together. But the
-    // part that adds them up has state.
+    // `count_by` adds up counts in the memory of a task, and flushes them to an internal topic that `releases` lists.
+    // These counts belong to no single input record, so such a topic ties no parts together. But the part that writes
+    // to it counts as having state. `is_passed_on` says that the records of a topic are passed to its reader in memory.
     let carries_counts = |topic: TopicId| plan.topology.releases.iter().any(|release| release.to == topic);
     let carries_records = |topic: TopicId| plan.topics[topic.0].is_passed_on && !carries_counts(topic);
     let receives = |part: &SubTopology| part.inputs.iter().copied().any(carries_records);
     let sends = |part: &SubTopology| outputs(plan, part).any(carries_records);
     let is_stateful = |part: &SubTopology| !part.states.is_empty() || outputs(plan, part).any(carries_counts);
     let has_to_roll_back = |part: &SubTopology| is_stateful(part) && (receives(part) || sends(part));
-    // Parts run together only if one with state exchanges records with another. Then all that receive records take
-    // part, even without state.
+    // The result is empty unless a part with state sends records to another part or receives some. If there is such a
+    // part, the result also includes every part that receives records, even one without state.
     if !plan.parts.iter().any(has_to_roll_back) {
         return Vec::new();
     }

@@ -49,8 +49,12 @@ pub(super) struct PreparedRun {
 }
 
 impl PreparedRun {
+    /// Creates the producer of the results (`outbox`) and the consumer for a run of `plan`, and determines from the
+    /// `stored` progress where its states and inputs continue.
     pub(super) fn new(context: &AppContext, plan: Plan, stored: Progress) -> Result<Self> {
+        // Remember the number of deleted encryption keys before anything is decrypted, to notice later deletions.
         let keys = context.capture_key_state()?;
+        // Refuse to keep the rows of an encrypted input in an unencrypted database, unless the user has allowed it.
         if !plan.topology.states.is_empty() && plan.is_encrypted() {
             context.config.storage.check_plain_values()?;
         }
@@ -86,6 +90,8 @@ pub(super) fn run(context: &AppContext, first_run: PreparedRun) {
             Some(prepared) => Ok(prepared),
             None => prepare_again(context, &carried.split),
         };
+        // `withdraw_tables` makes the user's reads of tables wait until a run publishes its tables. It is called before
+        // each run, and below at once after a failure.
         let outcome = prepared.map_err(Box::from).and_then(|prepared| {
             context.withdraw_tables();
             run_once(context, prepared, &mut carried)
@@ -94,11 +100,13 @@ pub(super) fn run(context: &AppContext, first_run: PreparedRun) {
         let Err(fault) = outcome else { continue };
         context.withdraw_tables();
         if matches!(*fault, Fault::KeyDeleted) {
-            // The next run processes the records since the last commit again, so their counts are taken back.
+            // The next run processes the records since the last commit again. So the counts of dropped records are
+            // reset to those of that commit, here and after the pause below.
             context.count(|dropped| *dropped = carried.dropped);
             continue;
         }
-        // The next plan takes the duplicate into account. A second one in the same state is an error.
+        // Two tasks have a row with the same key in `state`. The next plan takes that into account for the states in
+        // `split`. If the state is in `split` already, the fault is an error.
         if let Fault::DuplicateRow(state) = *fault
             && !carried.split.contains(&state)
         {
@@ -137,8 +145,9 @@ fn is_transient(error: &Error) -> bool {
 /// needs a new plan.
 fn run_once(context: &AppContext, prepared: PreparedRun, carried: &mut CarriedOver) -> StepResult {
     let PreparedRun { plan, resume, consumer, outbox, keys } = prepared;
-    // The states in `split` had the same row in two tasks. One that keeps its changelog still has these duplicates, so
-    // the user is warned. The others are built again.
+    // `split` lists the states in which two tasks had a row with the same key. A state that is built again loses these
+    // duplicates, and leaves the list. A state that is restored from its changelog still has them, so the user is
+    // warned.
     carried.split.retain(|id| resume.starts[id.0] == RowSource::Changelog);
     for id in &carried.split {
         let changelog = resume.changelogs[id.0].name();
@@ -148,7 +157,9 @@ fn run_once(context: &AppContext, prepared: PreparedRun, carried: &mut CarriedOv
 context.name()
 ));
     }
-    // Restore the states, move their rows, and fill the new ones. After a stop or a growth the run ends early.
+    // Restore the states from their changelogs, move the rows that are in the wrong task, and fill the states that are
+    // not restored. The run ends early if the application is stopped or a topic grows meanwhile. After an error, here
+    // and below, `abandon` invalidates the state stores that have uncommitted rows.
     let Some(mut states) = States::restore(context, &plan, &resume)? else { return Ok(()) };
     move_rows(&plan, &mut states).inspect_err(|_| states.abandon())?;
     if !rebuild::fill(context, &plan, &resume, &mut states)? {
@@ -187,8 +198,9 @@ context.name()
         if result.is_err() {
             run.states.abandon();
         }
-        // Views keep the states alive after the run, so the processors are taken out of them. They are carried over to
-        // the next run if this one has ended without an error, and dropped otherwise.
+        // The user's handles for reading tables keep the states alive after the run, so the processors are taken out of
+        // the states. They are carried over to the next run if this one has ended without an error, and dropped
+        // otherwise.
         for (task, entry) in run.states.entries.iter().flat_map(|all| all.iter().enumerate()) {
             let processor = entry.state.lock().processor.take();
             if let Some(processor) = processor
@@ -302,6 +314,8 @@ impl Run<'_> {
             Some(until_first) => watch.sleep_time(until_first),
             None => Duration::MAX,
         };
+        // `set_idle` publishes the processed positions for `wait_caught_up`, and marks this thread as asleep. It
+        // returns false if the application is stopping. `wake_up` clears the mark.
         let may_sleep = self.context.set_idle(self.inputs.positions(), self.next_due());
         if may_sleep {
             self.inputs.wait(timeout)?;
@@ -324,6 +338,7 @@ impl Run<'_> {
     /// Commits the changed rows, the clocks and the positions of the inputs together. Fails with [`Fault::KeyDeleted`]
     /// before that if an encryption key was deleted during this run.
     fn commit(&mut self) -> StepResult {
+        // Flush the partial counts of `count_by`, so that the commit includes them.
         self.engine.release()?;
         self.check_keys()?;
         // Send the changed rows and the metadata in the transaction.
@@ -335,6 +350,7 @@ impl Run<'_> {
             }
             self.check_keys()?;
         }
+        // The outbox is the producer of the results. Only an engine that rebuilds states has none.
         let Some(outbox) = &mut self.engine.outbox else { return Ok(()) };
         let has_committed = self.inputs.commit(|consumer, offsets| outbox.commit(consumer, offsets))?;
         if has_committed {
@@ -349,6 +365,7 @@ impl Run<'_> {
         if self.carried.failures == 0 {
             self.context.report(&Ok(()));
         }
+        // The state stores, such as databases, commit last, when their rows are committed in the changelogs.
         self.states.commit_stores()
     }
 }

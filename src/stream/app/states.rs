@@ -63,8 +63,9 @@ impl<'a> States<'a> {
         plan: &'a Plan,
         resume: &Resume,
     ) -> StepResult<Option<Self>> {
+        // For each part (sub-topology): whether some keys have their rows in another task than that of their hash.
         let mut has_strays = vec![false; plan.parts.len()];
-        // Each state takes its metadata out of this map. The first commit deletes what is left.
+        // Each state takes its metadata out of this map. What is left belongs to states that no longer exist.
         let mut unused_metadata = resume.metadata.clone();
         // The number of state stores, one for each state and task.
         let store_count = plan.parts.iter().map(|part| part.states.len() * part.partitions as usize).sum();
@@ -77,8 +78,12 @@ impl<'a> States<'a> {
                 let changelog =
                     progress::committed(&context.store, plan.name(), &resume.changelogs[id.0], number)?;
                 let store = open_store(context, name, &changelog, store_count)?;
+                // The stored metadata applies only if the state continues from its changelog, and is not rebuilt or
+                // begun empty.
                 let is_kept = resume.starts[id.0] == RowSource::Changelog;
                 let meta = unused_metadata.remove(&metadata_key(name, number));
+                // `has_uncommitted_rows` begins as true, because the state store is not committed after the replay
+                // below.
                 let mut restored = RestoredState {
                     id,
                     part,
@@ -97,6 +102,8 @@ impl<'a> States<'a> {
                 entries[id.0].push(restored);
             }
         }
+        // The first commit writes these records to the progress topic: the description of the application's states if
+        // it has to be stored, and a tombstone for each unused metadata.
         let description = resume.description.iter().map(|new| (DESCRIPTION.to_owned(), Some(new.encode())));
         let first_changes = description.chain(unused_metadata.into_keys().map(|key| (key, None))).collect();
         Ok(Some(States {
@@ -112,6 +119,9 @@ impl<'a> States<'a> {
     /// Returns a router that sends records to the tasks with the rows of their keys.
     pub(super) fn router(&self) -> Result<Router<'a>> {
         let mut former = Vec::new();
+        // A part of the plan is a sub-topology. If an input topic of its windows has grown, `FormerTasks` tracks which
+        // task had each key before, so that windows that were closed there stay closed. `latest` is the greatest stream
+        // time of the part's tasks.
         for part in &self.plan.parts {
             let entries = part.states.iter().flat_map(|id| &self.entries[id.0]);
             let latest = entries.map(|entry| entry.clock.now).fold(UNKNOWN, i64::max);
@@ -124,8 +134,9 @@ impl<'a> States<'a> {
         Ok(router)
     }
 
-    /// Computes the encrypted states that have the data of several subjects in one row. Their changelogs get no rows.
-    /// A state is skipped unless `is_wanted(state, source)` is true. `source` is the state from which it is computed.
+    /// Recomputes the encrypted states whose rows combine the data of several subjects (owners of an encryption key,
+    /// such as customers). No single key fits such a row, so it is not stored in the changelog. A state is skipped
+    /// unless `is_wanted(state, source)` is true. `source` is the state from which it is computed.
     pub(super) fn compute_unstored(&self, is_wanted: impl Fn(StateId, StateId) -> bool) -> StepResult {
         for entry in self.entries.iter().flatten() {
             let spec = &self.plan.topology.states[entry.id.0];
@@ -135,6 +146,8 @@ impl<'a> States<'a> {
             {
                 let state =
                     |id: StateId| &self.entries[id.0][entry.changelog.number().unsigned_abs() as usize].state;
+                // Run `compute` in a temporary task over the states of this partition. `guard` turns a panic of the
+                // user's code into an error.
                 self.plan.new_task(entry.part, |id| Arc::clone(state(id))).guard(compute)?;
             }
         }
@@ -150,11 +163,15 @@ impl<'a> States<'a> {
     /// the engine. After an error, and if the commit fails, the states cannot be used any more.
     pub(super) fn write(&mut self, engine: &mut Engine<'_>) -> StepResult {
         let store = &self.context.store;
+        // `first_changes` is empty after the first commit.
         let mut progress_changes = std::mem::take(&mut self.first_changes);
         for entry in self.entries.iter_mut().flatten() {
             let number = entry.changelog.number();
             let clock = *engine.task(entry.part, number).clock(entry.id);
             let mut state = entry.state.lock();
+            // `written` is the changelog's end offset before the last commit that wrote rows, and `deleted` that before
+            // the last commit that wrote a tombstone. `has_strays` below records whether keys have rows in another task
+            // than that of their hash.
             let (written, deleted) = entry.last_commit_offsets()?;
             let mut meta = StateMetadata {
                 clock,
@@ -189,6 +206,7 @@ impl<'a> States<'a> {
         // Send the changes of the progress topic. A value of `None` is a tombstone.
         let (Some(topic), Some(outbox)) = (&self.progress, &mut engine.outbox) else { return Ok(()) };
         for (key, value) in &progress_changes {
+            // The description of the states can be large, so raise the topic's `max.message.bytes` for it if necessary.
             if let Some(description) = value
                 && key == DESCRIPTION
             {
@@ -236,9 +254,11 @@ fn send_changed_rows(
     let mut largest_bytes = 0;
     let mut has_tombstone = false;
     state.take_changes(|key, row| {
-        // An encrypted row that is computed from several subjects is not stored: see `compute_unstored`.
+        // A subject is the owner of an encryption key, such as a customer. A computed row combines several subjects, so
+        // in an encrypted changelog it is sent as a tombstone, and `compute_unstored` recomputes it.
         let row = if is_encrypted && spec.compute.is_some() { None } else { row };
-        // A row is encrypted for the subject of its records. A header names that if it is not the key of the row.
+        // A row is encrypted for the subject of its records, which is their record key. If the row has a different key,
+        // as the row of a window does, a header names the subject.
         let subject =
             if is_encrypted { spec.record_key(key).filter(|subject| *subject != key) } else { None };
         let header = subject.map(|subject| header(SUBJECT, subject));
@@ -269,11 +289,14 @@ fn open_store(
         };
         return open(name, changelog.number()).map_err(failed);
     }
-    // The rows of an encrypted topic must not outlast the run in a database.
+    // A database on disk would keep the rows of an encrypted topic in plain text. So it is temporary: its file is
+    // deleted when it is closed.
     let is_temporary = changelog.topic().config().get_encrypted();
     if is_temporary {
         context.config.storage.check_plain_values()?;
     }
+    // A new `generation` would make the database be built again, but streams have no generations. `patience` is how
+    // long the open waits for readers of the previous run to close the database.
     let usage = Usage { shares, generation: None, is_temporary, patience: READERS_END };
     Ok(Box::new(Builtin(context.config.storage.open(changelog, usage)?)))
 }
@@ -295,6 +318,7 @@ impl RestoredState {
         let layout = plan.topology.states[self.id.0].layout;
         let mut state = self.state.lock();
         // A store that has missed a tombstone cannot catch up once a compaction may have removed that tombstone.
+        // `tombstones_from` is the offset at which the last commit with a tombstone began.
         let tombstones_from = self.meta.and_then(|meta| meta.deleted).unwrap_or(0);
         let end = self.changelog.last_stable_offset()?;
         // A store at the offset `at` can continue if that is within the changelog, and either it has seen the last
@@ -327,10 +351,12 @@ impl RestoredState {
                     state.restore(layout, record.key().unwrap_or_default(), record.value())?;
                 }
             }
-            // A compaction during the replay may have removed a tombstone too. In that case the replay begins again.
+            // A compaction during the replay can remove a tombstone before the replay reaches it, which would leave a
+            // deleted row in the store. The replay is repeated if that may have happened.
             let has_deletions = self.meta.is_none_or(|meta| meta.deleted.is_some());
-            // `take` makes a second pass begin with an empty store. A change of the size shows that a compaction has
-            // run.
+            // A replay that continued at `at` is complete if continuing there is still safe. A replay from the start is
+            // complete if the changelog has no tombstones, or if its size is unchanged, which shows that no compaction
+            // has run. `take` makes a repeated replay begin with an empty store.
             let is_complete = match position.take() {
                 Some(at) => can_continue(at)?,
                 None => !has_deletions || self.changelog.size_bytes() == size_before,

@@ -96,13 +96,15 @@ pub(super) struct Unit {
 }
 
 impl Unit {
-    /// Returns the units. `task` returns the task of a part and a partition.
+    /// Creates all tasks and distributes them over the units, as `routes` says. A unit is a set of tasks that one
+    /// thread runs at a time. `task` creates the task for a part of the topology (a sub-topology) and a partition.
     pub(super) fn all(routes: &Routes<'_>, mut task: impl FnMut(usize, i32) -> Task) -> Vec<Unit> {
         let mut units: Vec<Unit> = routes.stages.iter().flatten().map(|_| Unit::default()).collect();
         let mut number = 0;
         for (part, slots) in routes.slots.iter().enumerate() {
             for (partition, (unit, _)) in (0..).zip(slots) {
                 let task = task(part, partition);
+                // If the application skips records that fail, the task keeps undo logs to roll them back.
                 let task = if routes.skips { task.skipping() } else { task };
                 units[*unit].index = *unit;
                 units[*unit].tasks.push(UnitTask { task, part, partition, number, is_changed: false });
@@ -116,8 +118,10 @@ impl Unit {
         !self.inbox.is_empty() || !self.own.is_empty()
     }
 
-    /// Processes the inbox and the messages that arise within the unit, merged by their order. Stops at a failure that
-    /// ends the application.
+    /// Processes the messages for the tasks of this unit, which one thread runs. `inbox` has those from the input and
+    /// from other units, and `own` those that the unit's tasks send to each other. The two lists are merged by `order`,
+    /// the place that a message would have if one thread did all the work. Stops at a failure that ends the
+    /// application.
     pub(super) fn run(&mut self, routes: &Routes<'_>) {
         self.inbox.sort();
         let mut next_in_inbox = 0;
@@ -128,8 +132,12 @@ impl Unit {
             let is_own_first =
                 own.is_some_and(|own| from_inbox.is_none_or(|from_inbox| own.order < from_inbox.order));
             let Some(message) = (if is_own_first { own } else { from_inbox }) else { break };
+            // The number of the input record that has caused this message. The messages of one input record follow each
+            // other.
             let input = Order::input(message.order);
-            // The next input record begins, so the previous one is ended. The loop then chooses this message again.
+            // A new input record begins. `changed` lists the tasks that the previous one has changed, and
+            // `end_input_record` makes these changes final, or rolls them back if that record has failed. The loop then
+            // chooses this message again.
             if input != self.input && !self.changed.is_empty() {
                 self.end_input_record();
                 continue;
@@ -153,11 +161,13 @@ impl Unit {
         self.own.clear();
     }
 
-    /// Processes the only input record of a round without copying it to the inbox, and then the messages that it causes
-    /// in this unit. Returns whether the engine has anything to collect.
+    /// Processes the only input record of a round without copying it to `inbox`, and then the messages that it causes
+    /// for the tasks of this unit (`own`). Returns whether the engine has anything to collect: a count of records that
+    /// came too late, a request to flush buffered results (`is_full`), results, messages for other units, or failures.
     #[inline]
     pub(super) fn run_alone(&mut self, routes: &Routes<'_>, message: &Message<'_>) -> bool {
         let (slot, outcome) = process(&mut self.tasks, routes, message);
+        // The record has the index 0 in its round.
         self.input = 0;
         self.order.clear();
         self.order.extend(Order::of_input(0));
@@ -172,24 +182,25 @@ impl Unit {
             || !(self.results.is_empty() && self.passed_on.is_empty() && self.failures.is_empty())
     }
 
-    /// Calls `act` for each task without an input record, for example to fire timers. The messages that this causes are
-    /// processed by the next [`Unit::run`].
+    /// Calls `act` for each task of the unit, for work that no input record causes, such as firing timers. The messages
+    /// that the tasks send are processed by the next `Unit::run`.
     pub(super) fn act(&mut self, routes: &Routes<'_>, act: impl Fn(&mut Task) -> StepResult) {
         self.input = 0;
         for slot in 0..self.tasks.len() {
             let UnitTask { task, number: task_number, .. } = &mut self.tasks[slot];
             let outcome = act(task).map_err(TaskFault::detached);
             self.order.clear();
-            // The number of the task is part of the order, so the messages are sorted the same with any number of
-            // threads.
+            // `order` is the sort key from which those of the sent messages are derived. It includes the number of the
+            // task, so the messages are sorted the same with any number of threads.
             self.order.extend(Order::of_input(0).into_iter().chain(task_number.to_be_bytes()));
             self.finish(routes, slot, outcome);
         }
         self.end_input_record();
     }
 
-    /// Handles the outcome of a task that has processed a message or has acted: records its failure, routes what it has
-    /// sent, and shares its stream time with the other tasks of its part.
+    /// Handles the outcome of the task `self.tasks[slot]` after it has processed a message or has run in `Unit::act`.
+    /// Records its failure, routes what it has sent, and shares its stream time with the other tasks of its part of the
+    /// topology.
     #[inline(always)]
     fn finish(&mut self, routes: &Routes<'_>, slot: usize, outcome: Outcome) {
         if let Err(fault) = outcome {
@@ -197,7 +208,8 @@ impl Unit {
         }
         let UnitTask { task, part, .. } = &self.tasks[slot];
         let shares_time = !routes.plan.parts[*part].shared_clocks.is_empty();
-        // From here on, `order` is that of the next message that the task has caused.
+        // `order` is the sort key of the message that was processed. Change it to that of the first message which the
+        // task has sent in response.
         if shares_time || !task.sent.is_empty() {
             Order::descend(&mut self.order);
         }
@@ -216,18 +228,23 @@ impl Unit {
         self.failures.push(Failure { input: self.input, is_detached, fault });
     }
 
-    /// Advances all tasks of a part to the stream time that the task in `slot` has reached, and routes the results that
-    /// they emit.
+    /// Advances all tasks of one part of the topology (a sub-topology) to the stream time that the task
+    /// `self.tasks[slot]` has reached, and routes the results that they emit. A slot is an index into `self.tasks`.
     fn share_time(&mut self, routes: &Routes<'_>, slot: usize) -> StepResult {
         let UnitTask { task, part, .. } = &mut self.tasks[slot];
-        // The task has processed a message, so its cached times of the next due results may be wrong.
+        // `closes_at` caches, for each state, the stream time at which its next result is due. The task has processed a
+        // message, so these times may be wrong, and `i64::MIN` invalidates them.
         task.closes_at.fill(i64::MIN);
+        // `slots` has the unit and the slot of each task of the part. `shared_states` are the states whose stream time
+        // these tasks share.
         let slots = &routes.slots[*part];
         let shared_states = &routes.plan.parts[*part].shared_clocks;
-        // All other tasks have the same time, so one of them is enough for the comparison.
+        // The other tasks of the part all have the same stream time, so it is enough to compare this task with one of
+        // them, the one at `other_slot`.
         let (_, first_slot) = slots[0];
         let (_, other_slot) = if first_slot == slot { slots[1] } else { slots[0] };
-        // Results that one step emits can advance the time of a later step, in any task.
+        // A state is skipped if this task has not advanced its time. But once results were emitted, they may have
+        // advanced the time of a later state in any task, so no state is skipped after that.
         let mut has_emitted = false;
         for state in shared_states {
             let mut stream_time = |slot: usize| self.tasks[slot].task.clock(*state).now;
@@ -235,6 +252,8 @@ impl Unit {
                 continue;
             }
             let now = slots.iter().map(|(_, slot)| stream_time(*slot)).fold(i64::MIN, i64::max);
+            // From here on `slot` is that of each task in turn. `catch_up` advances a task that is behind, and returns
+            // whether it may have emitted results that it had held back.
             for (_, slot) in slots {
                 let task = &mut self.tasks[*slot].task;
                 if task.clock(*state).now < now {
@@ -247,7 +266,8 @@ impl Unit {
         Ok(())
     }
 
-    /// Ends the current input record in all tasks that it has changed: commits it, or rolls it back if it has failed.
+    /// Ends the current input record in all tasks that it has changed. Its changes in memory become final, or are
+    /// rolled back if the record has failed. Nothing is written to the store.
     #[inline]
     fn end_input_record(&mut self) {
         let has_failed = std::mem::take(&mut self.has_failed);
@@ -257,24 +277,33 @@ impl Unit {
             if !has_failed {
                 task.commit_record();
             } else if let Err(fault) = task.roll_back_record() {
+                // A failed rollback is recorded as detached, so that it does not mark the next input record as failed.
                 self.fail(TaskFault::detached(fault));
             }
         }
     }
 
-    /// Drains the counts, the faults and the sent messages of a task. Each message gets its order and its partition,
-    /// and goes to `own` or `passed_on` if a task reads it, and to `results` if its topic is in the store.
+    /// Takes the output of the task `self.tasks[slot]`: its count of late records, its faults and the messages that it
+    /// has sent. Each message gets its sort key (`order`) and its partition.
+    ///
+    /// A message for a task of this unit goes to `own`, and one for a task of another unit to `passed_on`. A message
+    /// for a topic of the store goes to `results`, where it waits to be written. One message can be both for a task and
+    /// for the store.
     #[inline(always)]
     fn route(&mut self, routes: &Routes<'_>, slot: usize) {
         let UnitTask { task, partition: from, is_changed, .. } = &mut self.tasks[slot];
         self.late += std::mem::take(&mut task.late);
+        // `is_full`: a step buffers so many results in memory that the engine has to flush them.
         self.is_full |= std::mem::take(&mut task.is_full);
         if routes.skips {
-            // A failed record is rolled back, so the task is listed among those that it has changed.
+            // The application skips input records that fail, and rolls back their changes. So list the task in
+            // `changed`, the tasks that the current input record has changed.
             if !*is_changed {
                 *is_changed = true;
                 self.changed.push(slot);
             }
+            // The faults in `task.faults` are *detached*: they come from timers or held-back results, and do not fail
+            // the current input record.
             let failure = |fault| Failure { input: self.input, is_detached: true, fault: Box::new(fault) };
             // These failures are inserted at the front, because `run` checks only the last one for being fatal.
             if !task.faults.is_empty() {
@@ -290,10 +319,13 @@ impl Unit {
             }
             let topic = &routes.plan.topics[message.topic.0];
             message.order = &self.order;
-            // `message` gets the partition of the topic, and `for_reader` the task that reads it. For an internal topic
-            // these are the same. A topic of the store is partitioned by the key as it is written.
+            // `is_passed_on`: a task reads the topic, and gets the message in memory. `stored` is `None` for an
+            // internal topic, which is not in the store.
             if topic.is_passed_on {
                 let key = topic.task_key(message.key, &mut self.key);
+                // `message.partition` becomes the partition of the topic, and `for_reader.partition` the number of the
+                // reading task. For an internal topic the two are the same. In a topic of the store, the partition
+                // follows from the key as it is written, and the task from `key`, its normalized form.
                 let partition_key = if topic.stored.is_some() { message.key } else { key };
                 message.partition = topic.partition_of(partition_key, *from);
                 let mut for_reader = message;
@@ -309,7 +341,8 @@ impl Unit {
             }
             if topic.stored.is_some() {
                 self.results.push(&message);
-                // Check now whether the topic would refuse the result, while its input record can still be rolled back.
+                // If the application skips failed records and the result belongs to the current input record, check now
+                // whether the topic would refuse it. That record can still be rolled back.
                 if routes.skips
                     && !message.is_detached
                     && let Some(error) = outbox::refusal(routes.plan, &message)
@@ -341,8 +374,8 @@ impl TaskFault {
 
 type Outcome = Result<(), TaskFault>;
 
-/// Passes a message to its task, and fires the stream-time timers that it makes due. Returns the slot of the task and
-/// the outcome.
+/// Passes a message to its task, and fires the stream-time timers that the message makes due. Returns the index of the
+/// task in `tasks`, and the outcome.
 #[inline(always)]
 fn process(tasks: &mut [UnitTask], routes: &Routes<'_>, message: &Message<'_>) -> (usize, Outcome) {
     let (_, slot) = routes.reader(message.topic, message.partition);
@@ -351,7 +384,8 @@ fn process(tasks: &mut [UnitTask], routes: &Routes<'_>, message: &Message<'_>) -
     let outcome = topology
         .process(task, message)
         .map_err(|fault| TaskFault { is_detached: message.is_detached, fault });
-    // All that follows from a detached message is detached too.
+    // A detached message comes from a timer or a held-back result, so its failure fails no input record. All messages
+    // that the task has sent for it (those from index 0 on) become detached too.
     if message.is_detached {
         task.sent.detach_from(0);
     }

@@ -74,6 +74,8 @@ impl Row {
 const KEPT_BYTES_MAX: usize = 64;
 
 impl Changes {
+    /// Creates an empty write-back cache in front of `store`. With `is_logged`, changed rows are collected for a
+    /// changelog. Without it, they are written through to the store.
     pub(super) fn new(store: Box<dyn StateStore>, is_logged: bool) -> Self {
         Changes {
             store: RefCell::new(store),

@@ -18,15 +18,17 @@ pub(in crate::stream) struct RowChange {
 }
 
 impl RowChange {
-    /// Returns the new and the old value, or `None` if these are the same. A stored row can have other bytes than the
-    /// same value has now, for example after its type has got a field.
+    /// Decodes the new and the old value of the row. Returns `None` if they are equal.
     #[allow(clippy::type_complexity, reason = "two values")]
     pub(in crate::stream) fn values<V: Stored>(
         &self,
     ) -> Result<Option<(Option<V>, Option<V>)>, HandlerError> {
+        // `read_time` splits a stored row into its timestamp and its value.
         let value = |row: &Option<Vec<u8>>| row.as_deref().map(|row| V::load(read_time(row)?.1)).transpose();
         let new = value(&self.new)?;
         let old = value(&self.old)?;
+        // Compare the values after encoding both again. The stored bytes can differ although the values are equal, for
+        // example if the type has gained a field since the old row was written.
         if let (Some(new), Some(old)) = (&new, &old)
             && let (Ok(new), Ok(old)) = (bytes_of(new), bytes_of(old))
             && new == old
@@ -45,6 +47,8 @@ impl LocalState {
         target: &LocalState,
         layout: Layout,
     ) -> StepResult<Vec<RowChange>> {
+        // In this function, `row` is the key of a row as the state stores it, and `bytes` has its timestamp and its
+        // value.
         let mut own_rows = BTreeMap::new();
         self.scan_from(&[], |row, bytes| {
             own_rows.insert(row.to_vec(), bytes.to_vec());
@@ -54,6 +58,8 @@ impl LocalState {
         // Notes the change of one row, unless it has expired or differs only in its timestamp. It always returns
         // `true`, so that the scan goes on.
         let mut add_change = |row: &[u8], new: Option<&[u8]>, old: Option<Vec<u8>>| -> StepResult<bool> {
+            // Convert the stored key to the key that the table has. Entries that are no rows of the table, such as
+            // those of the time index, have none and are skipped.
             let Some((key, expiry_time)) = layout.key_of_table(row) else { return Ok(true) };
             let read = |bytes| read_time(bytes).map_err(|error| target.fault(&error));
             let after = new.map(read).transpose()?;

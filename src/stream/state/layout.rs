@@ -30,7 +30,9 @@ const TIME_BYTES: usize = size_of::<i64>();
 const WINDOW_BYTES: usize = 2 * TIME_BYTES + 1;
 
 impl Layout {
-    /// Returns the key in the state for a key of the table. `None` if that is not the key of a window.
+    /// Converts a key of the table, as the user sees it, into the key under which the state stores the row. The table
+    /// key of a window is the record key, followed by the window's start, its end and a session flag. Returns `None` if
+    /// the layout has windows and `key` is too short to be such a key.
     pub(in crate::stream) fn key_in_state(self, key: &[u8]) -> Option<Vec<u8>> {
         // Splits the key of a window into the bytes of the record key, of the start and of the end.
         let split_window = |key: &[u8]| {
@@ -44,6 +46,8 @@ impl Layout {
                 let (key, start, _) = split_window(key)?;
                 [start, key].concat()
             }
+            // These rows are stored as the prefix `BY_KEY`, the record key and two times. The times are the end and the
+            // start for a session, and the start and 0 for a window of a fixed size.
             Layout::Spans { of, .. } => {
                 let (key, start, end) = split_window(key)?;
                 match of {
@@ -54,8 +58,9 @@ impl Layout {
         })
     }
 
-    /// Returns the key of the table for a key in the state, and the time by which the row expires. `None` for the
-    /// entries of the time index, and for the records of a join.
+    /// Converts the key under which the state stores a row into the key of the table, as the user sees it. Also returns
+    /// the time by which the row expires. Returns `None` for entries that are no rows of a table: the records that a
+    /// join of streams has buffered, and the entries of the index that orders the rows by time.
     pub(in crate::stream) fn key_of_table(self, key: &[u8]) -> Option<(Vec<u8>, i64)> {
         let windowed = |key: &[u8], start: i64, end: i64, is_session: bool| {
             [key, &start.to_be_bytes(), &end.to_be_bytes(), &[u8::from(is_session)]].concat()
@@ -70,6 +75,8 @@ impl Layout {
                 (time_window(key, start, size), start)
             }
             Layout::Spans { of, .. } => {
+                // A row's key is the prefix `BY_KEY`, the record key and two times. The entries of the time index have
+                // another prefix.
                 let key = key.strip_prefix(&[BY_KEY])?;
                 let (key, times) = key.split_at_checked(key.len().checked_sub(TIMES)?)?;
                 let (first, second) = times.split_first_chunk()?;
@@ -86,13 +93,17 @@ impl Layout {
         })
     }
 
-    /// Parses the key of a row. Returns the time by which it expires, its sequence number in a join of streams, and the
-    /// key of its entry in the time index. `None` if no row of this layout can have this key.
+    /// Parses the key under which the state stores a row. Returns the time by which the row expires, its sequence
+    /// number, and the key of its entry in the index that orders the rows by time. Only the buffered records of a join
+    /// of streams have a sequence number, and it is 0 for other rows. Only the layout `Spans` has such an index.
+    /// Returns `None` if no row of this layout can have this key.
     pub(in crate::stream) fn times(self, key: &[u8]) -> Option<(i64, i64, Option<Vec<u8>>)> {
         match self {
             Layout::Plain => Some((UNKNOWN, 0, None)),
             Layout::Windows { .. } => Some((i64::from_be_bytes(*key.first_chunk()?), 0, None)),
             Layout::Spans { of, .. } => {
+                // A row's key is `BY_KEY`, the record key and two numbers. Its index entry has `BY_TIME`, and the
+                // numbers before the record key.
                 let key = key.strip_prefix(&[BY_KEY])?;
                 let (key, times) = key.split_at_checked(key.len().checked_sub(TIMES)?)?;
                 let expiry_time = i64::from_be_bytes(*times.first_chunk()?);

@@ -205,7 +205,8 @@ impl LocalState {
         mut visit: impl FnMut(&[u8], V, i64) -> StepResult<bool>,
     ) -> StepResult {
         self.scan_from(from, |key, value| {
-            // The entries of the time index of `Spans` come last, and have no value.
+            // A state of sessions, sliding windows or a stream join also has an index by time. Its entries sort after
+            // all rows and have an empty value, so the first one ends the scan.
             if value.is_empty() {
                 return Ok(false);
             }
@@ -229,12 +230,14 @@ impl LocalState {
         self.rows.len()
     }
 
-    /// Applies a record of the changelog: adds or removes the row and its entry in the time index, and advances
-    /// `newest_row_time` and `sequence`. This is not logged as a change.
+    /// Applies a record of the changelog: adds or removes the row, and its entry in the index by time if the layout has
+    /// one. The change is not written to the changelog again.
     pub(super) fn restore(&mut self, layout: Layout, key: &[u8], value: Option<&[u8]>) -> StepResult {
         let Some((newest_row_time, number, index_key)) = layout.times(key) else {
             return Err(self.fault(&"its changelog has a record that does not belong to it".into()));
         };
+        // Advance the time relative to which rows expire, and the number of the last record that a join of streams has
+        // stored.
         self.newest_row_time = self.newest_row_time.max(newest_row_time);
         self.sequence = self.sequence.max(number);
         self.set_unlogged(key, value)?;
@@ -256,8 +259,8 @@ impl LocalState {
         })
     }
 
-    /// Returns the rows for whose keys `is_wanted` returns `true`. It only reads the rows whose keys, without the times
-    /// of the layout, begin with `prefix`.
+    /// Returns the rows for whose stored keys `is_wanted` returns `true`. It only reads the rows whose record key
+    /// begins with `prefix`. A stored key also has the times of its window, where `layout` puts them.
     pub(super) fn find_rows(
         &self,
         layout: Layout,
@@ -265,7 +268,9 @@ impl LocalState {
         is_wanted: impl Fn(&[u8]) -> bool,
     ) -> StepResult<Vec<StoredRow>> {
         let mut rows = Vec::new();
-        // A range is a prefix of stored keys. Windows have one for each start, and the scan jumps from one to the next.
+        // A `range` is a prefix of stored keys. In a state of tumbling or hopping windows, a stored key begins with the
+        // start of its window. So there is one range for each start, and the scan jumps from one range to the next.
+        // Other layouts have a single range.
         let mut next_range = Some(layout.first_range(prefix));
         while let Some(range) = next_range.take() {
             self.scan_from(&range, |key, value| {
@@ -293,27 +298,30 @@ impl LocalState {
         self.rows.set(key, row).map(|()| existed).map_err(|error| self.fault(&error))
     }
 
-    /// Moves the row of a plain table, if it exists, to the state of another task. The move is not rolled back if the
-    /// record fails.
+    /// Moves the row of `key`, if it exists, to `to`, the same state in another task. The state must be that of a table
+    /// without windows.
     pub(super) fn move_row(&mut self, key: &[u8], to: &mut LocalState) -> StepResult {
         self.value.clear();
         if self.rows.get(key, &mut self.value).map_err(|error| self.fault(&error))? {
             to.replace_row(Layout::Plain, key, Some(&self.value))?;
             self.replace_row(Layout::Plain, key, None)?;
         }
+        // Discard both undo logs, so that the move is not rolled back if processing the current record fails.
         self.commit_record();
         to.commit_record();
         Ok(())
     }
 
-    /// Derives `newest_row_time` and `sequence` from the rows, for a state that was stored without metadata. Returns
-    /// the greatest timestamp of the rows.
+    /// Derives two counters from the rows, for a state that was stored without metadata: `newest_row_time`, relative to
+    /// which rows expire, and `sequence`, the number of the last record that a join of streams has stored. Returns the
+    /// greatest record timestamp of the rows.
     pub(super) fn adopt(&mut self, layout: Layout) -> StepResult<i64> {
         let mut newest_row_time = self.newest_row_time;
         let mut sequence = self.sequence;
         let mut latest = UNKNOWN;
         self.scan_from(&[], |key, value| {
-            // The key has the time by which the row expires, and the value begins with its timestamp.
+            // The key has the time by which the row expires and its sequence number. The value begins with the record
+            // timestamp.
             if let (Some((expiry_time, number, _)), Ok((time, _))) = (layout.times(key), read_time(value)) {
                 newest_row_time = newest_row_time.max(expiry_time);
                 sequence = sequence.max(number);

@@ -41,6 +41,8 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         self
     }
 
+    /// Returns the value and the timestamp of the row with this key and span, unless the row has expired. A span is the
+    /// two times that identify a row, such as the end and the start of a session, and the row expires by the first.
     pub(in crate::stream) fn get(
         &self,
         task: &impl StateLookup,
@@ -56,7 +58,8 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         state.get()
     }
 
-    /// Writes or removes a row and its entry in the time index. If it is the newest row, removes those that expire.
+    /// Writes a row, or removes it if `value` is `None`, together with its entry in the time index. If the first time
+    /// of `span` is later than that of all rows so far, this also removes the rows that have now expired.
     pub(in crate::stream) fn put(
         &self,
         task: &impl StateLookup,
@@ -81,9 +84,9 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         Ok(())
     }
 
-    /// Replaces the value of a row that exists, and leaves the time index alone, which makes it faster than
-    /// [`Spans::put`]. With `None` the row is hidden, and the caller has to replace or remove it afterwards. Reads skip
-    /// an index entry without a row.
+    /// Replaces the value of the existing row with this key and `span`. It leaves the time index alone, which makes it
+    /// faster than [`Spans::put`]. A `value` of `None` removes the row but not its index entry, so the caller has to
+    /// write the row again or remove it with `put` afterwards. `between` skips an index entry without a row.
     pub(in crate::stream) fn replace(
         &self,
         task: &impl StateLookup,
@@ -114,7 +117,8 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         Ok(store_row(value, buffer)?)
     }
 
-    /// Returns the smallest first time of a row that is at least `first`.
+    /// Each row has two times, and the time index is ordered by the first of them. Returns the smallest such time that
+    /// is at least `first`.
     pub(in crate::stream) fn first_from(
         &self,
         task: &impl StateLookup,
@@ -145,11 +149,13 @@ impl<K: Stored, V: Stored> Spans<K, V> {
             state.sequence += 1;
             state.sequence
         };
+        // The sequence number takes the place of the second time, so it orders the rows with equal timestamps.
         self.put(task, key, Span(time, number), Some(value), time)?;
         Ok(number)
     }
 
-    /// Returns the unexpired rows of a key whose first time is in `first..=last`, in ascending order.
+    /// Returns the unexpired rows of a key in ascending order. Each row has two times (its `Span`), and it is returned
+    /// if the first of them is in `first..=last`.
     pub(in crate::stream) fn of_key(
         &self,
         task: &impl StateLookup,
@@ -159,7 +165,8 @@ impl<K: Stored, V: Stored> Spans<K, V> {
     ) -> StepResult<Vec<(Span, V, i64)>> {
         let state = &mut *task.state(self.state);
         let first = first.max(state.expired(self.retention) + 1).max(0);
-        // Without the newest time as a limit, the scan would go through the rows of longer keys too.
+        // No row is newer than `newest_row_time`. Without that limit, the scan would also go through the rows of keys
+        // that have `key` as a prefix.
         let last = last.min(state.newest_row_time);
         let mut rows = Vec::new();
         if first > last {
@@ -184,8 +191,8 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         Ok(rows)
     }
 
-    /// Returns the rows whose first time is in `first..=last`, by their times and then by their keys. With
-    /// [`Spans::in_segments`], this includes rows that have expired but were not removed yet.
+    /// Returns the rows of all keys whose first time is in `first..=last`, ordered by their times and then by their
+    /// keys.
     pub(in crate::stream) fn between(
         &self,
         task: &impl StateLookup,
@@ -193,7 +200,8 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         last: i64,
     ) -> StepResult<Vec<(Span, K, V, i64)>> {
         let state = &mut *task.state(self.state);
-        // An interval of 1 means that `in_segments` is not used, so expired rows are left out.
+        // If rows are removed as soon as they expire (an interval of 1), expired rows are left out. With a longer
+        // interval, which imitates Kafka's segments, they are returned until they are removed.
         let min_visible_time = if self.removal_interval == 1 { state.expired(self.retention) + 1 } else { 0 };
         let entries = index_keys(state, first.max(min_visible_time).max(0), last)?;
         let mut rows = Vec::with_capacity(entries.len());
@@ -211,7 +219,8 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         Ok(rows)
     }
 
-    /// Removes the expired rows and their entries in the time index, in whole removal intervals.
+    /// Removes expired rows and their entries in the time index. Time is divided into intervals of `removal_interval`,
+    /// and the rows of an interval are removed only when all of it has expired.
     fn expire(&self, state: &mut LocalState) -> StepResult {
         // The last time of the last interval that has expired completely.
         let last =
@@ -223,13 +232,15 @@ impl<K: Stored, V: Stored> Spans<K, V> {
             // `[1..]` skips the tag `BY_TIME`.
             let (times, key) = row[1..].split_at(TIMES);
             state.remove(&[&[BY_KEY], key, times].concat())?;
+            // The time index is not in the changelog, so its entry is removed (`None`) without logging that.
             state.set_unlogged(&row, None)?;
         }
         Ok(())
     }
 }
 
-/// Returns the keys of the time index whose first time is in `first..=last`.
+/// Returns the keys of the entries in the time index whose first time is in `first..=last`. Each is the tag `BY_TIME`,
+/// the two times of a row, and its key.
 fn index_keys(state: &mut LocalState, first: i64, last: i64) -> StepResult<Vec<Vec<u8>>> {
     let mut rows = Vec::new();
     seek_time(state, first);

@@ -42,7 +42,8 @@ impl<K: Stored, V: Stored> WindowRows<K, V> {
         start <= task.state(self.state).expired(self.retention)
     }
 
-    /// Writes or removes a row. If its window is the newest, removes the rows that expire.
+    /// Writes the row of `key` in the window that begins at `start`, or removes it if `value` is `None`. If that window
+    /// begins later than all before it, also removes the rows of the windows that begin at least `retention` earlier.
     pub(in crate::stream) fn put(
         &self,
         task: &impl StateLookup,

@@ -97,8 +97,8 @@ pub(super) struct PlannedTopic {
 }
 
 impl PlannedTopic {
-    /// Returns the bytes of a key that choose its task: the normalized key, without the times of a window if
-    /// `meets_windows` is set. `buffer` holds the normalized key.
+    /// Returns the bytes of a key whose hash chooses its task. A key that can be encoded in several ways is first
+    /// normalized into `buffer`: `respell` decodes it and encodes it again, so that equal keys have equal bytes.
     #[inline]
     pub(super) fn task_key<'k>(&self, key: Option<&'k [u8]>, buffer: &'k mut Vec<u8>) -> Option<&'k [u8]> {
         let mut key = key?;
@@ -114,6 +114,8 @@ impl PlannedTopic {
                 key = buffer;
             }
         }
+        // `meets_windows` is set if the keys have windows, and the reading tasks aggregate in windows. All windows of a
+        // key are in one task then, so the times of the window are left out.
         if self.meets_windows
             && let Some(record_key) = Windowed::<()>::record_key(key)
         {
@@ -166,8 +168,8 @@ pub(super) struct Plan {
 
 impl Plan {
     /// Plans the tasks of a topology for the current topics. Fails if a topic of the user is missing, and changes
-    /// nothing in the store. `stored` describes the stored states, and `split` are those that were found to have a row
-    /// with the same key in two tasks.
+    /// nothing in the store. `stored` describes the states that an earlier run has stored. `split` lists the states in
+    /// which two tasks were found to have a row with the same key.
     pub(super) fn new(
         topology: &Topology,
         stored: Option<&Description>,
@@ -180,6 +182,7 @@ impl Plan {
             let why = format!("two tables have the name {:?}", state.name);
             return Err(ErrorKind::InvalidTopology { app: topology.name.clone(), why }.into());
         }
+        // A part is a sub-topology: steps that run together in each of its tasks.
         let mut parts: Vec<SubTopology> =
             topology.parts().into_iter().map(|steps| new_part(topology, steps)).collect();
         // Describe each topic. How its records reach their tasks is set below, by `place`.
@@ -204,11 +207,12 @@ impl Plan {
             });
         }
         count_partitions(topology, &mut topics);
+        // `misplaced` collects the stored states whose rows cannot be brought to the tasks that get their records.
         let mut misplaced = Vec::new();
         for part in &mut parts {
             let stored = stored_states(topology, part, stored, store)?;
             misplaced.extend(place(topology, part, &mut topics, &stored, split));
-            // With several tasks, list the states whose stream time these have to share.
+            // If the part has several tasks, list the states for which all its tasks must have the same stream time.
             if part.partitions > 1 {
                 let shares_time =
                     |id: &&StateId| topology.states[id.0].shares_time || part.shared.contains(id);
@@ -273,7 +277,8 @@ impl Plan {
     }
 }
 
-/// Creates the plan of a part, without a placement yet.
+/// Creates the plan of the part of the topology (the sub-topology) that consists of `steps`. Its number of tasks, and
+/// the distribution of its rows over them, have placeholder values until `place` sets them.
 fn new_part(topology: &Graph, steps: Vec<StepId>) -> SubTopology {
     let states = topology.states.iter().enumerate();
     let states: Vec<StateId> =

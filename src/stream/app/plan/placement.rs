@@ -34,8 +34,8 @@ pub(super) struct StoredState {
     had_windows: bool,
 }
 
-/// Returns the states of a part that an earlier run has stored: those in `description`, or without a description those
-/// whose changelog has records.
+/// Returns the states that an earlier run has stored for `part`, a sub-topology. `description` is the list of states
+/// that the earlier run has saved. Without such a list, a state counts as stored if its changelog has records.
 pub(super) fn stored_states(
     topology: &Graph,
     part: &SubTopology,
@@ -50,7 +50,9 @@ pub(super) fn stored_states(
         let has_rows = changelog.as_ref().map(is_used).transpose()? == Some(true);
         let is_stored = described.is_some() || (description.is_none() && has_rows);
         if is_stored {
-            // Only tasks with rows or with a processor have to be kept.
+            // `tasks` is the earlier number of tasks, which is the number of partitions of the changelog. It is `None`
+            // if it does not matter, because the state has no rows and does not belong to a processor (a step with the
+            // user's code).
             let tasks = match &changelog {
                 Some(changelog) if has_rows || topology.is_of_processor(id) => Some(changelog.partitions()),
                 _ => None,
@@ -59,9 +61,11 @@ pub(super) fn stored_states(
                 id,
                 placement: described.map_or(Placement::Partition, |state| state.placement),
                 has_rows,
-                // An interrupted start may have added partitions to the changelog.
+                // Prefer the described number, because an interrupted start may have added partitions to the changelog.
                 tasks: tasks.map(|tasks| described.map_or(tasks, |state| state.partitions)),
+                // Whether the earlier run kept all windows of a key in one task.
                 had_windows: described.is_some_and(|state| state.meaning.contains(WINDOWS_TOGETHER)),
+                // Whether each source topic of the state had one partition for each task.
                 was_aligned: described
                     .is_some_and(|state| state.sources.values().all(|n| *n == state.partitions)),
             });
@@ -70,8 +74,10 @@ pub(super) fn stored_states(
     Ok(stored)
 }
 
-/// Sets the number of tasks of a part, and how the records of its inputs reach them. `split` are the states that have
-/// the same row in two tasks. Returns the stored states whose rows cannot be brought to the tasks of their records.
+/// Sets the number of tasks of `part`, a sub-topology, and how the records of its inputs reach these tasks. Returns the
+/// stored states whose rows cannot be brought to the tasks that will get their records.
+///
+/// `stored` has the states of an earlier run. `split` lists the states in which two tasks have stored the same row.
 pub(super) fn place(
     topology: &Graph,
     part: &mut SubTopology,
@@ -79,8 +85,9 @@ pub(super) fn place(
     stored: &[StoredState],
     split: &[StateId],
 ) -> Vec<StateId> {
-    // All tasks share a processor whose keys may have changed, or that was shared before. That is impossible if two
-    // tasks have stored the same row of it.
+    // A processor is a step with the user's code and a state. All tasks share one instance of a processor if its
+    // records may have been rekeyed, or if it was shared in the earlier run. Sharing is impossible if its state is in
+    // `split`.
     let was_shared =
         |id: StateId| stored.iter().any(|old| old.id == id && old.placement == Placement::Shared);
     let is_shared = |id: &StateId| {
@@ -88,19 +95,23 @@ pub(super) fn place(
             && (topology.states[id.0].has_new_keys || was_shared(*id))
             && !split.contains(id)
     };
+    // `own` has the states of which each task has its own instance.
     let (shared, own): (Vec<StateId>, Vec<StateId>) = part.states.iter().copied().partition(is_shared);
     part.shared = shared;
     part.processors = own.iter().copied().filter(|id| topology.is_of_processor(*id)).collect();
     let joins = topology.joins.iter().copied().filter(|step| part.steps.contains(step));
-    // The steps that need all records of a key: joins, and those with a state that each task has for itself (`own`).
+    // `keyed` has the steps that need all records of a key in one task: the steps of the `own` states, and the joins.
     let keyed = Vec::from_iter(own.iter().map(|id| topology.states[id.0].step).chain(joins));
     let own_stored = || stored.iter().filter(|old| own.contains(&old.id));
 
     let max_partitions = part.inputs.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(0);
+    // The number of tasks in the earlier run, if it matters for any stored state.
     let stored_tasks = stored.iter().filter_map(|old| old.tasks).max();
-    // States that were stored by partition stay so while the number of partitions is the same and no key is split.
     let fits_partitions =
         |old: &StoredState| old.placement == Placement::Partition && old.tasks == Some(max_partitions);
+    // Records keep going to the task of their partition under four conditions. The earlier run had one task for each of
+    // today's partitions. It has placed at least one own state by partition. It has placed all own states with rows
+    // that way, for this number of tasks. And no key would reach a `keyed` step in two tasks.
     let stays_by_partition = stored_tasks == Some(max_partitions)
         && own_stored().any(|old| old.placement == Placement::Partition)
         && own_stored().all(|old| !old.has_rows || fits_partitions(old))
@@ -113,9 +124,11 @@ pub(super) fn place(
     compare_with_stored(topology, part, topics, stored, split)
 }
 
-/// Compares each stored state of a part with its new placement, and lists those whose rows have to be moved in
-/// `part.moved`. Returns the states whose rows cannot be brought to the tasks of their records. `split` are the states
-/// that have the same row in two tasks.
+/// Compares two placements for each stored state of `part`: how the earlier run has distributed the rows over the tasks
+/// (`old`), and how they will be distributed now (`new`). Adds the states whose rows have to be moved to `part.moved`.
+/// Returns the *lost* states, whose rows cannot be brought to the tasks that will get their records.
+///
+/// `split` lists the states in which two tasks have stored the same row.
 fn compare_with_stored(
     topology: &Graph,
     part: &mut SubTopology,
@@ -123,7 +136,8 @@ fn compare_with_stored(
     stored: &[StoredState],
     split: &[StateId],
 ) -> Vec<StateId> {
-    // Whether a key of an input can be encoded in several ways, so that it matters which of them is hashed.
+    // A spelling is one of several encodings of the same key. `has_spellings` is true if the keys of an input have more
+    // than one, so that it matters which is hashed.
     let has_spellings =
         topology.source_keys.iter().any(|(step, key)| key.respell.is_some() && part.steps.contains(step));
 
@@ -131,30 +145,38 @@ fn compare_with_stored(
     for old in stored {
         let step = topology.states[old.id.0].step;
         let new = part.placement_of(old.id);
+        // `Placement::Hash` has the number of tasks, and the spelling that is hashed.
         let has_same_tasks = match (old.placement, new) {
             (Placement::Hash(old_tasks, _), Placement::Hash(new_tasks, _)) => old_tasks == new_tasks,
             _ => false,
         };
-        // The times of a window count for its task only while the part has no aggregation in windows.
+        // The hash of a windowed key includes the times of the window, unless the part aggregates in windows
+        // (`has_windows`). `has_same_keys` is true if that cannot have changed the task of a key: the step reads no
+        // windowed keys, or no hash chooses among several tasks, or `has_windows` is as in the earlier run.
         let reads_windows = inputs(topology, step).iter().any(|topic| topology.topics[topic.0].has_windows);
         let has_same_keys = !reads_windows
             || new.hash().is_none_or(|(tasks, _)| tasks == 1)
             || old.had_windows == part.has_windows;
         let is_hashed_alike = has_same_tasks && !has_spellings;
         let is_in_place = has_same_keys && (old.placement == new || is_hashed_alike);
-        // An earlier version of this crate has put such rows into the tasks of their hashes.
+        // In a part that `follows_partitions`, a new key goes to the task of its partition. Rows with
+        // `Spelling::Sender` come from an earlier version of this crate, which placed them by hash, so the part must
+        // learn the partitions of their keys from recent records.
         part.learns_partitions |= part.follows_partitions
             && old.has_rows
             && matches!(old.placement, Placement::Hash(_, Spelling::Sender));
-        // Lost rows cannot be brought to the right tasks. The rows of a processor can all go to a shared one, unless
-        // two tasks have the same row. Those of a table are lost if one key had rows in several tasks, or if their new
-        // task cannot be computed from the key.
         let is_lost = if topology.is_of_processor(old.id) {
+            // The rows of a processor can all move to one instance that the tasks share, unless two tasks have the same
+            // row.
             !is_in_place && split.contains(&old.id)
         } else {
+            // The state is a table. `was_split` is true if the earlier run has sent one key to several tasks. It placed
+            // rows by partition, that placement splits keys, and it did so already then: either an input did not have
+            // one partition for each task (`was_aligned`), or the step takes any bytes for the key `()`.
             let was_split = old.placement == Placement::Partition
                 && splits_keys(topology, topics, step)
                 && (!old.was_aligned || ignores_keys(topology, step));
+            // `can_move` says whether the new task of a row can be computed from its key.
             let cannot_be_moved = !is_in_place && !part.can_move();
             was_split || split.contains(&old.id) || cannot_be_moved
         };
@@ -162,7 +184,8 @@ fn compare_with_stored(
             misplaced.push(old.id);
         } else if old.has_rows && !is_in_place {
             part.moved.push(old.id);
-            // The rows of a processor cannot be moved by key, so it becomes shared.
+            // The rows of a processor do not name the keys of their records, so they all move to one instance that the
+            // tasks share.
             if topology.is_of_processor(old.id) && new != Placement::Shared {
                 part.shared.push(old.id);
             }
@@ -171,10 +194,14 @@ fn compare_with_stored(
     misplaced
 }
 
-/// Plans a part whose records go to their tasks by key: chooses the encoding that is hashed, the number of tasks, and
-/// whether keys follow their partitions.
+/// Plans `part`, a sub-topology whose records go to their tasks by key. Chooses three things: the spelling, which is
+/// the encoding of a key that is hashed; whether keys follow their partitions; and the number of tasks.
 ///
-/// `own` are the states that each task has for itself, and `keyed` the steps that need all records of a key.
+/// If keys follow their partitions, a key without rows goes to the task of its partition, and not to the task of its
+/// hash. Each partition then has its own stream time.
+///
+/// `own` lists the states that each task has for itself, and `keyed` the steps that need all records of a key. `stored`
+/// and `stored_tasks` are the states and the number of tasks of the earlier run.
 fn place_by_key(
     topology: &Graph,
     part: &mut SubTopology,
@@ -184,13 +211,14 @@ fn place_by_key(
     stored: &[StoredState],
 ) {
     let processors = || stored.iter().filter(|old| part.processors.contains(&old.id));
-    // The rows of a processor cannot be moved by key, so a processor with rows fixes the number of tasks and the
-    // encoding.
+    // The rows of a processor cannot be moved by key, so a processor with stored rows fixes the hashing, which is the
+    // number of tasks and the spelling.
     let fixed_hashing = processors().filter(|old| old.has_rows).find_map(|old| old.placement.hash());
-    // A processor without rows keeps its tasks too, so that its fields survive a growth of its input.
+    // `earlier_hashing` also considers processors without rows. Keeping their number of tasks lets the fields of the
+    // user's processor survive when the input gets more partitions.
     let earlier_hashing = fixed_hashing.or_else(|| processors().find_map(|old| old.placement.hash()));
-    // `keys` are the inputs before the keyed steps, each with the way it reads its keys. Those that ignore their keys
-    // are left out.
+    // `keys` has the topics whose records reach the keyed steps, each with a description of its key type. Sources with
+    // the key type `()` ignore their keys, and are left out. With `|_| false`, the search upstream stops at each topic.
     let upstream_steps = Vec::from_iter(keyed.iter().flat_map(|step| topology.upstream(*step, |_| false)));
     let keys = topology
         .source_keys
@@ -198,10 +226,13 @@ fn place_by_key(
         .filter(|(step, key)| upstream_steps.contains(step) && key.id != TypeId::of::<()>());
     let keys = Vec::from_iter(keys.filter_map(|(step, key)| Some((topology.source(*step)?, key))));
     let tables = || own.iter().filter(|id| !topology.is_of_processor(**id)).map(|id| &topology.states[id.0]);
-    // Choose which encoding of a key is hashed. Without a table, only the codec of a typed topic can encode a key.
     let spelling = match fixed_hashing {
+        // A processor has fixed the spelling. That matters only for keys with several spellings, which have a `respell`
+        // function.
         Some((_, spelling)) if keys.iter().any(|(_, key)| key.respell.is_some()) => spelling,
+        // No table can encode the keys, so use the codec of the typed topic.
         _ if tables().next().is_none() && keys.iter().any(|(_, key)| key.is_typed) => Spelling::Codec,
+        // Use the bytes under which states store the keys.
         _ => Spelling::State,
     };
     // Returns the function with which a table of this part encodes keys of the same type.
@@ -211,15 +242,19 @@ fn place_by_key(
         state.map(|state| state.key_type.encode)
     };
 
-    // Equal keys can have different bytes in the following cases, so only a single task gets all records of a key.
+    // `needs_one_task` is set wherever equal keys can have different bytes, because then only a single task gets all
+    // records of a key. The first such case is a step that takes any bytes for the key `()`.
     let mut needs_one_task = keyed.iter().any(|step| ignores_keys(topology, *step));
     for &(topic, key) in &keys {
         let meets_others = |step: &StepId| {
             let all = inputs(topology, *step);
             all.len() > 1 && all.contains(&topic)
         };
-        // A typed key without such a function cannot be compared with the keys of another topic.
+        // The key of a typed topic cannot be compared with the keys of another topic, unless a table provides an
+        // encoder for its type.
         needs_one_task |= key.is_typed && encoder(key).is_none() && keyed.iter().any(meets_others);
+        // `respell` converts a key to the chosen spelling before it is hashed. With `Spelling::Sender`, the bytes are
+        // hashed as the sender wrote them.
         if spelling != Spelling::Sender
             && let Some(respell) = key.respell.clone()
         {
@@ -227,25 +262,29 @@ fn place_by_key(
             // Two sources read this topic with different types of keys, which can be normalized differently.
             needs_one_task |= others.any(|(_, other)| (other.id, other.is_typed) != (key.id, key.is_typed));
             topics[topic.0].respell = Some((respell, encoder(key)));
+            // If the part aggregates in windows, the times in a windowed key are not hashed.
             topics[topic.0].meets_windows = key.is_window && part.has_windows;
         }
     }
 
     let keyed_inputs = topology.sources_of(&upstream_steps);
-    // Keys follow their partitions if there can be several tasks, the processors (if any) can be lent to other tasks, a
-    // window or join has a stream time for each task, and no input is passed on in memory.
+    // The processors of a key are always those in the task of its hash. If a record goes to another task, they are lent
+    // to that task for the record.
     let processors_can_follow = part.processors.is_empty()
         || (spelling == Spelling::State && can_lend_processors(topology, part, topics));
+    // Whether a table with windows, or of a join, has a separate stream time in each task.
     let has_time_for_each_task =
         tables().any(|state| state.layout.retention().is_some() && !state.shares_time);
+    // Whether the application passes the records of an input in memory, from the step that writes them.
     let has_input_in_memory = keyed_inputs.iter().any(|topic| topics[topic.0].is_passed_on);
     part.follows_partitions =
         !needs_one_task && processors_can_follow && has_time_for_each_task && !has_input_in_memory;
     let max_partitions = keyed_inputs.iter().map(|topic| topics[topic.0].partitions).max().unwrap_or(1);
-    // `lends_processors`: a record can be in another task than the processors of its key. `hashed_tasks` is the number
-    // of tasks among which the hash chooses a processor, and `tasks` the number that get records.
     let lends_processors = part.follows_partitions && !part.processors.is_empty();
+    // The hashing of the earlier run that has to be kept, if any.
     let kept_hashing = if lends_processors { earlier_hashing } else { fixed_hashing };
+    // `hashed_tasks` is the number of tasks among which the hash of a key chooses. `tasks` is the number of tasks that
+    // get records, which can be larger if keys follow their partitions.
     let hashed_tasks = match kept_hashing {
         _ if needs_one_task => 1,
         Some((tasks, _)) => tasks,
@@ -260,18 +299,22 @@ fn place_by_key(
     part.placement = Placement::Hash(tasks, spelling);
     // Tasks that have stored rows are kept, even if they get no more records.
     part.partitions = tasks.max(stored_tasks.unwrap_or(1));
-    // Tell each input how its records reach their tasks. Timed inputs make rows that depend on the stream time.
+    // Tell each input how its records reach their tasks. The `timed` inputs are those whose records can make rows that
+    // depend on the stream time of their task.
     let mut timed = timed_inputs(topology, own);
     timed.extend(keys.iter().filter(|(_, key)| key.is_window).map(|(topic, _)| *topic));
-    // With one partition, no other one can be ahead in time, so its keys are spread over all tasks by hash.
+    // The greatest number of partitions of a timed input. It is `None` if no timed input has several: no other
+    // partition can then be ahead in time, so new keys are spread over all tasks by hash.
     let max_timed_partitions =
         timed.iter().map(|topic| topics[topic.0].partitions).max().filter(|most| *most > 1);
     for id in &part.inputs {
         let topic = &mut topics[id.0];
         topic.tasks = Some(tasks);
         topic.processor_tasks = (lends_processors && tasks > 1).then_some(hashed_tasks);
+        // Whether a record goes to the task that already has rows of its key.
         topic.follows_rows = part.follows_partitions && tasks > 1 && keyed_inputs.contains(id);
         topic.is_timed = timed.contains(id);
+        // Whether a record whose key has no rows yet goes to the task of its partition.
         topic.has_own_tasks = topic.follows_rows && Some(topic.partitions) == max_timed_partitions;
     }
 }
@@ -285,7 +328,8 @@ fn can_lend_processors(topology: &Graph, part: &SubTopology, topics: &[PlannedTo
         && !topology.states.iter().any(|state| state.shares_time && upstream_steps.contains(&state.step))
 }
 
-/// Returns the topics whose records can change one of `states` that is not a plain table.
+/// Returns the topics whose records can change one of `states` that is timed. A state is timed, and not plain, if its
+/// rows depend on the stream time or on the other rows of their task, as those of windows do.
 fn timed_inputs(topology: &Graph, states: &[StateId]) -> Vec<TopicId> {
     let timed = states.iter().map(|id| &topology.states[id.0]).filter(|state| !state.is_plain());
     let mut seen = Vec::new();
@@ -295,7 +339,8 @@ fn timed_inputs(topology: &Graph, states: &[StateId]) -> Vec<TopicId> {
             seen.push(step);
             let parents = &topology.steps[step.0].parents;
             match parents[..] {
-                // A change of the table causes no result of its join with a stream.
+                // The step joins a stream with a table. Only records of the stream cause results there, so the table is
+                // not visited.
                 [stream, table] if topology.lookups.contains(&(table, stream)) => to_visit.push(stream),
                 _ => to_visit.extend(parents),
             }
@@ -327,7 +372,8 @@ pub(super) fn count_partitions(topology: &Graph, topics: &mut [PlannedTopic]) {
     let internal = Vec::from_iter((0..topology.topics.len()).map(TopicId).filter(is_internal));
     let max_partitions =
         |of: &[TopicId], topics: &[PlannedTopic]| of.iter().map(|id| topics[id.0].partitions).max();
-    // Each pass decides at least one topic, or repeats the result of the last one.
+    // An internal topic can take its records from another internal topic, so the counts are computed repeatedly. Each
+    // pass settles at least one more topic, and when all are settled, further passes change nothing.
     for _ in 0..=internal.len() {
         for topic in &internal {
             let sources = Vec::from_iter(topology.sinks(*topic).flat_map(|sink| inputs(topology, sink)));
