@@ -126,11 +126,15 @@ impl QueueState {
     /// Wakes an idle worker for each ready task. If a task is left without one, returns the time at which the timer
     /// should start another worker.
     fn dispatch(&mut self) -> Option<Instant> {
+        // `waking` counts the workers that were woken or started, and have not looked at the queue yet. Each of them
+        // will take one task.
         while self.ready.len() > self.waking && self.wake_worker() {}
         // The oldest task that no waking worker will take.
         let (ready_since, _) = self.ready.get(self.waking)?;
+        // `next_start` is set after each attempt to start a worker, and no other worker is started before it.
         let earliest = self.next_start.unwrap_or(*ready_since);
-        // The more workers there are, the longer the task must wait, but at most `WAIT_OF_BLOCKED`.
+        // The wait counts from when the task became ready or the last worker was started, whichever is later. It grows
+        // with the number of workers, but ends when the task has been ready for `WAIT_OF_BLOCKED`.
         let paced =
             self.last_start.map_or(*ready_since, |last| last.max(*ready_since)) + self.wait_for_worker();
         Some(paced.min(*ready_since + WAIT_OF_BLOCKED).max(earliest))

@@ -164,9 +164,10 @@ pub(crate) fn belong_to_store() {
     BUSY.with(|busy| busy.set(busy.get() + 1));
 }
 
-/// Runs `work`, which waits for other threads: now if this thread is neither [`Busy`] nor delaying notifications, and
-/// otherwise as soon as that is so. A thread that works for stores is never idle, so it starts another thread for the
-/// work; if that fails, the work is not done.
+/// Runs `work`, which waits for other threads, when this thread is idle: it is not marked as [`Busy`], and is not
+/// delaying notifications because it holds a lock. An idle thread runs `work` now, and any other thread runs it as soon
+/// as it becomes idle. A thread that works for stores is never idle, so it starts another thread for the work. If that
+/// start fails, the work is not done.
 pub(crate) fn when_idle(work: impl FnOnce() + Send + 'static) -> Result<()> {
     if IS_STORE_THREAD.try_with(Cell::get).unwrap_or(false) {
         let name = "logstead-close";

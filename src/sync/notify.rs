@@ -130,8 +130,8 @@ impl Waiters {
         self.has_flags.store(true, Ordering::SeqCst);
     }
 
-    /// Sets and unregisters the flags that readers have left. It runs no code of the user, so the caller may hold
-    /// locks. [`Waiters::notify`] must follow.
+    /// Sets the flags that readers have registered to learn of the next change of this partition, and unregisters them.
+    /// It runs no code of the user, so the caller may hold locks. It wakes no reader, so `notify` must follow.
     #[inline]
     pub(crate) fn set_flags(&self) {
         if !self.has_flags.load(Ordering::SeqCst) {
@@ -149,7 +149,8 @@ impl Waiters {
     /// Wakes the readers after the high watermark was stored. Costs nothing if no reader sleeps.
     pub(crate) fn notify(&self) {
         self.set_flags();
-        // Read before the swap, so that the usual case writes nothing.
+        // `must_wake` is true if flags of readers were set, here or earlier, and these readers were not woken yet. It
+        // is read before the swap, so that the usual case writes nothing.
         let must_wake = self.must_wake.load(Ordering::SeqCst) && self.must_wake.swap(false, Ordering::SeqCst);
         if must_wake || self.are_waiting() {
             let readers: Vec<Arc<Notify>> = self.waiters.lock().iter().filter_map(Weak::upgrade).collect();

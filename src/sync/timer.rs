@@ -38,8 +38,10 @@ impl TaskWaker {
         let phase = parking_lot::Mutex::new(Phase::Running);
         let task = Arc::new(Repeated { queue: Arc::clone(queue), phase, work: Box::new(work) });
         let _ = self.task.set(Arc::downgrade(&task));
-        // The phase stays locked until it has the deadline, so that a concurrent wake can find the task in the queue.
+        // `phase` stays locked until it holds the deadline, which is the task's key in the queue. A concurrent wake
+        // needs that key to run the task early.
         let mut phase = task.phase.lock();
+        // Announce the sleep, so that a wake from now on ends it.
         self.prepare_sleep();
         let deadline = queue.submit_after(FIRST_SLEEP, Arc::clone(&task) as Arc<dyn Task>);
         *phase = Phase::Sleeping(deadline);
@@ -96,16 +98,19 @@ impl TaskWaker {
         self.wakes_at.store(u64::MAX, Ordering::SeqCst);
     }
 
-    /// Publishes when the task's sleep ends, and returns its length, which is at most `time`. `now` is when the task
-    /// began to check for due work, so work that came up since is late by at most the duration of that check.
+    /// Publishes when the task's sleep ends, and returns the length of the sleep, which is at most `time`. `now` is
+    /// when the task began to check for due work, so work that came up since is late by at most the duration of that
+    /// check.
     pub(crate) fn sleep_time(&self, now: Duration, time: Duration) -> Duration {
-        // 0 means that there is no bound.
+        // A thread that has woken the task for work that is due later has left an upper bound for this sleep in
+        // `next_sleep_max`. 0 means that there is no bound.
         let time = match self.next_sleep_max.swap(0, Ordering::SeqCst) {
             0 => time,
             next_sleep_max => time.min(Duration::from_micros(next_sleep_max)),
         };
         let wakes_at = micros(now.saturating_add(time));
-        // If the task was woken since the announcement, this fails, and its sleep ends at once.
+        // `prepare_sleep` has set `wakes_at` to `u64::MAX`. If the task was woken since then, the value is 0 and the
+        // exchange fails. That is harmless, because the wake also ends the sleep at once.
         let _ = self.wakes_at.compare_exchange(u64::MAX, wakes_at, Ordering::SeqCst, Ordering::SeqCst);
         time
     }
