@@ -116,7 +116,8 @@ mod linux {
 
     /// Sends a range of a file until the first error, and returns the number of bytes that were sent.
     pub(crate) fn send(file: &File, range: Range<u64>, to: &dyn SendTarget) -> u64 {
-        // If the peer has gone, `sendfile` raises SIGPIPE. The writes of the standard library do not.
+        // If the peer of a socket has gone, `sendfile` raises SIGPIPE, unlike the writes of the standard library. So
+        // unless the process ignores that signal, nothing is sent here, and the caller writes the bytes itself.
         if to.is_socket() && !is_sigpipe_ignored() {
             return 0;
         }

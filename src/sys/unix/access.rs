@@ -60,7 +60,8 @@ impl AccessRules {
         if let Some(access) = registered {
             return access;
         }
-        // In the target of a backup or a restore, a process of root gives files to the owner of their directory.
+        // `copies` are the target directories of backups and restores. Inside them and in their ancestors (`is_near`),
+        // a process that runs as root gives a new file to the owner of its directory.
         let owner = match path.parent() {
             Some(dir) if self.copies.is_near(path) => owner_for_root(dir),
             _ => None,
@@ -83,7 +84,8 @@ impl AccessRules {
         let files = files_of(dir)?;
         // The store's own directory is the first one that is registered, so it is `dir` unless another one is known.
         let is_store_dir = self.places.read().iter().all(|(place, _)| place == dir);
-        // Follow the existing files. In a directory without files, use the rules that apply at its path.
+        // New files get the most common owner and mode of the existing files. In a directory without files, use the
+        // rules that apply at its path.
         let mut access = most_common(&files)?.unwrap_or_else(|| {
             let access = self.of(dir);
             Access { owner: owner_for_root(dir).or(access.owner), ..access }
@@ -91,7 +93,8 @@ impl AccessRules {
         if is_store_dir && let Some(&mode) = self.mode.get() {
             access.mode = mode;
             access.acl = None;
-            // The files in the root get the mode last, so if all of them have it, the partitions have it too.
+            // Change the mode of the whole store only if a file in its root has another mode. `set_mode_of_store`
+            // changes the root's files last, so if all of them have the mode, the partitions have it too.
             if files.iter().any(|(_, meta)| meta.mode() & 0o777 != mode) {
                 access.set_mode_of_store(dir, &files)?;
             }

@@ -28,7 +28,8 @@ struct Entry {
 pub(super) struct Acl(Vec<Entry>);
 
 impl Acl {
-    /// Reads the ACL of a file. Returns `None` if it has none.
+    /// Reads the ACL of a file, and normalizes it: the owner may read and write, and no account may execute. Returns
+    /// `None` if the file has no ACL.
     pub(super) fn of(path: &Path) -> io::Result<Option<Acl>> {
         let Some(bytes) = attribute::get(path)? else { return Ok(None) };
         // After the version, each entry has 8 little-endian bytes: the tag (2), the rights (2) and the id (4).

@@ -115,9 +115,11 @@ pub(crate) fn read_ahead(file: &File, range: Range<u64>) -> io::Result<()> {
 pub(crate) struct WipedPage(memmap2::MmapMut);
 
 impl WipedPage {
+    /// Maps a page that begins with a 1, and that the kernel replaces by zeros in a forked process. Reading the byte
+    /// later thus detects a fork. Returns `None` if the system refuses the map or the advice.
     pub(crate) fn new() -> Option<WipedPage> {
-        // The system rounds the length up to a whole page, here and below. The size of a page is not determined,
-        // because `rustix` reads it from the auxiliary vector, which is not valid under valgrind: the program
+        // Ask for one byte: `mmap` and `madvise` both round the length up to a whole page. The page size is not
+        // queried, because `rustix` reads it from the auxiliary vector, which is not valid under valgrind: the program
         // would crash.
         let mut page = memmap2::MmapMut::map_anon(1).ok()?;
         let start = page.as_mut_ptr().cast();
@@ -180,8 +182,9 @@ impl Notifier {
         })
     }
 
-    /// Reads all queued events. Returns each watch that has ended, and whether directory entries changed (rather than
-    /// only the content of a file). Returns `None` if the queue has overflowed.
+    /// Reads all queued inotify events. Each watch is one-shot: it reports one change and then ends. Returns the
+    /// descriptor of each watch that has ended, and whether it saw directory entries change (rather than only the
+    /// content of a file). Returns `None` if the event queue has overflowed.
     fn drain(&self) -> Option<Vec<(i32, bool)>> {
         let mut ended_watches = Vec::new();
         let mut ending = self.ending.lock();
@@ -225,17 +228,20 @@ impl Notifier {
         inotify::add_watch(&self.events, dir, changes | always).ok()
     }
 
-    /// Waits for changes, for [`Notifier::wake`] or for the timeout. Returns the watches that have fired, and whether
-    /// directory entries changed. Returns `None` if reports were lost.
+    /// Waits for a change in a watched directory, for [`Notifier::wake`] or for the timeout. Returns the descriptor of
+    /// each watch that has fired, and whether it saw directory entries change. Returns `None` if inotify has lost
+    /// events.
     pub(crate) fn wait(&self, timeout: Option<Duration>) -> Option<Vec<(i32, bool)>> {
         // A timeout that is too long for the system means no timeout.
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
         let mut poll_fds = [&self.events, &self.wakes].map(|fd| PollFd::new(fd, PollFlags::IN));
-        // If this fails, for example by a signal, the caller checks for itself and waits again.
+        // An error, such as an interruption by a signal, only ends the wait early. The caller then looks for changes
+        // and waits again.
         let _ = poll(&mut poll_fds, timeout.as_ref());
         // Reset the counter of wakes, so that the next wait can sleep. The read does not block.
         let _ = rustix::io::read(&self.wakes, &mut [0; 8]);
-        // Set before the events leave the queue, so that `has_reports` stays true until the caller has handled them.
+        // `has_reports` tells other threads whether there are unhandled events. Set the flag before `drain` takes the
+        // events out of the queue, so that the answer stays true until the caller has handled them.
         self.is_reporting.store(true, Ordering::SeqCst);
         self.drain()
     }

@@ -16,6 +16,8 @@ use crate::sys::{DirInUse, DirUse, Locking};
 
 /// Locks a lock file until [`unlock`] is called or the process ends. Does not wait.
 pub(crate) fn try_lock(file: &File) -> io::Result<Locking> {
+    // The record lock below keeps out a broker. Where `flock` and record locks ignore each other, as on Linux, a
+    // `flock` is taken first, which keeps out other stores. Elsewhere the record lock does both.
     if HAS_SEPARATE_FLOCK {
         match flock(file, FlockOperation::NonBlockingLockExclusive) {
             Err(Errno::WOULDBLOCK) => return Ok(Locking::Refused),

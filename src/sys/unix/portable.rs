@@ -20,10 +20,13 @@ pub(super) const SINCE_BOOT: ClockId = ClockId::Monotonic;
 /// Whether `flock` and record locks ignore each other.
 pub(super) const HAS_SEPARATE_FLOCK: bool = false;
 
-/// Locks a directory for one use with `flock`. Returns false if the file system has no such locks.
+/// Locks a directory with `flock`, without waiting. Returns `DirInUse` if it is locked already, and false if the file
+/// system has no such locks.
 pub(super) fn lock_dir(dir: &File, use_: DirUse) -> Result<bool, DirInUse> {
     let operation = match use_ {
+        // The root of a store, or a partition outside the root that a symbolic link leads to.
         DirUse::Store | DirUse::Linked => FlockOperation::NonBlockingLockExclusive,
+        // The parent directory of such a partition. The shared lock keeps it from being the root of another store.
         DirUse::HoldsLinked => FlockOperation::NonBlockingLockShared,
     };
     match flock(dir, operation) {
@@ -52,8 +55,9 @@ fn full_sync(_file: &File) -> rustix::io::Result<()> {
     Err(Errno::NOTSUP)
 }
 
-/// Falls back to the `plain` sync if the file system does not support the `full` one, as those of servers do not. Any
-/// other error is returned, because a second call may report success for data that the first one lost.
+/// Returns the result of the `full` sync, or calls the `plain` one if the file system does not support a full sync,
+/// which is the case with network file systems. Any other error is returned, because a second call may report success
+/// for data that the first one lost.
 fn or_if_unsupported(
     full: rustix::io::Result<()>,
     plain: impl FnOnce() -> rustix::io::Result<()>,

@@ -51,8 +51,8 @@ impl Scatter {
     /// Writes `bytes[i]` to the beginning of `maps[i]`, and returns `self` for the next use. Returns `None` after a
     /// failure, because the pipe may then still hold bytes.
     pub(crate) fn write<const N: usize>(self, maps: &[&MmapRaw], bytes: &[[u8; N]]) -> Option<Scatter> {
-        // For as many hints as fit into the pipe at once: write them to it, and let one `readv` distribute them over
-        // the maps.
+        // Write as many arrays to the pipe as fit into it, and let one `readv` distribute them over the maps. The
+        // kernel writes to the maps, so a truncated file or a failing disk gives an error and no `SIGBUS`.
         for (maps, bytes) in maps.chunks(PIPE_BYTES / N).zip(bytes.chunks(PIPE_BYTES / N)) {
             let target =
                 |map: &&MmapRaw| libc::iovec { iov_base: map.as_mut_ptr().cast(), iov_len: N.min(map.len()) };

@@ -151,10 +151,11 @@ pub(crate) fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(mode != OpenMode::Read);
     options.create(mode == OpenMode::Create).create_new(mode == OpenMode::CreateNew);
+    // `ANY_KIND` lets a directory be opened too, and `NO_FOLLOW` opens a reparse point, such as a link, itself.
     let file = options.custom_flags(ANY_KIND | NO_FOLLOW).open(path)?;
     let basic_info = times_and_attributes(&file)?;
-    // Files that the system has compressed, deduplicated or moved to a server are reparse points too. Their content is
-    // only found by following them.
+    // Files that the system has compressed, deduplicated or moved to a server are reparse points too, but unlike links
+    // they count as regular files. Their content is only found by following them, so open them again without the flags.
     if basic_info.FileAttributes & FILE_ATTRIBUTE_REPARSE_POINT != 0 && file.metadata()?.is_file() {
         return options.custom_flags(0).open(path);
     }
@@ -199,7 +200,8 @@ pub(crate) fn handle_for_sync(file: &File, id: (u64, u64)) -> io::Result<Option<
     }
     // SAFETY: the handle is new, so nothing else owns it.
     let second = unsafe { File::from_raw_handle(handle) };
-    // Wine opens the file by the name that it once had.
+    // Check that the new handle is for the same file, whose identity is `id`. Wine reopens a file by its original name,
+    // which can belong to another file by now.
     if info_of(&second)?.id == id { Ok(Some(second)) } else { Err(io::ErrorKind::NotFound.into()) }
 }
 

@@ -34,6 +34,7 @@ fn lock_byte(file: &File, byte: u32, flags: u32) -> io::Result<bool> {
     place.Anonymous.Anonymous.Offset = byte;
     let flags = flags | LOCKFILE_FAIL_IMMEDIATELY;
     // SAFETY: the handle is open and not asynchronous, so `place` is only used during the call.
+    // The arguments after `flags` are a reserved 0, and the length of one byte as its low and its high 32 bits.
     if unsafe { LockFileEx(file.as_raw_handle(), flags, 0, 1, 0, &raw mut place) } != 0 {
         return Ok(true);
     }
@@ -51,10 +52,12 @@ fn last_error_is(code: u32) -> bool {
 
 /// Locks a lock file until [`unlock`] is called or the process ends. Does not wait for another owner.
 pub(crate) fn try_lock(file: &File) -> io::Result<Locking> {
+    // The owner locks two bytes. `OWNER_BYTE` decides who the owner is. Readers test for an owner by locking
+    // `PROBED_BYTE`, so they are never mistaken for one.
     if !lock_byte(file, OWNER_BYTE, LOCKFILE_EXCLUSIVE_LOCK)? {
         return Ok(Locking::Refused);
     }
-    // A reader that tests the lock holds this byte only for a moment.
+    // A reader holds `PROBED_BYTE` only for a moment, so retry. If it stays locked, another program has it.
     for _ in 0..PATIENCE_MS {
         if lock_byte(file, PROBED_BYTE, LOCKFILE_EXCLUSIVE_LOCK)? {
             return Ok(Locking::Taken);
@@ -88,11 +91,14 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Creates the event object for this use of `dir`, and fails if the object of a conflicting use exists. Returns
-    /// `None` if such objects are not available.
+    /// Locks `dir` for the purpose `use_`. Windows cannot lock directories, so the lock is a named event object, whose
+    /// name has the directory's id and the purpose. Fails if the object of a conflicting purpose exists. Returns `None`
+    /// if such objects are not available.
     pub(crate) fn take(dir: &Path, use_: DirUse) -> Result<Option<Claim>, DirInUse> {
         let Ok(info) = super::fs::info_of_target(dir) else { return Ok(None) };
         let name = |use_: DirUse| event_name(info.id, use_ as u8);
+        // Only the existence of the event matters, so it is created below with default security (null), automatic reset
+        // (0) and unsignaled (0).
         let own_name = name(use_);
         // SAFETY: the name ends with a zero and outlives the call. The result is null or a new handle.
         let event =
