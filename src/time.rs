@@ -318,16 +318,19 @@ impl Readings {
     /// Tracks setbacks, the periods in which the wall clock is far behind the time that the steady clock predicts.
     /// Starts one if `reading` is far behind, and ends the current one if it no longer is.
     fn note_setback(&mut self, reading: ClockReading) {
+        // `agreed` is the last reading at which the wall clock and the steady clock agreed.
         let Some(agreed) = self.agreed else { return };
         let expected_ms = agreed.expected_at(reading.steady);
         let behind_ms = expected_ms.saturating_sub(reading.wall_ms);
         if behind_ms > to_ms(CLOCK_TOLERANCE) {
-            // The clock can have been set back at any time since the previous reading.
+            // The clock can have been set back at any time since the previous reading (`self.last`). So `first_ms` is
+            // the earliest wall-clock time that it can have shown during the setback.
             let since_previous_ms = to_ms(reading.steady.saturating_sub(self.last));
             let first_ms = reading.wall_ms.saturating_sub(since_previous_ms);
             self.current.get_or_insert(Setback { wall_range_ms: (first_ms, first_ms), behind_ms });
         } else if let Some(setback) = self.current.take() {
-            // The clock has returned. It can have been behind until just now.
+            // The wall clock is no longer behind. It can have been behind until just now, so `last_ms` is the latest
+            // time that it can have shown during the setback.
             let (first_ms, _) = setback.wall_range_ms;
             let last_ms = expected_ms.saturating_sub(setback.behind_ms);
             self.ended = Some(Setback { wall_range_ms: (first_ms, last_ms), ..setback });
