@@ -51,7 +51,8 @@ impl SharedTimers {
         let now_ms = self.now_ms();
         let state = self.state();
         let until_due = state.index.next_due_ms().map(|due_ms| {
-            // A timer that was due and is still there is held, or waits for records that are not read yet.
+            // A timer that was due before `fire` and is still there is held back, because records that the index has
+            // not read yet may cancel or replace it, or set an earlier timer. Look at it again after a fixed interval.
             let is_held = due_ms <= began_ms;
             if is_held { CHECK_INTERVAL } else { time::between(now_ms, due_ms) }
         });
@@ -91,13 +92,15 @@ impl SharedTimers {
         fired
     }
 
-    /// Fires rounds of due timers until none is left, and returns their number. After a full disk a round is a
-    /// sixteenth as large, and each further round doubles that again.
+    /// Fires rounds of due timers until none is left, and returns how many timers have fired. After a full disk the
+    /// next round may have only a sixteenth as many timers. Each round without that error doubles the limit, up to
+    /// `TIMERS_MAX`.
     fn fire_in_rounds(&self, should_stop: &dyn Fn() -> bool) -> Result<usize> {
         let mut fired = 0;
         let mut has_synced = false;
         while !should_stop() {
-            // `begin_firing` needs a time that was read before `catch_up`.
+            // `catch_up` reads the new records into the index. Timers may fire only up to a time before which all
+            // written records were read, so the time is taken first.
             let now_ms = self.now_ms();
             self.catch_up()?;
             let limit = self.state().round_limit.unwrap_or(TIMERS_MAX);
@@ -114,7 +117,8 @@ impl SharedTimers {
                 has_more |= !is_complete?;
                 fired += round.fired;
             }
-            // A due timer waits for records that are not read yet. Sync once, and try again.
+            // `has_held` means that timers are held back by records that are written, but that the index has not read
+            // yet. Wait once until these records are committed, and try again.
             if due.has_held && !has_synced {
                 has_synced = true;
                 // The index reads only up to the high watermark, and no other thread forces the sync of a transaction
@@ -170,7 +174,8 @@ impl<'s> FiringRound<'s> {
         let mut by_topic: SortedMap<String, Vec<(Entry, Timer)>> = SortedMap::new();
         let mut entries = entries.iter().copied();
         let mut bytes = 0;
-        // A transaction that does not fit is aborted, and its records would use up the free space for the next one.
+        // Limit a round to a quarter of the free space. A transaction that does not fit is aborted, and its records
+        // would still take the space that the next attempt needs.
         let bytes_max = (self.shared.free_space() / 4).clamp(1, BYTES_MAX);
         while bytes < bytes_max
             && let Some(entry) = entries.next()
@@ -240,8 +245,8 @@ impl<'s> FiringRound<'s> {
     fn send(&self, txn: &Transaction, timer: &Timer) -> Result<()> {
         let mut record = timer.record();
         let topic = destination(&self.shared.store, &record)?;
-        // A record with a key is left to the producer's partitioner, so that it does not count as placed by its sender
-        // after a growth.
+        // Choose the partition only for a record without a key. One with a key is left to the producer's partitioner,
+        // so that it does not count as placed by its sender after the topic has grown.
         if record.key.is_none() {
             record = record.partition(partition_of(&topic, timer.id(), &record));
         }

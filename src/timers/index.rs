@@ -65,6 +65,8 @@ impl Index {
         self.loads_to = end;
         self.damage = None;
         self.barrier = None;
+        // The ids in `unread` must not fire until the index has read up to an end offset, but those offsets belong to
+        // the old instance. Move the ids back to `written`, so that `note_end` gives them an end in the new one.
         self.written.extend(self.unread.drain(..).flat_map(|(_, ids)| ids));
     }
 
@@ -77,10 +79,13 @@ impl Index {
         self.advance(self.position);
     }
 
-    /// Notes that all records below `position` were applied, and releases the holds that have waited for that.
+    /// Notes that all records below `position` were applied to the index, and releases the holds that have waited for
+    /// that. A *hold* keeps a timer from firing while a record with its id is written but not read back, because that
+    /// record may cancel or replace it.
     pub(super) fn advance(&mut self, position: Offset) {
         self.position = position;
-        // Each id in `unread` stands for one hold, and an id can have several.
+        // `unread` lists the held ids by the offset that releases them. Each occurrence is one hold, and `held` counts
+        // the holds of each id.
         while self.unread.front().is_some_and(|(end, _)| *end <= position) {
             for id in self.unread.pop_front().into_iter().flat_map(|(_, ids)| ids) {
                 match self.held.get_mut(&id) {
@@ -167,9 +172,12 @@ impl Index {
     }
 
     /// Chooses up to `count` due timers and up to `count` that are retried, in the order in which they fire, and marks
-    /// them as firing. It stops at a held timer. `now_ms` must have been read before the last call of
-    /// [`Index::note_end`].
+    /// them as firing. In each of the two queues it stops at a *held* timer: one for whose id a record is being
+    /// written, or is not read yet. `now_ms` must have been read before the index was last told the end of the log
+    /// (`note_end`).
     pub(super) fn begin_firing(&mut self, now_ms: i64, count: usize) -> DueTimers {
+        // Timers may fire up to `until_ms`, because all records written before that time have been read. Without such a
+        // time none fires, and `has_held` tells the caller that timers may be waiting for unread records.
         let Some(until_ms) = self.known_until(now_ms) else {
             return DueTimers { has_held: true, ..DueTimers::default() };
         };
@@ -197,18 +205,21 @@ impl Index {
         due
     }
 
-    /// Returns a time such that all records written before it have been read. Timers up to that time may fire. `None`
-    /// if such records are still unread.
+    /// Returns a time such that all records written before it have been read, so that timers up to that time may fire.
+    /// Returns `None` if the index must read further before it can name such a time.
     fn known_until(&mut self, now_ms: i64) -> Option<i64> {
-        // The first reading of the log is not complete.
+        // `loads_to` is where the log ended when reading began.
         if self.position < self.loads_to {
             return None;
         }
+        // `unread` has the end offsets of the writes that the index has not read yet. Without any, it is up to date.
         let Some((written_to, _)) = self.unread.back() else {
             self.barrier = None;
             return Some(now_ms);
         };
-        // Keep an earlier barrier. A new one is the current time with the end of the records written so far.
+        // A *barrier* is a time, with the end offset of the records written until then. Once the index has read to that
+        // offset, the time is the result. An existing barrier is kept, so that later writes cannot delay the timers for
+        // ever.
         let (barrier_ms, barrier_end) = *self.barrier.get_or_insert((now_ms, *written_to));
         if barrier_end > self.position {
             return None;

@@ -64,8 +64,8 @@ impl Store {
     /// Like [`Store::timers`], with settings for the topic. Timers whose records go to an encrypted topic need
     /// [`TopicConfig::encrypted`]. The topic always has one partition and is compacted, by default at least daily.
     ///
-    /// The ids can still be read, like all keys. With `SubjectKeys` a timer belongs to the subject that its id names,
-    /// and does not fire once that is forgotten.
+    /// The ids of timers are not encrypted, because they are the keys of the records. With `SubjectKeys`, a timer
+    /// belongs to the subject that its id names, and does not fire once that subject is forgotten.
     ///
     /// # Errors
     /// Returns the errors of [`Store::timers`].
@@ -74,8 +74,8 @@ impl Store {
         match self.topic(&name) {
             Ok(topic) => check_has_timers(&topic)?,
             Err(error) if self.is_read_only() => return Err(error),
-            // Tombstones are small, so those of large timers would never reach the dirty ratio that triggers a
-            // compaction.
+            // The topic is new, so give it a maximum compaction lag. Tombstones are small, so those of large timers
+            // alone would never reach the dirty ratio that triggers a compaction.
             Err(_) if !config.is_set("max.compaction.lag.ms") => {
                 let lag_ms = config.min_compaction_lag_ms.max(COMPACTION_LAG_MS);
                 config = config.max_compaction_lag_ms(lag_ms);
@@ -227,18 +227,21 @@ impl Timers {
     pub fn cancel(&self, id: &str) -> Result<bool> {
         let shared = self.writable("Timers::cancel")?;
         let hash = shared.hash(id.as_bytes());
-        // The hold waits for a firing of this timer that has begun, and prevents a later one.
+        // Creating this guard waits until a firing of this timer that has begun is over. The timer cannot fire while
+        // the guard exists.
         let _hold = Hold::for_append(shared, vec![hash]);
         shared.catch_up_fully()?;
         let (entry, is_damaged) = {
             let index = &shared.state().index;
             (index.get(hash), index.damage.is_some())
         };
-        // The index still has a timer whose encryption key was deleted.
+        // A timer whose encryption key was deleted is still in the index, but reads as `None` and does not count as
+        // waiting.
         let is_forgotten =
             |offset| shared.topic.settings().get_encrypted() && matches!(shared.read(offset), Ok(None));
         let was_waiting = entry.is_some_and(|entry| !is_forgotten(entry.offset));
-        // The timer may also be among the records that could not be read.
+        // Write the cancellation if the index has the timer. Write it also if the topic is damaged, because the timer
+        // may be among the records that could not be read.
         if entry.is_some() || is_damaged {
             self.append(&Change::cancel(id))?;
         }

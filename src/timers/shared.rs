@@ -73,7 +73,8 @@ impl SharedTimers {
             store: store.clone(),
             topic: topic.clone(),
             partition: topic.partition(0)?,
-            // A full queue must not delay the timers of other topics.
+            // `max_block_ms(0)` makes a send to a full queue fail at once, so that it does not delay the timers of
+            // other topics. `driven` keeps that limit for full queues, and removes all other time-outs.
             producer: store.producer_with(ProducerConfig::default().max_block_ms(0).driven()),
             clock: store.clock(),
             firing: Turn::default(),
@@ -158,15 +159,18 @@ impl SharedTimers {
             let end = log.high_watermark();
             let compactions = log.writers_compactions();
             let mut state = self.state.lock();
-            // `<` and not `!=`: another thread may have moved the index to a newer instance than `log`.
+            // The index starts over if it belongs to an older instance of the log, or to the same instance before a
+            // compaction by the writer's process. The comparison is `<` and not `!=`, because another thread may have
+            // moved the index to a newer instance than `log`.
             let is_index_outdated =
                 (state.index.instance, state.index.compactions) < (Some(log.instance()), compactions);
             if is_index_outdated {
                 state.index.compactions = compactions;
                 state.index.restart(log.instance(), log.log_start(), end);
             }
-            // If this instance of the log is still in use after its end was read, no record has gone to a newer
-            // instance, so all written records are below that end.
+            // The index holds back the timers whose records were just written until it has read these records.
+            // `note_end` tells it up to which offset it must read for that. `written_to` is such an offset only if
+            // `log` is still in use after its end was read, because then no record has gone to a newer instance.
             let written_to = log.log_end();
             if log.is_in_use() {
                 state.index.note_end(written_to);
@@ -228,8 +232,8 @@ impl SharedTimers {
     }
 
     /// Like [`SharedTimers::catch_up`], but waits for open transactions, so that the index includes every change whose
-    /// call has returned. Fails if a transaction that this program is not committing stays open for
-    /// [`OPEN_TRANSACTION_WAIT`].
+    /// call has returned. It waits without a limit while this program is committing a transaction on the topic. Any
+    /// other open transaction causes an error after [`OPEN_TRANSACTION_WAIT`].
     pub(super) fn catch_up_fully(&self) -> Result<()> {
         let end = self.partition.try_high_watermark()?;
         let mut stuck_since = None;
@@ -248,7 +252,8 @@ impl SharedTimers {
                 if self.catch_up()? || self.state.lock().index.position >= end {
                     return Ok(());
                 }
-                // A failure to end it counts only if the records are still hidden.
+                // An error of `end_failed_transactions` is returned only now that the records are known to be still
+                // hidden.
                 ended?;
                 if stuck_since.get_or_insert_with(Instant::now).elapsed() >= OPEN_TRANSACTION_WAIT {
                     let topic = self.topic.name().to_owned();

@@ -47,12 +47,13 @@ impl FiringContext {
             if self.is_stopping() {
                 return;
             }
-            // The clock and the keyring may be the user's code.
+            // Catch panics, because firing calls the clock and the keyring, which may be the user's code.
             let fire = AssertUnwindSafe(|| shared.fire_on_schedule(&|| self.is_stopping()));
             let next_call = catch_unwind(fire).unwrap_or_else(|_| {
                 shared.state().last_error = Some(ErrorKind::Panicked { work: "fired timers" }.into());
-                // The unwinding has ended a round, which counts as a change and would end the wait below at once. So
-                // the pause is made here.
+                // The unwinding has ended the current round of firing, and that has incremented the count of changes.
+                // So the wait at the end of the loop would return at once, and the pause is made here, with the new
+                // count.
                 let changes_now = shared.changes();
                 let pause = if self.is_stopping() { Duration::ZERO } else { RETRY_PAUSE };
                 shared.wait_for_change(changes_now, pause);

@@ -193,7 +193,9 @@ impl Change {
         Ok(change)
     }
 
-    /// Encodes a timer: the value of `record`, and its headers followed by those with the prefix `__timer.`.
+    /// Encodes a timer as a record of the timers' topic. That record has the value and the headers of `record`. The due
+    /// time, the destination and the other fields of `record` go into further headers, whose names begin with
+    /// `__timer.`.
     fn encode(id: &str, due: DueTime, topic: &str, record: &Record<'_>) -> Result<Change> {
         let given = record.all_headers();
         let more = given.more.iter().map(|header| (header.key.as_bytes(), header.value));

@@ -74,9 +74,12 @@ struct Changes {
 }
 
 impl Deferred for Changes {
+    /// Sends the changes of timers that the transaction has collected. It is called when the transaction commits.
     fn send(&self, producer: &Producer) -> Result<()> {
         let changes = std::mem::take(&mut *self.changes.lock());
         self.shared.check_free_space(&changes)?;
+        // Keep the timers with these ids from firing while their records are written. The hold lasts until the
+        // transaction is dropped.
         let ids = changes.iter().map(|change| self.shared.hash(change.id.as_bytes())).collect();
         let hold = Hold::for_commit(&self.shared, ids);
         *self.hold.lock() = Some(hold);
