@@ -82,8 +82,8 @@ impl StateValue {
         writer.i16(self.epoch);
         writer.i32(self.timeout_ms);
         writer.i8(self.status as i8);
-        // Kafka writes a null list (-1) for `Empty`. In any other state, it would stop loading the partition at such a
-        // record.
+        // Kafka writes a null list of partitions (-1) for the status `Empty`. With any other status the list must not
+        // be null, or a broker would stop loading the partition of `__transaction_state` at this record.
         match self.status {
             Status::Empty => writer.i32(-1),
             _ => writer.count(self.partitions.len()),

@@ -52,7 +52,8 @@ impl Coordinator {
         }
         // This discovers new topics and records, so it is called before the cache is locked.
         let logs = self.states.logs()?;
-        // Without a writer, its unsynced decisions count too. If they cannot be determined, use the synced ones below.
+        // If the writer is gone, the decisions that it had not synced count too, because a recovery would find them. If
+        // `read_final_decisions` cannot determine them, fall back to the synced decisions below.
         if !self.has_writer()
             && let Some(decided) = self.read_final_decisions(&logs)?
         {
@@ -178,12 +179,16 @@ impl DecisionCache {
             && self.next_offset_in(log).is_none_or(|next| next > log.high_watermark())
     }
 
-    /// Reads the new records of `log`. The latest state of each producer id replaces its earlier decision. After damage
-    /// no decision is trusted.
+    /// Reads the new records of `log`, a partition of `__transaction_state`, and updates the cached decisions: for each
+    /// producer id, its transaction that is decided to commit. The latest state of a producer id replaces its earlier
+    /// decision. After damage no decision is trusted.
     fn read(&mut self, log: &Arc<Log>) -> Result<()> {
         let mut cursor = Cursor::at(self.next_offset_in(log).unwrap_or(0));
         // Work on a copy, because callers share the current value.
         let mut decided = Decided::clone(&self.decided);
+        // The closure gets each record's offset, transactional id and state, and skips tombstones and invalid states.
+        // `decision` yields an entry only if the state is a commit of this crate. `read_states` returns whether it has
+        // skipped damage.
         self.is_damaged |= read_states(log, &mut cursor, |at, _, state| {
             let Some(Ok(state)) = state else { return };
             decided.commits.remove(&state.producer_id);

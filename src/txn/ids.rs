@@ -29,9 +29,12 @@ pub(super) struct Ids {
 }
 
 impl Ids {
-    /// Returns a free id for the producer `name` that `is_allowed` accepts. It prefers the plain name, then an id that
-    /// was given back, and only then takes a new number.
+    /// Returns a transactional id for the producer `name` that is free and that `is_allowed` accepts. The ids of a
+    /// producer are its name itself, and `name#1`, `name#2` and so on. It prefers the name itself, then an id that was
+    /// given back, and only then takes a new number.
     pub(super) fn find_free(&mut self, name: Option<&str>, is_allowed: impl Fn(&str) -> bool) -> String {
+        // An id is blocked while an earlier process has left its transaction incomplete, and expiring while its
+        // tombstone is being written.
         let is_blocked = |id: &str| self.blocked.as_ref().is_some_and(|blocked| blocked.contains(id));
         let is_used = |id: &str| self.taken.contains_key(id) || self.expiring.contains(id);
         let is_free = |id: &str| !is_used(id) && !is_blocked(id) && is_allowed(id);
@@ -75,14 +78,16 @@ impl Ids {
         ids.filter(|id| !self.taken.contains_key(*id) && self.expiring.insert((*id).to_owned())).collect()
     }
 
-    /// Ends the expiry of these ids and forgets them. Their next use gets a new producer id.
+    /// Forgets these transactional ids, and makes them available again. `begin_expiry` had withheld them while their
+    /// tombstones were written. Their next use gets a new producer id.
     pub(super) fn end_expiry(&mut self, ids: &[&str]) {
         for id in ids {
             self.expiring.remove(*id);
             if let Some((producer_id, _)) = self.returned.remove(*id) {
                 self.own_producer_ids.remove(&producer_id);
             }
-            // Start the numbers of this prefix again, so that the expired id can be reused.
+            // If the id has the form `name#number`, start the numbers of this name again, so that the expired id can be
+            // reused.
             if let Some(end) = id.find('#') {
                 self.numbers.remove(&id[..=end]);
             }

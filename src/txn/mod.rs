@@ -113,6 +113,8 @@ impl Coordinator {
         // This store writes to one partition of the topic, so only ids that hash to it can be used.
         let is_in_write_partition = self.states.id_filter_for(&log)?;
         self.reclaim_ids();
+        // The first claim reads `__transaction_state`, to exclude the ids that have open transactions there. Only then
+        // are the states returned.
         if let Some(states) = self.block_incomplete_ids()? {
             // Expire old ids now that the states are read, because a short-lived program never reaches the periodic
             // check. If this fails, the next run does it.
@@ -120,8 +122,8 @@ impl Coordinator {
         }
         let slot = {
             let mut ids = self.ids.lock();
-            // Checked with the ids locked: `refuse_transactions` sets the flag before it lists the slots, so it misses
-            // none.
+            // Checked with the ids locked. A close sets its flag and then lists the slots under this lock, so either
+            // this check fails, or the close finds the new slot.
             self.check_open()?;
             let name = owner.as_ref().map(|(name, _)| &**name);
             let id = ids.find_free(name, is_in_write_partition);
@@ -139,9 +141,9 @@ impl Coordinator {
         written.map(|()| slot)
     }
 
-    /// On first use, blocks the ids whose transactions are open in `__transaction_state`, because the recovery may
-    /// still write their states. Returns the states if this call has read them, and `None` if the ids were blocked
-    /// already.
+    /// On first use, excludes from new transactions the ids whose transactions are open in `__transaction_state`,
+    /// because the recovery may still write their states. Returns the states if this call has read them, and `None` if
+    /// an earlier call has done the work.
     fn block_incomplete_ids(&self) -> Result<Option<LatestStates>> {
         if self.ids.lock().blocked.is_some() {
             return Ok(None);
@@ -158,7 +160,7 @@ impl Coordinator {
     }
 
     /// Makes the ids of dropped producers and of aborted transactions available again, once their markers are synced.
-    /// If many aborted ones wait for that, syncs their markers first.
+    /// If at least `ABORTED_MAX` aborted transactions have unsynced markers, this syncs those markers first.
     fn reclaim_ids(&self) {
         let is_ending = |slot: &&Arc<TxnSlot>| slot.is_released() || slot.aborted().is_some();
         let slots: Vec<_> = self.ids.lock().slots().filter(is_ending).cloned().collect();
@@ -230,8 +232,7 @@ impl Coordinator {
         let now = self.env.clock.monotonic();
         *self.last_tick.lock() = now;
         let mut cache = StateCache::default();
-        // Every slot gets its turn, even after an error: abort it if it has timed out, resolve it if it is in doubt,
-        // and write its missing markers.
+        // Handle every slot, even after an error.
         let mut ended = each(self.slots().iter().map(|slot| {
             if slot.deadline().is_some_and(|deadline| deadline <= now) {
                 self.env.failures.warn(format_args!("{}", slot.timed_out()));
@@ -299,7 +300,8 @@ impl Coordinator {
         }
     }
 
-    /// The second step of a close: aborts all open transactions and completes the others.
+    /// Called by a close after `refuse_transactions`. Aborts all open transactions, and completes those whose commit or
+    /// abort has begun.
     pub(crate) fn end_transactions(&self) {
         let slots = self.slots();
         let closed: Error = ErrorKind::Closed.into();
@@ -310,6 +312,8 @@ impl Coordinator {
         }
         for slot in &slots {
             slot.wait_for_outcome();
+            // If it is in doubt whether the decision was stored, `resolve` finds that out. Then the missing markers are
+            // written.
             let _ = slot.resolve(&mut cache).and_then(|()| slot.finish_markers());
         }
         self.sync_markers(slots.iter());

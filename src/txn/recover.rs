@@ -79,7 +79,8 @@ impl Coordinator {
             return Ok(Vec::new());
         }
         self.recoveries.fetch_add(1, Ordering::SeqCst);
-        // Only a recovery of all partitions makes up for an earlier failure.
+        // Clear the flag of an earlier failure only for the scope `Except`. It covers all partitions, except those that
+        // are known to have no open transaction.
         if matches!(scope, RecoveryScope::Except(_)) {
             self.needs_recovery.store(false, Ordering::SeqCst);
         }
@@ -95,8 +96,10 @@ impl Coordinator {
     /// Ends the *orphans*, the transactions that earlier processes have left open: publishes those that are committed,
     /// writes the missing markers, and then records them as complete. A failed partition does not stop the others.
     fn end_orphans(&self, scope: RecoveryScope<'_>) -> Result<Vec<Ended>> {
+        // `outcomes` tells readers which transactions are committed although their markers may be missing.
         let outcomes = &self.env.producers.outcomes;
-        // If the decisions cannot be read, record why, because the published outcomes may then lack a commit.
+        // If `__transaction_state` cannot be read, `outcomes` may lack a commit. So it is marked as unreadable, with
+        // the error.
         let latest = self.states.read().inspect_err(|error| outcomes.set_unreadable(Some(error.clone())))?;
         let unfinished = self.unfinished(&latest);
         let commits = unfinished.values().map(|(_, state)| state).filter(|state| state.is_our_commit());
@@ -158,14 +161,15 @@ impl Coordinator {
         to_search
     }
 
-    /// Returns the incomplete transactions of earlier processes that recovery can end, by id, each with its partition
-    /// of `__transaction_state`. An `Ongoing` one is included only if it is of this crate and no decision can have been
-    /// lost.
+    /// Returns the incomplete transactions of earlier processes that recovery can end, by transactional id, each with
+    /// its partition of `__transaction_state`. An `Ongoing` one is included only if its producer id was assigned by
+    /// this crate and not by a broker, and if `__transaction_state` has no damage in which its decision could be lost.
     fn unfinished(&self, latest: &LatestStates) -> SortedMap<String, (i32, StateValue)> {
         let is_unfinished = |state: &StateValue| match state.status {
             Status::Ongoing => is_for_transactions(state.producer_id) && !latest.is_damaged,
             status => status.is_open(),
         };
+        // `is_own` is true for the producer ids of the running process.
         let unfinished = latest
             .by_id
             .iter()
@@ -392,9 +396,10 @@ fn write_markers_in(
     Ok(ended)
 }
 
-/// Returns how an orphan ends in a partition, and the epoch for its marker, or `None` if it stays open. `entry` is the
-/// partition's view of the producer, and `state` its last record in `__transaction_state`. `is_damaged` says that this
-/// topic may have lost a decision.
+/// Returns how an orphan, a transaction that an earlier process has left open, ends in a partition, and the epoch for
+/// its marker. Returns `None` if it stays open. `entry` is the partition's view of the producer, and `state` is the
+/// producer's last record in `__transaction_state`. `is_damaged` says that `__transaction_state` may have lost a
+/// decision.
 fn recovery_outcome(
     producer_id: i64,
     entry: &ProducerEntry,

@@ -127,17 +127,18 @@ impl Coordinator {
         let mut logs: Vec<Arc<Log>> = round.iter().flat_map(|commit| &commit.logs).cloned().collect();
         sort_by_key(&mut logs, |log| log.instance());
         logs.dedup_by_key(|log| log.instance());
-        // `None` means that the journal could not take the round, and nothing is decided yet.
+        // `Some` means that the journal has taken the round, and every transaction has its outcome. After `None`
+        // nothing is decided yet.
         if self.env.journal.takes_frames() && self.decide_in_journal(round, &logs, progress).is_some() {
             return;
         }
         // Account for the separate sync of the decisions, which a journal would save.
         self.env.journal.note_extra_syncs(&self.env, 1);
         let sync_request = SyncRequest::durable(logs);
-        // The outcome of each log is stored in `sync_request`. The next round can sync its partitions while this one
-        // decides.
+        // Sync the partitions, without a deadline. The outcome of each log is stored in `sync_request`.
         self.env.sync_together(&sync_request, None);
         *progress = RoundProgress::Synced;
+        // The next round can sync its partitions while this one decides.
         self.rounds.start_next_round();
         let mut synced = Vec::with_capacity(round.len());
         for commit in round {
@@ -152,7 +153,8 @@ impl Coordinator {
     }
 
     /// After a panic of the leader, gives an outcome to the transactions of the round that have none, so that their
-    /// threads do not wait for ever. They fail if no decision can have been written, and are otherwise in doubt.
+    /// threads do not wait for ever. They fail if the panic came before the write of the decisions began, and are in
+    /// doubt if it came later.
     #[cold]
     fn end_after_panic(&self, round: &[Arc<Commit>], progress: RoundProgress) {
         let error: Error = ErrorKind::Panicked { work: "committed transactions" }.into();
@@ -287,7 +289,8 @@ fn write_commit_markers(env: &LogEnv, commits: &[&Arc<Commit>]) {
     // For each log instance: the offset after its markers.
     let mut marker_ends: HashMap<u64, Offset> = HashMap::new();
     for Markers { log, end, .. } in &written {
-        // A marker that could not be written is retried by `TxnSlot::advance`.
+        // Only the logs whose markers were written get an entry. For the others, `TxnSlot::advance` retries the write
+        // later.
         if let Ok(end) = end {
             marker_ends.insert(log.instance(), *end);
             log.ask_for_sync_within(super::MARKER_SYNC);

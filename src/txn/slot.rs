@@ -295,8 +295,8 @@ impl TxnSlot {
         self.state.lock().partitions.iter().map(|partition| Arc::clone(&partition.log)).collect()
     }
 
-    /// Returns the `PrepareCommit` record of the transaction, with its first offset in each partition. All its records
-    /// must be written.
+    /// Returns the `PrepareCommit` record of the transaction, with its first offset in each partition. Call it only
+    /// after all records of the transaction have been appended.
     pub(super) fn decision(&self, now_ms: i64) -> StateValue {
         let first_offset = |log: Arc<Log>| {
             // -1 stands for a partition in which the transaction has no record.
@@ -351,8 +351,8 @@ impl TxnSlot {
         self.abort(why, AbortedBy::Owner)
     }
 
-    /// Aborts the transaction and writes its markers, unless it has ended. Once its commit has begun, only the owner
-    /// can do that. An error means that a marker is missing, which maintenance retries.
+    /// Aborts the transaction and writes its markers, unless it has ended. Once its commit has begun, only its *owner*,
+    /// the thread that commits it, can abort it. An error means that a marker is missing, which maintenance retries.
     fn abort(&self, why: &Error, by: AbortedBy) -> Result<()> {
         {
             let mut state = self.state.lock();
@@ -362,7 +362,8 @@ impl TxnSlot {
                 _ => return Ok(()),
             }
             let _ = self.aborted.set(why.clone());
-            // Nothing was written, so there are no markers to write.
+            // A transaction without partitions has written nothing and needs no markers, so its abort is complete at
+            // once.
             if state.partitions.is_empty() {
                 state.phase = Phase::AbortComplete;
             } else {
@@ -429,8 +430,9 @@ impl TxnSlot {
             .iter()
             .filter_map(|partition| Some((Arc::clone(&partition.log), partition.marker?)))
             .collect();
-        // Offsets of an aborted transaction never count, so its callbacks need not wait for the markers. After a failed
-        // commit marker, the callbacks get the error and stay registered for the retry.
+        // The callbacks tell groups the outcome for the offsets in the transaction. After an abort those offsets never
+        // count, so the callbacks are told the outcome even if a marker has failed. If a commit marker has failed, they
+        // get the error and stay registered for the retry.
         let commit_error = if kind == ControlType::Commit { marked.as_ref().err() } else { None };
         let on_end = {
             let mut state = self.state.lock();
@@ -462,7 +464,8 @@ impl TxnSlot {
         })
     }
 
-    /// Appends `CompleteAbort` after the markers of an abort, and `PrepareAbort` first if that has failed before.
+    /// Appends `CompleteAbort` after the markers of an abort. If the earlier attempt to append `PrepareAbort` has
+    /// failed, appends that record first.
     fn complete_abort(&self) -> Result<()> {
         self.prepare_abort()?;
         let state_log = self.states.log()?;
@@ -525,7 +528,8 @@ impl TxnSlot {
                     state.phase = Phase::Free;
                     return Ok(Awaits::Nothing);
                 }
-                // `__transaction_state` was reopened and may have lost `CompleteCommit`, so write that again.
+                // `__transaction_state` was reopened and may have lost `CompleteCommit`. The markers were synced before
+                // that record, so none can be lost. The record is written again at the end of this function.
                 Phase::Complete(..) => false,
                 Phase::Committed if !state.is_writing_markers => {
                     state.partitions.iter().any(TxnPartition::is_unsynced_in_old_log)
@@ -542,7 +546,8 @@ impl TxnSlot {
         if is_marked { self.complete_commit(&state_log) } else { Ok(Awaits::Markers) }
     }
 
-    /// Appends `CompleteCommit`, without a sync, if all markers are still durable.
+    /// Appends `CompleteCommit`, without a sync, if all markers are still durable. Returns what the id waits for next:
+    /// the sync of that record, or else the markers.
     fn complete_commit(&self, state_log: &Arc<Log>) -> Result<Awaits> {
         let now_ms = self.states.env.clock.now_ms();
         self.with_state_locked(state_log, |state| {
@@ -551,7 +556,8 @@ impl TxnSlot {
             }
             let value = self.state_record(state, Status::CompleteCommit, now_ms);
             let end = self.states.write_without_notifying(state_log, &self.id, &value)?;
-            // Readers no longer need the published commit, because every partition has its marker.
+            // Until now, readers have learned of the commit from `outcomes`. They no longer need that entry, because
+            // every partition has its marker.
             self.states.env.producers.outcomes.forget_commit(self.identity.id, self.identity.epoch);
             state.phase = Phase::Complete(state_log.instance(), end);
             state.partitions.clear();
@@ -655,6 +661,7 @@ impl TxnSlot {
     }
 
     /// Builds the slot's record for `__transaction_state` with this status. Only an open status lists the partitions.
+    /// `first_offsets` is left empty: only `PrepareCommit` has them, and `decision` fills them in.
     fn state_record(&self, state: &SlotState, status: Status, now_ms: i64) -> StateValue {
         let partitions = if status.is_open() { state.partitions.as_slice() } else { &[] };
         StateValue {
@@ -737,6 +744,8 @@ impl TxnPartition {
     /// Writes the transaction's marker to this partition, unless the log has it. If the partition was reopened,
     /// switches to its new log.
     fn mark(&mut self, topics: &Topics, producer: (i64, i16), kind: ControlType) -> Result<()> {
+        // A marker may be lacking in two cases: it is not written yet, or its log has failed or was closed before it
+        // was synced.
         if !self.may_lack_marker() {
             return Ok(());
         }
@@ -746,7 +755,8 @@ impl TxnPartition {
             return Ok(());
         };
         if self.marker.is_some() && Arc::ptr_eq(&log, &self.log) {
-            // The log has failed or is being closed. Whether the marker survives is known when it is opened again.
+            // The marker is written but not synced, and its log has failed or is being closed, and has not been
+            // replaced yet. Whether the marker survives is known only when the partition is opened again.
             return Ok(());
         }
         // If the reopened log has no open transaction of this producer, the marker has survived. It is durable, because
@@ -769,6 +779,8 @@ impl TxnPartition {
         if self.log.is_in_use() {
             return Ok(Some(Arc::clone(&self.log)));
         }
+        // The old log has failed or was closed, so ask the topic for the current one. `log_without_offset_check` opens
+        // it if necessary, without comparing the offsets of groups with its end.
         let topic = topics.known(self.log.topic());
         match topic.and_then(|topic| topic.log_without_offset_check(self.log.partition())) {
             Ok(log) => Ok(Some(log)),

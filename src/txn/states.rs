@@ -159,15 +159,16 @@ impl States {
             for id in ids {
                 builder.push(now_ms, Some(&codec::key(id)), None, &[]).map_err(Error::from)?;
             }
+            // The batch has no compression level, and is appended without a condition on the end of the log.
             let batch = builder.seal(Compression::None, None, &mut Vec::new())?;
             log.append_blocking(&mut [batch], None, Purpose::Commit)?;
         }
         Ok(())
     }
 
-    /// Appends the new state of an id and returns the offset after it. For callers that hold a lock: they call
-    /// [`Log::notify_appended`] later. This may wait for a sync of this log, whose thread takes no lock of a
-    /// transaction.
+    /// Appends the new state of an id and returns the offset after it. It wakes no other thread, so the caller may hold
+    /// a lock, and must call [`Log::notify_appended`] after unlocking. The append may wait for a sync of `log`. That
+    /// cannot deadlock, because the thread that syncs takes no lock of a transaction.
     pub(super) fn write_without_notifying(
         &self,
         log: &Arc<Log>,
