@@ -60,6 +60,9 @@ impl TopicRole {
     /// The roles of the topics that an event store has besides its own.
     pub const OF_EVENT_STORES: [Self; 2] = [Self::View, Self::Snapshots];
 
+    /// Returns the fixed text in the names of topics with this role, and where it stands. A `Form` lists the parts of a
+    /// name in their order: `Text` is the fixed text, `Owner` the name of the application, event store or topic that
+    /// owns the topic, and `Any` any further text.
     const fn pattern(self) -> (Form, &'static str) {
         match self {
             Self::Offsets => (Form::Text, "__consumer_offsets"),
