@@ -33,7 +33,8 @@ pub(crate) struct FailureReport<'a> {
 }
 
 impl DeadLetters {
-    /// Opens the dead-letter topic. `reads` returns whether the pool or application reads the topic with a given name.
+    /// Opens the dead-letter topic. `handler` is the name of the handler's type, for a header of the dead letters.
+    /// `reads` returns whether the pool or application reads the topic with a given name.
     ///
     /// # Errors
     /// Returns an error if the topic does not exist, or if it has to be encrypted and is not.
@@ -46,6 +47,8 @@ impl DeadLetters {
         let store = group.store().clone();
         let group = group.id().to_owned();
         let topic = store.topic(topic)?;
+        // `driven` removes the producer's time-outs and its own size limit, so that only the topic limits a dead
+        // letter.
         let producer = store.producer_with(ProducerConfig::default().driven())?;
         let letters = DeadLetters { store, producer, topic, group, handler };
         let topics = letters.store.topics();
@@ -69,7 +72,8 @@ impl DeadLetters {
         self.topic.name()
     }
 
-    /// Sends the letter for a record in `transaction`. Without one, it waits until the letter is committed.
+    /// Sends a failed record to the dead-letter topic, as part of `transaction`. If there is no transaction, waits
+    /// until the dead letter is committed.
     #[cfg(feature = "stream")]
     pub(crate) fn send(
         &self,
@@ -156,7 +160,8 @@ impl DeadLetters {
             header("__connect.errors.exception.message", &message),
             header("__connect.errors.exception.stacktrace", &trace),
         ];
-        // These come last, as in Connect: a lookup by name returns the last header of that name.
+        // The headers above are placed after the record's own headers, as in Kafka Connect, because a lookup by name
+        // returns the last header of that name. The smallest form of a letter, `Origin`, lacks the failure headers.
         let mut headers: Vec<Header<'_>> = origin_headers.to_vec();
         if form.parts != LetterParts::Origin {
             headers.extend(failure_headers);
@@ -186,7 +191,7 @@ impl DeadLetters {
             letter = letter.key(placeholder_key.as_bytes());
         }
         if let Some(value) = record.value() {
-            // A record without a value would be a tombstone in a compacted topic.
+            // A reduced letter gets an empty value instead of none, which would be a tombstone in a compacted topic.
             letter = letter.value(if form.parts == LetterParts::All { value } else { b"" });
         }
         if form.keeps_timestamp {
