@@ -57,8 +57,9 @@ impl TopicConfig {
     ///
     /// A record can stay longer by the time for which a segment is written: a quarter of this setting, or `segment.ms`
     /// if that differs from its default of 7 days. With `compact,delete`, add another quarter. Records that are old
-    /// when they arrive stay for 30 seconds after the last write to their segment. After you lower the limit, the start
-    /// of the log moves through a longer segment, whose file stays until its last record is deleted.
+    /// when they arrive stay for 30 seconds after the last write to their segment, and so do the earlier records of
+    /// that segment. If the program ends sooner, a later run deletes them. After you lower the limit, the start of the
+    /// log moves through a longer segment, whose file stays until its last record is deleted.
     ///
     /// If no record of a segment has a timestamp, or one is more than an hour ahead, the time of the file counts. If
     /// that is in the future too, the time of a later segment counts, or that at which the store was opened. Once the
