@@ -656,9 +656,9 @@ impl<A: Aggregate> Aggregates<A> {
         Ok(Some(cached))
     }
 
-    /// Tries to give `cached` a state that nobody else refers to, so that the next mutation need not clone a large
-    /// state. The replacement is the cache's spare, an older state of the same stream or query, which is caught up to
-    /// the version of `cached`. Without a usable spare, `cached` stays as it is.
+    /// Tries to replace the shared state of `cached` by an unshared one, so that the next mutation need not clone a
+    /// large state. The replacement is the cache's spare, an older state of the same stream or query, which is caught
+    /// up to the version of `cached`. Without a usable spare, `cached` is unchanged.
     pub(super) fn unshare(&self, scope: &Scope, cached: &mut CachedAggregate<A>) {
         // `copy_cost` is the number of events whose replay takes as long as a clone. A small state is simply cloned.
         let Some(copy_cost) = cached.copy_cost() else { return };

@@ -251,8 +251,8 @@ impl Events {
         let locked = self.lock_heads()?;
         let log_end = self.log_end()?;
         let heads = &locked.heads;
-        // `heads` caches the uncommitted events of this handle. It can answer if nobody else has appended since, and if
-        // its events have the converted kinds that the query needs.
+        // `heads` caches the uncommitted events of this handle. The cache is usable if it ends where the log ends, and
+        // if its events have the converted kinds that the query needs.
         let cache_can_answer = heads.end == Some(log_end) && heads.types >= needed_types;
         // Find the end of the last written event that matches.
         let match_end = match &query.items[..] {

@@ -531,8 +531,8 @@ impl Log {
         // The bytes must be stored as they are, and readers must not see them before a sync.
         let allows_placeholders =
             self.encryption.is_none() && !self.settings.gives_timestamps() && self.settings.on_disk();
-        // The active segment must already have a batch, and must have room for the first new one, before which none are
-        // pending (`&[]`).
+        // The active segment must not be empty, and the first new batch must fit into it without a roll. No batches
+        // precede that one in the write, so the list of pending batches is empty.
         let can_use_active_segment =
             !tail.rolling && tail.active.written() > 0 && !tail.is_full_for(&[], first, limits, now_ms);
         if !allows_placeholders || !can_use_active_segment {

@@ -154,8 +154,8 @@ impl Writer {
             self.note_flushed();
             return Err(error);
         }
-        // `limit` is the topic's limit for a stored batch. `largest` is the size up to which the batch may be filled,
-        // which leaves room for the overhead of compression and encryption.
+        // `limit` is the topic's limit for a stored batch. `largest` is that limit minus the maximum overhead of
+        // compression and encryption, and a batch is filled up to it.
         self.limit = self.partition.topic().inner.batch_limit();
         let (codec, largest) = self.partition.topic().inner.codec_and_largest_batch(&self.config);
         self.codec = codec;

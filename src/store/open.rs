@@ -62,7 +62,7 @@ pub(super) enum LeftTransactions {
     Anywhere,
 }
 
-/// Who has created a topic.
+/// The program that has created a topic.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Creator {
     ThisCrate,

@@ -112,7 +112,7 @@ enum IfBusy {
     Wait,
 }
 
-/// Who asks for an abort.
+/// The caller of an abort. Only the owner of a transaction may abort it in the phase `Committing`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AbortedBy {
     Owner,

@@ -414,9 +414,8 @@ impl Schedule {
     /// Makes these records, which are the first of their queues, wait until `due` for their next attempt.
     fn hold(&mut self, mut items: Vec<Item>, due: Duration) {
         let Some(rank) = items.first().map(|item| item.queue.rank) else { return };
-        // With one queue for each key, records of other keys can be handled meanwhile, so `hold_up` makes room for them
-        // in the read buffer. With one queue for each partition that would be useless, because all later records have
-        // to wait too.
+        // With one queue for each key, records of other keys can be handled meanwhile, so `hold_up` frees capacity in
+        // the read buffer for them. With one queue for each partition, all later records have to wait too.
         if self.config.order == OrderBy::Key {
             for of_queue in items.chunk_by_mut(|a, b| a.queue == b.queue) {
                 self.hold_up(of_queue);
@@ -426,9 +425,9 @@ impl Schedule {
         self.ranks[rank].waiting.insert((due, number), items);
     }
 
-    /// Makes room in the pool's read buffer for other keys, while the first records of a queue, `waiting`, wait for a
-    /// retry. These records and those behind them are *set aside*: they count for the limit `waiting_bytes` instead of
-    /// the buffer, as far as that limit allows.
+    /// Frees capacity in the pool's read buffer while `waiting`, the first records of a queue, wait for a retry. These
+    /// records and the later ones of the queue are *set aside*: they count against `waiting_bytes` instead of the
+    /// buffer's limits, as far as `waiting_bytes` allows.
     fn hold_up(&mut self, waiting: &mut [Item]) {
         let id = waiting[0].queue;
         let Some(queue) = self.queues.get_mut(&id) else { return };

@@ -102,8 +102,8 @@ pub(super) fn write(
     let initial_len = (metadata.is_file() && metadata.len() > 0).then_some(metadata.len());
     let input = Input { command, reading, path, file, initial_len };
     let (settings, limits) = command.topic_rules(common)?;
-    // Leave room for the header with the row number, which this command adds to each record. Records from an export
-    // (`Format::Records`) get no such header.
+    // This command adds a header with the row number to each record, which counts against the size limits. Records from
+    // an export (`Format::Records`) get no such header.
     let limits = limits.with_header(if reading.format == Format::Records { 0 } else { ROW_HEADER_BYTES });
     let checked = input.check(&limits);
     let mut checked =
