@@ -199,7 +199,7 @@ impl Groups {
         // Commits are never refused for the size limit, so from time to time they try to free space themselves.
         // `take_excess` returns true each time that they have added `EXCESS_BYTES` to a full store. The argument 1 asks
         // for space for the smallest possible write.
-        if self.env.quota.take_excess() {
+        if self.env.space.quota.take_excess() {
             self.env.free_space_before_write(1);
         }
         self.env.retry_on_full_disk(|| {

@@ -134,12 +134,12 @@ impl Group {
 
     /// Returns true if the group reads a queue.
     pub(crate) fn has_queue(&self) -> bool {
-        self.groups.env.queues.is_read_by(&self.id)
+        self.groups.env.space.queues.is_read_by(&self.id)
     }
 
     /// Wakes the senders that wait for space. A pool calls this when it has committed, or was told to stop.
     pub(crate) fn wake_senders(&self) {
-        self.groups.env.senders.wake();
+        self.groups.env.space.senders.wake();
     }
 
     pub(super) fn cell(&self) -> Result<Arc<GroupCell>> {

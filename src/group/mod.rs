@@ -143,12 +143,12 @@ impl Groups {
     /// Returns the time between two automatic commits of a group, which is shorter while one of its queues is nearly
     /// full.
     pub(crate) fn commit_interval(&self, group: &str, interval_ms: u64) -> Duration {
-        self.env.queues.commit_interval(Duration::from_millis(interval_ms), group)
+        self.env.space.queues.commit_interval(Duration::from_millis(interval_ms), group)
     }
 
     /// Returns true if senders to a queue wait for the commits of this group, or soon will.
     pub(crate) fn has_tight_queue(&self, group: &str) -> bool {
-        self.env.queues.is_tight_for(group)
+        self.env.space.queues.is_tight_for(group)
     }
 
     pub(crate) fn topics(&self) -> &Arc<Topics> {

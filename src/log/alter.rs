@@ -58,8 +58,8 @@ impl Log {
         self.flush.wake_all();
         self.waiters.notify();
         // If the log is a queue under the new settings, register it with the groups that read it.
-        self.env.queues.add(self);
-        self.env.senders.wake();
+        self.env.space.queues.add(self);
+        self.env.space.senders.wake();
         self.run_completions();
     }
 

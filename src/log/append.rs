@@ -7,9 +7,9 @@ use super::in_flight::AppendsInFlight;
 use super::journal::Copies;
 use super::producers::state::continues_sequence;
 use super::producers::{FirstBatch, refusal};
-use super::purpose::Purpose;
 use super::roll::{RollCheck, should_roll, time_left};
 use super::sizes::{BufferBounds, RollLimits, span_ms};
+use super::space::purpose::Purpose;
 use super::{Log, LogCore};
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
@@ -223,9 +223,10 @@ impl Log {
         let _in_flight = self.writer.in_flight.begin();
         self.check_writable()?;
         self.prepare_change()?;
-        let stored = env.reserve.write(purpose, || self.stamp_and_append(batches, expected_end, now_ms));
+        let stored =
+            env.space.reserve.write(purpose, || self.stamp_and_append(batches, expected_end, now_ms));
         if stored.as_ref().is_err_and(Error::is_full) {
-            env.quota.measure_disk_soon();
+            env.space.quota.measure_disk_soon();
             env.cleaner.request(CleanerWork::FreeSpace);
         }
         // In `__consumer_offsets` and `__transaction_state`, count the bytes of commits beyond the size limit, so that
@@ -238,8 +239,8 @@ impl Log {
 
     /// Counts commits that exceed the limit of the store or use the reserve, so that their log is compacted in time.
     fn note_commit(&self, batches: &[Sealed]) {
-        if !self.env.quota.has_capacity(1) || self.env.reserve.is_short() {
-            self.env.quota.add_excess(batches.iter().map(|batch| batch.bytes().len() as u64).sum());
+        if !self.env.space.quota.has_capacity(1) || self.env.space.reserve.is_short() {
+            self.env.space.quota.add_excess(batches.iter().map(|batch| batch.bytes().len() as u64).sum());
         }
     }
 
@@ -319,7 +320,7 @@ impl Log {
             self.waiters.notify();
             // A commit of offsets or of a transaction can allow deletions, so wake the senders that wait for space.
             if self.has_commits() {
-                self.env.senders.wake();
+                self.env.space.senders.wake();
             }
         }
     }
@@ -540,7 +541,7 @@ impl Log {
         }
         let is_within_size_limits = count_within_size_limit(&tail.config, batches)
             .is_ok_and(|count| count == batches.len())
-            && self.env.quota.has_capacity(len as u64);
+            && self.env.space.quota.has_capacity(len as u64);
         if !is_within_size_limits || self.assign_offsets(tail, batches, limits, now_ms) != batches.len() {
             return None;
         }
@@ -571,7 +572,7 @@ impl Log {
         let bytes = tail.active.written() - position;
         let records = group.iter().map(|batch| u64::from(batch.header().count.unsigned_abs())).sum();
         self.counters.written.add_alone(records, bytes);
-        self.env.quota.add(bytes);
+        self.env.space.quota.add(bytes);
         // The flags are set first, so that a consumer that reads the new end does not skip this partition as idle.
         self.waiters.set_flags();
         self.ends.log_end.store(tail.next_offset, Ordering::SeqCst);
@@ -718,8 +719,8 @@ impl Log {
             self.flush.unsynced.add_sealed(old);
         }
         self.segments.roll(&new);
-        self.env.quota.add_segment();
-        self.env.reserve.check_soon();
+        self.env.space.quota.add_segment();
+        self.env.space.reserve.check_soon();
         self.request_cleaning(config);
         Ok(new)
     }

@@ -19,7 +19,6 @@
 mod age;
 mod alter;
 mod append;
-mod capacity;
 pub(crate) mod checkpoint;
 pub(crate) mod compact;
 mod core;
@@ -39,7 +38,6 @@ pub(crate) mod origin;
 mod placement;
 mod position;
 pub(crate) mod producers;
-mod purpose;
 mod read;
 mod records;
 pub(crate) mod recovery;
@@ -50,6 +48,7 @@ mod segments;
 mod settings;
 mod sizes;
 mod skip;
+pub(crate) mod space;
 pub(crate) mod state;
 mod stats;
 mod stored;
@@ -73,11 +72,10 @@ use follower::{Follower, FollowerState};
 use key_index::{KeyIndex, LazyKeyIndex};
 use producers::Producers;
 use retention::log_start::Retention;
+use space::capacity::{Demand, Space};
 
 pub use age::AgeBasis;
 pub(crate) use age::Ages;
-pub(crate) use capacity::CapacityClaim;
-pub(crate) use capacity::wait::{CapacityWait, poll_interval};
 pub(crate) use checkpoint::{LogSnapshot, PendingSnapshot};
 pub use compact::CompactionReport;
 pub(crate) use cursor::{Cursor, CursorItem};
@@ -97,7 +95,6 @@ pub(crate) use producers::markers::{Markers, marker, publish_commits};
 pub(crate) use producers::names::Identity;
 pub(crate) use producers::outcomes::{Decided, Decision};
 pub(crate) use producers::stable_offset::stable_ends;
-pub(crate) use purpose::{Handling, JobSource, Purpose};
 pub(crate) use read::{ReadCursor, ReadOptions};
 pub use records::{BatchRef, RecordRef, Records, RecordsIter, SharedRecord};
 pub use recovery::classify::{PartitionReport, RecoveryEvent};
@@ -106,6 +103,9 @@ pub(crate) use retention::log_start::{LogStartMove, RemovedSegments};
 pub use retention::{GroupPositions, RetentionDecision};
 pub(crate) use retry::retried;
 pub(crate) use skip::Skip;
+pub(crate) use space::capacity::CapacityClaim;
+pub(crate) use space::capacity::wait::{CapacityWait, poll_interval};
+pub(crate) use space::purpose::{Handling, JobSource, Purpose};
 pub(crate) use stats::LogStats;
 pub use stored::{StoredBatch, StoredBatches};
 pub(crate) use unopened::UnopenedStats;
@@ -124,7 +124,7 @@ pub(crate) struct Log {
     core: LogCore,
     writer: LogWriter,
     flush: LogFlush,
-    demand: capacity::Demand,
+    demand: Demand,
     pub(crate) producers: Producers,
     pub(crate) waiters: Arc<Waiters>,
     pub(crate) compaction: compact::CompactionState,
@@ -157,8 +157,8 @@ impl Log {
     }
 
     #[inline]
-    pub(crate) fn space(self: &Arc<Self>) -> capacity::Space<'_> {
-        capacity::Space { log: self }
+    pub(crate) fn space(self: &Arc<Self>) -> Space<'_> {
+        Space { log: self }
     }
 
     pub(crate) fn compactor(self: &Arc<Self>) -> Compactor<'_> {
@@ -204,7 +204,7 @@ impl Log {
         self.request_reopening();
         self.flush.wake_all();
         self.waiters.notify();
-        self.env.senders.wake();
+        self.env.space.senders.wake();
     }
 
     /// Refuses further appends, and syncs what was appended, ignoring errors.

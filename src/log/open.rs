@@ -10,13 +10,13 @@ use super::flush::LogFlush;
 use super::follower::while_moving;
 use super::key_index::LazyKeyIndex;
 use super::producers::Producers;
-use super::purpose::Purpose;
 use super::records::Source;
 use super::recovery::marks::{Marks, OpenHints};
 use super::recovery::open::Opening;
 use super::segments::Segments;
 use super::settings::Settings;
 use super::sizes::span_ms;
+use super::space::purpose::Purpose;
 use super::{Log, LogCore, LogEnv, RecoveryEvent, compact};
 use crate::config::TopicConfig;
 use crate::error::Result;
@@ -44,7 +44,7 @@ impl Log {
         let replay_and_open =
             || env.journal.open_partition(env, (topic.as_str(), partition), || while_moving(env, open));
         // Opening can write files. On a full disk it may use the whole reserve, as a commit may.
-        let opened = env.reserve.write(Purpose::Commit, replay_and_open);
+        let opened = env.space.reserve.write(Purpose::Commit, replay_and_open);
         if env.is_read_only() {
             return opened;
         }
@@ -59,8 +59,8 @@ impl Log {
             env.failures.warn(format_args!("recovery of {topic}-{partition}: {event}"));
         }
         if let Ok((log, _)) = &opened {
-            env.queues.add(log);
-            env.quota.add_found(log.size_bytes());
+            env.space.queues.add(log);
+            env.space.quota.add_found(log.size_bytes());
         }
         if opened.as_ref().is_err_and(|error| error.is_transient()) {
             env.reopening.add((topic.to_string(), partition));

@@ -193,7 +193,7 @@ impl LogCore {
     pub(super) fn roll_limits(&self, config: &TopicConfig) -> RollLimits {
         let bytes = if !self.has_automatic_sizes(config) {
             config.segment_bytes
-        } else if self.env.quota.is_tight() && self.has_dead_records_in_active() {
+        } else if self.env.space.quota.is_tight() && self.has_dead_records_in_active() {
             // The store is nearly full, and the active segment has records that are released or deleted. Their space is
             // freed only once the segment is closed, so roll early: the active segments of many partitions can fill a
             // whole store.
@@ -204,7 +204,7 @@ impl LogCore {
         // The segments of a queue are a fraction of its limit, and the results of its jobs may exceed a limit by a
         // margin. That margin is smaller for the store's limit (`scale`) than for the queue's. So the segment size is
         // computed from the queue's limit or from half of the store's, whichever is lower.
-        let half_of_store = self.env.quota.scale().map_or(u64::MAX, |scale| scale / 2);
+        let half_of_store = self.env.space.quota.scale().map_or(u64::MAX, |scale| scale / 2);
         let queue_cap_bytes =
             config.retention.queue_bytes.map(|limit| queue_segment_bytes(limit.min(half_of_store)));
         RollLimits { bytes: bytes.min(queue_cap_bytes.unwrap_or(bytes)), span_ms: span_ms(config) }
@@ -213,7 +213,7 @@ impl LogCore {
     /// Returns the store's size limit from which the size of segments is derived.
     fn store_scale(&self, config: &TopicConfig) -> Option<u64> {
         // An append-only topic frees no segments. But an erasure copies them, and the copy has to fit on the disk.
-        if config.append_only { self.env.quota.scale_of_disk() } else { self.env.quota.scale() }
+        if config.append_only { self.env.space.quota.scale_of_disk() } else { self.env.space.quota.scale() }
     }
 
     /// Returns true if records of the active segment are released or deleted.

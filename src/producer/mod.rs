@@ -713,7 +713,7 @@ impl ProducerShared {
     /// Rejects further records from now on.
     fn close(&self) {
         self.closed.store(true, Ordering::SeqCst);
-        self.env.senders.wake_at_once();
+        self.env.space.senders.wake_at_once();
     }
 
     /// Returns true if the producer rejects records. Senders check this with their queue locked, and the closing thread

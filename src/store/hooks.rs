@@ -29,7 +29,7 @@ impl StoreHooks for StoreInner {
         let released_after = self.archivers.release_segments(&self.env);
         let has_freed = released_before || has_deleted || released_after;
         // The journal does not count for `max_store_bytes`, so removing it only helps a full disk.
-        let is_for_disk = need == Need::Disk || (need == Need::Now && self.env.quota.is_disk_tight());
+        let is_for_disk = need == Need::Disk || (need == Need::Now && self.env.space.quota.is_disk_tight());
         has_freed || (is_for_disk && self.free_journal())
     }
 
@@ -65,7 +65,7 @@ impl StoreHooks for StoreInner {
         let name = TopicName::new(name)?;
         let config = TopicConfig::default().partitions(INTERNAL_PARTITIONS);
         let created =
-            self.env.reserve.write(Purpose::Commit, || self.create_topic(name.clone(), config.clone()));
+            self.env.space.reserve.write(Purpose::Commit, || self.create_topic(name.clone(), config.clone()));
         self.topics.notify_change();
         match created {
             Err(error) if !matches!(error.kind(), ErrorKind::TopicExists { .. }) => Err(error),

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use super::{OpenState, Store, StoreHandle};
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::log::LogEnv;
-use crate::log::env::reserve::{ReserveFiles, is_disk_full};
+use crate::log::space::reserve::{ReserveFiles, is_disk_full};
 use crate::log::state::StoreState;
 use crate::record::crc32c;
 use crate::sorted::sort_by_key;

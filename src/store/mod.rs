@@ -727,7 +727,7 @@ impl StoreInner {
         let _running = self.begin_change()?;
         let handle = self.topics.get(topic)?;
         // Measure the partition before and after, because the reopening can cut off records.
-        let quota = &self.env.quota;
+        let quota = &self.env.space.quota;
         let measure_bytes = || partition_bytes(&handle, partition);
         let bytes_before = measure_bytes();
         let recovered = reopen(&handle);
@@ -750,9 +750,9 @@ impl StoreInner {
 
     /// Limits the size of a writable store by the free space of its disk, and by `max_store_bytes`.
     fn set_size_limits(&self, options: &StoreOptions) {
-        self.env.quota.limit_to_disk(&self.env.root, options.keep_free_bytes);
+        self.env.space.quota.limit_to_disk(&self.env.root, options.keep_free_bytes);
         if let Some(limit) = options.max_store_bytes {
-            self.env.quota.limit_store(limit, stored_bytes(&self.topics));
+            self.env.space.quota.limit_store(limit, stored_bytes(&self.topics));
         }
     }
 
@@ -827,7 +827,7 @@ impl StoreInner {
         // Remove the journal and write the marker. On a full disk these writes may use the reserve.
         let is_complete = closed.is_ok() && self.coordinator.is_settled();
         let mark = || self.close_journal().and_then(|()| self.mark_as_clean(is_complete));
-        let marked = self.env.reserve.write(Purpose::Commit, mark);
+        let marked = self.env.space.reserve.write(Purpose::Commit, mark);
         closed?;
         match marked {
             // All records are stored. Without these files the next open recovers the store as after a crash.

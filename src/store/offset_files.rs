@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use crate::error::{Result, each};
 use crate::failures::Work;
-use crate::log::env::reserve::is_disk_full;
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, offsets_text, read_offsets,
     write_offsets,
 };
+use crate::log::space::reserve::is_disk_full;
 use crate::log::{FEW_COMMITS_INTERVAL, Log, LogEnv, OFFSET_FILES_INTERVAL, Purpose};
 use crate::storage::replace_name;
 use crate::sync::{Arc, Mutex, Ordering, Rank};
@@ -163,7 +163,7 @@ impl OffsetFiles {
     /// nor has one that an earlier version has filled. So if the disk is still full, this removes the file of high
     /// watermarks, which only a broker reads, and retries.
     pub(super) fn write_for_deletion<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
-        let written = self.env.reserve.write(Purpose::Deletion, &mut write);
+        let written = self.env.space.reserve.write(Purpose::Deletion, &mut write);
         if is_disk_full(&written) && self.remove_high_watermarks() { write() } else { written }
     }
 

@@ -812,7 +812,7 @@ impl super::Store {
         let env = &self.shared().env;
         self.shared().check_writable()?;
         let (freed_bytes, removed) = remove_deleted(env, &list_root(env.storage.as_ref(), &env.root)?);
-        env.quota.subtract(freed_bytes);
+        env.space.quota.subtract(freed_bytes);
         removed.and_then(|()| env.storage.sync_dir(&env.root))
     }
 }

@@ -27,7 +27,7 @@ const EMPTY_DATABASE_BYTES: u64 = 4 << 20;
 /// If the store has a size limit, measures the files other than records in all partitions, and passes their size and
 /// that of the reserve to the quota.
 pub(super) fn measure(env: &LogEnv, topics: &Topics) {
-    if env.quota.limit().is_none() {
+    if env.space.quota.limit().is_none() {
         return;
     }
     let mut small_file_bytes = 0;
@@ -43,7 +43,7 @@ pub(super) fn measure(env: &LogEnv, topics: &Topics) {
     // `SEGMENTS_BYTES` is an allowance for the small files of segments, such as their offset indexes. Only the excess
     // counts for the limit.
     let beyond_allowance = small_file_bytes.saturating_sub(SEGMENTS_BYTES);
-    env.quota.set_other_files(beyond_allowance + derived_bytes + env.reserve.wanted_bytes());
+    env.space.quota.set_other_files(beyond_allowance + derived_bytes + env.space.reserve.wanted_bytes());
 }
 
 /// Returns two sizes of a partition. The first is the space of its small files, as far as it exceeds the allowance

@@ -35,7 +35,7 @@ use crate::types::{Durability, TopicName};
 impl Store {
     /// Like [`Store::open_topic`], for a topic that a commit needs. It may use the reserve, so it works on a full disk.
     pub(crate) fn open_topic_for_commits(&self, name: &str, config: &TopicConfig) -> Result<Topic> {
-        self.shared().env.reserve.write(Purpose::Commit, || self.open_topic(name, config.clone()))
+        self.shared().env.space.reserve.write(Purpose::Commit, || self.open_topic(name, config.clone()))
     }
 
     /// Creates a topic. The topic is durable when this returns. If a crash interrupts the call, the topic
@@ -560,10 +560,10 @@ impl StoreInner {
         for dir in renamed_dirs {
             // The next open removes what could not be removed now.
             let (freed_bytes, _) = remove_partition_dir(self.env.storage.as_ref(), &dir);
-            self.env.quota.subtract(freed_bytes);
+            self.env.space.quota.subtract(freed_bytes);
         }
         // Wake the senders that wait for free space.
-        self.env.senders.wake();
+        self.env.space.senders.wake();
         // If recording the deletion for checkpoints failed above, for example on a full disk, retry now that space is
         // free.
         if !is_recorded_for_checkpoints && let Ok(catalog) = self.change_catalog("Store::delete_topic") {
@@ -612,7 +612,7 @@ impl StoreInner {
     /// Tells the reserve how many partitions the store has.
     pub(super) fn size_reserve(&self) {
         let topics = self.topics.sorted();
-        self.env.reserve.set_partitions(topics.iter().map(|topic| u64::from(topic.partitions())).sum());
+        self.env.space.reserve.set_partitions(topics.iter().map(|topic| u64::from(topic.partitions())).sum());
     }
 }
 

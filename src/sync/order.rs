@@ -100,7 +100,7 @@ pub(crate) enum Rank {
     Deadlines,
     /// The last failures of deleting segments: `store::maintenance::retention`.
     Cleaner,
-    /// The files of the reserve for a full disk: `log::env::reserve`.
+    /// The files of the reserve for a full disk: `log::space::reserve`.
     Reserve,
     /// A two-step replacement of a file that is in use: `storage::tolerant`.
     Replacing,

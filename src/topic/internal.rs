@@ -69,7 +69,7 @@ impl Topic {
 
     /// Returns how many bytes the store can still take, if it has a limit.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
-        self.inner.env.quota.remaining_capacity()
+        self.inner.env.space.quota.remaining_capacity()
     }
 
     /// Returns an error unless the store can take these bytes and keep `1 / share` of its limit free. Retention may
@@ -77,10 +77,10 @@ impl Topic {
     pub(crate) fn check_free_space(&self, bytes: u64, share: u64) -> Result<()> {
         let env = &self.inner.env;
         env.measure_if_due();
-        let Some(scale) = env.quota.scale() else { return Ok(()) };
+        let Some(scale) = env.space.quota.scale() else { return Ok(()) };
         let needed = bytes + scale / share;
         env.free_space_before_write(needed);
-        env.quota.admit(needed)
+        env.space.quota.admit(needed)
     }
 }
 

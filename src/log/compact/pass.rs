@@ -645,7 +645,7 @@ impl<'p> CompactionPass<'p> {
         log.compaction.rewrites.fetch_add(1, Ordering::AcqRel);
         log.key_index.note_exchange(swap.base..end);
         let old_bytes = old.iter().map(|old| old.written()).sum::<u64>();
-        let quota = &log.env.quota;
+        let quota = &log.env.space.quota;
         match old_bytes.checked_sub(rewritten.bytes) {
             Some(freed_bytes) => quota.subtract(freed_bytes),
             None => quota.add(rewritten.bytes - old_bytes),

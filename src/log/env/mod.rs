@@ -4,17 +4,13 @@ mod clean_mark;
 pub(crate) mod cleaner;
 pub(crate) mod hooks;
 pub(super) mod opened;
-mod queues;
-mod quota;
 mod reopening;
-pub(crate) mod reserve;
 mod skips;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::Log;
-use super::capacity::wait::WaitingSenders;
 use super::flush::multi_log::{SyncRequest, SyncRounds};
 use super::flush::unsynced::UnsyncedLogs;
 use super::follower::watcher::Watcher;
@@ -22,9 +18,10 @@ use super::journal::{Journal, JournalOptions, JournalView};
 use super::key_index::IndexMemory;
 use super::producers::names::ProducerNames;
 use super::producers::outcomes::{DecisionWindow, Outcomes};
+use super::space::StoreSpace;
 use crate::cipher::SharedKeyring;
 use crate::error::{Error, ErrorKind, Result};
-use crate::failures::{Failures, Work};
+use crate::failures::Failures;
 use crate::metrics::AllPins;
 use crate::storage::Storage;
 use crate::sync::{
@@ -33,10 +30,8 @@ use crate::sync::{
 use crate::time::{CheckedClock, CheckedTime, Clock, ClockFreeze};
 use crate::types::ReadVisibility;
 use cleaner::CleanerQueue;
-use hooks::{Need, StoreHooks};
+use hooks::StoreHooks;
 use opened::OpenedLogs;
-use quota::Quota;
-use reserve::{Reserve, is_disk_full};
 
 /// The shortest time between two writes of the offset files.
 pub(crate) const OFFSET_FILES_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,9 +40,6 @@ pub(crate) const OFFSET_FILES_INTERVAL: Duration = Duration::from_secs(1);
 /// Until then `logstead-committed` proves that the records were synced, and recovery scans them again.
 pub(crate) const FEW_COMMITS_INTERVAL: Duration = Duration::from_secs(300);
 const FEW_COMMITS_BYTES: u64 = 1 << 20;
-
-/// The name under which a failure is reported while the headroom refuses records.
-const FREE_SPACE: &str = "the free space of the disk";
 
 /// The environment of the logs of one store.
 pub(crate) struct LogEnv {
@@ -72,10 +64,7 @@ pub(crate) struct LogEnv {
     pub(crate) cleaner: CleanerQueue,
     pub(crate) reopening: reopening::Reopening,
     pub(crate) skips: skips::Skips,
-    pub(crate) quota: Arc<Quota>,
-    pub(crate) reserve: Reserve,
-    pub(crate) queues: queues::Queues,
-    pub(crate) senders: WaitingSenders,
+    pub(crate) space: StoreSpace,
     pub(crate) producers: ProducerRegistry,
     pub(crate) opened: OpenedLogs,
     pub(crate) pins: AllPins,
@@ -165,14 +154,13 @@ impl LogEnv {
         let clean_mark = clean_mark::CleanMark::new(&storage, &root);
         // A writer reaches its files through a wrapper that removes the mark of a clean stop before the first change.
         let storage = if matches!(mode, Mode::Writer { .. }) { clean_mark.disk() } else { storage };
-        let quota = Arc::new(Quota::default());
         let disk = matches!(mode, Mode::Writer { in_memory: false, .. }).then_some(&storage);
-        let reserve = Reserve::new(disk, &root, &options.failures, &quota);
+        let space = StoreSpace::new(disk, &root, &options.failures);
         LogEnv {
             journal,
             fork_mark: storage.fork_mark().cloned(),
             storage,
-            reserve,
+            space,
             clean_mark,
             root,
             keyring,
@@ -187,9 +175,6 @@ impl LogEnv {
             cleaner: CleanerQueue::default(),
             reopening: Default::default(),
             skips: Default::default(),
-            quota,
-            queues: Default::default(),
-            senders: WaitingSenders::default(),
             producers: ProducerRegistry {
                 names,
                 expiration_ms,
@@ -305,96 +290,6 @@ impl LogEnv {
         let before = store.decided().unwrap_or_default();
         read()?;
         Ok(Some(DecisionWindow { before, after: store.decided().unwrap_or_default() }))
-    }
-
-    // ───────── space
-
-    /// Calls `write`, and retries it after a full disk for as long as this thread or another one frees space.
-    /// Concurrent writes may take that space first, so there can be several retries. Only for callers that may block.
-    pub(crate) fn retry_on_full_disk<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
-        loop {
-            // A count of deletions, which reveals whether another thread has freed space since this attempt.
-            let removals_before = self.quota.removals();
-            let written = write();
-            if !is_disk_full(&written) {
-                return written;
-            }
-            if !self.free_space(Need::Disk) && self.quota.removals() == removals_before {
-                return written;
-            }
-        }
-    }
-
-    /// Frees space before a write of about `bytes`, if the store is nearly full or its disk is full. Returns true if
-    /// space was freed. Only for callers that may block.
-    pub(crate) fn free_space_before_write(&self, bytes: u64) -> bool {
-        self.measure_if_due();
-        // Make sure that the decision below does not rest on a stale value of the disk's free space.
-        self.confirm_lack_of_space(bytes);
-        let need = if self.reserve.is_short() {
-            Need::Disk
-        } else if !self.quota.has_capacity(bytes) {
-            Need::Now
-        } else if self.quota.is_tight() {
-            Need::Soon
-        } else {
-            return false;
-        };
-        let has_freed = self.free_space(need);
-        // Query the free space again if it still seems too small, because `free_space` may have deleted files.
-        self.confirm_lack_of_space(bytes);
-        // If the disk's headroom still refuses the write, put that on the store's list of failures.
-        if !has_freed && self.quota.is_disk_tight() && !self.quota.disk_has_capacity(bytes) {
-            self.failures.report::<()>(Work::Files, FREE_SPACE, &Err(self.quota.full(bytes)));
-        }
-        has_freed
-    }
-
-    /// If the cached free space is too small for `bytes`, queries the file system again, so that no write is refused
-    /// because of a stale value. After deletions it also makes the file system account for them, which XFS and Btrfs do
-    /// late.
-    pub(super) fn confirm_lack_of_space(&self, bytes: u64) {
-        if self.quota.disk_has_capacity(bytes) {
-            return;
-        }
-        self.measure_disk();
-        if !self.quota.disk_has_capacity(bytes) && !callback::is_inside() && self.quota.take_removals() {
-            self.storage.settle_free_bytes(&self.root);
-            self.measure_disk();
-        }
-    }
-
-    /// Queries the free space of the disk, and updates the size limit that follows from it.
-    #[cold]
-    pub(crate) fn measure_disk(&self) {
-        let count_records = || self.hooks().map(|store| store.record_bytes());
-        self.quota.measure_disk(&|| self.storage.free_bytes(&self.root), &count_records);
-        if !self.quota.is_disk_tight() {
-            self.failures.report(Work::Files, FREE_SPACE, &Ok(()));
-        }
-    }
-
-    /// Measures the disk's free space, and the size of the store's files other than records, each if its measurement is
-    /// due. Only for callers that may block.
-    #[inline]
-    pub(crate) fn measure_if_due(&self) {
-        if self.quota.is_disk_measurement_due() && !callback::is_inside() {
-            self.measure_disk();
-        }
-        // The files count only for `max_store_bytes`. `take_measurement` returns true if their measurement is due, and
-        // then false until more has been written.
-        if self.quota.limit().is_some()
-            && !callback::is_inside()
-            && self.quota.take_measurement()
-            && let Some(store) = self.hooks()
-        {
-            store.measure_space();
-        }
-    }
-
-    #[cold]
-    fn free_space(&self, need: Need) -> bool {
-        !callback::is_inside() && self.hooks().is_some_and(|store| store.free_space(need))
     }
 
     // ───────── time

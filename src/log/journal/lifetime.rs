@@ -49,7 +49,7 @@ impl Journal {
         let Some(options) = self.options else { return };
         let now = env.clock.monotonic();
         let required_bytes = 2 * options.file_bytes() as u64 * SPACE_SHARE;
-        let limits = [env.storage.free_bytes(&env.root), env.quota.limit()];
+        let limits = [env.storage.free_bytes(&env.root), env.space.quota.limit()];
         let has_space = limits.into_iter().flatten().all(|bytes| bytes >= required_bytes);
         let create = || {
             // `mark` is the number with which each frame begins. It is random, except in tests (`is_eager`), which

@@ -24,10 +24,10 @@ use crate::log::env::cleaner::PendingDelete;
 use crate::log::flush::group_commit::SyncScope;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text, read_epochs};
 use crate::log::position::{read_up_to, records_end};
-use crate::log::purpose::Purpose;
 use crate::log::recovery::start::{below, epochs_from, write_start};
 use crate::log::retention::{self, Held, RetentionRules, SegmentDecision, SegmentView};
 use crate::log::sizes::WORTH_CLOSING;
+use crate::log::space::purpose::Purpose;
 use crate::metrics::{event, span};
 use crate::segment::Segment;
 use crate::segment::name::{self, DELETED_SUFFIX};
@@ -240,7 +240,7 @@ impl<'l> Retention<'l> {
         }
         // A release can make records deletable, as the commit of a group can. So the quota counts it as a commit.
         if self.log.ends.released.fetch_max(before, Ordering::AcqRel) < before {
-            self.log.env.quota.note_commit();
+            self.log.env.space.quota.note_commit();
         }
         let segments = &self.log.segments;
         // A check is worthwhile if all records of the first segment are released, or if the active segment has released
@@ -302,7 +302,10 @@ impl<'l> Retention<'l> {
         let env = &self.log.env;
         let needed_bytes = active.written().saturating_mul(SPARE_SEGMENTS);
         let on_disk = env.storage.free_bytes(&self.log.dir);
-        on_disk.into_iter().chain(env.quota.remaining_capacity()).any(|free_bytes| free_bytes < needed_bytes)
+        on_disk
+            .into_iter()
+            .chain(env.space.quota.remaining_capacity())
+            .any(|free_bytes| free_bytes < needed_bytes)
     }
 
     /// Rolls the active segment if records below `before` are to be deleted from it, so that its space can be freed. A
@@ -316,7 +319,7 @@ impl<'l> Retention<'l> {
         // `end` is the log end at the moment of the roll. It differs from `before` if records were appended meanwhile.
         let roll =
             || self.log.roll_active_if(|end| must_free_all && end == before || self.is_worth_closing(before));
-        match self.log.env.reserve.write(Purpose::Commit, roll) {
+        match self.log.env.space.reserve.write(Purpose::Commit, roll) {
             // If there is no space for a new segment, the deletion goes on without the roll, because it must work on a
             // full disk.
             Err(error) if error.is_full() => Ok(()),
@@ -511,8 +514,8 @@ impl<'l> Retention<'l> {
         self.log.counters.deleted.add(0, gone.bytes);
         self.log.env.storage.empty_trash();
         // The space is freed only now that the files are closed.
-        self.log.env.quota.note_removal();
-        self.log.env.senders.wake();
+        self.log.env.space.quota.note_removal();
+        self.log.env.space.senders.wake();
         (gone, removed.and(synced))
     }
 
@@ -541,7 +544,7 @@ impl<'l> Retention<'l> {
         let has_records = names.iter().any(|name| name.contains(name::LOG_SUFFIX));
         // If no `.log` is among the files, it is gone already, and its bytes are free now.
         if !has_records {
-            self.log.env.quota.subtract(bytes);
+            self.log.env.space.quota.subtract(bytes);
         }
         if !names.is_empty() {
             let log = Arc::downgrade(self.log);
@@ -597,7 +600,7 @@ impl<'l> Retention<'l> {
         let (left, result) = self.unlink(files.names);
         // If no `.log` is left, this also subtracts `files.bytes` from the used space, which waiting senders may need.
         self.schedule_delete(left, files.bytes, RETRY);
-        self.log.env.senders.wake();
+        self.log.env.space.senders.wake();
         result.and(self.log.env.storage.sync_dir(&self.log.dir))
     }
 }

@@ -138,7 +138,7 @@ impl StoreInner {
         });
         let (topic, open_transaction) =
             opened.inspect_err(|_| self.undo_import(catalog, name, unfinished))?;
-        self.env.quota.add(topic.opened_logs().iter().map(|(_, log)| log.size_bytes()).sum());
+        self.env.space.quota.add(topic.opened_logs().iter().map(|(_, log)| log.size_bytes()).sum());
         self.topics.insert(&topic);
         self.size_reserve();
         Ok(open_transaction)

@@ -357,7 +357,7 @@ impl CompactionScheduler {
         let new_bytes = log.size_bytes().saturating_sub(cleanable.clean_bytes);
         // `has_commits` is true for `__consumer_offsets` and `__transaction_state`. These logs need a minimum of new
         // bytes, or else each refused append that follows a commit would compact them again.
-        let min_commit_bytes = if log.has_commits() { self.env.quota.few_commits_bytes() } else { 0 };
+        let min_commit_bytes = if log.has_commits() { self.env.space.quota.few_commits_bytes() } else { 0 };
         // If the store is only nearly full, the new bytes must exceed a fixed fraction of the compacted bytes.
         let min_dirty_bytes = if need == Need::Soon { cleanable.clean_bytes / TIGHT_PARTS } else { 0 };
         let has_enough_new_bytes = new_bytes > min_commit_bytes.max(min_dirty_bytes);
@@ -373,7 +373,7 @@ impl CompactionScheduler {
         // Compacting a user's topic can fail or free nothing, so it must leave a half for commits.
         let purpose = if log.has_commits() { Purpose::Commit } else { Purpose::Tombstones };
         if self.is_worth_rolling(log, need)? {
-            match self.env.reserve.write(purpose, || log.roll_active()) {
+            match self.env.space.reserve.write(purpose, || log.roll_active()) {
                 // The closed segments can be compacted nevertheless.
                 Err(error) if error.is_full() => {}
                 rolled => rolled?,
@@ -384,7 +384,8 @@ impl CompactionScheduler {
         let mut has_shrunk = false;
         let passes = if is_disk_full { PASSES_ON_FULL_DISK } else { 1 };
         for _ in 0..passes {
-            let Some(report) = self.env.reserve.write(purpose, || self.compact_with(log, &options))? else {
+            let Some(report) = self.env.space.reserve.write(purpose, || self.compact_with(log, &options))?
+            else {
                 break;
             };
             has_shrunk |= report.bytes_after < report.bytes_before;
@@ -395,7 +396,7 @@ impl CompactionScheduler {
 
     /// Returns false if the disk is short of space, and the files of a new segment would take more than they free.
     fn is_worth_rolling(&self, log: &Arc<Log>, need: Need) -> Result<bool> {
-        if log.has_commits() || need != Need::Disk && !self.env.quota.is_disk_tight() {
+        if log.has_commits() || need != Need::Disk && !self.env.space.quota.is_disk_tight() {
             return Ok(true);
         }
         Ok(log.size_bytes() >= WORTH_COMPACTING_BYTES && log.compactor().is_active_old_enough()?)

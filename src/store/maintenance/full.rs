@@ -52,7 +52,7 @@ impl Cleaner {
     /// back retention, then rolling segments with only deleted records, then compaction. Returns `true` if any space
     /// was freed.
     pub(in crate::store) fn free_space(&self, need: Need, compactor: &CompactionScheduler) -> bool {
-        let quota = &self.env.quota;
+        let quota = &self.env.space.quota;
         let at = self.env.clock.monotonic();
         let attempt = Attempt { at, need, used: quota.used(), commits: quota.commits() };
         let last_failed = self.attempts.lock().failed;
@@ -71,7 +71,7 @@ impl Cleaner {
         }
         // The next steps write new segments. If the disk itself is full, only the reserve has space for them, and a
         // small store, for which `is_wanted` is false, keeps no reserve.
-        let can_write = need != Need::Disk || self.env.reserve.is_wanted();
+        let can_write = need != Need::Disk || self.env.space.reserve.is_wanted();
         if !has_freed && can_write && self.roll_fully_deleted() {
             has_freed = run_retention();
         }
@@ -118,7 +118,7 @@ impl Cleaner {
             for (_, log) in topic.opened_logs() {
                 if log.log_start() == log.log_end() && log.size_bytes() > 0 {
                     // If the roll fails, the partition's writers get the error.
-                    has_closed |= self.env.reserve.write(Purpose::Commit, || log.roll_active()).is_ok();
+                    has_closed |= self.env.space.reserve.write(Purpose::Commit, || log.roll_active()).is_ok();
                 }
             }
         }

@@ -106,7 +106,7 @@ impl Job {
                 done?;
             }
             Job::Reopen => store.reopen_partitions()?,
-            Job::ServeAsyncSenders => store.env.senders.serve_tasks(),
+            Job::ServeAsyncSenders => store.env.space.senders.serve_tasks(),
             Job::Transactions => store.coordinator.tick()?,
             #[cfg(feature = "metrics")]
             Job::Export => store.exporter.export(store),
@@ -202,7 +202,7 @@ impl Scheduler {
         if let Some(of_program) = options.group_positions.clone() {
             positions = Arc::new(ProgramPositionsFirst { of_program, committed: positions });
             // No commit reports a change of such positions, so senders that wait for space have to poll.
-            env.senders.set_has_own_positions();
+            env.space.senders.set_has_own_positions();
         }
         Scheduler {
             cleaner: Cleaner::new(env, topics, groups, offset_files, positions, options.compactor),
@@ -241,7 +241,7 @@ impl Scheduler {
             add(Job::Drain(producer), Some(due_at));
         }
         add(Job::Reopen, store.env.reopening.due());
-        add(Job::ServeAsyncSenders, store.env.senders.due_in().map(|due_in| now + due_in));
+        add(Job::ServeAsyncSenders, store.env.space.senders.due_in().map(|due_in| now + due_in));
         add(Job::OffsetFiles, store.offset_files.due());
         add(Job::Groups, to_due_at(store.groups.due(now)));
         add(Job::Transactions, to_due_at(store.coordinator.due(now)));
@@ -314,7 +314,7 @@ impl Scheduler {
         // Free space for the async senders that wait for it. Their deadlines are in real time and not on the store's
         // clock, so they are served whether they are due or not. That keeps the effect of this call independent of real
         // time.
-        store.env.senders.serve_tasks();
+        store.env.space.senders.serve_tasks();
         let (jobs, _) = self.due(store);
         let jobs_done = each(jobs.iter().map(|job| job.run(store)));
         let never_stop = || false;

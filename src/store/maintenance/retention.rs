@@ -23,8 +23,8 @@ use crate::group::Groups;
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::compact::CompactOptions;
 use crate::log::env::hooks::Need;
-use crate::log::env::reserve::is_disk_full;
 use crate::log::retention::Held;
+use crate::log::space::reserve::is_disk_full;
 use crate::log::{Ages, GroupPositions, Log, LogEnv, LogStartMove, Purpose, RemovedSegments};
 use crate::metrics::span;
 use crate::record::BatchHeader;
@@ -251,10 +251,10 @@ impl Cleaner {
     /// Recreates the reserve from the space that a deletion has freed, before another program takes it. On a tight
     /// disk, also measures the free space again.
     pub(super) fn restore_reserve(&self) {
-        if self.env.reserve.is_short() {
-            self.env.reserve.restore();
+        if self.env.space.reserve.is_short() {
+            self.env.space.reserve.restore();
         }
-        if self.env.quota.is_disk_tight() {
+        if self.env.space.quota.is_disk_tight() {
             self.env.measure_disk();
         }
     }
@@ -374,7 +374,7 @@ impl Cleaner {
             let (run, done) = self.apply(&[(Arc::clone(log), plan)], wait);
             done.map(|()| run)
         };
-        let deleted = self.env.reserve.write(Purpose::Deletion, delete);
+        let deleted = self.env.space.reserve.write(Purpose::Deletion, delete);
         if !is_disk_full(&deleted) {
             return deleted;
         }
@@ -582,8 +582,8 @@ impl Store {
     pub fn used_bytes(&self) -> Result<u64> {
         let shared = self.shared();
         shared.check_open()?;
-        if shared.env.quota.limit().is_some() {
-            return Ok(shared.env.quota.used());
+        if shared.env.space.quota.limit().is_some() {
+            return Ok(shared.env.space.quota.used());
         }
         partitions(&shared.topics).iter().map(|(topic, partition)| current_bytes(topic, *partition)).sum()
     }

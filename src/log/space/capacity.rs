@@ -9,16 +9,16 @@
 //! - A sender that does not wait causes a sync only if records are deleted or compacted after it.
 
 mod stall;
-pub(super) mod wait;
+pub(in crate::log) mod wait;
 
 use std::time::Duration;
 
-use super::Log;
-use super::env::cleaner::CleanerWork;
 use super::purpose::{Handling, Purpose};
-use super::sizes::queue_segment_bytes;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
+use crate::log::Log;
+use crate::log::env::cleaner::CleanerWork;
+use crate::log::sizes::queue_segment_bytes;
 use crate::record::Sealed;
 use crate::sync::{Arc, AtomicU64, Mutex, Ordering, callback};
 use stall::Stall;
@@ -36,7 +36,7 @@ const OLDEST_JOB_TIMES: u64 = 3;
 
 /// The bytes that senders have claimed in a log, are waiting for, or were refused.
 #[derive(Debug, Default)]
-pub(super) struct Demand {
+pub(in crate::log) struct Demand {
     /// The sum of all live [`CapacityClaim`]s.
     claimed: AtomicU64,
     /// The senders that wait for capacity, in order.
@@ -94,7 +94,7 @@ impl Allowance {
         if log.is_held_for(group) {
             allowance.in_queue = in_own_queue;
         }
-        if log.env.queues.is_read_by(group) {
+        if log.env.space.queues.is_read_by(group) {
             // 0 is the number of bytes that are allowed in addition to the margin.
             allowance.in_store = StoreAllowance::Margin(0);
         }
@@ -176,7 +176,7 @@ impl Drop for CapacityClaim {
 
 /// Grants claims on the capacity of a log.
 pub(crate) struct Space<'l> {
-    pub(super) log: &'l Arc<Log>,
+    pub(in crate::log) log: &'l Arc<Log>,
 }
 
 impl Space<'_> {
@@ -185,7 +185,7 @@ impl Space<'_> {
     #[inline]
     pub(crate) fn is_limited(&self) -> bool {
         self.log.env.measure_if_due();
-        self.log.queue_bytes().is_some() || self.log.env.quota.is_limited()
+        self.log.queue_bytes().is_some() || self.log.env.space.quota.is_limited()
     }
 
     /// Returns an upper bound for the stored size of a batch, including the overhead of encryption.
@@ -205,12 +205,12 @@ impl Space<'_> {
 
     fn claim(&self, bytes: u64) {
         self.log.demand.claimed.fetch_add(bytes, Ordering::SeqCst);
-        self.log.env.quota.claim(bytes);
+        self.log.env.space.quota.claim(bytes);
     }
 
     fn release(&self, bytes: u64) {
         self.log.demand.claimed.fetch_sub(bytes, Ordering::SeqCst);
-        self.log.env.quota.release_claim(bytes);
+        self.log.env.space.quota.release_claim(bytes);
     }
 
     /// Returns true if the queue and the store both have capacity for `bytes` more, which belong to a batch of
@@ -251,7 +251,7 @@ impl Space<'_> {
     }
 
     fn store_has_capacity(&self, bytes: u64, allowed: StoreAllowance) -> bool {
-        let quota = &self.log.env.quota;
+        let quota = &self.log.env.space.quota;
         match allowed {
             StoreAllowance::Limit => quota.has_capacity(bytes),
             StoreAllowance::Margin(more) => quota.has_margin(bytes, more),
@@ -263,7 +263,9 @@ impl Space<'_> {
     /// cannot take a refused request, or the store is nearly full.
     pub(super) fn is_tight_queue(&self) -> bool {
         let Some(limit) = self.log.queue_bytes() else { return false };
-        self.log.env.quota.is_tight() || self.taken_bytes() > limit / 2 || self.lacks_capacity_for_refused()
+        self.log.env.space.quota.is_tight()
+            || self.taken_bytes() > limit / 2
+            || self.lacks_capacity_for_refused()
     }
 
     fn lacks_capacity_for_refused(&self) -> bool {
@@ -279,7 +281,7 @@ impl Space<'_> {
     /// Returns an error if this is a queue that cannot take so much even when it is empty.
     pub(crate) fn check_fits_queue(&self, bytes: u64) -> Result<()> {
         let Some(queue_limit) = self.log.queue_bytes() else { return Ok(()) };
-        let (limit, setting) = match self.log.env.quota.limit() {
+        let (limit, setting) = match self.log.env.space.quota.limit() {
             Some(store_limit) if store_limit < queue_limit => (store_limit, "max_store_bytes"),
             _ => (queue_limit, TopicConfig::QUEUE_MAX_BYTES),
         };
@@ -393,7 +395,7 @@ impl Space<'_> {
     /// Returns true if only the disk's headroom refuses these bytes. A sender to a queue does not wait in that case,
     /// because the queue's readers may be unable to free disk space.
     fn lacks_only_disk_space(&self, bytes: u64, wait: &CapacityWait) -> bool {
-        let quota = &self.log.env.quota;
+        let quota = &self.log.env.space.quota;
         !quota.disk_has_capacity(bytes)
             && quota.store_has_capacity(bytes)
             && self.queue_has_capacity(bytes, bytes, QueueAllowance::Limit, Some(wait))
@@ -401,7 +403,7 @@ impl Space<'_> {
 
     /// Returns true if the pool of a job is about to commit records of a queue, which can free space.
     fn awaits_commit_of(&self, job: &Handling) -> bool {
-        self.log.env.queues.is_read_by(job.pool.group()) && job.pool.will_commit()
+        self.log.env.space.queues.is_read_by(job.pool.group()) && job.pool.will_commit()
     }
 
     /// Claims `bytes`, and frees space for them if necessary. Waits for up to `timeout` if that can help.
@@ -439,7 +441,7 @@ impl Space<'_> {
             env.cleaner.request_check(self.log.key(), Duration::ZERO);
             // The cached free space of the disk may be stale, so measure it again if it seems too small.
             env.confirm_lack_of_space(bytes);
-            if !env.quota.has_capacity(bytes) {
+            if !env.space.quota.has_capacity(bytes) {
                 env.cleaner.request(CleanerWork::FreeSpace);
             }
             return;
@@ -461,13 +463,13 @@ impl Space<'_> {
             }
         }
         // Free space in the whole store until the bytes fit, or until a round frees nothing.
-        while !env.quota.has_capacity(bytes) && env.free_space_before_write(bytes) {}
+        while !env.space.quota.has_capacity(bytes) && env.free_space_before_write(bytes) {}
     }
 
     /// Returns the error for refused records. In a queue it records the refusal, which makes the readers commit early.
     #[cold]
     pub(crate) fn refuse(&self, bytes: u64) -> Error {
-        let quota = &self.log.env.quota;
+        let quota = &self.log.env.space.quota;
         let Some(max_bytes) = self.log.queue_bytes() else { return quota.full(bytes) };
         self.note_refusal(bytes);
         if quota.has_capacity(bytes) { self.queue_full(max_bytes) } else { quota.full(bytes) }

@@ -55,13 +55,13 @@ impl PendingRequests {
 impl Space<'_> {
     /// Wakes the waiting senders if the request of the first one in this log fits now.
     pub(super) fn wake_first_if_it_fits(&self) {
-        let senders = &self.log.env.senders;
+        let senders = &self.log.env.space.senders;
         if !senders.has_waiters.load(Ordering::SeqCst) || self.log.check_process().is_err() {
             return;
         }
         let Some(first) = self.log.demand.requests.0.lock().first().copied() else { return };
         // The requests of later waiters do not count against the first one.
-        if !self.would_exceed_queue(first.bytes) && self.log.env.quota.has_capacity(first.bytes) {
+        if !self.would_exceed_queue(first.bytes) && self.log.env.space.quota.has_capacity(first.bytes) {
             senders.wake();
         }
     }
@@ -129,7 +129,7 @@ impl CapacityWait {
         if self.is_timed_out.load(Ordering::Relaxed) {
             return false;
         }
-        let waiter = self.waiter.get_or_init(|| log.env.senders.add(log, self.is_of_task));
+        let waiter = self.waiter.get_or_init(|| log.env.space.senders.add(log, self.is_of_task));
         let mut state = waiter.state.lock();
         if state.needs.iter().any(|(waited_log, _)| Arc::ptr_eq(waited_log, log)) {
             return true;
@@ -193,7 +193,7 @@ impl CapacityWait {
 
     fn next_retry(&self, waiter: &Waiter) -> Instant {
         let waited = waiter.began.elapsed();
-        let is_polling = waiter.log.env.senders.has_own_positions.load(Ordering::Relaxed);
+        let is_polling = waiter.log.env.space.senders.has_own_positions.load(Ordering::Relaxed);
         let pause = if is_polling { poll_interval(waited) } else { RETRY_INTERVAL };
         Instant::now() + pause.min(self.timeout.saturating_sub(waited))
     }
@@ -212,7 +212,7 @@ impl Drop for CapacityWait {
         if waiter.log.env.check_process().is_err() {
             return;
         }
-        waiter.log.env.senders.remove(waiter);
+        waiter.log.env.space.senders.remove(waiter);
         let needs = std::mem::take(&mut waiter.state.lock().needs);
         for (log, _) in needs {
             log.demand.requests.remove(waiter.number);

@@ -13,10 +13,10 @@ mod files;
 
 use std::path::Path;
 
+use super::purpose::Purpose;
 use super::quota::Quota;
 use crate::error::{ErrorKind, Result};
 use crate::failures::{Failures, Work};
-use crate::log::purpose::Purpose;
 use crate::storage::Storage;
 use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, Ordering, Rank};
 use files::PARTS;

@@ -1,0 +1,44 @@
+//! The rules for space: what a store may write when a queue, the store or its disk is full.
+//!
+//! | file | decides |
+//! |---|---|
+//! | `quota` | the size limits of the store, and what counts for them |
+//! | `measure` | when the disk is queried, and when space is freed |
+//! | `purpose` | which writes may exceed a limit |
+//! | `capacity` | whether one batch is accepted, and how its sender waits |
+//! | `queues` | which groups read a queue, and when they commit early |
+//! | `reserve` | the space that is kept for a file system that refuses writes |
+
+pub(super) mod capacity;
+mod measure;
+pub(super) mod purpose;
+mod queues;
+mod quota;
+pub(crate) mod reserve;
+
+use std::path::Path;
+
+use crate::failures::Failures;
+use crate::storage::Storage;
+use crate::sync::Arc;
+use capacity::wait::WaitingSenders;
+use queues::Queues;
+use quota::Quota;
+use reserve::Reserve;
+
+/// The state of these rules that all logs of a store share.
+pub(crate) struct StoreSpace {
+    pub(crate) quota: Arc<Quota>,
+    pub(crate) reserve: Reserve,
+    pub(crate) queues: Queues,
+    pub(crate) senders: WaitingSenders,
+}
+
+impl StoreSpace {
+    /// `disk` is `None` for a store that needs no reserve, because it is read-only or in memory.
+    pub(super) fn new(disk: Option<&Arc<dyn Storage>>, root: &Path, failures: &Failures) -> StoreSpace {
+        let quota = Arc::new(Quota::default());
+        let reserve = Reserve::new(disk, root, failures, &quota);
+        StoreSpace { quota, reserve, queues: Queues::default(), senders: WaitingSenders::default() }
+    }
+}
