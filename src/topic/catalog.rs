@@ -163,6 +163,12 @@ pub(crate) struct CatalogEntry {
 }
 
 impl CatalogEntry {
+    /// Refuses invalid settings. Reads and writes of the catalog make the same check, because one line that an open
+    /// refuses makes the whole store unusable.
+    fn check_readable(&self) -> Result<()> {
+        self.config.validate()
+    }
+
     /// Returns `true` if the loss of the settings would expose or endanger the topic's records.
     fn needs_copy(&self) -> bool {
         self.config.encrypted || self.config.append_only
@@ -268,6 +274,7 @@ impl Catalog {
     /// Replaces both files of the catalog with the state in memory: the first file, `logstead-topics`, and its copy
     /// `logstead-settings`, which only a store with an encrypted or append-only topic has.
     pub(crate) fn write(&mut self, storage: &dyn Storage) -> Result<()> {
+        self.topics.values().try_for_each(CatalogEntry::check_readable)?;
         // `copy.ids` lists the topics that the copy has on disk.
         let is_removed = |(name, id)| self.topics.get(name).map(|entry| &entry.id) != Some(id);
         if self.copy.ids.iter().flatten().any(is_removed) {
@@ -286,6 +293,7 @@ impl Catalog {
     /// Saves the change of one topic in the first file, and then in its copy. Nothing else may have changed since the
     /// last write.
     pub(crate) fn write_topic(&mut self, storage: &dyn Storage, name: &TopicName) -> Result<()> {
+        self.topics.get(name).map_or(Ok(()), CatalogEntry::check_readable)?;
         let mut line = String::new();
         write_line(&mut line, name, self.topics.get(name));
         // `add` returns `false` if the file has to be replaced instead.
@@ -504,8 +512,9 @@ fn parse_line(line: &str) -> Option<(TopicName, CatalogEntry)> {
         }
         seen.push(property);
     }
-    config.validate().ok()?;
-    Some((name, CatalogEntry { id, state, config }))
+    let entry = CatalogEntry { id, state, config };
+    entry.check_readable().ok()?;
+    Some((name, entry))
 }
 
 #[cfg(test)]
