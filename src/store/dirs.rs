@@ -25,6 +25,9 @@ pub(crate) const METADATA: &str = "partition.metadata";
 /// The partitions of topics whose directories were found.
 pub(super) type PartitionDirs = SortedMap<TopicName, SortedSet<u32>>;
 
+/// What a read-only store knows about the directories in its root.
+pub(super) type KnownDirs = Option<PartitionDirs>;
+
 /// Returns `true` for a user's subdirectory that does not prevent creating a store in `root`. A subdirectory that is
 /// itself a store does prevent it, because the path is then most likely a mistake.
 pub(super) fn may_be_beside_new_store(storage: &dyn Storage, root: &Path, entry: &Entry) -> bool {

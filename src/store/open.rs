@@ -42,7 +42,7 @@ pub(super) struct OpenedStore {
     pub(super) lock: Option<Box<dyn LockGuard>>,
     pub(super) catalog: Catalog,
     /// The partitions that have a directory, in a read-only store that is no checkpoint.
-    pub(super) dirs: Option<PartitionDirs>,
+    pub(super) dirs: dirs::KnownDirs,
     pub(super) topics: Topics,
     pub(super) saved_offsets: SavedOffsets,
     /// The store was closed cleanly, and no other process can have opened it since.
