@@ -30,7 +30,7 @@ type DeferredWork = Box<dyn FnOnce() + Send>;
 
 /// A receiver of notifications that may run the user's code: a reader that waits, or the completions of a log.
 pub(crate) trait Listener: fmt::Debug + Send + Sync {
-    fn notify(&self);
+    fn notify(self: Arc<Self>);
 }
 
 /// Notifies `listener` now or, if this thread has a [`DelayedNotifications`], when that is dropped.

@@ -65,8 +65,8 @@ impl Notify {
 }
 
 impl callback::Listener for Notify {
-    fn notify(&self) {
-        self.notify();
+    fn notify(self: Arc<Self>) {
+        Notify::notify(&self);
     }
 }
 

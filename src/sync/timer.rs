@@ -1,5 +1,7 @@
-//! Repeats a maintenance task when its next work is due, and earlier if other threads announce work.
+//! Repeats a maintenance task when its next work is due, and earlier if other threads announce work. Work that
+//! such threads hand over runs beside the task.
 
+use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
@@ -12,6 +14,9 @@ const AFTER_PANIC: Duration = Duration::from_secs(1);
 
 /// How long a new task sleeps, unless it is woken. A program that exits earlier never runs the task.
 const FIRST_SLEEP: Duration = Duration::from_millis(50);
+
+/// How many threads run the work that was handed over to one task. Further work waits for its turn.
+const THREADS_BESIDE_MAX: usize = 8;
 
 /// Wakes a maintenance task if it sleeps. A task that sleeps has no thread.
 #[derive(Debug, Default)]
@@ -36,7 +41,12 @@ impl TaskWaker {
         work: impl Fn() -> Option<Duration> + Send + Sync + 'static,
     ) {
         let phase = parking_lot::Mutex::new(Phase::Running);
-        let task = Arc::new(Repeated { queue: Arc::clone(queue), phase, work: Box::new(work) });
+        let task = Arc::new(Repeated {
+            queue: Arc::clone(queue),
+            phase,
+            work: Box::new(work),
+            beside: Default::default(),
+        });
         let _ = self.task.set(Arc::downgrade(&task));
         // `phase` stays locked until it holds the deadline, which is the task's key in the queue. A concurrent wake
         // needs that key to run the task early.
@@ -45,6 +55,20 @@ impl TaskWaker {
         self.prepare_sleep();
         let deadline = queue.submit_after(FIRST_SLEEP, Arc::clone(&task) as Arc<dyn Task>);
         *phase = Phase::Sleeping(deadline);
+    }
+
+    /// Has a maintenance thread run `work`, which may take long: it does not delay the task, and a close of the store
+    /// waits for it. Returns `false` if there is no task, or if it has ended.
+    pub(crate) fn run_beside(&self, work: Arc<dyn Task>) -> bool {
+        let Some(task) = self.task.get().and_then(Weak::upgrade) else { return false };
+        let mut beside = task.beside.lock();
+        beside.waiting.push_back(work);
+        if beside.runners < THREADS_BESIDE_MAX {
+            beside.runners += 1;
+            drop(beside);
+            task.queue.submit(Arc::new(RunnerBeside(Arc::clone(&task))));
+        }
+        true
     }
 
     /// Cancels the task if it sleeps. If it is running, its work is called once more, and that call must return `None`.
@@ -124,6 +148,32 @@ struct Repeated {
     queue: Arc<TaskQueue>,
     phase: parking_lot::Mutex<Phase>,
     work: Box<dyn Fn() -> Option<Duration> + Send + Sync>,
+    beside: parking_lot::Mutex<WorkBeside>,
+}
+
+/// See [`TaskWaker::run_beside`].
+#[derive(Default)]
+struct WorkBeside {
+    waiting: VecDeque<Arc<dyn Task>>,
+    runners: usize,
+}
+
+/// Runs the work beside a task. It owns the task, so whoever waits for that to be dropped waits for the work too.
+struct RunnerBeside(Arc<Repeated>);
+
+impl Task for RunnerBeside {
+    fn run(self: Arc<Self>) {
+        loop {
+            let mut beside = self.0.beside.lock();
+            let Some(work) = beside.waiting.pop_front() else {
+                beside.runners -= 1;
+                return;
+            };
+            drop(beside);
+            // After a panic the runner goes on, because more work may be waiting.
+            drop(catch_unwind(AssertUnwindSafe(|| work.run())));
+        }
+    }
 }
 
 enum Phase {

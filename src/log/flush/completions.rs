@@ -1,11 +1,19 @@
 //! Callbacks for records that are committed, or can no longer be.
+//!
+//! Invariants:
+//! - The completions of a log are called in order, by one thread at a time.
+//! - A thread calls the completions that are due when it begins. It hands later ones on to a maintenance thread, so
+//!   slow hooks capture no thread that has other work. Only in a store without threads does it call them too.
 
 use std::collections::VecDeque;
 
 use crate::error::Result;
 use crate::log::Log;
-use crate::sync::{Arc, AtomicUsize, Mutex, Oneshot, Ordering, callback};
+use crate::sync::{Arc, AtomicUsize, Mutex, Oneshot, Ordering, Task, callback};
 use crate::types::{Durability, Offset};
+
+/// A maintenance thread calls this many completions of one log, before it turns to those of other logs.
+const COMPLETIONS_PER_TURN: usize = 32;
 
 /// Called once, with no lock held, when its records are committed or can no longer be.
 pub(crate) trait Completion: std::fmt::Debug + Send + Sync {
@@ -27,11 +35,18 @@ pub(super) struct Completions {
 #[derive(Debug, Default)]
 struct CompletionQueue {
     waiting: VecDeque<(Offset, Arc<dyn Completion>)>,
-    /// Whether a thread is calling completions.
+    /// Whether a thread is calling completions, or has handed them on.
     running: bool,
 }
 
 impl CompletionQueue {
+    /// Returns the first completions, as far as the outcome for their records is known.
+    fn due(&self, log: &Log) -> impl Iterator {
+        let high_watermark = log.high_watermark();
+        let has_failed = log.failure().is_some();
+        self.waiting.iter().take_while(move |(end, _)| has_failed || *end <= high_watermark)
+    }
+
     /// Removes and returns the first completion, if the outcome for its records is known.
     fn next(&mut self, log: &Log) -> Option<(Arc<dyn Completion>, Result<Durability>)> {
         let &(end, _) = self.waiting.front()?;
@@ -85,20 +100,27 @@ impl Log {
     }
 }
 
-impl callback::Listener for Log {
-    /// Calls completions in order, on one thread at a time, including those that are added meanwhile.
-    fn notify(&self) {
+impl Log {
+    /// Calls up to `count` completions, and hands on those that are due afterwards. The caller has set `running`, or
+    /// was handed the completions.
+    fn call_completions(self: &Arc<Self>, mut count: usize) {
         let completions = &self.flush.completions;
-        let mut queue = completions.queue.lock();
-        // Another thread is calling completions, and also runs those that are due now.
-        if std::mem::replace(&mut queue.running, true) {
-            return;
-        }
-        // A thread that closes the log waits until this one is done.
+        // A close of the store may wait for this thread.
         let _busy = callback::Busy::begin();
+        let mut queue = completions.queue.lock();
         // The high watermark is compared with the queue locked. A thread that advances it after the last comparison
         // therefore finds `running` cleared, and runs the completions itself.
-        while let Some((completion, outcome)) = queue.next(self) {
+        while queue.due(self).next().is_some() {
+            if count == 0 {
+                drop(queue);
+                if self.env.flush.timer.run_beside(Arc::clone(self) as Arc<dyn Task>) {
+                    return;
+                }
+                count = usize::MAX;
+                queue = completions.queue.lock();
+            }
+            let Some((completion, outcome)) = queue.next(self) else { break };
+            count -= 1;
             completions.len.store(queue.waiting.len(), Ordering::SeqCst);
             drop(queue);
             completion.complete(outcome);
@@ -107,5 +129,28 @@ impl callback::Listener for Log {
             queue = completions.queue.lock();
         }
         queue.running = false;
+    }
+}
+
+/// Calls the completions that another thread has handed on.
+impl Task for Log {
+    fn run(self: Arc<Self>) {
+        self.call_completions(COMPLETIONS_PER_TURN);
+    }
+}
+
+impl callback::Listener for Log {
+    /// Calls the completions that are due now, unless another thread is calling completions and so takes care of them.
+    fn notify(self: Arc<Self>) {
+        let mut queue = self.flush.completions.queue.lock();
+        if queue.running {
+            return;
+        }
+        let count = queue.due(&self).count();
+        if count > 0 {
+            queue.running = true;
+            drop(queue);
+            self.call_completions(count);
+        }
     }
 }
