@@ -8,6 +8,7 @@
 use std::collections::HashMap;
 
 use super::ProducerShared;
+use super::capacity::is_queue_full;
 use super::delivery::Delivery;
 use super::queue::{Incoming, PartitionQueue};
 use super::resume::PartitionCounts;
@@ -96,14 +97,15 @@ impl TopicQueues {
         }
     }
 
-    /// Tries the partitions after the sticky one in turn, and makes the first that accepts the record the sticky one.
-    /// Returns the error `full` if all have reached their queue limit.
+    /// Tries the partitions after the one that has returned `full` in turn, and makes the first that accepts the record
+    /// the sticky one. Returns the error `full` if all have reached their queue limit.
     #[cold]
     fn send_to_other(&self, record: &Incoming<'_>, full: Error) -> Result<Delivery> {
         let partitions = self.topic.partitions();
-        let current = self.sticky.current();
+        // The sticky partition is not the one to leave out, because another thread may have moved it since.
+        let ErrorKind::QueueFull { partition: refusing, .. } = *full.kind() else { return Err(full) };
         for step in 1..partitions {
-            let partition = (current + step) % partitions;
+            let partition = (refusing.unsigned_abs() + step) % partitions;
             let Some(queue) = self.queue(partition) else { continue };
             // Without a `sticky` argument (`None`), the queue opens a new batch if necessary instead of moving on to
             // another partition.
@@ -145,10 +147,6 @@ impl TopicQueues {
     fn is_done(&self) -> bool {
         self.topic.is_deleted() && !self.queues.iter().any(|queue| queue.needs_flush())
     }
-}
-
-fn is_queue_full(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::QueueFull { .. })
 }
 
 /// The queues to all topics to which a producer has sent records.

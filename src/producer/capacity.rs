@@ -2,23 +2,30 @@
 //! `log::capacity`.
 
 use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::task::Poll;
+use std::time::{Duration, Instant};
 
 use super::delivery::Delivery;
-use super::queue::{Batches, Incoming, PartitionQueue};
+use super::queue::{Incoming, PartitionQueue};
 use super::{Producer, ProducerShared};
-use crate::error::{Error, Result};
+use crate::error::{Error, ErrorKind, Result};
+use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::{CapacityClaim, CapacityWait, Log};
-use crate::record::BatchHeader;
-use crate::sync::{Arc, Ordering, callback};
+use crate::record::{BatchBuilder, BatchHeader};
+use crate::sync::{Arc, Oneshot, Ordering, Task, callback};
 use crate::topic::Record;
+
+/// How often a sender appends the lingering batches of all producers, if other senders claim the space that this frees.
+const LINGERING_ROUNDS_MAX: usize = 16;
 
 impl Producer {
     /// Like [`Producer::send`], but awaits free space in a full [queue](crate::TopicConfig::queue_for) without blocking
     /// the thread. If the future is dropped before it is ready, the record is not sent.
     ///
     /// The store's threads free the space and wake the task. With [`Maintenance::Manual`](crate::Maintenance::Manual),
-    /// [`Store::maintain`](crate::Store::maintain) does that.
+    /// [`Store::maintain`](crate::Store::maintain) does that. Near a size limit of the store, its threads also do the
+    /// deletions and compactions that [`Producer::send`] would do. In a store without threads, the poll does these.
     ///
     /// ```
     /// # use logstead::{Producer, Record};
@@ -32,13 +39,31 @@ impl Producer {
     /// Returns the errors of [`Producer::send`], also if the queue is still full after `max.block.ms`.
     pub async fn send_async(&self, record: Record<'_>) -> Result<Delivery> {
         let shared = &self.0.shared;
+        let began = Instant::now();
+        loop {
+            match self.send_when_queue_has_space(&record).await {
+                Err(full) if full.is_full() && !is_queue_full(&full) => {}
+                sent => return sent,
+            }
+            let bytes = BatchBuilder::size_bound(record.key, record.value, record.all_headers());
+            let has_space = shared.free_space_for_task((bytes + BATCH_HEADER_BYTES) as u64).receive().await;
+            // Other senders may take the space first, so it is freed again for as long as that works.
+            if !has_space || began.elapsed() >= shared.config.space_wait() {
+                return self.send_as(&record, Some(&CapacityWait::of_task(Duration::ZERO)));
+            }
+        }
+    }
+
+    /// Sends a record, and awaits the space that the readers of a queue can free.
+    async fn send_when_queue_has_space(&self, record: &Record<'_>) -> Result<Delivery> {
+        let shared = &self.0.shared;
         let wait = CapacityWait::of_task(shared.config.space_wait());
         let mut is_first_attempt = true;
         poll_fn(|cx| {
             // Before a later attempt, register the waker again, so that space which is freed during the attempt wakes
             // the task. At the first attempt this does nothing.
             wait.prepare_task(cx.waker());
-            let full = match self.send_as(&record, Some(&wait)) {
+            let full = match self.send_as(record, Some(&wait)) {
                 Err(full) if full.is_full() => full,
                 sent => return Poll::Ready(sent),
             };
@@ -58,8 +83,8 @@ impl Producer {
 
 impl PartitionQueue {
     /// Claims capacity for a new batch of `bytes` that holds only `record`, without waiting. If a limit is reached and
-    /// the sender is prepared to wait (`record.wait`), this appends the producer's lingering batches and tries once
-    /// more. The caller does the waiting.
+    /// the sender is prepared to wait (`record.wait`), this appends lingering batches and tries
+    /// again. The caller does the waiting.
     pub(super) fn claim_capacity(
         &self,
         log: &Arc<Log>,
@@ -70,18 +95,25 @@ impl PartitionQueue {
         // The most that a batch of 1 record can take when it is stored, including the overhead of encryption.
         let bytes = space.stored_bound(bytes, 1);
         space.check_fits_queue(bytes)?;
-        // An async task must not block, so maintenance frees the space of a queue for it.
-        let is_left_to_maintenance =
-            log.queue_bytes().is_some() && record.wait.is_some_and(CapacityWait::is_of_task);
-        if !is_left_to_maintenance {
-            // With 0 bytes, this frees space only if the store or its disk is nearly full already.
-            self.shared.env.free_space_before_write(0);
+        // With 0 bytes, space is freed only if the store or its disk is nearly full already. An async task must not
+        // block, so maintenance does that for it. For a queue it does so only after a refusal.
+        let env = &self.shared.env;
+        if !record.wait.is_some_and(CapacityWait::is_of_task) {
+            env.free_space_before_write(0);
+        } else if log.queue_bytes().is_none()
+            && env.space.quota.is_tight()
+            && !self.shared.is_freeing_space.swap(true, Ordering::Relaxed)
+        {
+            self.shared.free_space_for_task(0);
         }
         if let Some(claim) = space.try_claim(bytes, record.purpose, record.wait) {
             return Ok(claim);
         }
         let Some(wait) = record.wait else { return Err(space.refuse(bytes)) };
         self.shared.append_lingering();
+        if let Some(claim) = self.claim_from_lingering(log, bytes, record) {
+            return Ok(claim);
+        }
         // Unlike `try_claim`, `attempt` also frees space, and adds the sender to the waiters of the log if waiting can
         // help.
         let claimed = space.attempt(bytes, record.purpose, wait);
@@ -91,6 +123,31 @@ impl PartitionQueue {
             self.check_may_wait(log, bytes).inspect_err(|_| wait.leave(log))?;
         }
         claimed
+    }
+
+    /// Claims `bytes` if the store lacks them only because of the claims of other batches, by appending the batches of
+    /// all producers. These count with their size before compression, which can be many times the stored one.
+    fn claim_from_lingering(
+        &self,
+        log: &Arc<Log>,
+        bytes: u64,
+        record: &Incoming<'_>,
+    ) -> Option<CapacityClaim> {
+        let quota = &self.shared.env.space.quota;
+        for _ in 0..LINGERING_ROUNDS_MAX {
+            if let Some(claim) = log.space().try_claim(bytes, record.purpose, record.wait) {
+                return Some(claim);
+            }
+            let fits_without_claims = quota.remaining_capacity().is_some_and(|remaining| bytes <= remaining);
+            let is_refused_by_queue = log.queue_bytes().is_some() && quota.admit(bytes).is_ok();
+            if !fits_without_claims || is_refused_by_queue || !callback::may_wait() {
+                break;
+            }
+            for producer in self.shared.store_lingering.all_producers() {
+                producer.append_lingering();
+            }
+        }
+        None
     }
 
     /// Returns an error if waiting for `bytes` of capacity is pointless: the producer is closed, or its transaction is
@@ -150,6 +207,19 @@ impl ProducerShared {
         wait.repeat(|| send(&Incoming { wait: Some(&wait), ..*record }))
     }
 
+    /// Has a maintenance thread free space in the store for `bytes`, or does that now if there is none. The result says
+    /// whether that has freed enough.
+    #[cold]
+    fn free_space_for_task(self: &Arc<Self>, bytes: u64) -> Arc<Oneshot<bool>> {
+        let has_space = Arc::new(Oneshot::default());
+        let work =
+            Arc::new(FreeSpace { producer: Arc::clone(self), bytes, has_space: Arc::clone(&has_space) });
+        if !self.env.flush.timer.run_beside(Arc::clone(&work) as Arc<dyn Task>) {
+            work.run();
+        }
+        has_space
+    }
+
     /// Appends all lingering batches, without a sync, to help a sender that needs capacity. Until they are appended,
     /// they claim more capacity than they need, and consumers cannot read them.
     fn append_lingering(&self) {
@@ -158,11 +228,40 @@ impl ProducerShared {
         if !callback::may_wait() {
             return;
         }
-        let queues = self.lingering.lock().clone();
-        for queue in &queues {
-            // `All(None)` selects all batches, and waits without a deadline for another thread that drains. A batch
-            // that cannot be appended now stays in its queue.
-            let _ = queue.try_drain(Batches::All(None));
+        // Unlike the list of lingering queues, this one has those whose batches another thread is appending.
+        for queue in self.unflushed_queues() {
+            // A batch that cannot be appended now stays in its queue.
+            let _ = queue.try_drain(queue.all_sent(None));
         }
     }
+}
+
+/// See [`ProducerShared::free_space_for_task`].
+struct FreeSpace {
+    producer: Arc<ProducerShared>,
+    bytes: u64,
+    has_space: Arc<Oneshot<bool>>,
+}
+
+impl Task for FreeSpace {
+    fn run(self: Arc<Self>) {
+        let env = &self.producer.env;
+        let fits = || env.space.quota.admit(self.bytes).is_ok();
+        let mut has_freed = false;
+        // A panic, for example of the program's clock, must not leave the task without an answer.
+        let _ = catch_unwind(AssertUnwindSafe(|| {
+            while !self.producer.is_closed() && env.free_space_before_write(self.bytes) {
+                has_freed = true;
+                if fits() {
+                    break;
+                }
+            }
+        }));
+        self.producer.is_freeing_space.store(false, Ordering::Relaxed);
+        self.has_space.set(has_freed && fits());
+    }
+}
+
+pub(super) fn is_queue_full(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::QueueFull { .. })
 }

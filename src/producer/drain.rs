@@ -3,6 +3,9 @@
 //! Invariants:
 //! - Batches of a queue are appended in the order in which they were opened, by one thread at a time
 //!   (`draining`).
+//! - A thread fixes its [`Goal`] before it drains or waits, and returns when the goal is reached. A round of a drain
+//!   takes all batches that any thread wants. So no thread waits for more than the round that runs and the next one,
+//!   unless the log needs a sync or space. Later batches are handed on to the pool or the timer.
 //! - Batches are sealed (compressed, checksummed) and appended with the queue unlocked.
 //! - The thread that has set `draining` does not wait for a sync and does not free space on a full disk, because the
 //!   thread that leads a sync may be waiting for the queue. A batch that needs a sync or free space stays in the queue,
@@ -14,18 +17,58 @@
 
 use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use super::appended::Appended;
 use super::delivery::{BatchCell, BatchQueue, Refused};
-use super::queue::{BatchOwner, Batches, Drained, OpenBatch, PartitionQueue, QueueState};
+use super::queue::{BatchOwner, OpenBatch, PartitionQueue, QueueState};
 use crate::error::{Error, ErrorKind, Result};
 use crate::failures::{FailureSite, Work};
 use crate::log::{Completion, Log, Purpose};
 use crate::record::Sealed;
-use crate::sync::{Arc, MutexGuard, callback};
+use crate::sync::{Arc, MutexGuard, Task, callback};
 use crate::topic::appender::{Appender, concerns_one};
 use crate::types::{Acks, Durability, Offset};
+
+/// The batches that a thread wants to have appended. A queue numbers its batches in the order in which it opens them.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Goal {
+    /// One past the number of the last batch.
+    end: u64,
+    drainer: Drainer,
+}
+
+/// On whose behalf a thread drains.
+#[derive(Clone, Copy, Debug)]
+enum Drainer {
+    /// A call that needs the result. If another thread drains, it waits for that one until the deadline.
+    Caller(Option<Instant>),
+    /// A sender or the timer. If another thread drains, it leaves the batches to that one.
+    Helper,
+    /// Like a helper, but nobody waits for this thread. So it goes on with later batches while the pool has no other
+    /// work.
+    Pool,
+}
+
+impl Goal {
+    fn deadline(self) -> Option<Instant> {
+        match self.drainer {
+            Drainer::Caller(deadline) => deadline,
+            Drainer::Helper | Drainer::Pool => None,
+        }
+    }
+}
+
+/// How an attempt to append batches has ended. It returns an error instead if the disk or the store is full.
+#[derive(Debug)]
+pub(super) enum Drained {
+    /// Each batch of the goal was appended or has failed.
+    Done,
+    /// There is so much unsynced data that a sync has to come first.
+    NeedsSync,
+    /// Another thread drains.
+    NotBegun,
+}
 
 /// The batches and results of the thread that drains.
 struct DrainState {
@@ -42,35 +85,103 @@ struct DrainState {
 }
 
 impl PartitionQueue {
-    /// Appends everything that was sent before the call, and waits for a sync or frees space if that is necessary. Then
-    /// it enforces the store's limit on files with unsynced data. Returns `false` on timeout. The caller must not lead
-    /// a sync.
+    /// Returns the goal of a call that needs everything that was sent so far, and waits for that until `deadline`.
+    pub(super) fn all_sent(&self, deadline: Option<Instant>) -> Goal {
+        Goal { end: self.state.lock().opened_end, drainer: Drainer::Caller(deadline) }
+    }
+
+    /// Appends everything that was sent before the call, like [`PartitionQueue::drain_to`].
     pub(super) fn drain_all(self: &Arc<Self>, deadline: Option<Instant>) -> Result<bool> {
-        let done = self.finish_drain(self.try_drain(Batches::All(deadline)), Batches::All(deadline))?;
+        self.drain_to(self.all_sent(deadline))
+    }
+
+    /// Appends the batches of `goal`, and waits for a sync or frees space if that is necessary. Then it enforces the
+    /// store's limit on files with unsynced data. Returns `false` on timeout. The caller must not lead a sync.
+    pub(super) fn drain_to(self: &Arc<Self>, goal: Goal) -> Result<bool> {
+        let done = self.finish_drain(self.try_drain(goal), goal)?;
         if done {
             self.shared.env.bound_dirty();
         }
         Ok(done)
     }
 
-    /// Completes a drain whose `first_attempt` may have left batches in the queue: waits for a sync or frees space, and
-    /// drains again until none is left. If no space can be freed, the sealed batches fail. Returns `false` on timeout.
-    /// On an error the batches stay in the queue.
+    /// Appends the batches that are due, unless another thread drains.
+    pub(super) fn drain_due(self: &Arc<Self>, now: Duration) {
+        let mut state = self.state.lock();
+        let mut goal = Goal { end: state.due_end(now), drainer: Drainer::Helper };
+        if state.has_reached(goal) {
+            return;
+        }
+        if state.draining {
+            // The next round takes these batches, whichever thread begins it.
+            state.want(goal);
+            return;
+        }
+        let outcome = self.drain_locked(state, &mut goal);
+        // Batches that cannot be appended now stay due.
+        let _ = self.finish_drain(outcome, goal);
+        self.shared.env.bound_dirty();
+    }
+
+    /// Asks the pool to append the full batches, so that this thread can fill the next batches. This thread appends the
+    /// batches itself if the pool has no threads, or if it was asked before and has not begun.
+    #[cold]
+    pub(super) fn start_drain(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
+        let was_asked = std::mem::take(&mut state.is_drain_queued);
+        let should_ask_pool = !was_asked && self.shared.gather_bytes > 0;
+        if !(should_ask_pool && self.ask_pool(&mut state)) {
+            self.drain_full(state, Drainer::Helper);
+        }
+    }
+
+    /// Queues a drain for a thread of the pool. Returns `false` if the pool has no threads.
+    fn ask_pool(self: &Arc<Self>, state: &mut QueueState) -> bool {
+        state.is_drain_queued = self.shared.env.pool.start(Arc::clone(self) as Arc<dyn Task>);
+        state.is_drain_queued
+    }
+
+    /// Appends the full batches on this thread. Outside of callbacks, this waits for a sync or frees space if
+    /// necessary.
+    fn drain_full(self: &Arc<Self>, state: MutexGuard<'_, QueueState>, drainer: Drainer) {
+        let mut goal = Goal { end: state.full_end(), drainer };
+        let outcome = self.drain_locked(state, &mut goal);
+        // The record was already added to a batch. So an error here is returned by its delivery, by `flush`
+        // or for the next batch.
+        if !callback::is_inside() {
+            let _ = self.finish_drain(outcome, goal);
+        }
+        let _ = self.log().and_then(|log| log.bound_unsynced());
+    }
+
+    /// Appends the batches of `goal`, as far as that is possible without a sync and without freeing space.
+    pub(super) fn try_drain(self: &Arc<Self>, mut goal: Goal) -> Result<Drained> {
+        let mut state = self.state.lock();
+        state.want(goal);
+        while !state.has_reached(goal) {
+            if !state.draining {
+                return self.drain_locked(state, &mut goal);
+            }
+            let Drainer::Caller(deadline) = goal.drainer else { return Ok(Drained::NotBegun) };
+            if !self.drained.wait_until(&mut state, deadline) {
+                return Ok(Drained::NotBegun);
+            }
+        }
+        Ok(Drained::Done)
+    }
+
+    /// Completes a drain whose `first_attempt` may have left batches of `goal` in the queue: waits for a sync or frees
+    /// space, and drains again until the goal is reached. If no space can be freed, the sealed batches fail. Returns
+    /// `false` on timeout. On an error the batches stay in the queue.
     ///
     /// The calling thread must be allowed to block, and must not lead a sync.
-    pub(super) fn finish_drain(
-        self: &Arc<Self>,
-        first_attempt: Result<Drained>,
-        which: Batches,
-    ) -> Result<bool> {
-        let deadline = if let Batches::All(deadline) = which { deadline } else { None };
+    pub(super) fn finish_drain(self: &Arc<Self>, first_attempt: Result<Drained>, goal: Goal) -> Result<bool> {
         let mut first_attempt = Some(first_attempt);
         // The first call of this closure returns the result of `first_attempt`, and later calls drain again. If
         // `first_attempt` has failed for lack of space and space has been freed since, the first call drains again too.
         let mut drain = || match first_attempt.take() {
             Some(Err(full)) if !self.has_more_space() => Err(full),
             Some(Ok(outcome)) => Ok(outcome),
-            Some(Err(_)) | None => self.try_drain(which),
+            Some(Err(_)) | None => self.try_drain(goal),
         };
         loop {
             match self.shared.env.retry_on_full_disk(&mut drain) {
@@ -80,14 +191,14 @@ impl PartitionQueue {
                     // Sync the log, or wait for the thread that does, so that it accepts appends again. If the log
                     // cannot be opened, the next attempt fails the batches with the reason.
                     if let Ok(log) = self.log()
-                        && !log.wait_for_sync_window(deadline)?
+                        && !log.wait_for_sync_window(goal.deadline())?
                     {
                         return Ok(false);
                     }
                 }
                 // No space could be freed. The next drain fails the sealed batches with this error, and goes on with
                 // the others.
-                Err(full) => self.state.lock().refused = Some(full),
+                Err(full) => self.state.lock().give_up(goal, full),
             }
         }
     }
@@ -101,10 +212,10 @@ impl PartitionQueue {
     /// Appends everything that was sent, when the producer is dropped or shut down. Batches that cannot be appended
     /// fail. An error that no delivery has returned is kept for `Store::close`.
     pub(super) fn final_drain(self: &Arc<Self>) {
-        // `None` means no deadline. After an error, setting `refused` makes the next drain fail the sealed batches with
-        // that error, so the loop ends.
-        while let Err(error) = self.drain_all(None) {
-            self.state.lock().refused = Some(error);
+        let goal = self.all_sent(None);
+        // After an error, the next drain fails the sealed batches with that error, so the loop ends.
+        while let Err(error) = self.drain_to(goal) {
+            self.state.lock().give_up(goal, error);
         }
         // Only a producer outside of a transaction keeps the error. A transaction loses records only when it is aborted
         // as a whole. `slot` is the producer's transactional id, if it has one.
@@ -116,13 +227,14 @@ impl PartitionQueue {
         }
     }
 
-    /// Appends the full batches, the oldest first, and the open batch if a thread has asked for that (`open_wanted`).
-    /// Returns when none is left, or when a batch needs a sync or free space. No other thread may be draining. Each
-    /// round of the loop takes the batches out of `state`, appends them with the queue unlocked, and stores the results
-    /// back.
-    pub(super) fn drain_locked<'s>(
+    /// Appends the batches of `goal` and those that other threads want, the oldest first. Returns early if a batch needs
+    /// a sync or free space. No other thread may be draining. A round takes the batches out of `state`, appends them
+    /// with the queue unlocked, and stores the results back. Only a thread of the pool makes several rounds, and
+    /// raises `goal` for each.
+    fn drain_locked<'s>(
         self: &'s Arc<Self>,
         mut state: MutexGuard<'s, QueueState>,
+        goal: &mut Goal,
     ) -> Result<Drained> {
         state.draining = true;
         // Remember how often the store has freed space. If this drain finds the disk full, `finish_drain` tells by that
@@ -131,11 +243,8 @@ impl PartitionQueue {
         let _busy = callback::Busy::begin();
         let mut panic = None;
         let outcome = loop {
-            // Take the work out of the queue. If the open batch is wanted, it first joins the full ones.
-            if std::mem::take(&mut state.open_wanted) {
-                self.queue_open(&mut state);
-            }
-            state.full_bytes = 0;
+            state.want(*goal);
+            let mut batches = self.take_wanted(&mut state);
             // Wake a sender that waits because this thread has fallen behind.
             if std::mem::take(&mut state.is_ahead) {
                 self.drained.notify_all();
@@ -143,10 +252,6 @@ impl PartitionQueue {
             // `refused` is set if an earlier drain has given up on the sealed batches. `append` fails them with that
             // error.
             let sealed_error = state.refused.take();
-            if state.full.is_empty() && state.appender.is_empty() {
-                break Ok(Drained::Done);
-            }
-            let mut batches = std::mem::take(&mut state.full);
             let mut work = DrainState {
                 appender: std::mem::take(&mut state.appender),
                 stopped: state.stopped.clone().or_else(|| self.shared.aborted()),
@@ -163,34 +268,57 @@ impl PartitionQueue {
                 panic = Some(payload);
                 self.stop_after_panic(&mut batches, &mut work)
             });
-            // Store the results. The queue may have got new batches meanwhile, which the next round takes.
             state = self.state.lock();
             if state.full.is_empty() {
                 // Reuse the allocation of the emptied deque.
                 state.full = batches;
             }
             state.store_drain_results(work);
-            if !matches!(outcome, Ok(Drained::Done)) {
+            let goes_on = matches!(goal.drainer, Drainer::Pool)
+                && matches!(outcome, Ok(Drained::Done))
+                && !state.full.is_empty()
+                && !self.shared.env.pool.has_queued_work();
+            if !goes_on {
                 break outcome;
             }
-            if state.full.is_empty() && !state.open_wanted {
-                break Ok(Drained::Done);
-            }
+            goal.end = state.full_end();
+            // The round may have reached the goals of other threads.
+            self.drained.notify_all();
         };
         state.draining = false;
+        let has_reached_goal = state.has_reached(*goal);
+        if has_reached_goal {
+            self.hand_on(&mut state);
+        }
         let has_sealed_batches_left = !state.appender.is_empty();
         if has_sealed_batches_left && !state.listed {
             // The queue was removed from the linger timer's list while this thread held the batches. Add it again;
             // the times of zero wake the timer at once.
             state.listed = true;
-            self.shared.list(self, std::time::Duration::ZERO, std::time::Duration::ZERO);
+            self.shared.list(self, Duration::ZERO, Duration::ZERO);
         }
         drop(state);
         self.drained.notify_all();
         if let Some(panic) = panic {
             resume_unwind(panic);
         }
-        outcome
+        // A batch after the goal that needs a sync or space is not the concern of this thread.
+        if has_reached_goal { Ok(Drained::Done) } else { outcome }
+    }
+
+    /// Finds another thread for the batches that a drain leaves after its goal. Their senders have started no drain,
+    /// because this one was running. Full batches that are not worth a write wait for `linger.ms` as usual.
+    fn hand_on(self: &Arc<Self>, state: &mut QueueState) {
+        let has_sealed_batches = !state.appender.is_empty();
+        if has_sealed_batches {
+            // A sender that waits for memory could not see these batches while they were out of the queue.
+            self.shared.notify_blocked_senders();
+        }
+        let needs_pool = !state.is_drain_queued && state.is_worth_a_write(self.shared.gather_bytes);
+        let is_left_without_thread = needs_pool && !self.ask_pool(state);
+        if has_sealed_batches || is_left_without_thread {
+            self.shared.env.flush.timer.wake();
+        }
     }
 
     /// Fails the batches of a drain that has panicked, and all later ones. It is not known which sequence numbers the
@@ -388,10 +516,38 @@ impl PartitionQueue {
     }
 }
 
+impl Task for PartitionQueue {
+    fn run(self: Arc<Self>) {
+        let mut state = self.state.lock();
+        state.is_drain_queued = false;
+        if state.is_worth_a_write(0) {
+            self.drain_full(state, Drainer::Pool);
+        }
+    }
+}
+
 impl QueueState {
+    /// Makes the next round of a drain take the batches of `goal`.
+    fn want(&mut self, goal: Goal) {
+        self.wanted_end = self.wanted_end.max(goal.end);
+    }
+
+    fn has_reached(&self, goal: Goal) -> bool {
+        self.finished_end >= goal.end
+    }
+
+    /// Makes the next round fail the sealed batches with `error`, unless another thread has reached the goal meanwhile.
+    fn give_up(&mut self, goal: Goal, error: Error) {
+        if !self.has_reached(goal) {
+            self.refused = Some(error);
+        }
+    }
+
     /// Takes back the sealed batches that a round of a drain has left, and records its last append and its failures.
     fn store_drain_results(&mut self, work: DrainState) {
         self.appender = work.appender;
+        let oldest = self.appender.owners().first().or(self.full.front().map(|batch| &batch.owner));
+        self.finished_end = oldest.map_or(self.full_end(), |owner| owner.number);
         self.stopped = work.stopped;
         if let Some((log, end)) = work.end {
             // If the partition was reopened since the previous append, and the old log has failed before it committed

@@ -17,14 +17,26 @@ use crate::topic::weak_list::WeakList;
 
 /// The producers of a store that have queues with waiting batches.
 #[derive(Debug, Default)]
-pub(crate) struct Lingering(Mutex<WeakList<ProducerShared>>);
+pub(crate) struct Lingering {
+    listed: Mutex<WeakList<ProducerShared>>,
+    /// All producers. One whose batches are being appended is not listed, although these still claim capacity.
+    all: Mutex<WeakList<ProducerShared>>,
+}
 
 impl Lingering {
+    pub(super) fn add_producer(&self, producer: &Arc<ProducerShared>) {
+        self.all.lock().push(Arc::downgrade(producer));
+    }
+
+    pub(super) fn all_producers(&self) -> Vec<Arc<ProducerShared>> {
+        self.all.lock().all()
+    }
+
     /// Returns the producers with lingering batches, each with the time when its first batch is due. Removes the other
     /// producers from the list.
     pub(crate) fn due(&self) -> Vec<(Arc<ProducerShared>, Duration)> {
         // Holding references to all producers keeps their addresses in `delisted` from being reused.
-        let producers = self.0.lock().all();
+        let producers = self.listed.lock().all();
         let mut due = Vec::new();
         let mut delisted = HashSet::new();
         for producer in &producers {
@@ -38,18 +50,18 @@ impl Lingering {
         if !delisted.is_empty() {
             // Remove only the first entry of each delisted producer. If a producer has got a new batch meanwhile, it
             // has a second entry, which must stay.
-            self.0.lock().retain(|producer| !delisted.remove(&producer));
+            self.listed.lock().retain(|producer| !delisted.remove(&producer));
         }
         due
     }
 
     fn push(&self, producer: &Arc<ProducerShared>) {
-        self.0.lock().push(Arc::downgrade(producer));
+        self.listed.lock().push(Arc::downgrade(producer));
     }
 
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
-        self.0.lock().len()
+        self.listed.lock().len()
     }
 }
 

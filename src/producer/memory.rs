@@ -3,11 +3,15 @@
 //! Invariants:
 //! - A batch has claimed at least the size of its records, from before they are added until it is appended or fails.
 //! - A batch gets no spare buffer of more than twice the size that it has claimed.
+//! - Senders that wait for memory are served in order: a sender leaves free what all earlier ones wait for. Only a
+//!   sender that must not wait takes whatever is free.
 
 use std::time::{Duration, Instant};
 
 use super::ProducerShared;
+use super::queue::Incoming;
 use crate::error::{ErrorKind, Result};
+use crate::log::CapacityWait;
 use crate::record::{BatchBuilder, Sealed};
 use crate::sync::{Ordering, callback};
 
@@ -17,6 +21,83 @@ const PLENTY_PART: usize = 8;
 
 /// After a batch of this size, the buffer is filled with zeros again before it is used.
 const REFILLED_BYTES: usize = 4 * 1024;
+
+/// The senders of a producer that wait for buffer memory.
+#[derive(Debug, Default)]
+pub(super) struct BlockedSenders {
+    /// The number of each sender and the bytes that it needs, in the order of their arrival.
+    requests: Vec<(u64, usize)>,
+    next_number: u64,
+    /// Increases when memory is released, when a sender leaves, and when there is a new batch that could be appended to
+    /// free its memory.
+    events: u64,
+}
+
+/// The place of a sender among those that wait for buffer memory. Dropping it lets the later ones move up.
+pub(super) struct MemoryWait<'p> {
+    producer: &'p ProducerShared,
+    number: u64,
+    pub(super) bytes: usize,
+    began: Instant,
+}
+
+/// Which of the waiting senders go before one that claims memory.
+#[derive(Clone, Copy)]
+pub(super) enum Precedence {
+    /// None of them, because this sender must not wait.
+    First,
+    /// Those that have begun to wait before the one with this number.
+    Waiting(u64),
+    Last,
+}
+
+impl MemoryWait<'_> {
+    pub(super) fn precedence(&self) -> Precedence {
+        if self.producer.config.max_block_ms == 0 {
+            Precedence::First
+        } else {
+            Precedence::Waiting(self.number)
+        }
+    }
+
+    /// Appends lingering batches until the memory is free, but does not claim it. If no batch lingers, it sleeps until
+    /// another thread releases memory or opens a batch. Returns `BufferFull` after `max.block.ms`.
+    pub(super) fn wait(&self) -> Result<()> {
+        let producer = self.producer;
+        let deadline = self.began + Duration::from_millis(producer.config.max_block_ms);
+        // The batches that linger now are appended even after the deadline, so that a sender that does not wait gets
+        // the memory which it can free itself.
+        let mut drains_left = producer.lingering.lock().len() + 1;
+        loop {
+            // Read before the check of the memory, so that any later change is noticed.
+            let events_before = producer.blocked.lock().events;
+            let used = producer.buffered_bytes.load(Ordering::SeqCst);
+            if producer.has_free_memory(used + producer.bytes_before(self.precedence()), self.bytes) {
+                return Ok(());
+            }
+            let in_time = if drains_left == 0 && Instant::now() >= deadline {
+                false
+            } else if let Some(queue) = producer.next_to_append() {
+                drains_left = drains_left.saturating_sub(1);
+                queue.drain_all(Some(deadline))?
+            } else {
+                let mut blocked = producer.blocked.lock();
+                blocked.events != events_before || producer.memory_changed.wait_until(&mut blocked, deadline)
+            };
+            if !in_time {
+                return Err(ErrorKind::BufferFull { waited: self.began.elapsed() }.into());
+            }
+        }
+    }
+}
+
+impl Drop for MemoryWait<'_> {
+    fn drop(&mut self) {
+        self.producer.blocked.lock().requests.retain(|(number, _)| *number != self.number);
+        self.producer.blocked_senders.fetch_sub(1, Ordering::SeqCst);
+        self.producer.notify_blocked_senders();
+    }
+}
 
 impl ProducerShared {
     /// Returns how much memory a new batch claims, if the last one of its partition had `last_batch_bytes`. When memory
@@ -28,10 +109,32 @@ impl ProducerShared {
         batch_size.min(last_batch_bytes + last_batch_bytes / 4)
     }
 
-    /// Claims `bytes` of `buffer.memory` for a batch. Returns `false` if not enough is left.
-    pub(super) fn try_claim_memory(&self, bytes: usize) -> bool {
-        let add = |used| if self.has_free_memory(used, bytes) { Some(used + bytes) } else { None };
+    /// Returns the precedence of a sender that has not waited yet. A callback, an async task and a sender with a
+    /// `max.block.ms` of 0 are not held up while memory is free.
+    pub(super) fn precedence_of_new(&self, record: &Incoming<'_>) -> Precedence {
+        let is_task = record.wait.is_some_and(CapacityWait::is_of_task);
+        let must_not_wait = is_task || self.config.max_block_ms == 0 || callback::is_inside();
+        if must_not_wait { Precedence::First } else { Precedence::Last }
+    }
+
+    /// Claims `bytes` of `buffer.memory` for a batch. Returns `false` if not enough is left after the senders that go
+    /// first.
+    pub(super) fn try_claim_memory(&self, bytes: usize, precedence: Precedence) -> bool {
+        let promised = self.bytes_before(precedence);
+        let add = |used| if self.has_free_memory(used + promised, bytes) { Some(used + bytes) } else { None };
         self.buffered_bytes.fetch_update(Ordering::SeqCst, Ordering::Relaxed, add).is_ok()
+    }
+
+    /// Returns how many bytes the senders that go first are waiting for.
+    fn bytes_before(&self, precedence: Precedence) -> usize {
+        let own = match precedence {
+            Precedence::First => return 0,
+            Precedence::Last if self.blocked_senders.load(Ordering::SeqCst) == 0 => return 0,
+            Precedence::Last => u64::MAX,
+            Precedence::Waiting(number) => number,
+        };
+        let blocked = self.blocked.lock();
+        blocked.requests.iter().take_while(|(number, _)| *number < own).map(|(_, bytes)| bytes).sum()
     }
 
     fn has_free_memory(&self, used: usize, bytes: usize) -> bool {
@@ -47,48 +150,23 @@ impl ProducerShared {
     /// Wakes the senders that wait for memory. It must be called after every change that may help them.
     pub(super) fn notify_blocked_senders(&self) {
         if self.blocked_senders.load(Ordering::SeqCst) > 0 {
-            *self.memory_events.lock() += 1;
+            self.blocked.lock().events += 1;
             self.memory_changed.notify_all();
         }
     }
 
-    /// Blocks until `bytes` of buffer memory are free, for at most `max.block.ms`. It does not claim them. Inside a
-    /// callback, which must not block, it fails at once.
+    /// Adds a sender that needs `bytes` to those that wait. Inside a callback, which must not block, it fails at once.
     #[cold]
-    pub(super) fn wait_for_memory(&self, bytes: usize) -> Result<()> {
-        if callback::check_outside("send").is_err() {
+    pub(super) fn begin_memory_wait(&self, bytes: usize) -> Result<MemoryWait<'_>> {
+        if callback::is_inside() {
             return Err(ErrorKind::BufferFull { waited: Duration::ZERO }.into());
         }
         self.blocked_senders.fetch_add(1, Ordering::SeqCst);
-        let freed = self.drain_until_memory_is_free(bytes);
-        self.blocked_senders.fetch_sub(1, Ordering::SeqCst);
-        freed
-    }
-
-    /// Appends lingering batches until `bytes` of buffer memory are free. If no batch lingers, it sleeps until another
-    /// thread releases memory or opens a batch. Returns `BufferFull` after `max.block.ms`.
-    fn drain_until_memory_is_free(&self, bytes: usize) -> Result<()> {
-        let start = Instant::now();
-        let deadline = start + Duration::from_millis(self.config.max_block_ms);
-        loop {
-            // Read before the check of the memory, so that any later change is noticed.
-            let events_before = *self.memory_events.lock();
-            if self.has_free_memory(self.buffered_bytes.load(Ordering::SeqCst), bytes) {
-                return Ok(());
-            }
-            // `in_time` is false once the deadline has passed. The thread sleeps only if no event has come since
-            // `events_before`.
-            let in_time = match self.next_to_append() {
-                Some(queue) => queue.drain_all(Some(deadline))?,
-                None => {
-                    let mut events = self.memory_events.lock();
-                    *events != events_before || self.memory_changed.wait_until(&mut events, deadline)
-                }
-            };
-            if !in_time {
-                return Err(ErrorKind::BufferFull { waited: start.elapsed() }.into());
-            }
-        }
+        let mut blocked = self.blocked.lock();
+        let number = blocked.next_number;
+        blocked.next_number += 1;
+        blocked.requests.push((number, bytes));
+        Ok(MemoryWait { producer: self, number, bytes, began: Instant::now() })
     }
 
     /// Returns a builder for the next batch, which reuses the buffer of an earlier one if possible.

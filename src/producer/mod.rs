@@ -69,12 +69,12 @@ pub(crate) struct ProducerShared {
     store_lingering: Arc<Lingering>,
     /// `true` while this producer is in `store_lingering`. Changed only with `lingering` locked.
     listed: AtomicBool,
-    /// `blocked_senders` is the number of senders that wait for buffer memory. `memory_events` increases when memory is
-    /// released, or when a batch is opened that they could append to free its memory. They wait on `memory_changed`,
-    /// and then check again.
+    /// The number of senders in `blocked`. They wait on `memory_changed`, and then check again.
     blocked_senders: AtomicUsize,
-    memory_events: Mutex<u64>,
+    blocked: Mutex<memory::BlockedSenders>,
     memory_changed: Condvar,
+    /// Maintenance was asked to free space for async senders in a nearly full store, and has not finished.
+    is_freeing_space: AtomicBool,
     hook: HookSlot,
     taken: senders::TakenErrors,
     /// The producer id and epoch for the batches of an idempotent producer.
@@ -154,8 +154,9 @@ impl Producer {
             store_lingering: Arc::clone(store_lingering),
             listed: AtomicBool::new(false),
             blocked_senders: AtomicUsize::new(0),
-            memory_events: Mutex::new(0),
+            blocked: Mutex::default(),
             memory_changed: Condvar::new(),
+            is_freeing_space: AtomicBool::new(false),
             hook: HookSlot::default(),
             taken: Default::default(),
             identity,
@@ -166,6 +167,7 @@ impl Producer {
             unflushed: Mutex::default(),
             spare: bounded(SPARE_MAX),
         });
+        store_lingering.add_producer(&shared);
         let core = ProducerInner {
             shared: Arc::clone(&shared),
             topics: Arc::clone(topics),
@@ -177,8 +179,8 @@ impl Producer {
     }
 
     /// Adds a record to a batch. If the buffer or the [queue](crate::TopicConfig::queue_for) is full, this waits for up
-    /// to `max.block.ms`. If another thread appends more slowly than the records are sent, this can wait up to a
-    /// millisecond for it.
+    /// to `max.block.ms`. Senders that wait get their space in the order of their arrival. If another thread appends
+    /// more slowly than the records are sent, this can wait up to a millisecond for it.
     ///
     /// The call may also do work that is due: write a full batch, open a partition that is used for the first
     /// time, sync a `Disk` partition that has 8 MiB of unsynced data, or delete old segments to stay within
@@ -437,13 +439,15 @@ impl Producer {
         queues: &[Arc<PartitionQueue>],
         deadline: Option<Instant>,
     ) -> FlushOutcome {
+        let goals: Vec<_> = queues.iter().map(|queue| queue.all_sent(deadline)).collect();
         // Drain in parallel if there is much to compress. The serial drain below then only collects the results.
         let unwritten_bytes: usize = queues.iter().map(|queue| queue.unwritten_bytes()).sum();
         if unwritten_bytes > SERIAL_BYTES_MAX {
+            let drains = queues.iter().cloned().zip(goals.iter().copied()).collect();
             // The call below returns errors and timeouts.
-            let _ = env.pool.for_each(queues.to_vec(), move |queue| queue.drain_all(deadline).map(drop));
+            let _ = env.pool.for_each(drains, |(queue, goal)| queue.drain_to(*goal).map(drop));
         }
-        let drained_in_time = queues.iter().map(|queue| queue.drain_all(deadline)).collect();
+        let drained_in_time = queues.iter().zip(goals).map(|(queue, goal)| queue.drain_to(goal)).collect();
         let appended: Vec<_> = queues.iter().map(|queue| queue.appended()).collect();
         let request = SyncRequest::committed(appended.iter().flatten().cloned());
         env.sync_together(&request, deadline);
@@ -597,8 +601,8 @@ impl ProducerInner {
 impl Drop for ProducerInner {
     fn drop(&mut self) {
         // A forked process must leave the queues alone. And a thread that is inside a callback must not wait, because
-        // it may be draining one of these queues itself. In that case the remaining batches are appended by that drain,
-        // after `linger.ms`, or when the store is closed.
+        // it may be draining one of these queues itself. In that case the remaining batches are appended after
+        // `linger.ms`, or when the store is closed.
         let is_forked = || self.shared.env.check_process().is_err();
         if !callback::may_wait() || is_forked() {
             return;

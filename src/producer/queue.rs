@@ -12,12 +12,14 @@ use std::time::{Duration, Instant};
 use super::ProducerShared;
 use super::appended::Appended;
 use super::delivery::{BatchCell, BatchQueue, Delivery, Refused};
+use super::drain::Drained;
+use super::memory::MemoryWait;
 use super::senders::Senders;
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::{CapacityClaim, CapacityWait, Log, Purpose};
 use crate::record::BatchBuilder;
-use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, MutexGuard, Ordering, Rank, Task, callback};
+use crate::sync::{Arc, AtomicBool, AtomicU64, Condvar, Mutex, MutexGuard, Ordering, Rank, callback};
 use crate::topic::appender::{Appender, Codec, seal};
 use crate::topic::growth::pause::Ticket;
 use crate::topic::partitioner::Sticky;
@@ -52,7 +54,7 @@ impl std::fmt::Debug for PartitionQueue {
 pub(super) struct QueueState {
     open: Option<OpenBatch>,
     pub(super) full: VecDeque<OpenBatch>,
-    pub(super) full_bytes: usize,
+    full_bytes: usize,
     last_batch_bytes: usize,
     /// Sealed batches that wait for a sync or for free space. They come before those in `full`. The draining
     /// thread takes them out while it works.
@@ -63,12 +65,16 @@ pub(super) struct QueueState {
     /// How often the store had freed space when the last drain began.
     pub(super) removals_at_drain: u64,
     /// A thread of the pool was asked to append the full batches, and has not begun to do so.
-    is_drain_queued: bool,
+    pub(super) is_drain_queued: bool,
     /// A sender has already waited for the draining thread, which has not taken the full batches since. Until it does,
     /// no other sender waits.
     pub(super) is_ahead: bool,
-    /// Asks the draining thread to append the open batch too.
-    pub(super) open_wanted: bool,
+    /// The number of the next batch that is opened.
+    pub(super) opened_end: u64,
+    /// The next round of a drain takes the batches with lower numbers.
+    pub(super) wanted_end: u64,
+    /// Each batch with a lower number was appended or has failed, and the result is stored here.
+    pub(super) finished_end: u64,
     /// The queue is in the list of queues with waiting batches.
     pub(super) listed: bool,
     /// The queue is among the unflushed ones of its producer.
@@ -79,27 +85,6 @@ pub(super) struct QueueState {
     /// Set if the producer has a name and one of its records could not be stored. Nothing more is stored
     /// then.
     pub(super) stopped: Option<Error>,
-}
-
-/// Which batches a thread appends.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Batches {
-    /// All that was sent. If another thread drains, this one waits for it until the deadline.
-    All(Option<Instant>),
-    /// The full ones, unless another thread drains.
-    Full,
-    /// Those that are due at this time, unless another thread drains.
-    Due(Duration),
-}
-
-/// How an attempt to append batches has ended. It returns an error instead if the disk or the store is full.
-#[derive(Debug)]
-pub(super) enum Drained {
-    Done,
-    /// There is so much unsynced data that a sync has to come first.
-    NeedsSync,
-    /// Another thread drains, or nothing is due.
-    NotBegun,
 }
 
 /// The result of [`PartitionQueue::due_or_delist`].
@@ -116,6 +101,8 @@ pub(super) enum Linger {
 /// The deliveries of a batch, and the buffer memory and capacity that it has claimed.
 #[derive(Debug)]
 pub(super) struct BatchOwner {
+    /// How many batches the queue has opened before this one.
+    pub(super) number: u64,
     pub(super) cell: Arc<BatchCell>,
     pub(super) claimed_bytes: usize,
     /// The batch's claim on the size limits of the topic and the store, if there are any.
@@ -158,7 +145,7 @@ impl OpenBatch {
         if bytes > self.batch_size {
             return false;
         }
-        if bytes > self.owner.claimed_bytes && !self.claim_more_memory(bytes, shared) {
+        if bytes > self.owner.claimed_bytes && !self.claim_more_memory(bytes, record, shared) {
             return false;
         }
         match &mut self.owner.capacity_claim {
@@ -183,10 +170,10 @@ impl OpenBatch {
     /// Enlarges the batch's claim on buffer memory to at least `bytes`. The claim doubles, like the buffer of the
     /// builder. Returns `false` if not enough memory is left.
     #[cold]
-    fn claim_more_memory(&mut self, bytes: usize, shared: &ProducerShared) -> bool {
+    fn claim_more_memory(&mut self, bytes: usize, record: &Incoming<'_>, shared: &ProducerShared) -> bool {
         let doubled = self.owner.claimed_bytes.saturating_mul(2);
         let wanted = doubled.max(bytes).min(self.batch_size);
-        if !shared.try_claim_memory(wanted - self.owner.claimed_bytes) {
+        if !shared.try_claim_memory(wanted - self.owner.claimed_bytes, shared.precedence_of_new(record)) {
             return false;
         }
         self.owner.claimed_bytes = wanted;
@@ -363,31 +350,6 @@ impl PartitionQueue {
         }
     }
 
-    /// Asks the pool to append the full batches, so that this thread can fill the next batches. This thread appends the
-    /// batches itself if the pool has no threads, or if it was asked before and has not begun.
-    #[cold]
-    fn start_drain(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
-        let was_asked = std::mem::take(&mut state.is_drain_queued);
-        let should_ask_pool = !was_asked && self.shared.gather_bytes > 0;
-        if should_ask_pool && self.shared.env.pool.start(Arc::clone(self) as Arc<dyn Task>) {
-            state.is_drain_queued = true;
-        } else {
-            self.drain_now(state);
-        }
-    }
-
-    /// Appends the full batches on this thread. Outside of callbacks, this waits for a sync or frees space if
-    /// necessary.
-    fn drain_now(self: &Arc<Self>, state: MutexGuard<'_, QueueState>) {
-        let outcome = self.drain_locked(state);
-        // The record was already added to a batch. So an error here is returned by its delivery, by `flush`
-        // or for the next batch.
-        if !callback::is_inside() {
-            let _ = self.finish_drain(outcome, Batches::Full);
-        }
-        let _ = self.log().and_then(|log| log.bound_unsynced());
-    }
-
     /// Returns the locked state with an open batch that can take the record. If necessary, this queues the current
     /// batch and claims capacity and buffer memory for a new one, which may block. Returns `None` if the topic has
     /// begun to grow since the record's partition was chosen.
@@ -424,6 +386,7 @@ impl PartitionQueue {
             None
         };
         // Claim buffer memory, and wait for it with the queue unlocked. After each wait the state is checked again.
+        let mut memory_wait: Option<MemoryWait<'_>> = None;
         let (mut state, now, claimed_bytes) = loop {
             // The clock may be the user's code, so the queue must not be locked.
             let now = self.shared.clock.monotonic();
@@ -439,21 +402,30 @@ impl PartitionQueue {
                 return Ok(Some(state));
             }
             self.queue_open(&mut state);
-            let bytes =
-                self.shared.initial_claim(batch_size, state.last_batch_bytes).max(single_record_bytes);
-            if self.shared.try_claim_memory(bytes) {
+            let (bytes, precedence) = match &memory_wait {
+                Some(waiting) => (waiting.bytes, waiting.precedence()),
+                None => {
+                    let usual = self.shared.initial_claim(batch_size, state.last_batch_bytes);
+                    (usual.max(single_record_bytes), self.shared.precedence_of_new(record))
+                }
+            };
+            if self.shared.try_claim_memory(bytes, precedence) {
                 break (state, now, bytes);
             }
             drop(state);
-            self.shared.wait_for_memory(bytes)?;
+            let waiting = memory_wait.take().map_or_else(|| self.shared.begin_memory_wait(bytes), Ok)?;
+            memory_wait.insert(waiting).wait()?;
         };
+        drop(memory_wait);
         // Allocate at most twice the size of the last batch. A new buffer has to be zeroed, and with many partitions or
         // transactions most batches stay far below `batch_size`.
         let capacity = batch_size.min(2 * state.last_batch_bytes).min(claimed_bytes);
         let builder = self.shared.builder(capacity, claimed_bytes);
         let cell =
             Arc::new(BatchCell::new(Arc::clone(self) as Arc<dyn BatchQueue>, log, hook, record.timestamp));
-        let owner = BatchOwner { cell, claimed_bytes, capacity_claim, purpose: record.purpose.without_job() };
+        let purpose = record.purpose.without_job();
+        let owner = BatchOwner { number: state.opened_end, cell, claimed_bytes, capacity_claim, purpose };
+        state.opened_end += 1;
         let due = now + Duration::from_millis(self.shared.config.linger_ms);
         state.open = Some(OpenBatch { builder, owner, codec, limit, batch_size, due });
         self.has_open.store(true, Ordering::Relaxed);
@@ -475,7 +447,7 @@ impl PartitionQueue {
     }
 
     /// Moves the open batch to the end of the queue, where it is due at once.
-    pub(super) fn queue_open(&self, state: &mut QueueState) {
+    fn queue_open(&self, state: &mut QueueState) {
         if let Some(mut open) = state.open.take() {
             self.has_open.store(false, Ordering::Relaxed);
             open.due = Duration::ZERO;
@@ -483,6 +455,18 @@ impl PartitionQueue {
             state.full_bytes += state.last_batch_bytes;
             state.full.push_back(open);
         }
+    }
+
+    /// Takes the batches that some thread wants to have appended out of the queue. The open one may be among them.
+    pub(super) fn take_wanted(&self, state: &mut QueueState) -> VecDeque<OpenBatch> {
+        let wanted_end = state.wanted_end;
+        if state.full_end() < wanted_end {
+            self.queue_open(state);
+        }
+        let mut wanted = std::mem::take(&mut state.full);
+        state.full = wanted.split_off(wanted.partition_point(|batch| batch.owner.number < wanted_end));
+        state.full_bytes = state.full.iter().map(|batch| batch.builder.bytes()).sum();
+        wanted
     }
 
     /// Rejects a record that the log would not accept even in a batch of its own. Used for producers with a
@@ -499,40 +483,6 @@ impl PartitionQueue {
     pub(super) fn leave_deleted(&self, topic: &TopicInner) {
         if std::ptr::eq(Arc::as_ptr(&self.topic), topic) {
             self.state.lock().leave_deleted();
-        }
-    }
-
-    /// Appends the batches that `which` selects, as far as that is possible without a sync and without freeing space.
-    pub(super) fn try_drain(self: &Arc<Self>, which: Batches) -> Result<Drained> {
-        let mut state = self.state.lock();
-        match which {
-            Batches::All(deadline) => {
-                // The draining thread clears `open_wanted` when it takes the open batch, so it is set again after each
-                // wait.
-                state.open_wanted = true;
-                while state.draining {
-                    if !self.drained.wait_until(&mut state, deadline) {
-                        return Ok(Drained::NotBegun);
-                    }
-                    state.open_wanted = true;
-                }
-            }
-            Batches::Full if !state.draining => {}
-            Batches::Due(now) if !state.draining && state.due().is_some_and(|due| due <= now) => {
-                state.open_wanted |= state.open.as_ref().is_some_and(|open| open.due <= now);
-            }
-            Batches::Full | Batches::Due(_) => return Ok(Drained::NotBegun),
-        }
-        self.drain_locked(state)
-    }
-
-    /// Appends the batches that are due, unless another thread drains.
-    pub(super) fn drain_due(self: &Arc<Self>, now: Duration) {
-        let outcome = self.try_drain(Batches::Due(now));
-        if !matches!(outcome, Ok(Drained::NotBegun)) {
-            // Batches that cannot be appended now stay due.
-            let _ = self.finish_drain(outcome, Batches::Due(now));
-            self.shared.env.bound_dirty();
         }
     }
 
@@ -603,16 +553,6 @@ impl PartitionQueue {
     }
 }
 
-impl Task for PartitionQueue {
-    fn run(self: Arc<Self>) {
-        let mut state = self.state.lock();
-        state.is_drain_queued = false;
-        if state.is_worth_a_write(0) {
-            self.drain_now(state);
-        }
-    }
-}
-
 impl BatchQueue for PartitionQueue {
     fn partition(&self) -> i32 {
         self.partition
@@ -643,7 +583,8 @@ impl BatchQueue for PartitionQueue {
         if let Some(lead) = log.try_lead() {
             // Give other threads a moment to append, so that this sync covers their records too.
             lead.gather();
-            let outcome = self.try_drain(Batches::All(deadline));
+            let goal = self.all_sent(deadline);
+            let outcome = self.try_drain(goal);
             if matches!(outcome, Ok(Drained::NotBegun)) {
                 return Ok(false);
             }
@@ -652,7 +593,7 @@ impl BatchQueue for PartitionQueue {
             return match outcome {
                 Ok(Drained::Done) => Ok(true),
                 // The leader of a sync can neither free space nor trim a buffer, because both may need a sync.
-                _ => self.finish_drain(outcome, Batches::All(deadline)),
+                _ => self.finish_drain(outcome, goal),
             };
         }
         // Another thread is syncing. The next sync covers everything that is appended now, whichever thread
@@ -713,9 +654,19 @@ impl QueueState {
     /// Returns true if no thread is draining and the full batches have at least `gather_bytes`, or `AHEAD_BYTES` if the
     /// pool was already asked to append them.
     #[inline]
-    fn is_worth_a_write(&self, gather_bytes: usize) -> bool {
+    pub(super) fn is_worth_a_write(&self, gather_bytes: usize) -> bool {
         let enough = if self.is_drain_queued { AHEAD_BYTES } else { gather_bytes };
         !self.draining && !self.full.is_empty() && self.full_bytes >= enough
+    }
+
+    /// Returns one past the number of the last batch that takes no more records.
+    pub(super) fn full_end(&self) -> u64 {
+        self.open.as_ref().map_or(self.opened_end, |open| open.owner.number)
+    }
+
+    /// Returns one past the number of the last batch that is due at `now`.
+    pub(super) fn due_end(&self, now: Duration) -> u64 {
+        if self.open.as_ref().is_some_and(|open| open.due <= now) { self.opened_end } else { self.full_end() }
     }
 
     fn due(&self) -> Option<Duration> {

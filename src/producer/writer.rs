@@ -146,11 +146,13 @@ impl Writer {
     /// capacity, and reads the current settings of the topic.
     fn begin_batch(&mut self, bytes: usize, purpose: Purpose<'_>) -> Result<()> {
         self.partition.topic().inner.env.check_process()?;
-        // Set before the log is looked up, so that a concurrent close of the store either sees this writer as
-        // unflushed or refuses the record.
+        let log = self.partition.log()?;
+        self.claim_capacity(&log, bytes, purpose)?;
+        // A writer that only waits for capacity has no record to lose, so it counts as unflushed only from here on. The
+        // log is looked up again afterwards, so that a concurrent close either sees this writer or refuses the record.
         self.set_unflushed(true);
-        if let Err(error) = self.partition.log().and_then(|log| self.claim_capacity(&log, bytes, purpose)) {
-            // No record was added, so this undoes `set_unflushed(true)` unless other records are waiting.
+        if let Err(error) = self.partition.log() {
+            self.capacity_claim = None;
             self.note_flushed();
             return Err(error);
         }
@@ -175,6 +177,7 @@ impl Writer {
             if self.capacity_claim.is_none() {
                 // Consumers free space only by reading records, so append the sealed batches before waiting.
                 self.append()?;
+                self.note_flushed();
                 self.capacity_claim =
                     Some(log.space().claim_capacity(bytes, purpose, self.config.space_wait())?);
             }

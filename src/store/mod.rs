@@ -663,8 +663,8 @@ impl Drop for StoreHandle {
 }
 
 impl OwnedResources {
-    /// Stops the inbox and the maintenance, closes the store, and releases the directory lock last. In a forked child
-    /// it leaks the store's state instead, and returns an error.
+    /// Stops the inbox, refuses new work, stops the maintenance, closes the store, and releases the directory lock last.
+    /// In a forked child it leaks the store's state instead, and returns an error.
     fn close(self, shared: &Arc<StoreInner>) -> Result<()> {
         let same_process = self.registration.check_process();
         if let (Some(inbox), Ok(())) = (&self.inbox, &same_process) {
@@ -677,6 +677,8 @@ impl OwnedResources {
             std::mem::forget((self.threads, self.inbox, Arc::clone(shared)));
             return Err(error);
         }
+        // This comes before any wait for the store's threads, which may be working for senders.
+        shared.refuse_work();
         if self.is_visit {
             // The store was opened by a command or an inbox call, and not by its program. Another process may have
             // asked for its close with a file in the inbox, and died without removing that file. So remove the inbox
@@ -768,7 +770,6 @@ impl StoreInner {
             let archived = self.archivers.stop();
             return self.topics.close().and(archived);
         }
-        self.refuse_work();
         self.end_work();
         if let Some(deadline) = clean_until {
             self.scheduler.clean_until(&self.env, deadline);

@@ -115,6 +115,11 @@ impl ThreadPool {
         extra_threads(self.threads_max, 2) > 0 && self.send(work, 1)
     }
 
+    /// Returns true if work waits for a thread. A task that could go on for ever ends then, and queues itself again.
+    pub(crate) fn has_queued_work(&self) -> bool {
+        !self.receiver.is_empty()
+    }
+
     /// Runs a blocking function on a thread of the pool, and awaits its result. Once polled, it runs to its end even if
     /// the future is dropped. If no thread is available, the first poll calls it.
     pub(crate) async fn run_async<T: Send + 'static>(
