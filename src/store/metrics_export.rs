@@ -95,37 +95,35 @@ const DESCRIPTIONS: [(&str, MetricKind, Unit, &str); 24] = [
     ),
 ];
 
-/// The metrics that were exported last.
-#[derive(Debug, Default)]
-struct Exported {
-    stats: Option<Stats>,
-    due: Duration,
-}
-
 pub(super) struct MetricsExporter {
-    exported: Mutex<Exported>,
+    /// The metrics that were exported last.
+    exported: Mutex<Option<Stats>>,
+    /// When the next export is due, on the monotonic clock. It has a lock of its own, because the task that plans the
+    /// maintenance must learn the deadline also during an export.
+    due: Mutex<Duration>,
 }
 
 impl Default for MetricsExporter {
     fn default() -> Self {
-        MetricsExporter { exported: Mutex::ranked(Rank::Exported, Exported::default()) }
+        MetricsExporter { exported: Mutex::ranked(Rank::Exported, None), due: Mutex::default() }
     }
 }
 
 impl MetricsExporter {
-    /// Returns when the next export is due, on the monotonic clock, or `None` during an export.
-    pub(super) fn due(&self) -> Option<Duration> {
-        Some(self.exported.try_lock()?.due)
+    /// Returns when the next export is due, on the monotonic clock.
+    pub(super) fn due(&self) -> Duration {
+        *self.due.lock()
     }
 
     /// Passes everything to the recorder that has changed since the last export.
     pub(super) fn export(&self, store: &StoreInner) {
         let (stats, before) = {
             let _frozen = store.env.freeze_clock();
+            let next_due = store.env.clock.monotonic() + INTERVAL;
+            *self.due.lock() = next_due;
             let mut exported = self.exported.lock();
-            exported.due = store.env.clock.monotonic() + INTERVAL;
             let stats = store.stats();
-            let before = exported.stats.replace(stats.clone());
+            let before = exported.replace(stats.clone());
             (stats, before)
         };
         // The descriptions of the metrics are sent with each export, because the recorder may be installed after the

@@ -263,7 +263,7 @@ impl Scheduler {
             add(Job::ExpireProducers, Some(now));
         }
         #[cfg(feature = "metrics")]
-        add(Job::Export, store.exporter.due());
+        add(Job::Export, Some(store.exporter.due()));
         (jobs, next_in)
     }
 
