@@ -4,7 +4,11 @@
 //! The leader reads the end of the log, syncs, advances the high watermark to that end and wakes the waiters. One of
 //! them leads next. It waits briefly for the other waiters to append again ([`LeaderGuard::gather`]), so that its sync
 //! covers all of them.
+//!
+//! A thread that waits for a commit is served by any leader. One that needs the lead itself, such as a roll or a sync
+//! of a `PageCache` topic, could lose every election. So the leader hands over to the longest waiting of these threads.
 
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::gather::gather;
@@ -23,13 +27,23 @@ pub(in crate::log) struct SyncLeader {
     /// How often a thread has become the leader.
     leads: AtomicU64,
     /// Locked by threads that begin to wait for the leader, and by those that wake them.
-    waiting: Mutex<()>,
+    waiting: Mutex<Candidates>,
     waiters: AtomicUsize,
     /// How many threads the last leader has woken.
     woken: AtomicUsize,
     /// How long the last sync took, in microseconds.
     sync_micros: AtomicU64,
     done: Condvar,
+}
+
+/// The waiting threads that need the lead itself.
+#[derive(Debug, Default)]
+struct Candidates {
+    /// Their numbers, in the order of their arrival.
+    in_order: VecDeque<u64>,
+    next_number: u64,
+    /// The one to which the last leader has handed over, until it wakes up.
+    successor: Option<u64>,
 }
 
 impl SyncLeader {
@@ -47,17 +61,56 @@ impl SyncLeader {
                 self.0.end_lead();
             }
         }
-        while !self.try_lead() {
-            self.wait(None);
-        }
+        self.lead_until(None);
         Leading(self)
+    }
+
+    /// Waits until this thread is the leader, after those that have waited longer. Returns false if the deadline passes
+    /// first.
+    fn lead_until(&self, deadline: Option<Instant>) -> bool {
+        if self.try_lead() {
+            return true;
+        }
+        let mut candidates = self.waiting.lock();
+        let own = candidates.next_number;
+        candidates.next_number += 1;
+        candidates.in_order.push_back(own);
+        self.waiters.fetch_add(1, Ordering::SeqCst);
+        let mut in_time = true;
+        let leads = loop {
+            if candidates.successor.take_if(|successor| *successor == own).is_some() || self.try_lead() {
+                break true;
+            }
+            if !in_time {
+                break false;
+            }
+            in_time = self.done.wait_until(&mut candidates, deadline);
+        };
+        self.waiters.fetch_sub(1, Ordering::SeqCst);
+        candidates.in_order.retain(|number| *number != own);
+        leads
     }
 
     fn note_sync_time(&self, took: Duration) {
         self.sync_micros.store(u64::try_from(took.as_micros()).unwrap_or(0), Ordering::Relaxed);
     }
 
+    /// Makes the candidate that has waited longest the leader. Returns false if there is none.
+    fn hand_over(&self) -> bool {
+        let mut candidates = self.waiting.lock();
+        let Some(first) = candidates.in_order.pop_front() else { return false };
+        candidates.successor = Some(first);
+        self.leads.fetch_add(1, Ordering::Relaxed);
+        self.woken.store(self.waiters.load(Ordering::SeqCst), Ordering::Relaxed);
+        // The other waiters are woken too, because the last sync may have covered their records.
+        self.done.notify_all();
+        true
+    }
+
     fn end_lead(&self) {
+        if self.waiters.load(Ordering::SeqCst) > 0 && self.hand_over() {
+            return;
+        }
         self.leading.store(false, Ordering::SeqCst);
         // A thread adds itself to `waiters` before it checks `leading`, so none is missed.
         let waiters = self.waiters.load(Ordering::SeqCst);
@@ -152,13 +205,10 @@ impl Log {
 
     /// Waits until this thread is the leader. Returns `None` if the deadline passes first.
     pub(in crate::log) fn lead_until(self: &Arc<Self>, deadline: Option<Instant>) -> Option<LeaderGuard<'_>> {
-        loop {
-            match self.try_lead() {
-                Some(lead) => return Some(lead),
-                None if self.flush.leader.wait(deadline) => {}
-                None => return None,
-            }
+        if !self.flush.leader.lead_until(deadline) {
+            return None;
         }
+        Some(LeaderGuard { log: self, _busy: callback::Busy::begin() })
     }
 
     /// Identifies the current sync, or the last one.
