@@ -4,8 +4,9 @@
 //! - A timer leaves the index only when its transaction is committed, or when its record is gone.
 //! - A timer that cannot fire stays in the topic, and does not delay the others.
 //! - After an error that concerns all timers, such as a full disk, they keep their order.
+//! - A call ends when the timers have fired that were set and due when it began, however many come later.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::queue::{Entry, IdHash};
 use super::shared::{CHECK_INTERVAL, SharedTimers};
@@ -14,7 +15,7 @@ use crate::failures::Work;
 use crate::sorted::{SortedMap, sort_by_key};
 use crate::store::Attachment;
 use crate::time;
-use crate::{Error, ErrorKind, Record, Result, Transaction};
+use crate::{Error, ErrorKind, Offset, Record, Result, Transaction};
 
 /// Up to this many timers, and about this many bytes of records, fire together.
 const TIMERS_MAX: usize = 1_000;
@@ -25,11 +26,32 @@ const BYTES_MAX: usize = 8 << 20;
 pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 
+/// How long a caller waits for held timers while no timer fires.
+const HELD_WAIT: Duration = Duration::from_secs(1);
+
 /// Whether a call of [`SharedTimers::fire`] includes the timers that have failed before.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailedTimers {
     Retry,
     Skip,
+}
+
+/// The timers that a call of [`SharedTimers::fire`] is to fire.
+#[derive(Clone, Copy)]
+pub(super) struct Goal {
+    /// They are due at this time.
+    pub(super) now_ms: i64,
+    /// Their records lie below this offset.
+    pub(super) end: Offset,
+    pub(super) if_held: IfHeld,
+}
+
+/// What a call does if timers of its goal are held back by records that are being written.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum IfHeld {
+    Wait,
+    /// The next call on the schedule fires them.
+    Return,
 }
 
 impl SharedTimers {
@@ -46,7 +68,9 @@ impl SharedTimers {
         drop(state);
         let began_ms = self.now_ms();
         let failed_timers = if is_retry_due { FailedTimers::Retry } else { FailedTimers::Skip };
-        self.fire(failed_timers, should_stop)?;
+        // If the partition cannot be opened, firing reports that.
+        let end = self.partition.try_log_end_offset().unwrap_or(Offset::MAX);
+        self.fire(Goal { now_ms: began_ms, end, if_held: IfHeld::Return }, failed_timers, should_stop)?;
         let now = self.clock.monotonic();
         let now_ms = self.now_ms();
         let state = self.state();
@@ -64,12 +88,17 @@ impl SharedTimers {
 
     /// Fires the due timers, and returns how many it has fired. Schedules the next retry of failed ones, and reports
     /// the outcome to the store. `should_stop` is checked between rounds.
-    pub(super) fn fire(&self, failed: FailedTimers, should_stop: &dyn Fn() -> bool) -> Result<usize> {
+    pub(super) fn fire(
+        &self,
+        goal: Goal,
+        failed: FailedTimers,
+        should_stop: &dyn Fn() -> bool,
+    ) -> Result<usize> {
         let _turn = self.firing.take();
         if failed == FailedTimers::Retry {
             self.state().index.retry_failed();
         }
-        let fired = self.fire_in_rounds(should_stop);
+        let fired = self.fire_in_rounds(goal, should_stop);
         let now = self.clock.monotonic();
         let mut state = self.state();
         let failing = state.index.failing();
@@ -92,13 +121,15 @@ impl SharedTimers {
         fired
     }
 
-    /// Fires rounds of due timers until none is left, and returns how many timers have fired. After a full disk the
+    /// Fires rounds of due timers until `goal` is reached, and returns how many have fired. After a full disk the
     /// next round may have only a sixteenth as many timers. Each round without that error doubles the limit, up to
     /// `TIMERS_MAX`.
-    fn fire_in_rounds(&self, should_stop: &dyn Fn() -> bool) -> Result<usize> {
+    fn fire_in_rounds(&self, goal: Goal, should_stop: &dyn Fn() -> bool) -> Result<usize> {
         let mut fired = 0;
         let mut has_synced = false;
+        let mut last_firing = Instant::now();
         while !should_stop() {
+            let changes_before = self.changes();
             // `catch_up` reads the new records into the index. Timers may fire only up to a time before which all
             // written records were read, so the time is taken first.
             let now_ms = self.now_ms();
@@ -116,19 +147,41 @@ impl SharedTimers {
                 });
                 has_more |= !is_complete?;
                 fired += round.fired;
+                last_firing = Instant::now();
             }
+            let has_reached_goal = self.state().index.has_fired(goal.now_ms, goal.end);
+            // A write that never ends, such as that of a future which is no longer polled, must not block the caller.
+            let may_wait = goal.if_held == IfHeld::Wait && last_firing.elapsed() < HELD_WAIT;
             // `has_held` means that timers are held back by records that are written, but that the index has not read
-            // yet. Wait once until these records are committed, and try again.
+            // yet. Wait until these records are committed, and try again.
             if due.has_held && !has_synced {
                 has_synced = true;
-                // The index reads only up to the high watermark, and no other thread forces the sync of a transaction
-                // marker.
-                self.partition.wait_committed(self.partition.try_log_end_offset()?, None)?;
+                self.commit_written()?;
+            } else if has_reached_goal {
+                break;
+            } else if due.has_held && may_wait {
+                self.wait_for_writes(changes_before)?;
             } else if !has_more {
                 break;
             }
         }
         Ok(fired)
+    }
+
+    /// The index reads only up to the high watermark, and no other thread forces the sync of a transaction marker.
+    fn commit_written(&self) -> Result<()> {
+        self.partition.wait_committed(self.partition.try_log_end_offset()?, None).map(drop)
+    }
+
+    /// Reads the records that were written so far. If there are none, waits briefly for a write that is under way.
+    fn wait_for_writes(&self, changes_before: u64) -> Result<()> {
+        let position_before = self.state().index.position;
+        self.commit_written()?;
+        self.catch_up_fully()?;
+        if self.state().index.position == position_before {
+            self.wait_for_change(changes_before, CHECK_INTERVAL);
+        }
+        Ok(())
     }
 
     /// Returns `true` if the error is not specific to some timers, so that all others would fail in the same way.

@@ -139,6 +139,14 @@ impl Index {
         self.waiting.entries().first().map(|entry| entry.due_ms)
     }
 
+    /// Returns true if each timer that was set below `end` and is due at `now_ms` has fired, failed or was cancelled.
+    pub(super) fn has_fired(&self, now_ms: i64, end: Offset) -> bool {
+        let has_due = |queue: &TimerQueue| {
+            queue.in_order().take_while(|entry| entry.due_ms <= now_ms).any(|entry| entry.offset < end)
+        };
+        self.position >= end && !has_due(&self.waiting) && !has_due(&self.retrying)
+    }
+
     /// Returns the error of damaged records after `offset`. They could hide the cancellation of the timer at that
     /// offset.
     pub(super) fn damage_after(&self, offset: Offset) -> Option<Error> {

@@ -23,7 +23,7 @@ use crate::sync::{Arc, callback};
 use crate::types::TopicRole;
 use crate::{Acks, CleanupPolicy, Error, ErrorKind, Offset, Record, Result, Store, TopicConfig, Transaction};
 pub use due::DueTime;
-use firing::FailedTimers;
+use firing::{FailedTimers, Goal, IfHeld};
 use shared::{Hold, SharedTimers};
 use thread::FiringThread;
 use timer::Change;
@@ -330,6 +330,9 @@ impl Timers {
     /// call has fired. A test calls this after it has moved its [`ManualClock`](crate::clock::ManualClock), and need
     /// not wait.
     ///
+    /// The call covers the timers that were set and due when it began. If other threads are changing timers that come
+    /// before one of these, it waits for them, for up to a second after the last timer has fired.
+    ///
     /// ```rust
     /// use std::time::Duration;
     /// use logstead::clock::ManualClock;
@@ -354,8 +357,10 @@ impl Timers {
     /// Returns an error that keeps all timers from firing, such as [`ErrorKind::Full`] or [`ErrorKind::ReadOnly`].
     pub fn fire_due(&self) -> Result<usize> {
         let shared = self.writable("Timers::fire_due")?;
+        let end = shared.partition.try_high_watermark()?;
+        let goal = Goal { now_ms: shared.now_ms(), end, if_held: IfHeld::Wait };
         shared.catch_up_fully()?;
-        shared.fire(FailedTimers::Retry, &|| false)
+        shared.fire(goal, FailedTimers::Retry, &|| false)
     }
 
     /// Returns the shared state for a call that writes. Fails in a callback, in a forked process, and in a read-only
