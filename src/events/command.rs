@@ -32,8 +32,34 @@ const ONCE_ACROSS: &str = "once-across:";
 /// A command fails after this many conflicts with events that its own decision has appended.
 const OWN_CONFLICTS_MAX: u32 = 3;
 
+/// A command returns its conflict after this many in a row. Plain appends and commands over other queries wait for no
+/// turn, so they can outdate every decision.
+const CONFLICTS_MAX: u32 = 100;
+
 /// The limit on the variants of a query that [`Command::query_forms`] builds from the former names of its kinds.
 const QUERY_FORMS_MAX: usize = 4_096;
+
+/// Returns the error of a command whose last decision has ended in `conflict`, like all before.
+#[cold]
+fn always_outdated(conflict: &Error) -> Error {
+    let advice = format!(
+        "other writers have outdated {CONFLICTS_MAX} decisions of this command in a row, so make them commands on the \
+         same stream or query, which take turns, or decide faster"
+    );
+    let kind = match conflict.kind() {
+        ErrorKind::VersionConflict { store, stream, expected, actual } => ErrorKind::VersionConflict {
+            store: store.clone(),
+            stream: stream.clone(),
+            expected: *expected,
+            actual: *actual,
+        },
+        ErrorKind::ConditionFailed { store, position } => {
+            ErrorKind::ConditionFailed { store: store.clone(), position: *position }
+        }
+        _ => return conflict.clone(),
+    };
+    Error::with_advice(kind, advice)
+}
 
 impl<A: Aggregate> Aggregates<A> {
     /// Begins a command on the state of a stream. Its events are appended to this stream.
@@ -78,7 +104,8 @@ impl<A: Aggregate> Aggregates<A> {
     ///
     /// # Errors
     /// Returns the error of `decide`, and the errors of [`Aggregates::load`] and
-    /// [`Events::append`](super::Events::append) except for [`ErrorKind::VersionConflict`].
+    /// [`Events::append`](super::Events::append). It returns [`ErrorKind::VersionConflict`] only after other events have
+    /// outdated 100 decisions in a row.
     pub fn execute<D, E>(&self, stream: &str, decide: impl FnMut(&A) -> Result<D, E>) -> Result<Loaded<A>, E>
     where
         D: IntoIterator<Item = A::Event>,
@@ -121,8 +148,8 @@ enum DecisionResult<A: Aggregate> {
     /// The request id is a duplicate. These are the events of its first attempt.
     Repeated(Vec<RecordedEvent>),
     /// There is nothing to append, but the decision has read outdated states. These are the other streams that it has
-    /// loaded.
-    Outdated(SortedSet<String>),
+    /// loaded, and the conflict unless the command only has to wait for a commit.
+    Outdated(SortedSet<String>, Option<Error>),
     /// The decision has returned events, which must be appended now.
     Append(Append, Decision<A>),
 }
@@ -207,7 +234,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
     ///
     /// # Errors
     /// Returns the error of `decide`, [`ErrorKind::InvalidRecord`] if the id of the request is empty, and the errors of
-    /// [`Aggregates::load`] and [`Events::commit`](super::Events::commit) except for [`ErrorKind::VersionConflict`].
+    /// [`Aggregates::load`] and [`Events::commit`](super::Events::commit).
+    ///
+    /// After other events have outdated 100 decisions in a row, the command returns the last conflict, and has stored
+    /// nothing. That is [`ErrorKind::VersionConflict`], or over a query [`ErrorKind::ConditionFailed`].
     ///
     /// A command that `decide` executes on the same stream or query returns [`ErrorKind::WouldWaitForItself`]. So does
     /// this one if `decide` keeps appending events that change its state.
@@ -293,6 +323,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
         // The other streams whose turns this command holds. They are known only after a decision has loaded them.
         let mut streams_with_turn = SortedSet::new();
         let mut own_conflicts = 0;
+        let mut conflicts = 0;
         // `terms` say whether this command waits for a turn as a thread or as a task, and for how long it may hold the
         // turn. After that time, a waiting thread may take the turn away from it.
         let mut terms = TurnTerms::first(wait);
@@ -308,21 +339,21 @@ impl<'a, A: Aggregate> Command<'a, A> {
                 append.removals = Some(removals);
             }
             // Each arm that does not return leads to a retry, and yields the other streams that the decision has
-            // loaded.
-            let loaded_streams = match result {
+            // loaded, and its conflict if it had one.
+            let (loaded_streams, conflict) = match result {
                 DecisionResult::Done(outcome) => return Ok(outcome),
                 DecisionResult::Repeated(first_attempt) => {
                     drop(turns);
                     return Ok(self.outcome_of_first_attempt(&first_attempt)?);
                 }
-                DecisionResult::Outdated(loaded_streams) => loaded_streams,
+                DecisionResult::Outdated(loaded_streams, conflict) => (loaded_streams, conflict),
                 // Give way to another command's retry: discard this decision, and decide again with the turns of its
                 // streams.
                 DecisionResult::Append(_, decision)
                     if self.would_overtake_retry(&decision.others, &streams_with_turn) =>
                 {
                     self.cache(decision.cached);
-                    decision.others
+                    (decision.others, None)
                 }
                 DecisionResult::Append(append, decision) => match events.commit_with(append, wait).await {
                     Ok(positions) => return Ok(self.outcome(decision, positions)),
@@ -337,11 +368,17 @@ impl<'a, A: Aggregate> Command<'a, A> {
                             return Err(deciding::nested().into());
                         }
                         self.cache(decision.cached);
-                        decision.others
+                        (decision.others, Some(error))
                     }
                     Err(error) => return Err(error.into()),
                 },
             };
+            if let Some(conflict) = conflict {
+                conflicts += 1;
+                if conflicts == CONFLICTS_MAX {
+                    return Err(always_outdated(&conflict).into());
+                }
+            }
             // Take all turns again if a waiting thread has taken one away, or if the decision has loaded further
             // streams. After a lost turn the command may hold its turns twice as long, so that other commands cannot
             // starve it.
@@ -448,8 +485,12 @@ impl<'a, A: Aggregate> Command<'a, A> {
             decided => {
                 self.cache(cached.clone());
                 // If `decide` has appended events directly, the check is left out, and `decide` is not called again.
-                if appended.is_empty() && self.are_reads_outdated(&cached, &touched, awaited)? {
-                    return Ok(DecisionResult::Outdated(touched.loaded_names()));
+                if appended.is_empty() {
+                    let has_uncommitted = self.has_uncommitted(&touched, awaited)?;
+                    let conflict = self.conflict_of_reads(&cached, &touched)?;
+                    if has_uncommitted || conflict.is_some() {
+                        return Ok(DecisionResult::Outdated(touched.loaded_names(), conflict));
+                    }
                 }
                 let positions = cached.next..cached.next;
                 Ok(DecisionResult::Done(Outcome {
@@ -462,28 +503,43 @@ impl<'a, A: Aggregate> Command<'a, A> {
         }
     }
 
-    /// For a decision that has loaded other streams: returns true if the states that the decision has read may not be a
-    /// consistent snapshot, or may lack events that were written before the command began. `awaited` are the streams
-    /// for whose uncommitted events the command has waited before the decision.
-    fn are_reads_outdated(
+    /// Returns true if another stream that a decision has loaded may lack events that were written before the command
+    /// began. `awaited` are the streams for whose uncommitted events the command has waited before the decision.
+    fn has_uncommitted(&self, touched: &TouchedStreams, awaited: &SortedSet<String>) -> Result<bool> {
+        let store = &self.aggregates.events;
+        for (stream, _) in touched.loaded() {
+            if !awaited.contains(stream) && store.uncommitted_end(&Query::stream(stream))?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// For a decision that has loaded other streams: returns the conflict if the states that it has read may not be a
+    /// consistent snapshot.
+    fn conflict_of_reads(
         &self,
         cached: &CachedAggregate<A>,
         touched: &TouchedStreams,
-        awaited: &SortedSet<String>,
-    ) -> Result<bool> {
-        let store = &self.aggregates.events;
+    ) -> Result<Option<Error>> {
+        let events = &self.aggregates.events;
+        let store = || events.name().to_owned();
         for (stream, version) in touched.loaded() {
-            let has_uncommitted =
-                !awaited.contains(stream) && store.uncommitted_end(&Query::stream(stream))?.is_some();
-            if has_uncommitted || store.version(stream)? != version {
-                return Ok(true);
+            let actual = events.version(stream)?;
+            if actual != version {
+                let stream = stream.to_string();
+                let conflict =
+                    ErrorKind::VersionConflict { store: store(), stream, expected: Some(version), actual };
+                return Ok(Some(conflict.into()));
             }
         }
         // The own state matters only if another stream was loaded: a single state is consistent by itself.
         if touched.loaded().next().is_none() {
-            return Ok(false);
+            return Ok(None);
         }
-        self.has_events_at(&self.scope.query, cached.next..Offset::MAX)
+        let newer = events.read(&self.scope.query, cached.next..Offset::MAX)?.next().transpose()?;
+        Ok(newer
+            .map(|event| ErrorKind::ConditionFailed { store: store(), position: event.position() }.into()))
     }
 
     fn has_events_at(&self, query: &Query, positions: Range<Offset>) -> Result<bool> {
