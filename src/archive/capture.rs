@@ -8,6 +8,7 @@ use std::path::Path;
 
 use super::state::{ArchivedSegment, Files, LastBatch, PartitionId, RoundState, Summary, Version};
 use crate::error::{Error, ErrorKind, Result};
+use crate::log::checkpoint::FirstProducers;
 use crate::log::compact::{self, Cleaned};
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
 use crate::log::producers::{names, snapshot};
@@ -89,8 +90,8 @@ impl Capture {
     /// Takes a cut of the store. `archived` is the state of the last round, and the `.snapshot` files of producers that
     /// it already has are not read again. A partition that cannot be captured is listed in `failed`.
     ///
-    /// `busy` collects the partitions that a writer in another process has changed during earlier attempts, so that the
-    /// next attempt opens them first.
+    /// `busy` collects the partitions that have changed during earlier attempts, so that the next attempt reads their
+    /// files first.
     pub(super) fn take(
         store: &ArchivedStore,
         busy: &mut ChangingPartitions,
@@ -276,13 +277,17 @@ fn capture_small_files(
     // Add Kafka's `.snapshot` files of the producers, at the bases of the first and the last segment.
     for base in [first_base, snapshot.last.base()].into_iter().filter(|base| *base > 0) {
         let name = name::snapshot(base);
-        let bytes = match archived_files.and_then(|archived_files| archived_files.get(&name)) {
-            Some(bytes) => Some(Arc::clone(bytes)),
-            None => read(&name)?.filter(|bytes| snapshot::decode(bytes, base).is_ok()).map(Arc::from),
+        let archived = archived_files.and_then(|archived_files| archived_files.get(&name));
+        let kept = snapshot.first_producers.as_ref().filter(|_| base == first_base);
+        let bytes = match (archived, kept) {
+            (Some(bytes), _) => Some(Arc::clone(bytes)),
+            (None, Some(FirstProducers::File(bytes))) => Some(Arc::from(bytes.as_slice())),
+            (None, Some(FirstProducers::NoFile)) => continue,
+            (None, None) => read(&name)?.filter(|bytes| snapshot::decode(bytes, base).is_ok()).map(Arc::from),
         };
         if bytes.is_none() && base == first_base && !snapshot.is_still_in_log() {
             // The first segment has left the log since the cut, so retention may have deleted its `.snapshot` file. The
-            // error `Closed` makes the archiver take a new cut.
+            // error `Closed` makes the archiver take a new cut, which reads the file at once.
             return Err(ErrorKind::Closed.into());
         }
         files.extend(bytes.map(|bytes| (name, bytes)));

@@ -35,6 +35,8 @@ pub(super) struct SentObjects {
     pub(super) uploaded: SortedSet<ObjectName>,
     /// Whether the whole store is being sent again.
     pub(super) is_resending: bool,
+    /// About how many pieces the full round still had to put when it was last interrupted.
+    pub(super) pieces_left: Option<u64>,
     /// The last full round.
     last_full: RoundId,
     /// The number of the round that is being attempted.

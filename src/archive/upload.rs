@@ -32,7 +32,7 @@ use crate::sync::Arc;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pace {
     Steady,
-    /// An ordinary round is wanted. The full one is interrupted after the next piece.
+    /// An ordinary round is wanted. The full one is interrupted as soon as it has come closer to its end.
     Interrupt,
     /// The archiver is stopping. The tails of segments are packed into shared objects, and become pieces in the next
     /// full round.
@@ -66,6 +66,12 @@ impl UploadJob<'_> {
         self.captured.len.saturating_sub(len_of(self.extents().0))
     }
 
+    /// Returns about how many pieces the job puts.
+    fn pieces(&self) -> u64 {
+        let piece_bytes = Buffer::usual_bytes() as u64;
+        if self.ends_in_piece { self.bytes().div_ceil(piece_bytes) } else { self.bytes() / piece_bytes }
+    }
+
     #[cold]
     fn damaged(&self, why: String) -> Error {
         let (topic, partition) = self.id.0.key();
@@ -97,6 +103,8 @@ pub(super) struct Upload<'u> {
     batches: Buffer,
     last_batch: LastBatch,
     has_put_piece: bool,
+    /// About how many pieces this attempt still has to put.
+    pieces_left: u64,
 }
 
 impl<'u> Upload<'u> {
@@ -105,6 +113,7 @@ impl<'u> Upload<'u> {
         archive: &'u Archive,
         sent: &'u mut SentObjects,
         (number, store): (u64, u64),
+        jobs: &[UploadJob<'_>],
         progress: Counter<'u>,
         pace: &'u dyn Fn() -> Pace,
     ) -> Self {
@@ -123,6 +132,7 @@ impl<'u> Upload<'u> {
             batches: Buffer::default(),
             last_batch: Default::default(),
             has_put_piece: false,
+            pieces_left: jobs.iter().map(UploadJob::pieces).sum(),
         }
     }
 
@@ -240,15 +250,18 @@ impl<'u> Upload<'u> {
     }
 
     /// Uploads the buffered batches as a piece, and appends its extent to `archived`. Returns `false` and puts nothing
-    /// if the round is interrupted. An attempt at a round is interrupted only after it has put a piece, so that it
-    /// makes progress.
+    /// if the round is interrupted. An attempt at a round is interrupted only after it has put a piece, and when it has
+    /// fewer left than the last attempt had. So the round ends, however many segments the store adds or rewrites.
     fn put_piece(
         &mut self,
         job: &UploadJob<'_>,
         archived: &mut ArchivedSegment,
         kind: PieceKind,
     ) -> Result<bool> {
-        if (self.pace)() == Pace::Interrupt && self.has_put_piece {
+        let has_gained =
+            self.has_put_piece && self.sent.pieces_left.is_none_or(|left| self.pieces_left < left);
+        if (self.pace)() == Pace::Interrupt && has_gained {
+            self.sent.pieces_left = Some(self.pieces_left);
             return Ok(false);
         }
         // Derive the name from the content. The two CRCs have 64 bits together. The hash is keyed with the id of the
@@ -270,6 +283,7 @@ impl<'u> Upload<'u> {
         let has_end = kind == PieceKind::Tail && job.ends_in_piece;
         self.sent.add_pieces(job.id.clone(), SentPieces { segment, are_new: job.are_new, has_end });
         self.has_put_piece = true;
+        self.pieces_left = self.pieces_left.saturating_sub(1);
         Ok(true)
     }
 

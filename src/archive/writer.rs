@@ -285,6 +285,9 @@ impl Writer {
                     .archive
                     .unavailable(format!("the store deletes segments before they are sent ({error})")))
             }
+            (Some(error), _) if matches!(error.kind(), ErrorKind::Closed) && self.store.is_open() => {
+                Err(self.archive.unavailable("partitions of the store change before they can be read"))
+            }
             (Some(error), _) => Err(error),
             (None, _) => Err(self.archive.unavailable("another archiver adds rounds all the time")),
         }
@@ -475,8 +478,8 @@ impl Writer {
         let mut capture = self.store.env().retried_after_skip(|| {
             let capture = Capture::take(&self.store, &mut self.changing, archived)?;
             // A partition that could not be captured fails the whole cut, and is marked as changing for the next one.
-            let Some((id, error)) = capture.failed.first() else { return Ok(capture) };
-            self.changing.insert(id.key());
+            let Some((_, error)) = capture.failed.first() else { return Ok(capture) };
+            self.changing.extend(capture.failed.iter().map(|(id, _)| id.key()));
             Err(error.clone())
         })?;
         let is_other_store = head.store.is_some_and(|store| store != capture.store());
@@ -605,7 +608,7 @@ impl Writer {
         // Upload the segments, and add each to the state.
         let progress = self.context.config.progress.counter(jobs.iter().map(UploadJob::bytes).sum());
         let mut upload =
-            Upload::new(&self.archive, &mut self.sent, (number, capture.store()), progress, &pace);
+            Upload::new(&self.archive, &mut self.sent, (number, capture.store()), &jobs, progress, &pace);
         for job in &jobs {
             let (partition_id, base) = &job.id;
             // After an error the partition counts as changing for the next cut.
@@ -637,6 +640,9 @@ impl Writer {
         self.remove_unreferenced(&header, &state);
         if resends {
             self.sent.is_resending = false;
+        }
+        if level == FULL {
+            self.sent.pieces_left = None;
         }
         self.advance_head(head, header, state, list);
         Ok(RoundAttempt::Done(Some(header)))

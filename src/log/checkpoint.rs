@@ -15,11 +15,12 @@ use std::path::Path;
 use super::compact::Cleaned;
 use super::flush::committed_file::Committed;
 use super::offset_files::{LEADER_EPOCHS, read_epochs};
+use super::producers::snapshot;
 use super::producers::state::ProducerState;
 use super::recovery::start::{below, epochs_from, read_records_end};
 use super::{Log, LogEnv};
 use crate::error::{Error, ErrorKind, Result};
-use crate::segment::{AbortedTxn, Fault, Segment};
+use crate::segment::{AbortedTxn, Fault, Segment, name};
 use crate::storage::{Storage, check_sum, read_small};
 use crate::sync::{Arc, MutexGuard, callback};
 use crate::types::Offset;
@@ -80,6 +81,15 @@ pub(crate) struct LogSnapshot {
     pub(crate) epochs: Vec<(i32, Offset)>,
     /// A snapshot of the producers at the end.
     pub(crate) producer_snapshot: Vec<u8>,
+    /// See [`PendingSnapshot::keep_first_producers`].
+    pub(crate) first_producers: Option<FirstProducers>,
+}
+
+/// The `.snapshot` file of the producers at the base of the first segment, as it was at the moment of a snapshot.
+#[derive(Debug)]
+pub(crate) enum FirstProducers {
+    File(Vec<u8>),
+    NoFile,
 }
 
 /// The state of a log that may not be durable yet. It becomes a [`LogSnapshot`] when it is synced.
@@ -97,6 +107,7 @@ pub(crate) struct PendingSnapshot {
     epochs: Vec<(i32, Offset)>,
     /// The producers at `end`, or at an earlier offset from which the segments have all batches.
     producers: Result<ProducerState>,
+    first_producers: Option<FirstProducers>,
 }
 
 impl PendingSnapshot {
@@ -122,6 +133,7 @@ impl PendingSnapshot {
             cleaned: log.compaction.cleaned(),
             epochs,
             producers: Ok(log.producers.state()?),
+            first_producers: None,
         })
     }
 
@@ -161,6 +173,22 @@ impl PendingSnapshot {
         drop(paused);
     }
 
+    /// Reads the `.snapshot` file at the base of the first segment now, because retention may delete it during the syncs
+    /// that complete a cut. If that fails, nothing is kept, and the reader of the snapshot looks for the file itself.
+    pub(crate) fn keep_first_producers(&mut self) {
+        let log = &self.log;
+        let bases = || self.segments.iter().map(|segment| segment.base());
+        let left_out = if log.is_created_here { below(self.log_start, bases()) } else { 0 };
+        let Some(base) = bases().nth(left_out) else { return };
+        let file = read_small(log.env.storage.as_ref(), &log.dir.join(name::snapshot(base)));
+        let is_still_in_log = log.log_start() <= self.log_start && log.compaction.cleaned() == self.cleaned;
+        self.first_producers = match file {
+            Ok(Some(bytes)) if snapshot::decode(&bytes, base).is_ok() => Some(FirstProducers::File(bytes)),
+            Ok(None) if is_still_in_log => Some(FirstProducers::NoFile),
+            _ => None,
+        };
+    }
+
     /// Commits and syncs the captured records, whatever the topic's durability, and completes the snapshot. Without the
     /// sync, a power cut could remove records that a copy has, and other records would get their offsets.
     pub(crate) fn finish(self) -> Result<LogSnapshot> {
@@ -174,6 +202,7 @@ impl PendingSnapshot {
             cleaned,
             epochs,
             producers,
+            first_producers,
         } = self;
         // A writable log is synced if captured records are unsynced or above the high watermark, or if a closed segment
         // is unfinished: its length and its indexes are not synced yet.
@@ -220,6 +249,7 @@ impl PendingSnapshot {
             cleaned,
             epochs,
             producer_snapshot,
+            first_producers,
         })
     }
 }

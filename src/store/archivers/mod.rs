@@ -87,6 +87,10 @@ impl ArchivedStore {
         before.is_none() || before != self.1
     }
 
+    pub(crate) fn is_open(&self) -> bool {
+        self.0.check_open().is_ok()
+    }
+
     pub(crate) fn cut(&self, busy: &mut ChangingPartitions) -> Result<Cut> {
         self.0.cut(busy)
     }

@@ -46,7 +46,7 @@ impl Checkpointer<'_> {
         let mut logs = opened(&self.topics.sorted());
         let mut begun_by_instance: HashMap<u64, _> =
             logs.iter().map(|log| (log.instance(), PendingSnapshot::begin(log))).collect();
-        let (topics, catalog, pending) = {
+        let (topics, catalog, mut pending) = {
             let _frozen = self.env.freeze_clock();
             // No transaction is decided and no topic is changed while these guards are held.
             let _undecided = self.store.coordinator.hold_decisions();
@@ -66,6 +66,15 @@ impl Checkpointer<'_> {
             // `usable` leaves out the topics that are being created or deleted.
             (topics, usable(&catalog), pending)
         };
+        // In a partition that has changed too quickly for an earlier attempt, nothing may be read after the syncs.
+        for (topic, partition) in changing.iter() {
+            if let Ok(index) = topics.binary_search_by(|candidate| candidate.name.as_str().cmp(topic))
+                && let Some(of_topic) = pending.get_mut(index)
+                && let Some(Ok(snapshot)) = of_topic.get_mut(partition.unsigned_abs() as usize)
+            {
+                snapshot.keep_first_producers();
+            }
+        }
         // Syncing all logs together is much faster than one after the other. The result is ignored here, because
         // `PendingSnapshot::finish` below syncs each log that is still unsynced, and returns its error.
         logs.retain(|log| !log.is_synced(log.log_end()));
