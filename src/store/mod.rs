@@ -153,8 +153,7 @@ struct StoreInner {
     groups: Arc<Groups>,
     coordinator: Coordinator,
     catalog: Mutex<Catalog>,
-    /// See [`open::Opened::dirs`].
-    dirs: Mutex<Option<dirs::PartitionDirs>>,
+    dirs: Mutex<dirs::KnownDirs>,
     producers: Mutex<producers::OpenProducers>,
     /// The producers that have a batch waiting to become due.
     lingering: Arc<Lingering>,
