@@ -17,7 +17,8 @@ use crate::types::Offset;
 #[derive(Debug)]
 pub(super) struct Segments {
     list: RwLock<Vec<Arc<Segment>>>,
-    /// The size of the closed segments. Each append to a compacted log needs it.
+    /// The size of the closed segments. Each append to a queue or a compacted log needs it. It changes only while
+    /// `list` is locked for writing.
     closed_bytes: AtomicU64,
     pub(super) maxima: Maxima,
 }
@@ -56,7 +57,8 @@ impl Segments {
     /// Returns the number of segments and the total size of their `.log` files.
     pub(super) fn size(&self) -> (u64, u64) {
         let list = self.list.read();
-        (list.len() as u64, list.iter().map(|segment| segment.written()).sum())
+        let active_bytes = list.last().map_or(0, |active| active.written());
+        (list.len() as u64, self.closed_bytes() + active_bytes)
     }
 
     /// Returns the total size of the `.log` files without the active one.
@@ -110,11 +112,12 @@ impl Segments {
     /// Adds the new active segment. It replaces an empty active segment of the same base, whose indexes were full.
     pub(super) fn roll(&self, new: &Arc<Segment>) {
         let mut list = self.list.write();
-        if list.last().is_some_and(|last| last.base() == new.base()) {
-            list.pop();
+        match list.last() {
+            Some(last) if last.base() == new.base() => drop(list.pop()),
+            Some(last) => _ = self.closed_bytes.fetch_add(last.written(), Ordering::Relaxed),
+            None => {}
         }
         list.push(Arc::clone(new));
-        self.closed_bytes.store(closed_bytes(&list), Ordering::Relaxed);
     }
 
     /// Removes the first segments.
