@@ -89,6 +89,24 @@ impl Cleaned {
         }
     }
 
+    /// Like [`Cleaned::read`], but a missing file always counts as no compaction, so the directory is not listed.
+    pub(crate) fn read_file(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
+        Ok(FILE.read(storage, dir, Cleaned::of_lines)?.unwrap_or_default())
+    }
+
+    /// Returns what [`readable`] says now, if it has said `self` before. If the file is still missing, no compaction has
+    /// begun since, because each writes it first. So the directory is not searched for digests again.
+    pub(crate) fn reread(self, storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
+        let may_have_been_missing = self == Cleaned::default() || self == Cleaned::UNKNOWN;
+        match FILE.read(storage, dir, Cleaned::of_lines) {
+            Ok(Some(cleaned)) => Ok(cleaned),
+            Ok(None) if may_have_been_missing => Ok(self),
+            Ok(None) => readable(storage, dir),
+            Err(error) if error.is_corrupt() => Ok(Cleaned::UNKNOWN),
+            Err(error) => Err(error),
+        }
+    }
+
     pub(crate) fn parse(bytes: &[u8]) -> Result<Cleaned, &'static str> {
         FILE.parse(bytes, Cleaned::of_lines)
     }

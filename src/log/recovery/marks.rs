@@ -22,6 +22,9 @@ use crate::sorted::{SortedSet, sort};
 use crate::storage::{Entry, EntryKind, Open, Storage};
 use crate::types::Offset;
 
+/// How often a directory that keeps changing is listed without a segment, before it counts as having none.
+const EMPTY_LISTINGS_MAX: usize = 100;
+
 /// Facts about a partition from the files in the root of its store.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OpenHints {
@@ -116,7 +119,7 @@ impl Marks {
                     marks.read_end(storage)?;
                 }
                 if marks.entries.iter().any(is_of_compaction) {
-                    marks.read_cleaned(storage)?;
+                    marks.set_cleaned(Cleaned::read(storage, dir))?;
                 }
             }
             // The committed end is read before the listing, because a writer publishes an end only after it has created
@@ -124,8 +127,9 @@ impl Marks {
             // writer publishes a start before it removes a segment.
             Listing::BesideWriter => {
                 marks.read_end(storage)?;
-                marks.read_cleaned(storage)?;
+                marks.set_cleaned(Cleaned::read_file(storage, dir))?;
                 marks.list_beside_writer(storage)?;
+                marks.check_cleaned_is_not_lost(storage)?;
             }
         }
         marks.find_logs();
@@ -245,9 +249,21 @@ impl Marks {
         Ok(())
     }
 
-    fn read_cleaned(&mut self, storage: &dyn Storage) -> Result<()> {
-        let cleaned = self.keep_error(compact::FILE_NAME, Cleaned::read(storage, &self.dir))?;
-        self.cleaned = cleaned.unwrap_or(Cleaned::UNKNOWN);
+    fn set_cleaned(&mut self, read: Result<Cleaned>) -> Result<()> {
+        self.cleaned = self.keep_error(compact::FILE_NAME, read)?.unwrap_or(Cleaned::UNKNOWN);
+        Ok(())
+    }
+
+    /// Looks for `logstead-cleaned` again if it was missing, although the listing has traces of a compaction.
+    fn check_cleaned_is_not_lost(&mut self, storage: &dyn Storage) -> Result<()> {
+        if self.is_moving || self.cleaned != Cleaned::default() || !self.entries.iter().any(is_of_compaction)
+        {
+            return Ok(());
+        }
+        match Cleaned::read(storage, &self.dir) {
+            Ok(cleaned) => self.is_moving = cleaned != self.cleaned,
+            lost => self.set_cleaned(lost)?,
+        }
         Ok(())
     }
 
@@ -257,10 +273,21 @@ impl Marks {
     fn list_beside_writer(&mut self, storage: &dyn Storage) -> Result<()> {
         let mut first_listing = storage.list(&self.dir)?;
         self.entries = storage.list(&self.dir)?;
-        // Retention may have deleted all segments of the first listing. Then list again.
-        while let Some(newest) = first_listing.iter().filter_map(base_of).max()
-            && self.entries.iter().all(|entry| base_of(entry) != Some(newest))
-        {
+        let mut listings_without_segment = 0;
+        loop {
+            let is_usable = match first_listing.iter().filter_map(base_of).max() {
+                // Retention or a skip may have deleted all segments of the first listing.
+                Some(newest) => self.entries.iter().any(|entry| base_of(entry) == Some(newest)),
+                // A listing can miss both the segment that a writer removes and the one that replaces it. So a
+                // directory has no segment only if nothing in it changes.
+                None => {
+                    listings_without_segment += 1;
+                    first_listing == self.entries || listings_without_segment == EMPTY_LISTINGS_MAX
+                }
+            };
+            if is_usable {
+                break;
+            }
             first_listing = std::mem::replace(&mut self.entries, storage.list(&self.dir)?);
         }
         // `is_moving` is set if an exchange of segments may have made the listing incomplete, because files that are
@@ -273,7 +300,7 @@ impl Marks {
         // The other sign is that `logstead-cleaned` has changed since it was read. It is not read again if the first
         // read has failed for another reason than damage.
         if self.error_of(compact::FILE_NAME).is_none_or(Error::is_corrupt) {
-            self.is_moving |= compact::readable(storage, &self.dir)? != self.cleaned;
+            self.is_moving |= self.cleaned.reread(storage, &self.dir)? != self.cleaned;
         }
         // Leave out the segments that were created after the first listing. Other files have no base, and stay.
         let newest = first_listing.iter().filter_map(base_of).max();

@@ -287,7 +287,7 @@ impl Verifying<'_> {
                 continue;
             }
             let file = self.open(base);
-            if compact::readable(self.storage, self.dir)? != self.cleaned {
+            if self.cleaned.reread(self.storage, self.dir)? != self.cleaned {
                 // A compaction has exchanged segments since the listing, so the verification continues with a new
                 // listing. The committed end is dropped if its byte position refers to a segment that was replaced.
                 let marks = self.read_marks()?;
@@ -371,7 +371,7 @@ impl Verifying<'_> {
     /// or may have belonged to the replacement.
     fn is_superseded(&self, base: Offset, file: &dyn File) -> Result<bool> {
         // Read the manifest of compactions again. It may now name an exchange that covers this segment.
-        let cleaned = compact::readable(self.storage, self.dir)?;
+        let cleaned = self.cleaned.reread(self.storage, self.dir)?;
         if cleaned != self.cleaned && cleaned.swap.is_some_and(|swap| (swap.base..swap.end).contains(&base)) {
             return Ok(true);
         }
