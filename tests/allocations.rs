@@ -284,3 +284,37 @@ fn the_memory_of_argon2_is_overwritten_before_it_is_freed() {
     let [with_content, with_zeros] = ARGON2_FREED.each_ref().map(|count| count.load(Ordering::Relaxed));
     assert!(with_content == 0 && with_zeros > 0, "{with_content} with content, {with_zeros} with zeros");
 }
+
+/// A listing allocates a name for each file.
+#[cfg(all(target_os = "linux", not(logstead_portable)))]
+#[test]
+fn a_reader_lists_the_segments_of_a_partition_only_after_a_change() {
+    let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    for segments in [100, 1_000] {
+        // This file system is known to be local, also in a container.
+        let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+        let clock = logstead::ManualClock::new(0);
+        let options = Store::options().maintenance(logstead::Maintenance::Manual).clock(clock.clone());
+        let store = options.clone().open(dir.path()).unwrap();
+        let topic = store.create_topic("t", TopicConfig::keep_all().segment_bytes(1_000)).unwrap();
+        for _ in 0..segments {
+            topic.partition(0).unwrap().append([Record::to("t").value(&[7; 700])], None, Acks::All).unwrap();
+        }
+        let followed = options.open_read_only(dir.path()).unwrap().topic("t").unwrap().partition(0).unwrap();
+        let start_a_second_later = || {
+            clock.advance(Duration::from_secs(1));
+            followed.try_log_start_offset().unwrap()
+        };
+        for start in [0, 1] {
+            // The time of the directory counts only when it is clearly in the past.
+            let began = std::time::Instant::now();
+            while allocations_of(|| assert_eq!(start_a_second_later(), start)) > 100 {
+                assert!(
+                    began.elapsed() < Duration::from_secs(60),
+                    "{segments} segments are listed each time"
+                );
+            }
+            store.delete_records("t", 0, start + 1).unwrap();
+        }
+    }
+}

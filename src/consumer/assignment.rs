@@ -4,7 +4,8 @@
 //! only the active ones, so its cost does not depend on how many others there are.
 //!
 //! Invariants:
-//! - An idle partition is at its end, or its flag is set: see [`Log::flag_next_change`].
+//! - An idle partition is at its end, or its flag is set: see [`Log::flag_next_change`]. In a read-only store the
+//!   log of an idle partition is quiet, and the watcher sets the flag when that ends.
 //! - Only a poll changes the position of a partition without making all of them active.
 //!
 //! [`Log::flag_next_change`]: crate::log::Log::flag_next_change
@@ -107,9 +108,13 @@ impl Assignment {
             return;
         }
         self.passes += 1;
-        if self.passes < PASSES_BETWEEN_SWEEPS {
-            return;
+        if self.passes >= PASSES_BETWEEN_SWEEPS {
+            self.sweep();
         }
+    }
+
+    /// Makes the partitions idle that are read to their end. The consumer must not be registered as a waiter.
+    pub(super) fn sweep(&mut self) {
         self.passes = 0;
         let all = &self.all;
         let subset = self.subset.get_or_insert_with(|| ActiveSubset {

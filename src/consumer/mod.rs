@@ -13,10 +13,11 @@ mod membership;
 mod position;
 mod positions;
 mod start;
+mod watching;
 mod whole_topics;
 
 use std::any::Any;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::task;
 use std::time::{Duration, Instant};
@@ -25,7 +26,7 @@ use crate::config::{ConsumerConfig, IsolationLevel};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::{Assignor, Groups};
 use crate::limits::FOLLOW_INTERVAL;
-use crate::log::{Log, LogEnv, Records, stable_ends};
+use crate::log::{Log, LogEnv, Records, stable_ends_of};
 use crate::sync::{Arc, AtomicBool, Notify, Ordering};
 use crate::time::sleep_for;
 use crate::topic::internal::ReadOrigin;
@@ -88,8 +89,8 @@ pub struct Consumer {
     /// without records.
     is_driven: bool,
     wants_sync: Option<Box<WantsSync>>,
-    /// In a read-only store, the logs that the watcher last reported as unchanged.
-    quiet: Option<Arc<crate::log::QuietLogs>>,
+    /// In a read-only store, when [`Consumer::watch_if_due`] is due. `None` before the first poll.
+    next_quiet_check: Option<Instant>,
     /// Keeps the store open.
     _store: Arc<dyn Any + Send + Sync>,
 }
@@ -139,25 +140,26 @@ impl Consumer {
             gaps: Gaps::default(),
             is_driven: false,
             wants_sync: None,
-            quiet: None,
+            next_quiet_check: None,
             _store: store,
         })
     }
 
-    /// Reads from these partitions from now on. A partition that was already assigned keeps its position. In
-    /// a consumer with a group, a new partition starts at the group's committed offset. If the consumer has
-    /// subscribed to topics, it leaves the group first.
+    /// Reads from these partitions. The next `poll` chooses where reading starts. A partition that was already assigned
+    /// keeps its position. In a consumer with a group, a new partition starts at the group's committed offset. If the
+    /// consumer has subscribed to topics, it leaves the group first.
     ///
     /// # Errors
     /// Returns an error if a topic or partition does not exist, and changes nothing in that case. Also
     /// returns the errors of [`Consumer::unsubscribe`].
     pub fn assign<'t>(&mut self, partitions: impl IntoIterator<Item = (&'t str, i32)>) -> Result<()> {
         let mut wanted: Vec<(Arc<TopicInner>, i32)> = Vec::new();
+        let mut seen = HashSet::new();
         for (name, partition) in partitions {
             let topic = self.topics.get(name)?;
             // Only for its error, if the partition does not exist.
             topic.waiters(partition)?;
-            if !wanted.iter().any(|(other, p)| *p == partition && Arc::ptr_eq(other, &topic)) {
+            if seen.insert((topic.index, partition)) {
                 wanted.push((topic, partition));
             }
         }
@@ -357,6 +359,7 @@ impl Consumer {
 
     fn has_read_assigned(&mut self) -> Result<bool> {
         self.start()?;
+        self.take_reports();
         for assigned in self.assigned.all_mut() {
             if !assigned.is_caught_up(&self.config)? {
                 return Ok(false);
@@ -650,24 +653,19 @@ impl Consumer {
     fn gather(&mut self, records: &mut Records) -> Result<Gathered> {
         // From time to time, make the partitions that are read to their end idle, so that polls skip them.
         self.assigned.sweep_if_due();
+        self.watch_if_due();
+        self.take_reports();
         if self.topics.is_closed() {
             // Make all partitions active, because a closed log does not flag the idle ones.
             self.assigned.all_mut();
         }
         self.assigned.activate_changed();
-        // In a read-only store, mark as quiet the partitions that are read to their end and whose files the watcher
-        // reports as unchanged.
-        self.note_quiet();
         let needs_consistent_ends =
             self.config.get_isolation_level() == IsolationLevel::ReadCommitted && self.assigned.len() > 1;
-        // Set the offset at which each partition stops in this poll. If all are quiet, there is nothing to read.
-        if needs_consistent_ends && self.assigned.iter().all(|assigned| assigned.is_quiet) {
-            return Ok(Gathered::Nothing);
-        } else if needs_consistent_ends {
-            // A quiet partition can get records between the watcher's report and the reading of the ends. So no
-            // partition counts as quiet in this poll.
-            for number in 0..self.assigned.active_len() {
-                self.assigned.active_mut(number).is_quiet = false;
+        if needs_consistent_ends {
+            // In a read-only store the ends cost reads of the writer's decisions, even if there are no records.
+            if self.topics.env.is_read_only() && self.assigned.active().all(Assigned::is_at_end) {
+                return Ok(Gathered::Nothing);
             }
             self.record_ends();
         } else if let [alone] = self.assigned.in_place() {
@@ -712,8 +710,7 @@ impl Consumer {
             }
             let Some(assigned) = self.assigned.in_place().get_mut(self.turn) else { break };
             visits_left -= 1;
-            // A quiet partition, in a read-only store, is read to its end and has unchanged files.
-            let is_at_end = assigned.is_at_end() || assigned.is_quiet;
+            let is_at_end = assigned.is_at_end();
             if !is_at_end {
                 gathered = Gathered::Something;
             }
@@ -760,7 +757,6 @@ impl Consumer {
         // As a shortcut, a partition that is read to its end gets its position as its end, and only the other logs are
         // asked. These ends are consistent if no transaction becomes visible to readers (is published) meanwhile: each
         // published transaction is then below all ends, and every other one is above them.
-        self.assigned.activate_changed();
         self.record_ends_of(&env, |assigned| !assigned.is_at_end());
         if env.producers.outcomes.publish_count() != publishes_before {
             // A transaction was published meanwhile, so ask every log. `all_mut` is called only because it makes the
@@ -774,19 +770,21 @@ impl Consumer {
     /// position.
     fn record_ends_of(&mut self, env: &LogEnv, has_news: impl Fn(&Assigned) -> bool) {
         let mut with_news = Vec::new();
-        let mut logs = Vec::new();
-        for number in 0..self.assigned.active_len() {
-            let assigned = self.assigned.active_mut(number);
-            if has_news(assigned) {
-                with_news.push(number);
-            } else {
-                assigned.stop_at_position();
+        let ends = stable_ends_of(env, || {
+            self.assigned.activate_changed();
+            let mut logs = Vec::new();
+            for number in 0..self.assigned.active_len() {
+                let assigned = self.assigned.active_mut(number);
+                if has_news(assigned) {
+                    with_news.push(number);
+                    logs.push(assigned.polled_log().ok());
+                } else {
+                    assigned.stop_at_position();
+                }
             }
-        }
-        for number in &with_news {
-            logs.push(self.assigned.active_mut(*number).log().ok());
-        }
-        for (number, end) in with_news.into_iter().zip(stable_ends(env, &logs)) {
+            logs
+        });
+        for (number, end) in with_news.into_iter().zip(ends) {
             self.assigned.active_mut(number).up_to = end;
         }
     }
@@ -826,6 +824,9 @@ impl Consumer {
     /// has already stored its new high watermark, so the check that follows this call finds the new records.
     fn arm(&mut self) -> Result<()> {
         self.armed = true;
+        if let Some(watcher) = self.topics.env.watcher() {
+            watcher.begin_wait();
+        }
         // A consumer in a group, or one that reads whole topics (`assign_all`), also waits for changes of topics and
         // their partitions.
         if self.member.is_some() || !self.whole.is_empty() {
@@ -836,50 +837,17 @@ impl Consumer {
             assigned.topic.waiters(assigned.partition)?.begin_wait();
             assigned.is_armed = true;
         }
-        self.note_quiet();
-        // In a read-only store, ask the thread that watches the files to report changes. Quiet partitions are watched
-        // already.
-        if let Some(watcher) = self.topics.env.watcher() {
-            for assigned in self.assigned.iter() {
-                if !assigned.is_quiet
-                    && let Ok(log) = assigned.log()
-                {
-                    watcher.announce(&log);
-                }
-            }
-        }
+        self.announce_active();
         Ok(())
-    }
-
-    /// In a read-only store, marks as *quiet* the partitions that are read to their end and whose files the watcher
-    /// reports as unchanged. A poll need not read their files.
-    fn note_quiet(&mut self) {
-        let Some(watcher) = self.topics.env.watcher() else { return };
-        let quiet_logs = watcher.quiet_logs();
-        // The watcher replaces its set when one of these logs changes.
-        let is_same_set = match (&quiet_logs, &self.quiet) {
-            (Some(current), Some(previous)) => Arc::ptr_eq(current, previous),
-            _ => false,
-        };
-        for assigned in self.assigned.in_place() {
-            // `quiet_end` is the log end, if the watcher lists the log as unchanged.
-            if !is_same_set || assigned.quiet_end.is_none() {
-                let quiet_log = quiet_logs.as_ref().and_then(|quiet_logs| {
-                    assigned.topic.opened_log(assigned.partition).filter(|log| quiet_logs.contains(log))
-                });
-                assigned.quiet_end = quiet_log.map(|log| log.log_end());
-            }
-            assigned.is_quiet = assigned.quiet_end.is_some()
-                && assigned.is_drained()
-                && assigned.known_position() == assigned.quiet_end;
-        }
-        self.quiet = quiet_logs;
     }
 
     /// Undoes `arm`: ends this consumer's registration as a sleeping waiter for changes of topics and for each active
     /// partition, so that writers no longer wake it.
     fn disarm(&mut self) {
         if std::mem::take(&mut self.armed) {
+            if let Some(watcher) = self.topics.env.watcher() {
+                watcher.end_wait();
+            }
             if self.member.is_some() || !self.whole.is_empty() {
                 self.topics.changes().end_wait();
             }
@@ -909,7 +877,7 @@ impl Consumer {
     }
 
     fn has_news(&self) -> bool {
-        self.assigned.active().any(|assigned| !assigned.is_quiet && assigned.has_more(&self.config))
+        self.assigned.active().any(|assigned| assigned.has_more(&self.config))
             || self.assigned.has_changes()
             || self.woken.load(Ordering::SeqCst)
             || self.member.as_ref().is_some_and(|member| member.has_news(&self.topics))

@@ -20,10 +20,6 @@ pub(super) struct Assigned {
     pub(super) paused: bool,
     /// The consumer is registered as a sleeping waiter of the partition.
     pub(super) is_armed: bool,
-    /// In a read-only store: the partition was read to its end, and the watcher last reported its files as unchanged.
-    pub(super) is_quiet: bool,
-    /// The end of the log, if the watcher last reported its files as unchanged.
-    pub(super) quiet_end: Option<Offset>,
     /// The first position has been chosen. See `start.rs`.
     pub(super) is_started: bool,
     /// The partition was added to a topic that the consumer was reading as a whole.
@@ -61,8 +57,6 @@ impl Assigned {
             partition,
             paused: false,
             is_armed: false,
-            is_quiet: false,
-            quiet_end: None,
             is_started: false,
             was_added: false,
             position: None,
@@ -124,9 +118,9 @@ impl Assigned {
         }
     }
 
-    /// Returns whether there is no readable record from the position on.
+    /// Returns whether there is no readable record from the position on. It uses [`Assigned::polled_log`].
     pub(super) fn is_caught_up(&mut self, config: &ConsumerConfig) -> Result<bool> {
-        let log = self.log()?;
+        let log = self.polled_log()?;
         let level = config.get_isolation_level();
         let end = log.read_end(level)?;
         let position = self.position(&log, config)?;
@@ -157,6 +151,18 @@ impl Assigned {
 
     pub(super) fn log(&self) -> Result<Arc<Log>> {
         self.topic.log(self.partition)
+    }
+
+    /// Like [`Assigned::log`], for a caller that has just taken the watcher's reports: a quiet log is not refreshed.
+    pub(super) fn polled_log(&self) -> Result<Arc<Log>> {
+        self.quiet_log().map_or_else(|| self.log(), Ok)
+    }
+
+    fn quiet_log(&self) -> Option<Arc<Log>> {
+        if self.is_written_here() {
+            return None;
+        }
+        self.topic.opened_log(self.partition).filter(|log| log.is_quiet())
     }
 
     /// Returns `true` if records are written to the partition through this store.
@@ -197,7 +203,8 @@ impl Assigned {
     }
 
     /// Returns `true` if everything that was written to the partition has been returned. Every poll calls
-    /// this for each active partition, so it takes no lock. A read returns the error of a failed log.
+    /// this for each active partition, so it takes no lock in a writable store. A read returns the error of a failed
+    /// log. In a read-only store only the end of a quiet log is known.
     #[inline]
     pub(super) fn is_at_end(&self) -> bool {
         let is_at_end = |log: &Arc<Log>| {
@@ -206,7 +213,11 @@ impl Assigned {
                 && !log.is_closed()
                 && log.failure().is_none()
         };
-        self.fetched.is_empty() && self.read_from.as_ref().is_some_and(is_at_end)
+        self.fetched.is_empty()
+            && match &self.read_from {
+                Some(log) => is_at_end(log),
+                None => self.quiet_log().is_some_and(|log| Some(log.log_end()) == self.position),
+            }
     }
 
     /// If the topic was deleted, drops the log and the fetched records, which keep its files open.
@@ -220,9 +231,18 @@ impl Assigned {
     /// Returns `true` if the partition is at its end and can become idle. The log then sets the flag with this index at
     /// its next change.
     pub(super) fn try_become_idle(&self, flags: &Arc<ChangeFlags>, index: usize) -> bool {
-        let (Some(log), Some(position)) = (&self.read_from, self.position) else { return false };
+        let Some(position) = self.position else { return false };
         self.publish_position();
-        self.is_at_end() && log.flag_next_change(position, flags.flag(index))
+        if !self.is_at_end() {
+            return false;
+        }
+        if let Some(log) = &self.read_from {
+            return log.flag_next_change(position, flags.flag(index));
+        }
+        let Some(log) = self.quiet_log() else { return false };
+        log.waiters.add_flag(flags.flag(index));
+        // Check again, because a report before this moment has not set the flag.
+        self.is_at_end()
     }
 
     /// Makes the current poll return nothing from this partition.
@@ -255,7 +275,7 @@ impl Assigned {
 
     /// Returns `true` if a poll would return records, or move the position.
     pub(super) fn has_more(&self, config: &ConsumerConfig) -> bool {
-        !self.paused && self.is_behind(config)
+        !self.paused && self.polled_log().is_ok_and(|log| self.is_behind_in(&log, config))
     }
 
     /// Returns the position if it has changed since the last call.
@@ -283,14 +303,18 @@ impl Assigned {
     #[inline]
     pub(super) fn discard_deleted(&mut self) {
         let is_unchanged = |log: Arc<Log>| self.position.is_some_and(|at| self.mark.holds_from(&log, at));
-        if !self.fetched.is_empty() && !self.log().is_ok_and(is_unchanged) {
+        if !self.fetched.is_empty() && !self.polled_log().is_ok_and(is_unchanged) {
             self.discard_fetched();
         }
     }
 
     /// Returns `true` if readable records follow the position.
     pub(super) fn is_behind(&self, config: &ConsumerConfig) -> bool {
-        let end = self.log().and_then(|log| log.read_end(config.get_isolation_level()));
+        self.log().is_ok_and(|log| self.is_behind_in(&log, config))
+    }
+
+    fn is_behind_in(&self, log: &Log, config: &ConsumerConfig) -> bool {
+        let end = log.read_end(config.get_isolation_level());
         end.is_ok_and(|end| self.position.is_some_and(|position| end > position))
     }
 
@@ -332,7 +356,7 @@ impl Assigned {
     /// Reads the next records into `fetched`. It moves the position past offsets without readable records, and resets a
     /// position that is out of range.
     fn fetch(&mut self, bytes_max: usize, config: &ConsumerConfig, gaps: &mut Gaps) -> Result<()> {
-        let log = self.log()?;
+        let log = self.polled_log()?;
         let mut position = self.position(&log, config)?;
         if log.high_watermark() < position && position <= log.log_end() {
             // The record at this offset is written but not committed yet, so there is nothing to read for

@@ -1,5 +1,6 @@
 //! The topics that a consumer reads with all their partitions, including those that are added later.
 
+use std::collections::HashSet;
 use std::time::{Duration, Instant};
 
 use super::Consumer;
@@ -8,7 +9,7 @@ use crate::error::{ErrorKind, Result};
 use crate::sync::Arc;
 use crate::topic::TopicInner;
 
-/// How often a poll in a read-only store reads the writer's list of topics, which takes longer than the poll itself.
+/// How often a poll in a read-only store checks the writer's list of topics, which takes longer than the poll itself.
 const TOPIC_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The topics of [`Consumer::assign_all`].
@@ -33,17 +34,18 @@ impl WholeTopics {
 }
 
 impl Consumer {
-    /// Reads from all partitions of these topics from now on. Partitions that are added later are included, and are
-    /// read from their first record, unless `auto.offset.reset` is `none` or a duration. In a read-only store, `poll`
-    /// finds them within a second.
+    /// Reads from all partitions of these topics. The next `poll` chooses where reading starts. Partitions that are
+    /// added later are included, and are read from their first record, unless `auto.offset.reset` is `none` or a
+    /// duration. In a read-only store, `poll` finds them within a second.
     ///
     /// # Errors
     /// Returns an error if a topic does not exist, and changes nothing in that case.
     pub fn assign_all<'t>(&mut self, topics: impl IntoIterator<Item = &'t str>) -> Result<()> {
         let mut whole: Vec<(Arc<TopicInner>, u32)> = Vec::new();
+        let mut seen = HashSet::new();
         for name in topics {
             let topic = self.topics.get(name)?;
-            if !whole.iter().any(|(listed, _)| Arc::ptr_eq(listed, &topic)) {
+            if seen.insert(topic.index) {
                 whole.push((Arc::clone(&topic), topic.partitions()));
             }
         }
@@ -81,7 +83,11 @@ impl Consumer {
         // `next_check` is set only in a read-only store, where another process adds the partitions.
         if let Some(next_check) = &mut self.whole.next_check {
             *next_check = Instant::now() + TOPIC_CHECK_INTERVAL;
-            for (topic, _) in &self.whole.topics {
+            // A look-up takes over all changes of the catalog, so one is enough for the topics that it defines. The
+            // partitions of a broker's topic are found by their directories.
+            let topics = || self.whole.topics.iter().map(|(topic, _)| topic);
+            let first_of_ours = topics().find(|topic| topic.is_created_here());
+            for topic in first_of_ours.into_iter().chain(topics().filter(|topic| !topic.is_created_here())) {
                 // In a read-only store, `get` updates the topic from the writer's files. Only that effect is needed.
                 match self.topics.get(topic.name.as_str()) {
                     // If the topic was deleted, reading its partitions reports that.

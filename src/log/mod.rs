@@ -84,7 +84,6 @@ pub(crate) use env::{EnvOptions, FEW_COMMITS_INTERVAL, LogEnv, Mode, OFFSET_FILE
 pub(crate) use flush::completions::Completion;
 pub(crate) use flush::multi_log::SyncRequest;
 pub(crate) use follower::snapshot::{open_snapshot, open_written};
-pub(crate) use follower::watcher::QuietLogs;
 pub(crate) use follower::watcher::Watcher;
 pub(crate) use key_index::{IndexMemory, SearchTerm};
 pub(crate) use placement::PlacementWatch;
@@ -94,7 +93,7 @@ pub(crate) use position::{
 pub(crate) use producers::markers::{Markers, marker, publish_commits};
 pub(crate) use producers::names::Identity;
 pub(crate) use producers::outcomes::{Decided, Decision};
-pub(crate) use producers::stable_offset::stable_ends;
+pub(crate) use producers::stable_offset::{stable_ends, stable_ends_of};
 pub(crate) use read::{ReadCursor, ReadOptions};
 pub use records::{BatchRef, RecordRef, Records, RecordsIter, SharedRecord};
 pub use recovery::classify::{PartitionReport, RecoveryEvent};

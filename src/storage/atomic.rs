@@ -44,11 +44,15 @@ pub(crate) fn write_new(storage: &dyn Storage, path: &Path, bytes: &[u8]) -> Res
 
 /// Reads a whole small file. Returns `None` if it does not exist.
 pub(crate) fn read_small(storage: &dyn Storage, path: &Path) -> Result<Option<Vec<u8>>> {
-    let file = match storage.open(path, Open::Read) {
-        Ok(file) => file,
-        Err(error) if error.is_not_found() => return Ok(None),
-        Err(error) => return Err(error),
-    };
+    match storage.open(path, Open::Read) {
+        Ok(file) => read_whole(file.as_ref(), path).map(Some),
+        Err(error) if error.is_not_found() => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Like [`read_small`], for a file that was opened at `path`.
+pub(super) fn read_whole(file: &dyn File, path: &Path) -> Result<Vec<u8>> {
     let len = file.len()?;
     let len = match usize::try_from(len) {
         Ok(fitting) if len <= SMALL_FILE_BYTES_MAX => fitting,
@@ -60,7 +64,7 @@ pub(crate) fn read_small(storage: &dyn Storage, path: &Path) -> Result<Option<Ve
     let mut bytes = vec![0; len];
     let read = file.read_at(&mut bytes, 0)?;
     bytes.truncate(read);
-    Ok(Some(bytes))
+    Ok(bytes)
 }
 
 /// Syncs a file whose content a later run trusts without checking. If the sync fails, the file is evicted from the page

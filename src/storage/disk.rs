@@ -14,7 +14,8 @@ use super::pool::{Pool, Slot};
 use super::retry::patiently;
 use super::tolerant::{RawStorage, Tolerant};
 use super::{
-    Entry, EntryKind, File, HintMap, LockGuard, Map, Open, Storage, Watch, parent, sync_error, trash, watch,
+    DirStamp, Entry, EntryKind, File, HintMap, LockGuard, Map, Open, Storage, Watch, parent, sync_error,
+    trash, watch,
 };
 use crate::error::{Error, Result};
 use crate::sync::{Arc, AtomicI64, Mutex, OnceLock, Ordering, Weak};
@@ -338,6 +339,10 @@ impl Storage for RawDisk {
 
     fn max_open_files(&self) -> usize {
         self.pool.cap()
+    }
+
+    fn dir_stamp(&self, dir: &Path) -> Option<DirStamp> {
+        DirStamp::of(dir)
     }
 
     fn watch(&self) -> Box<dyn Watch> {

@@ -17,7 +17,8 @@
 
 use std::path::Path;
 
-use super::{Open, Storage, read_small, replace, sync_or_evict};
+use super::atomic::read_whole;
+use super::{File, Open, Storage, replace, sync_or_evict};
 use crate::error::{Error, Result, unless_lost};
 use crate::limits::SMALL_FILE_BYTES_MAX;
 
@@ -27,11 +28,47 @@ const ALWAYS_REPLACED_BYTES: u64 = 64 * 1024;
 /// The start of each checksum line.
 const SUM: &str = "crc32 ";
 
+/// The length of a checksum line.
+const SUM_LINE_BYTES: usize = SUM.len() + "0a1b2c3d\n".len();
+
 /// The state that is needed to append to such a file. The default is for a file that was neither read nor written yet.
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     /// The end of the file. If it is `None`, nothing can be appended, and the next change must replace the file.
     end: Option<FileEnd>,
+    last_read: LastRead,
+}
+
+/// What the last read has found.
+#[derive(Debug, Default)]
+enum LastRead {
+    /// There was none, or it has failed.
+    #[default]
+    Unknown,
+    Missing,
+    Found(Version),
+}
+
+/// Identifies the content of a file. Its last line has the checksum of all bytes before it, so a change shows even if
+/// the file keeps its length and its time, and gets the inode of an earlier one.
+#[derive(Debug)]
+struct Version {
+    id: (u64, u64),
+    modified_ms: i64,
+    len: u64,
+    last_bytes: [u8; SUM_LINE_BYTES],
+}
+
+impl Version {
+    fn is_that_of(&self, file: &dyn File) -> Result<bool> {
+        if (file.id(), file.modified_ms()?) != (self.id, self.modified_ms) {
+            return Ok(false);
+        }
+        // The additional byte shows a file that has grown.
+        let mut bytes = [0; SUM_LINE_BYTES + 1];
+        let count = file.read_at(&mut bytes, self.len - SUM_LINE_BYTES as u64)?;
+        Ok(count == SUM_LINE_BYTES && bytes.starts_with(&self.last_bytes))
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -47,11 +84,32 @@ impl Ledger {
     /// Reads the lines of the file: first those of the last replacement, then the changes. Returns `None` if
     /// the file does not exist.
     pub(crate) fn read(&mut self, storage: &dyn Storage, path: &Path) -> Result<Option<String>> {
-        self.end = None;
-        let Some(bytes) = read_small(storage, path)? else { return Ok(None) };
+        *self = Ledger::default();
+        let file = match storage.open(path, Open::Read) {
+            Err(error) if error.is_not_found() => {
+                self.last_read = LastRead::Missing;
+                return Ok(None);
+            }
+            file => file?,
+        };
+        let modified_ms = file.modified_ms()?;
+        let bytes = read_whole(file.as_ref(), path)?;
         let (text, end) = parse(&bytes).map_err(|why| Error::bad_file(path, why))?;
         self.end = end;
+        if let Some(&last_bytes) = bytes.last_chunk() {
+            let len = bytes.len() as u64;
+            self.last_read = LastRead::Found(Version { id: file.id(), modified_ms, len, last_bytes });
+        }
         Ok(Some(text))
+    }
+
+    /// Returns true if the file is as the last read has found it. Reads only its last line.
+    pub(crate) fn is_as_read(&self, storage: &dyn Storage, path: &Path) -> bool {
+        match (&self.last_read, storage.open(path, Open::Read)) {
+            (LastRead::Missing, Err(error)) => error.is_not_found(),
+            (LastRead::Found(version), Ok(file)) => version.is_that_of(file.as_ref()).unwrap_or(false),
+            _ => false,
+        }
     }
 
     /// Syncs the appended changes of a file of `len` bytes, which a killed writer may not have synced. Then evicts the

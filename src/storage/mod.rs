@@ -19,6 +19,7 @@
 mod atomic;
 mod buffer;
 mod contents;
+mod dir_stamp;
 mod disk;
 mod dry_run;
 mod hints;
@@ -56,6 +57,7 @@ pub(crate) use atomic::{
 };
 pub(crate) use buffer::Buffer;
 pub(crate) use contents::Contents;
+pub(crate) use dir_stamp::DirStamp;
 pub(crate) use disk::Disk;
 pub(crate) use dry_run::DryRun;
 pub(crate) use hints::{HintMap, HintWriter};
@@ -205,6 +207,10 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
     /// Returns how many descriptors may currently be open.
     fn max_open_files(&self) -> usize {
         usize::MAX
+    }
+    /// Returns the stamp of a directory, or `None` if only a listing can tell whether its names have changed.
+    fn dir_stamp(&self, _dir: &Path) -> Option<DirStamp> {
+        None
     }
     /// Returns a watch that reports changes made by other processes, as far as the system supports that.
     fn watch(&self) -> Box<dyn Watch> {

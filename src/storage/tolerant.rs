@@ -362,6 +362,7 @@ impl<S: RawStorage> Storage for Tolerant<S> {
         fn free_inodes(dir: &Path) -> Option<u64>;
         fn open_files() -> usize;
         fn max_open_files() -> usize;
+        fn dir_stamp(dir: &Path) -> Option<super::DirStamp>;
         fn watch() -> Box<dyn Watch>;
     }
 }

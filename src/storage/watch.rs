@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use crate::sync::{Condvar, Mutex};
 use crate::sys::Notifier;
 
-/// The result of [`Watch::wait`].
+/// The result of [`Watch::take`].
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Changes {
     /// These directories changed, identified by the numbers that [`Watch::watch`] returned. The flag is true if
@@ -32,8 +32,21 @@ pub(crate) trait Watch: fmt::Debug + Send + Sync {
     fn watch(&self, dir: &Path) -> Option<i32>;
     /// Like `watch`, for the next file that is renamed in a directory. Use it where many names come and go.
     fn watch_renames(&self, dir: &Path) -> Option<i32>;
-    /// Waits until a change is reported, `wake` is called, or the time is up. Only one thread may wait.
-    fn wait(&self, timeout: Option<Duration>) -> Changes;
+    /// Sleeps until there is a report to take, `wake` is called, or the time is up. Only one thread may sleep.
+    fn sleep(&self, timeout: Option<Duration>);
+    /// Returns the reports that have arrived, without waiting. Any thread may take them.
+    fn take(&self) -> Changes {
+        Changes::In(Vec::new())
+    }
+    /// Returns the directories whose change is known, but whose report is not complete. A later `take` returns them.
+    fn arriving(&self) -> Vec<i32> {
+        Vec::new()
+    }
+    /// Sleeps, and then takes the reports.
+    fn wait(&self, timeout: Option<Duration>) -> Changes {
+        self.sleep(timeout);
+        self.take()
+    }
     /// Ends the current wait, or the next one if no thread is waiting.
     fn wake(&self);
     /// Returns true if it is certain that the file system of this directory reports every change.
@@ -43,12 +56,6 @@ pub(crate) trait Watch: fmt::Debug + Send + Sync {
     /// Asks the process that writes the store in `root` to use ordinary writes, because writes through maps are not
     /// reported.
     fn ask_for_reports(&self, _root: &Path) {}
-    /// Records that the caller has handled the result of the last wait.
-    fn set_handled(&self) {}
-    /// Returns false only if every change before this call was returned by a wait and has been handled.
-    fn has_reports(&self) -> bool {
-        true
-    }
 }
 
 /// The implementation for systems where no directory can be watched: a wait that `wake` or a timeout ends.
@@ -67,12 +74,11 @@ impl Watch for NoReports {
         None
     }
 
-    fn wait(&self, timeout: Option<Duration>) -> Changes {
+    fn sleep(&self, timeout: Option<Duration>) {
         let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         let mut woken = self.woken.lock();
         while !*woken && self.wakes.wait_until(&mut woken, until) {}
         *woken = false;
-        Changes::In(Vec::new())
     }
 
     fn wake(&self) {
@@ -90,8 +96,16 @@ impl Watch for Notifier {
         Notifier::watch_renames(self, dir)
     }
 
-    fn wait(&self, timeout: Option<Duration>) -> Changes {
-        Notifier::wait(self, timeout).map_or(Changes::Anywhere, Changes::In)
+    fn sleep(&self, timeout: Option<Duration>) {
+        Notifier::sleep(self, timeout);
+    }
+
+    fn take(&self) -> Changes {
+        Notifier::take(self).map_or(Changes::Anywhere, Changes::In)
+    }
+
+    fn arriving(&self) -> Vec<i32> {
+        Notifier::arriving(self)
     }
 
     fn wake(&self) {
@@ -104,14 +118,6 @@ impl Watch for Notifier {
 
     fn ask_for_reports(&self, root: &Path) {
         Notifier::ask_for_reports(self, root);
-    }
-
-    fn set_handled(&self) {
-        Notifier::set_handled(self);
-    }
-
-    fn has_reports(&self) -> bool {
-        Notifier::has_reports(self)
     }
 }
 

@@ -13,7 +13,7 @@ use crate::log::flush::committed_file;
 use crate::log::offset_files::{LEADER_EPOCHS, Offsets, RECOVERY_POINTS, read_offsets};
 use crate::segment::name::{DELETED_SUFFIX, LOG_SUFFIX, SegmentFile};
 use crate::sorted::{SortedMap, SortedSet};
-use crate::storage::{Entry, EntryKind, Storage, read_small};
+use crate::storage::{DirStamp, Entry, EntryKind, Storage, read_small};
 use crate::sync::OnceLock;
 use crate::topic::catalog::{Catalog, TopicId, TopicState};
 use crate::types::TopicName;
@@ -26,7 +26,47 @@ pub(crate) const METADATA: &str = "partition.metadata";
 pub(super) type PartitionDirs = SortedMap<TopicName, SortedSet<u32>>;
 
 /// What a read-only store knows about the directories in its root.
-pub(super) type KnownDirs = Option<PartitionDirs>;
+#[derive(Default)]
+pub(super) struct KnownDirs {
+    /// The partitions that had a directory when the topics were read. `None` in a checkpoint and in a writable store.
+    partitions: Option<PartitionDirs>,
+    /// The directories of the last listing that are named like partitions.
+    candidates: PartitionDirs,
+    /// The stamp of the root before that listing.
+    stamp: Option<DirStamp>,
+}
+
+impl KnownDirs {
+    pub(super) fn of(partitions: PartitionDirs) -> KnownDirs {
+        KnownDirs { partitions: Some(partitions), ..KnownDirs::default() }
+    }
+
+    /// Returns true if the root has the same partitions as when the topics were read.
+    pub(super) fn are_current(&self, storage: &dyn Storage, root: &Path, catalog: &Catalog) -> bool {
+        let found =
+            list_root(storage, root).and_then(|entries| partition_dirs(storage, root, &entries, catalog));
+        found.is_ok_and(|found| Some(found) == self.partitions)
+    }
+
+    /// Returns true if the directories that are named after `topic` are exactly its known partitions, of which there may
+    /// be none. The root is listed only if it may have changed.
+    pub(super) fn are_current_for(&mut self, storage: &dyn Storage, root: &Path, topic: &TopicName) -> bool {
+        let stamp = storage.dir_stamp(root);
+        if stamp.is_none() || stamp != self.stamp {
+            let Ok(entries) = list_root(storage, root) else { return false };
+            self.candidates = PartitionDirs::new();
+            for (name, partition) in entries.iter().filter_map(parse_dir).collect::<SortedSet<_>>() {
+                self.candidates.entry(name).or_default().insert(partition);
+            }
+            self.stamp = stamp;
+        }
+        self.candidates.get(topic) == self.partitions.as_ref().and_then(|known| known.get(topic))
+    }
+
+    pub(super) fn has(&self, topic: &TopicName) -> bool {
+        self.partitions.as_ref().is_some_and(|known| known.get(topic).is_some())
+    }
+}
 
 /// Returns `true` for a user's subdirectory that does not prevent creating a store in `root`. A subdirectory that is
 /// itself a store does prevent it, because the path is then most likely a mistake.

@@ -7,7 +7,7 @@
 //! - If a topic is deleted and created again, it is a new topic. Handles of the old one return an error.
 //! - While a checkpoint is being updated and cannot be read as a store, the known topics are kept.
 
-use super::dirs::{list_root, partition_dirs};
+use super::dirs::KnownDirs;
 use super::{RecoveryReport, StoreInner, open};
 use crate::error::{Result, each};
 use crate::log::checkpoint::is_unfinished;
@@ -16,8 +16,9 @@ use crate::topic::catalog::{Catalog, TopicState};
 use crate::types::TopicName;
 
 impl StoreInner {
-    /// In a read-only store, picks up the topics that the writer has created, changed or deleted. With the `name` of a
-    /// known topic, only the catalog is compared. With `None`, the directories are compared too.
+    /// In a read-only store, picks up the topics that the writer has created, changed or deleted. With a `name`,
+    /// only that topic is sure to be current afterwards, and the cost does not depend on the others unless the catalog
+    /// has changed.
     pub(super) fn follow_topics(&self, name: Option<&str>) -> Result<()> {
         if !self.env.is_read_only() || self.closed.load(Ordering::Acquire) {
             return Ok(());
@@ -30,17 +31,8 @@ impl StoreInner {
     /// because the close waits for that round before it closes them.
     pub(super) fn follow_topics_while_closing(&self, name: Option<&str>) -> Result<()> {
         let mut catalog = self.catalog.lock();
-        let current = open::read_catalog(&self.env, &mut RecoveryReport::default())?;
-        // An unchanged catalog is not enough to return early. Without a `name`, the directories must be unchanged too.
-        // With a `name`, that topic must be known already, and have the state `Ready` in the catalog.
-        if current.topics == catalog.topics {
-            let is_unchanged = match name {
-                Some(name) => self.is_up_to_date(&current, name),
-                None => self.has_same_dirs(&current),
-            };
-            if is_unchanged {
-                return Ok(());
-            }
+        if self.has_same_topics(&mut catalog)? && self.has_same_dirs(&catalog, name) {
+            return Ok(());
         }
         let on_disk = match open::reread(&self.env) {
             // A checkpoint that is being refreshed cannot be read as a store. Keep the known topics.
@@ -77,9 +69,7 @@ impl StoreInner {
     /// Closes the files that the writer has deleted, so that their disk space is freed even if this store is not read.
     pub(super) fn release_deleted_files(&self) {
         let logs = self.topics.sorted().into_iter().flat_map(|topic| topic.opened_logs());
-        // Skip the *quiet* logs, whose files the watcher reports as unchanged.
-        let quiet = self.env.watcher().and_then(|watcher| watcher.known_quiet()).unwrap_or_default();
-        let logs = logs.filter(|(_, log)| !quiet.contains(log));
+        let logs = logs.filter(|(_, log)| !log.is_quiet());
         let released = each(logs.map(|(_, log)| match log.follower() {
             Some(follower) => follower.release_deleted(),
             None => Ok(()),
@@ -90,19 +80,41 @@ impl StoreInner {
         }
     }
 
-    /// Returns true if the partition directories are unchanged. Listing the topics of a store with many partitions then
-    /// need not read the store again.
-    fn has_same_dirs(&self, catalog: &Catalog) -> bool {
-        let storage = self.env.storage.as_ref();
-        let root = &self.env.root;
-        let entries = list_root(storage, root);
-        let dirs = entries.and_then(|entries| partition_dirs(storage, root, &entries, catalog));
-        dirs.is_ok_and(|dirs| Some(dirs) == *self.dirs.lock())
-            && !self.topics.sorted().iter().any(|topic| topic.has_gone_logs())
+    /// Returns true if the files of the catalog still have the topics of `known`. They are parsed only after a change.
+    fn has_same_topics(&self, known: &mut Catalog) -> Result<bool> {
+        if known.is_as_read(self.env.storage.as_ref()) {
+            return Ok(true);
+        }
+        let current = open::read_catalog(&self.env, &mut RecoveryReport::default())?;
+        let is_same = current.topics == known.topics;
+        if is_same {
+            *known = current;
+        }
+        Ok(is_same)
     }
 
-    fn is_up_to_date(&self, catalog: &Catalog, name: &str) -> bool {
-        let entry = TopicName::new(name).ok().and_then(|name| catalog.topics.get(&name));
-        entry.is_some_and(|entry| entry.state == TopicState::Ready) && self.topics.contains(name)
+    /// Returns true if the directories of the topic `name`, or of all topics, are unchanged. A broker creates and
+    /// deletes topics without changing the catalog.
+    fn has_same_dirs(&self, catalog: &Catalog, name: Option<&str>) -> bool {
+        // No file is accessed under the lock of `dirs`. The lock of the catalog keeps other threads away meanwhile.
+        let mut dirs = std::mem::take(&mut *self.dirs.lock());
+        let is_same = name.is_some_and(|name| self.has_same_dirs_of(&mut dirs, catalog, name))
+            || dirs.are_current(self.env.storage.as_ref(), &self.env.root, catalog)
+                && !self.topics.sorted().iter().any(|topic| topic.has_gone_logs());
+        *self.dirs.lock() = dirs;
+        is_same
+    }
+
+    /// Like `has_same_dirs`, without looking at other topics. It can return false although nothing has changed.
+    fn has_same_dirs_of(&self, dirs: &mut KnownDirs, catalog: &Catalog, name: &str) -> bool {
+        // No topic can have an invalid name.
+        let Ok(name) = TopicName::new(name) else { return true };
+        let is_ready = catalog.topics.get(&name).is_some_and(|entry| entry.state == TopicState::Ready);
+        let is_comparable = match self.topics.known(name.as_str()) {
+            Ok(_) if is_ready => return true,
+            Ok(topic) => !topic.has_gone_logs() && dirs.has(&name),
+            Err(_) => !is_ready,
+        };
+        is_comparable && dirs.are_current_for(self.env.storage.as_ref(), &self.env.root, &name)
     }
 }

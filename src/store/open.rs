@@ -41,7 +41,6 @@ pub(super) const CLEAN_SHUTDOWN: &str = crate::log::state::CLEAN_MARK;
 pub(super) struct OpenedStore {
     pub(super) lock: Option<Box<dyn LockGuard>>,
     pub(super) catalog: Catalog,
-    /// The partitions that have a directory, in a read-only store that is no checkpoint.
     pub(super) dirs: dirs::KnownDirs,
     pub(super) topics: Topics,
     pub(super) saved_offsets: SavedOffsets,
@@ -106,7 +105,7 @@ fn open_read_only(env: &Arc<LogEnv>) -> Result<OpenedStore> {
     // changed them.
     match checkpoint_marker {
         Some(marker) => drop(take_leftovers(env, &marker, &opened.catalog, &mut topic_dirs)),
-        None => opened.dirs = Some(topic_dirs.clone()),
+        None => opened.dirs = dirs::KnownDirs::of(topic_dirs.clone()),
     }
     add_topics(env, &mut opened, topic_dirs);
     Ok(opened)
@@ -313,6 +312,9 @@ pub(super) fn check_not_empty(entries: &[Entry], root: &Path) -> Result<()> {
 fn list_with_catalog(env: &LogEnv, catalog: &mut Catalog) -> Result<Vec<Entry>> {
     loop {
         let entries = list_root(env.storage.as_ref(), &env.root)?;
+        if catalog.is_as_read(env.storage.as_ref()) {
+            return Ok(entries);
+        }
         let before = std::mem::replace(catalog, read_catalog(env, &mut RecoveryReport::default())?);
         if before.topics == catalog.topics {
             return Ok(entries);
@@ -510,7 +512,7 @@ impl OpenedStore {
         Ok(OpenedStore {
             lock: None,
             catalog,
-            dirs: None,
+            dirs: dirs::KnownDirs::default(),
             topics: Topics::new(env),
             saved_offsets,
             clean: false,

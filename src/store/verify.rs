@@ -280,7 +280,9 @@ impl StoreVerifier<'_> {
         }
         // If the topic was deleted in the meantime, the findings may concern its removal, or a new topic with
         // the same name.
-        if self.report.findings() != findings_before && !self.still_exists(name, partition, entry)? {
+        if self.report.findings() != findings_before
+            && !self.still_exists(name, partition, entry, root_files)?
+        {
             self.report.withdraw_since(findings_before);
         }
         (self.progress)(self.report.bytes);
@@ -320,8 +322,12 @@ impl StoreVerifier<'_> {
         name: &TopicName,
         partition: u32,
         verified: Option<&CatalogEntry>,
+        root_files: &RootFiles,
     ) -> Result<bool> {
         let Some(verified) = verified else { return self.is_still_unlisted(name, partition) };
+        if root_files.catalog.as_ref().is_some_and(|catalog| catalog.is_as_read(self.storage)) {
+            return Ok(true);
+        }
         let catalog = Catalog::read(self.storage, self.root)?;
         let Some(current) = catalog.topics.get(name) else { return Ok(false) };
         let is_same_topic = current.state == TopicState::Ready && current.id == verified.id;

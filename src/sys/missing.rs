@@ -20,7 +20,7 @@ impl Notifier {
         match *self {}
     }
 
-    pub(crate) fn wait(&self, _timeout: Option<Duration>) -> Option<Vec<(i32, bool)>> {
+    pub(crate) fn sleep(&self, _timeout: Option<Duration>) {
         match *self {}
     }
 
@@ -28,11 +28,11 @@ impl Notifier {
         match *self {}
     }
 
-    pub(crate) fn set_handled(&self) {
+    pub(crate) fn take(&self) -> Option<Vec<(i32, bool)>> {
         match *self {}
     }
 
-    pub(crate) fn has_reports(&self) -> bool {
+    pub(crate) fn arriving(&self) -> Vec<i32> {
         match *self {}
     }
 

@@ -271,6 +271,14 @@ impl Catalog {
         Ok(catalog)
     }
 
+    /// Returns true if the files have not changed since [`Catalog::read`] returned this value. The cost does not depend
+    /// on the number of topics.
+    pub(crate) fn is_as_read(&self, storage: &dyn Storage) -> bool {
+        self.damage.is_none()
+            && self.copy.file.is_as_read(storage, &self.root.join(COPY_NAME))
+            && self.file.is_as_read(storage, &self.root.join(FILE_NAME))
+    }
+
     /// Replaces both files of the catalog with the state in memory: the first file, `logstead-topics`, and its copy
     /// `logstead-settings`, which only a store with an encrypted or append-only topic has.
     pub(crate) fn write(&mut self, storage: &dyn Storage) -> Result<()> {

@@ -231,6 +231,11 @@ impl TopicInner {
         })
     }
 
+    /// Returns `true` if this crate has created the topic, and not a broker.
+    pub(crate) fn is_created_here(&self) -> bool {
+        self.id.is_some()
+    }
+
     /// Returns `true` if `on_disk`, which was read from the files of another process, is the same topic.
     pub(crate) fn is_same(&self, on_disk: &TopicInner) -> bool {
         self.id == on_disk.id && !self.has_gone_logs()
@@ -388,11 +393,13 @@ impl TopicInner {
             PartitionState::Deleted => return Err(self.deleted()),
             PartitionState::NotOpened(hints) => (**hints).clone(),
         };
+        let waiters = Arc::clone(&slot.waiters);
+        let opened = Log::open(&self.env, &self.name, partition, self.config(), hints.clone(), waiters);
         if self.env.is_read_only() {
+            // Check after the open, which may have mixed the files of this topic with those of a later one.
             self.check_directory(partition)?;
         }
-        let waiters = Arc::clone(&slot.waiters);
-        match Log::open(&self.env, &self.name, partition, self.config(), hints.clone(), waiters) {
+        match opened {
             Ok((log, events)) => {
                 if !self.env.is_read_only() {
                     // Record the log end, with which the committed offsets of groups are compared before anything is
@@ -438,8 +445,8 @@ impl TopicInner {
         }
     }
 
-    /// Returns an error if the directory belongs to another topic. On a file system that ignores case, the
-    /// directory of `orders` is also found under the name `Orders`.
+    /// Returns an error if the directory belongs to another topic, or is gone with this one. On a file system that
+    /// ignores case, the directory of `orders` is also found under the name `Orders`.
     fn check_directory(&self, partition: i32) -> Result<()> {
         let path = self.env.root.join(format!("{}-{partition}", self.name)).join("partition.metadata");
         let text = read_small(self.env.storage.as_ref(), &path).unwrap_or_default();
@@ -452,6 +459,7 @@ impl TopicInner {
                 let why = "its directory belongs to another topic".to_owned();
                 Err(ErrorKind::Damaged { topic, partition, why }.into())
             }
+            None if self.is_deleted_elsewhere() => Err(self.deleted()),
             _ => Ok(()),
         }
     }

@@ -151,6 +151,7 @@ impl Storage for MarkedDisk {
         fn free_inodes(dir: &Path) -> Option<u64>;
         fn open_files() -> usize;
         fn max_open_files() -> usize;
+        fn dir_stamp(dir: &Path) -> Option<crate::storage::DirStamp>;
         fn watch() -> Box<dyn Watch>;
     }
 }

@@ -11,7 +11,7 @@ use crate::types::Offset;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LastBatch {
-    segment_base: Offset,
+    pub(super) segment_base: Offset,
     last_offset: Offset,
     /// The batch's checksum, and its position in the file.
     crc: u32,

@@ -13,11 +13,13 @@
 //! - If the files are replaced by a copy that lacks the last known batch, every later check returns an error.
 //! - Only files that no recovery can cut are mapped: closed ones below a published committed end.
 //! - While there are readers, the names in the directory and the log's start are checked at least once a
-//!   second.
+//!   second, unless the log is [quiet](Log::is_quiet). The directory is listed for that unless it has the stamp of the
+//!   last listing.
 //! - In a checkpoint, files are replaced under their names, so each check opens them by name. While a refresh
 //!   replaces segments by compacted ones, a reader keeps the segments that it has.
 
 mod last_batch;
+mod quiet;
 pub(super) mod snapshot;
 pub(super) mod watcher;
 
@@ -30,20 +32,22 @@ use super::offset_files::{LEADER_EPOCHS, LOG_STARTS, RECOVERY_POINTS, read_epoch
 use super::recovery::marks::{Listing, Marks};
 use super::recovery::open::Opening;
 use super::recovery::start;
-use super::{Log, LogEnv, OpenHints, checkpoint, compact};
+use super::{Log, LogEnv, OpenHints, checkpoint};
 use crate::error::{Error, ErrorKind, Result};
+use crate::limits::BATCH_HEADER_BYTES;
 use crate::record::BatchHeader;
 use crate::segment::name::{self, SegmentFile};
 use crate::segment::{Fault, ScanStep, Segment};
-use crate::storage::{Entry, File, Open, read_small};
+use crate::storage::{DirStamp, Entry, File, Open, read_small};
 use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
 use crate::types::{Durability, Offset, ReadVisibility};
 use last_batch::LastBatch;
+use quiet::QuietState;
 
-/// How often the directory is listed again while a reader is active.
+/// How often the names in the directory are checked while a reader is active.
 pub(super) const NAMES_AGE: Duration = Duration::from_secs(1);
 
-/// How often the directory is listed again while readers only wait, and the OS should report every change.
+/// How often they are checked while readers only wait, and the OS should report every change.
 pub(super) const NAMES_AGE_ASLEEP: Duration = Duration::from_secs(10);
 
 /// How often files are opened again while another process moves them.
@@ -61,6 +65,7 @@ pub(super) struct FollowerState {
     state: Mutex<FollowerProgress>,
     /// Whether the [`Watcher`](watcher::Watcher) knows that readers wait for this log.
     announced: AtomicBool,
+    quiet: QuietState,
     /// The closed segments that were read last, whose indexes may be in memory.
     recent: Mutex<VecDeque<Arc<Segment>>>,
 }
@@ -70,6 +75,7 @@ impl Default for FollowerState {
         FollowerState {
             state: Mutex::ranked(Rank::Follow, FollowerProgress::default()),
             announced: AtomicBool::new(false),
+            quiet: QuietState::default(),
             recent: Mutex::ranked(Rank::RecentSegments, VecDeque::new()),
         }
     }
@@ -86,6 +92,8 @@ struct FollowerProgress {
     last: Option<LastBatch>,
     /// When the names in the directory were last compared, on the monotonic clock.
     compared_at: Duration,
+    /// Set if that comparison found nothing left to adopt, and the files were not opened again since.
+    agreement: Option<Agreement>,
     /// The content of `partition.metadata`. It is different for a later topic with the same name.
     identity: Option<Vec<u8>>,
     /// The file id and the modification time of `partition.metadata`. They are different in a copy.
@@ -100,6 +108,13 @@ struct FollowerProgress {
     is_replaced: bool,
     /// How often the files were opened again.
     reloads: u64,
+}
+
+/// The circumstances in which a listing has agreed with the known segments and the known start.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Agreement {
+    stamp: Option<DirStamp>,
+    has_committed_end: bool,
 }
 
 /// How far a scan of new batches has got: the byte position, the offset and the last batch.
@@ -118,6 +133,15 @@ enum Reload {
     Moved,
     /// The log was cut, so records that were read may be gone.
     Cut,
+}
+
+impl Log {
+    /// Returns true if this log of a read-only store has all that its writer did before the last call of
+    /// [`Watcher::take_reports`](watcher::Watcher::take_reports), so that it needs no refresh. The reports belong to the
+    /// process that opened the store, so no log is quiet in a forked one.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.follow.as_ref().is_some_and(|follow| follow.quiet.is_quiet()) && self.env.check_process().is_ok()
+    }
 }
 
 /// Keeps a log up to date with the process that writes it.
@@ -166,7 +190,8 @@ impl<'l> Follower<'l> {
         if error.is_moved() {
             self.reload(&mut state, Reload::Moved)?;
         } else {
-            // The age zero forces a listing of the directory.
+            // Force a listing. A file that was truncated does not change the stamp of its directory.
+            state.agreement = None;
             self.refresh_locked(&mut state, Duration::ZERO)?;
         }
         if state.reloads != reloads_before {
@@ -198,8 +223,8 @@ impl<'l> Follower<'l> {
     }
 
     /// Catches up with the writer's changes, and wakes the waiting readers if the high watermark has moved or the
-    /// attempt has failed. If the last listing of the directory is at least `names_age` old, this also lists it again
-    /// to find deleted and replaced files.
+    /// attempt has failed. If the last check of the names in the directory is at least `names_age` old, this also
+    /// looks for deleted and replaced files.
     fn refresh_within(&self, names_age: Duration) -> Result<()> {
         let old_high_watermark = self.log.high_watermark();
         let refreshed = {
@@ -215,12 +240,39 @@ impl<'l> Follower<'l> {
     /// Refreshes the log if the writer has deleted or replaced a segment file that is open here, so that the file is
     /// closed.
     pub(crate) fn release_deleted(&self) -> Result<()> {
+        if self.has_agreed_stamp() {
+            return Ok(());
+        }
         let has_lost_name = |segment: &Arc<Segment>| segment.check_name().is_err();
         let segments = self.log.segments.all();
         if segments.iter().any(has_lost_name) {
             self.refresh_within(Duration::ZERO)?;
         }
         Ok(())
+    }
+
+    fn has_agreed_stamp(&self) -> bool {
+        let agreed = self.follow.state.lock().agreement.and_then(|agreement| agreement.stamp);
+        agreed.is_some() && agreed == self.log.env.storage.dir_stamp(&self.log.dir)
+    }
+
+    /// Returns true if the last refresh has left nothing for a later one, so that only a further write to the directory
+    /// can bring news.
+    ///
+    /// Records that are written but not committed are such a rest. Their commit may reach `logstead-committed` through
+    /// a map, or only the journal, and the system reports neither.
+    fn is_settled(&self) -> bool {
+        let state = self.follow.state.lock();
+        state.agreement.is_some() && self.has_bytes_after_end().is_ok_and(|has_bytes| !has_bytes)
+    }
+
+    /// Returns true if a batch follows the known ones, in the active segment or in the next one.
+    fn has_bytes_after_end(&self) -> Result<bool> {
+        let Some(active) = self.log.segments.last() else { return Ok(true) };
+        let end = self.log.high_watermark();
+        let next = || self.log.env.storage.open(&self.log.dir.join(name::log(end)), Open::Read);
+        Ok(has_batch_at(active.file(Open::Read).cloned(), active.written())?
+            || end != active.base() && has_batch_at(next(), 0)?)
     }
 
     /// Makes all known records durable.
@@ -234,7 +286,7 @@ impl<'l> Follower<'l> {
         self.follow.state.lock().lacks_committed_end
     }
 
-    /// Picks up new batches, lists the directory if the last listing is `names_age` old, and reopens the files if
+    /// Picks up new batches, checks the names if their last check is `names_age` old, and reopens the files if
     /// either finds that necessary. Returns an error once the topic was deleted, or replaced by an older copy.
     fn refresh_locked(&self, state: &mut FollowerProgress, names_age: Duration) -> Result<()> {
         // An earlier check has found that the directory no longer belongs to this topic.
@@ -254,12 +306,17 @@ impl<'l> Follower<'l> {
             Ok(None) if is_listing_due => self.compare_names(state),
             other => other,
         };
-        match reload {
+        let refreshed = match reload {
             Ok(None) => Ok(()),
             Ok(Some(why)) => self.reload(state, why),
             Err(error) if error.is_moved() => self.reload(state, Reload::Moved),
             Err(error) => Err(error),
+        };
+        // The files of a topic that is being deleted or created again can look damaged.
+        if refreshed.as_ref().is_err_and(|error| !error.is_passing()) {
+            self.check_identity(state)?;
         }
+        refreshed
     }
 
     /// Publishes the batches after the known end, or returns why the files must be opened again.
@@ -466,20 +523,29 @@ impl<'l> Follower<'l> {
         self.log.ends.high_watermark.store(end, Ordering::SeqCst);
     }
 
-    /// Lists the directory, and returns why the files must be opened again if they differ from the known segments, or
-    /// `None` if they match. Also adopts a new log start.
+    /// Returns why the files must be opened again if those in the directory differ from the known segments, or `None`
+    /// if they match. Also adopts a new log start.
     fn compare_names(&self, state: &mut FollowerProgress) -> Result<Option<Reload>> {
         state.compared_at = self.log.env.clock.monotonic();
+        let earlier_agreement = state.agreement.take();
         // Check first that the topic was not deleted, because its changed files would be taken for the result of a
         // compaction below.
         self.check_identity(state)?;
         // The manifest is `logstead-cleaned`. It counts the exchanges of segments, and names the one that is under way
         // (`swap`).
-        let manifest = compact::readable(self.log.env.storage.as_ref(), &self.log.dir)?;
+        let storage = self.log.env.storage.as_ref();
         let known_manifest = self.log.compaction.cleaned();
+        let manifest = known_manifest.reread(storage, &self.log.dir)?;
         // Only these two fields are compared, because the others are unknown if the manifest is lost.
         if (manifest.exchanges, manifest.swap) != (known_manifest.exchanges, known_manifest.swap) {
             return Ok(Some(Reload::Moved));
+        }
+        let agreement =
+            Agreement { stamp: storage.dir_stamp(&self.log.dir), has_committed_end: state.has_committed_end };
+        let has_same_names = agreement.stamp.is_some() && earlier_agreement == Some(agreement);
+        if has_same_names && self.has_last_batch(state) {
+            state.agreement = earlier_agreement;
+            return Ok(None);
         }
         let entries = self.list(state)?;
         if self.has_lost_active() {
@@ -490,16 +556,29 @@ impl<'l> Follower<'l> {
             // end, the writer may have truncated its log and written it again.
             return Ok(Some(if state.has_committed_end { Reload::Moved } else { Reload::Cut }));
         }
-        self.adopt_changed_log_start(state, &entries)?;
-        Ok(if self.differs_from_listing(state, entries)? { Some(Reload::Names) } else { None })
+        let has_whole_start = self.adopt_changed_log_start(state, &entries)?;
+        if self.differs_from_listing(state, entries)? {
+            return Ok(Some(Reload::Names));
+        }
+        state.agreement = has_whole_start.then_some(agreement);
+        Ok(None)
+    }
+
+    /// Returns true if the last known batch is still in its file. A copy over the files changes no name.
+    fn has_last_batch(&self, state: &FollowerProgress) -> bool {
+        let Some(last_batch) = state.last else { return true };
+        let located = self.log.segments.of(last_batch.segment_base);
+        located.is_some_and(|located| matches!(last_batch.is_overwritten(&located.segment), Ok(false)))
     }
 
     /// Adopts a new log start from the writer's files in `entries`, but not beyond the records that are known here.
-    fn adopt_changed_log_start(&self, state: &mut FollowerProgress, entries: &[Entry]) -> Result<()> {
+    /// Returns false if a later check has to adopt more.
+    fn adopt_changed_log_start(&self, state: &mut FollowerProgress, entries: &[Entry]) -> Result<bool> {
+        let mut stored_start = 0;
         if entries.iter().any(|entry| entry.name == start::FILE_NAME) {
-            let stored_start =
-                unreadable_is_none(start::read_start(self.log.env.storage.as_ref(), &self.log.dir))?;
-            let new_start = stored_start.unwrap_or(0).min(self.log.high_watermark());
+            let read = start::read_start(self.log.env.storage.as_ref(), &self.log.dir);
+            stored_start = unreadable_is_none(read)?.unwrap_or(0);
+            let new_start = stored_start.min(self.log.high_watermark());
             self.log.ends.log_start.fetch_max(new_start, Ordering::AcqRel);
         }
         // When the log start moves, the writer changes `leader-epoch-checkpoint` before `log-start-offset-checkpoint`.
@@ -510,7 +589,7 @@ impl<'l> Follower<'l> {
         if epoch_file_version != state.epoch_file_version && self.adopt_log_start()? {
             state.epoch_file_version = epoch_file_version;
         }
-        Ok(())
+        Ok(self.log.log_start() >= stored_start && state.epoch_file_version == epoch_file_version)
     }
 
     /// Returns true if the `.log` files in `entries` do not match the known segments: one is missing, shorter or
@@ -639,6 +718,7 @@ impl<'l> Follower<'l> {
     /// writer is moving files. If that lasts too long, the log stays unchanged, and the next check lists the directory
     /// again.
     fn reload(&self, state: &mut FollowerProgress, why: Reload) -> Result<()> {
+        state.agreement = None;
         for _ in 0..ATTEMPTS {
             // A checkpoint is incomplete while another process updates it, so the known segments are kept.
             if state.is_checkpoint && checkpoint::is_unfinished(&self.log.env) {
@@ -796,6 +876,15 @@ pub(super) fn while_moving<T>(env: &LogEnv, open: impl Fn() -> Result<T>) -> Res
             return if is_unfinished { Err(checkpoint::unfinished(&env.root)) } else { opened };
         }
         std::thread::sleep(PAUSE);
+    }
+}
+
+/// Returns true if the file exists, and has more than preallocated zeros at `position`.
+fn has_batch_at(file: Result<Arc<dyn File>>, position: u64) -> Result<bool> {
+    let mut header = [0; BATCH_HEADER_BYTES];
+    match file {
+        Err(error) if error.is_not_found() => Ok(false),
+        file => file?.read_at(&mut header, position).map(|_| header.iter().any(|byte| *byte != 0)),
     }
 }
 

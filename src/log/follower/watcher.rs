@@ -10,18 +10,21 @@
 //! (overlay, FUSE), and Windows drives in WSL. So watched logs are also checked every
 //! [`UNREPORTED_INTERVAL`].
 //!
-//! With many logs on a file system that reports every change, a log becomes *quiet* when such a check finds no change.
-//! Until its next report, readers and archivers skip it, and only a few quiet logs are checked each time.
+//! With many logs on a file system that reports every change, a log becomes *quiet* when a check finds nothing left to
+//! read. Until its next report, readers and archivers skip it, and only a few quiet logs are checked each time. A reader
+//! first takes the pending reports itself, so it does not depend on how soon the thread runs.
 //!
 //! Invariants:
 //! - A quiet log was checked after its watch began, and has had no report since.
+//! - Reports are taken and applied under one lock. So none that another thread has taken is still without effect.
+//! - When a log ceases to be quiet, the flags of its idle readers are set at once, and the thread wakes them.
 //! - A reader announces the log before it checks it for the last time. So a later change is either reported
 //!   or found by the next regular check.
-//! - Soon after the last reader has stopped waiting and asking for the quiet logs, no log is checked. No change is
-//!   reported twice.
+//! - Soon after the last reader has stopped waiting and taking reports, no log is checked. No change is reported
+//!   twice.
 //! - No lock is held while a log is checked.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -29,15 +32,16 @@ use std::time::{Duration, Instant};
 use crate::error::Result;
 use crate::limits::FOLLOW_INTERVAL;
 use crate::log::Log;
+use crate::log::follower::quiet::Ticket;
 use crate::log::follower::{Follower, NAMES_AGE, NAMES_AGE_ASLEEP};
 use crate::storage::{Changes, Storage, Watch};
-use crate::sync::{Arc, AtomicBool, Mutex, Notify, OnceLock, Ordering, Rank, Weak, callback};
+use crate::sync::{Arc, AtomicBool, AtomicUsize, Mutex, Notify, OnceLock, Ordering, Rank, Weak, callback};
 
 /// How often a log is checked although its changes should be reported. If nothing has changed, this takes one
 /// or two system calls.
 const UNREPORTED_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long many logs stay watched without a reader that waits or asks for the quiet ones.
+/// How long many logs stay watched without a reader that waits or takes reports.
 const QUIET_TIME: Duration = Duration::from_secs(10);
 
 /// With up to this many logs, all are checked in each round. With more, only this many of the quiet ones are.
@@ -52,15 +56,22 @@ pub(crate) struct Watcher {
     state: Mutex<WatchedLogs>,
     /// Whether there is no thread, so that waiting readers must check for themselves.
     has_no_thread: AtomicBool,
+    /// Set before the first check that can make a log quiet. Until then readers need not take reports.
+    may_have_quiet_logs: AtomicBool,
+    /// The number of waiting consumers. They do not count as waiters of their idle partitions.
+    waiting: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
 struct WatchedLogs {
     /// The watched logs, by the number of their watch.
     watched: HashMap<i32, Weak<Log>>,
-    /// The watched logs that are quiet.
-    quiet: Arc<QuietLogs>,
-    /// When a reader last asked for them.
+    last_ticket: Ticket,
+    /// The logs that the thread has to check, each with a flag that is true if names have changed in its directory.
+    reported: Vec<(Weak<Log>, bool)>,
+    /// The logs that have ceased to be quiet, and whose readers the thread has to wake.
+    to_wake: Vec<Weak<Log>>,
+    /// When a reader last relied on quiet logs.
     asked_at: Option<Instant>,
     /// When the writer was last asked to write in a way that the OS reports (`Watch::ask_for_reports`).
     requested_at: Option<Instant>,
@@ -78,26 +89,29 @@ struct WatchedLogs {
     stopped: bool,
 }
 
-/// The addresses of logs. The watcher has a weak reference to each, so no other log gets the same one.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct QuietLogs(HashSet<usize>);
-
-impl QuietLogs {
-    pub(crate) fn contains(&self, log: &Arc<Log>) -> bool {
-        self.0.contains(&Arc::as_ptr(log).addr())
-    }
+/// Whether the directory of a log can still report a change.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WatchState {
+    Running,
+    Ended,
 }
 
 impl WatchedLogs {
-    fn end_quiet(&mut self, log: &Weak<Log>) {
-        if self.quiet.0.contains(&log.as_ptr().addr()) {
-            Arc::make_mut(&mut self.quiet).0.remove(&log.as_ptr().addr());
+    /// Discards what checks have found out about a log. While its watch runs, a later check can make it quiet.
+    fn end_quiet(&mut self, log: &Weak<Log>, watch: WatchState) {
+        let Some(strong) = log.upgrade() else { return };
+        let ticket = (watch == WatchState::Running).then(|| self.last_ticket.issue());
+        if strong.follow.as_ref().is_some_and(|follow| follow.quiet.reset(ticket)) {
+            strong.waiters.set_flags();
+            self.to_wake.push(Weak::clone(log));
         }
     }
 
     /// Returns how long the thread may wait for a report.
     fn timeout(&self) -> Option<Duration> {
-        if !self.polled.is_empty() {
+        if self.has_work_for_thread() {
+            Some(Duration::ZERO)
+        } else if !self.polled.is_empty() {
             Some(FOLLOW_INTERVAL)
         } else if self.is_idle {
             None
@@ -106,21 +120,28 @@ impl WatchedLogs {
         }
     }
 
-    /// Removes the logs for which the OS has reported `changes` from `watched`. Returns each with a flag that is true
-    /// if file names have changed in its directory.
-    fn take(&mut self, changes: Changes) -> Vec<(Weak<Log>, bool)> {
-        match changes {
-            Changes::In(reports) => reports
-                .iter()
-                .filter_map(|(number, have_names_changed)| {
-                    Some((self.watched.remove(number)?, *have_names_changed))
-                })
-                .collect(),
+    /// Moves the logs for which the OS has a report from `watched` to `reported`, and ends their quiet.
+    fn take_reports(&mut self, watch: &dyn Watch) {
+        let reports = match watch.take() {
+            Changes::In(reports) => reports,
             // The OS has dropped reports, so every log may have changed, including the names of its files.
-            Changes::Anywhere => {
-                std::mem::take(&mut self.watched).into_values().map(|log| (log, true)).collect()
+            Changes::Anywhere => self.watched.keys().map(|number| (*number, true)).collect(),
+        };
+        for (number, have_names_changed) in reports {
+            if let Some(log) = self.watched.remove(&number) {
+                self.end_quiet(&log, WatchState::Ended);
+                self.reported.push((log, have_names_changed));
             }
         }
+        for number in watch.arriving() {
+            if let Some(log) = self.watched.get(&number).cloned() {
+                self.end_quiet(&log, WatchState::Ended);
+            }
+        }
+    }
+
+    fn has_work_for_thread(&self) -> bool {
+        !self.reported.is_empty() || !self.to_wake.is_empty()
     }
 }
 
@@ -131,6 +152,8 @@ impl Watcher {
             watch: OnceLock::new(),
             state: Mutex::ranked(Rank::Watcher, WatchedLogs::default()),
             has_no_thread: AtomicBool::new(!own_thread),
+            may_have_quiet_logs: AtomicBool::new(false),
+            waiting: AtomicUsize::new(0),
         })
     }
 
@@ -150,7 +173,7 @@ impl Watcher {
         if !follow.announced.swap(true, Ordering::SeqCst) {
             self.start();
             if !self.add(log, &log.dir) {
-                // The directory cannot be watched, perhaps because it was removed. So list it now, which the age zero
+                // The directory cannot be watched, perhaps because it was removed. So check it now, which the age zero
                 // forces. The result is not needed, because `refresh_within` itself wakes the waiting readers if it
                 // fails.
                 let _ = Follower::of(log, follow).refresh_within(Duration::ZERO);
@@ -197,10 +220,11 @@ impl Watcher {
                 // If another log had this watch, it gets no more reports. So it must no longer count as quiet, that is,
                 // as known to be unchanged.
                 if let Some(earlier_log) = state.watched.insert(watch_number, Arc::downgrade(log)) {
-                    state.end_quiet(&earlier_log);
+                    state.end_quiet(&earlier_log, WatchState::Ended);
                 }
+                state.end_quiet(&Arc::downgrade(log), WatchState::Running);
                 // If the thread is idle, it sleeps without a timeout. Wake it, so that it resumes its periodic checks.
-                if std::mem::take(&mut state.is_idle) {
+                if std::mem::take(&mut state.is_idle) || !state.to_wake.is_empty() {
                     self.watch().wake();
                 }
                 true
@@ -218,7 +242,7 @@ impl Watcher {
 
     /// Returns true if logs can become quiet: there are many, the thread runs, and the file system of `dir` reports all
     /// changes.
-    fn finds_quiet_logs(&self, dir: &Path, logs: usize) -> bool {
+    pub(crate) fn finds_quiet_logs(&self, dir: &Path, logs: usize) -> bool {
         logs > CHECKED_MAX && !self.has_no_thread() && self.watch().reports_all(dir)
     }
 
@@ -227,27 +251,59 @@ impl Watcher {
         logs <= CHECKED_MAX || self.finds_quiet_logs(dir, logs)
     }
 
-    /// Returns the quiet logs, which have caught up with all that their writer did before this call, or `None` if there
-    /// are none or reports are pending. They stay watched as long as this is called regularly.
-    pub(crate) fn quiet_logs(&self) -> Option<Arc<QuietLogs>> {
-        self.state.lock().asked_at = Some(Instant::now());
-        self.known_quiet()
-    }
-
-    /// Like [`Watcher::quiet_logs`], but keeps nothing watched.
-    pub(crate) fn known_quiet(&self) -> Option<Arc<QuietLogs>> {
-        let has_any = !self.state.lock().quiet.0.is_empty();
-        if !has_any || self.watch().has_reports() {
-            return None;
+    /// Ends the quiet of each log that its writer has changed before this call. A reader must call this before it relies
+    /// on [`Log::is_quiet`]. The logs stay watched as long as it does so regularly.
+    pub(crate) fn take_reports(&self) {
+        // A forked process shares the queue of reports with its parent, and must leave them there.
+        if !self.may_have_quiet_logs.load(Ordering::SeqCst) || self.storage.check_process().is_err() {
+            return;
         }
-        Some(Arc::clone(&self.state.lock().quiet))
+        let mut state = self.state.lock();
+        state.asked_at = Some(Instant::now());
+        let had_work = state.has_work_for_thread();
+        state.take_reports(self.watch());
+        if !had_work && state.has_work_for_thread() {
+            self.watch().wake();
+        }
     }
 
-    /// Refreshes `logs`, except the quiet ones: those that were up to date at a check, and for which the OS has
-    /// reported no change since.
+    /// Watches these logs and checks them, so that those without news become quiet although no reader waits.
+    pub(crate) fn make_quiet(self: &Arc<Self>, logs: &[Arc<Log>]) {
+        self.state.lock().asked_at = Some(Instant::now());
+        for log in logs.iter().filter(|log| !log.is_quiet()) {
+            self.announce(log);
+            self.check_for_quiet(log);
+        }
+    }
+
+    /// Checks a log, and makes it quiet if it is watched, nothing is left to read, and no report has come meanwhile.
+    fn check_for_quiet(&self, log: &Log) {
+        let Some(follow) = &log.follow else { return };
+        self.may_have_quiet_logs.store(true, Ordering::SeqCst);
+        let ticket = follow.quiet.ticket();
+        // A partition can be a link to another file system.
+        if is_settled_after_check(log)
+            && let Some(ticket) = ticket
+            && self.watch().reports_all(&log.dir)
+        {
+            follow.quiet.redeem(ticket);
+        }
+    }
+
+    /// Counts a consumer that is about to wait, so that its idle partitions stay watched.
+    pub(crate) fn begin_wait(&self) {
+        self.waiting.fetch_add(1, Ordering::SeqCst);
+    }
+
+    pub(crate) fn end_wait(&self) {
+        self.waiting.fetch_sub(1, Ordering::SeqCst);
+    }
+
+    /// Refreshes `logs`, except the quiet ones.
     pub(crate) fn refresh_changed(self: &Arc<Self>, logs: &[Arc<Log>]) -> Result<()> {
-        let quiet = self.quiet_logs().unwrap_or_default();
-        for log in logs.iter().filter(|log| !quiet.contains(log)) {
+        self.state.lock().asked_at = Some(Instant::now());
+        self.take_reports();
+        for log in logs.iter().filter(|log| !log.is_quiet()) {
             // With many logs, have the OS watch each one, so that it can become quiet.
             if logs.len() > CHECKED_MAX {
                 self.announce(log);
@@ -279,21 +335,15 @@ impl Watcher {
         let mut checked_at = Instant::now();
         loop {
             let timeout = self.state.lock().timeout();
-            let changes = self.watch().wait(timeout);
+            self.watch().sleep(timeout);
             let reported = {
                 let mut state = self.state.lock();
                 if state.stopped {
                     return;
                 }
-                let reported = state.take(changes);
-                // Readers skip quiet logs. A log with a report is no longer quiet.
-                for (log, _) in reported.iter() {
-                    state.end_quiet(log);
-                }
-                reported
+                state.take_reports(self.watch());
+                std::mem::take(&mut state.reported)
             };
-            // While reports are unhandled, readers do not trust the set of quiet logs. It is up to date again now.
-            self.watch().set_handled();
             for (log, have_names_changed) in reported
                 .iter()
                 .filter_map(|(log, have_names_changed)| Some((log.upgrade()?, *have_names_changed)))
@@ -306,6 +356,10 @@ impl Watcher {
                 self.wake_reminders();
                 checked_at = Instant::now();
             }
+            let to_wake = std::mem::take(&mut self.state.lock().to_wake);
+            for log in to_wake.iter().filter_map(Weak::upgrade) {
+                log.waiters.notify();
+            }
         }
     }
 
@@ -316,7 +370,7 @@ impl Watcher {
         follow.announced.store(false, Ordering::SeqCst);
         let is_still_awaited = log.waiters.are_waiting() && !follow.announced.swap(true, Ordering::SeqCst);
         let must_be_polled = is_still_awaited && !self.add(log, &log.dir);
-        // An age of zero forces a listing of the directory.
+        // An age of zero forces a check of the names in the directory.
         check_for_waiters(log, if have_names_changed || must_be_polled { Duration::ZERO } else { NAMES_AGE });
     }
 
@@ -345,8 +399,14 @@ impl Watcher {
         let mut awaited = Vec::new();
         {
             let mut state = self.state.lock();
-            state.quiet = Arc::default();
-            state.watched.retain(|_, log| keep_if_awaited(log, &mut awaited));
+            for (number, log) in std::mem::take(&mut state.watched) {
+                if keep_if_awaited(&log, &mut awaited) {
+                    state.end_quiet(&log, WatchState::Running);
+                    state.watched.insert(number, log);
+                } else {
+                    state.end_quiet(&log, WatchState::Ended);
+                }
+            }
             // With nothing to watch, the thread needs no periodic checks.
             state.is_idle = state.watched.is_empty();
         }
@@ -356,47 +416,45 @@ impl Watcher {
         }
     }
 
-    /// The periodic check for many logs. A log is quiet if it was up to date at a check, and the OS has reported no
-    /// change in its directory since. Refreshes all logs that are not quiet, and a rotating few of the quiet ones.
-    /// Returns false if no log can count as quiet now, so that the caller must check all.
+    /// The periodic check for many logs. Checks all that are not quiet, and a rotating few of the quiet ones. Returns
+    /// false if no log can count as quiet now, so that the caller must check all.
     fn check_many(&self) -> bool {
         // `quiet_checks` advances at each call, so that other quiet logs have their turn.
         let mut state = self.state.lock();
         state.quiet_checks = state.quiet_checks.wrapping_add(CHECKED_MAX);
         let logs = Vec::from_iter(state.watched.values().filter_map(Weak::upgrade));
-        let quiet = Arc::clone(&state.quiet);
         let was_asked_recently = state.asked_at.is_some_and(|at| at.elapsed() < QUIET_TIME);
         let rotation = state.quiet_checks;
         drop(state);
-        let has_readers = was_asked_recently || logs.iter().any(|log| log.waiters.are_waiting());
-        if !has_readers || !logs.first().is_some_and(|log| self.finds_quiet_logs(&log.env.root, logs.len())) {
+        let has_readers = was_asked_recently
+            || self.waiting.load(Ordering::SeqCst) > 0
+            || logs.iter().any(|log| log.waiters.are_waiting());
+        // Quiet logs stay so while most others have had a report and are not watched.
+        let has_quiet_logs = logs.iter().any(|log| log.is_quiet());
+        let can_be_quiet =
+            |log: &Arc<Log>| has_quiet_logs || self.finds_quiet_logs(&log.env.root, logs.len());
+        if !has_readers || !logs.first().is_some_and(can_be_quiet) {
             return false;
         }
-        let mut now_quiet = QuietLogs::clone(&quiet);
         let first_index = rotation % logs.len();
         for (rank, log) in logs.iter().cycle().skip(first_index).take(logs.len()).enumerate() {
-            if rank < CHECKED_MAX || !quiet.contains(log) {
-                let end = log.log_end();
-                // A log becomes quiet if it is up to date, has not grown, and its file system reports all changes. The
-                // age zero forces a listing of its directory.
-                if check_for_waiters(log, Duration::ZERO)
-                    && log.log_end() == end
-                    && self.watch().reports_all(&log.dir)
-                {
-                    now_quiet.0.insert(Arc::as_ptr(log).addr());
-                } else if quiet.contains(log) {
-                    // A quiet log has changed without a report, as when the whole store is moved. So no log counts as
-                    // quiet any more.
-                    self.state.lock().quiet = Arc::default();
-                    log.waiters.notify();
-                    return false;
-                }
+            if !log.is_quiet() {
+                self.check_for_quiet(log);
+            } else if rank < CHECKED_MAX && self.has_unreported_change(log) {
+                return false;
             }
         }
-        // A report ends the watch of a log, but only this thread handles reports. So all logs in `now_quiet` are still
-        // watched.
-        self.state.lock().quiet = Arc::new(now_quiet);
         true
+    }
+
+    /// Returns true if a quiet log has changed without a report, as when the whole store is moved.
+    fn has_unreported_change(&self, log: &Log) -> bool {
+        let end = log.log_end();
+        if is_settled_after_check(log) && log.log_end() == end {
+            return false;
+        }
+        self.state.lock().take_reports(self.watch());
+        log.is_quiet()
     }
 
     pub(crate) fn stop(&self) {
@@ -451,4 +509,9 @@ fn check_for_waiters(log: &Log, names_age: Duration) -> bool {
         return false;
     }
     refreshed.is_ok()
+}
+
+/// Refreshes a log, including the names in its directory. Returns true if only a further write can bring news.
+fn is_settled_after_check(log: &Log) -> bool {
+    check_for_waiters(log, Duration::ZERO) && log.follower().is_some_and(|follower| follower.is_settled())
 }

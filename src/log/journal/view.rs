@@ -303,6 +303,7 @@ impl Storage for JournalView {
         fn fork_mark() -> Option<&Arc<crate::storage::ForkMark>>;
         fn open_files() -> usize;
         fn max_open_files() -> usize;
+        fn dir_stamp(dir: &Path) -> Option<storage::DirStamp>;
         fn watch() -> Box<dyn Watch>;
         fn free_bytes(dir: &Path) -> Option<u64>;
     }

@@ -22,26 +22,47 @@ use crate::types::Offset;
 /// Returns the last stable offsets of these logs, atomically: a transaction that is visible in one of them is visible
 /// in all. An entry is `None` if the offset is not known; a read of that log returns the reason.
 pub(crate) fn stable_ends(env: &LogEnv, logs: &[Option<Arc<Log>>]) -> Vec<Option<Offset>> {
-    let open_logs = || logs.iter().flatten();
+    let mut ends = stable_ends_of(env, || logs.to_vec());
+    ends.resize(logs.len(), None);
+    ends
+}
+
+/// Like [`stable_ends`], for the logs that `choose` returns. In a read-only store it may leave out a log that it finds
+/// [quiet](Log::is_quiet) and read to its end: such a log has no unread part of a transaction that is visible in the
+/// others. The result can be empty if the store is closed.
+pub(crate) fn stable_ends_of(
+    env: &LogEnv,
+    choose: impl FnOnce() -> Vec<Option<Arc<Log>>>,
+) -> Vec<Option<Offset>> {
     // A `window` has the transaction decisions of the writing process, read once before and once after the logs were
     // refreshed. A writable store knows its own decisions, and passes `None`.
     let end_of = |log: &Log, window: Option<&DecisionWindow>| retried(log, || log.stable_end_after(window));
-    let ends_after = |window: Option<&DecisionWindow>| {
+    let ends_after = |logs: &[Option<Arc<Log>>], window: Option<&DecisionWindow>| {
         logs.iter().map(|log| end_of(log.as_ref()?, window).ok()).collect::<Vec<_>>()
     };
     if !env.is_read_only() {
+        let logs = choose();
         // Load the producer states before `at_one_moment` takes its lock, because loading can take long, and commits
         // would wait for it. After an error, `ends_after` below tries again.
-        for log in open_logs() {
+        for log in logs.iter().flatten() {
             let _ = log.producers.prepare();
         }
         // No transaction publishes its outcome during `at_one_moment`, so all ends belong to the same moment.
         let _frozen = env.freeze_clock();
-        return env.producers.outcomes.at_one_moment(|| ends_after(None));
+        return env.producers.outcomes.at_one_moment(|| ends_after(&logs, None));
     }
-    let window = env.decisions_around(|| each(open_logs().map(|log| log.refresh())));
+    let mut logs = Vec::new();
+    let window = env.decisions_around(|| {
+        // The records of a transaction are written before its decision. So the reports that are taken after the
+        // decisions were read include every partition of these transactions.
+        if let Some(watcher) = env.watcher() {
+            watcher.take_reports();
+        }
+        logs = choose();
+        each(logs.iter().flatten().filter(|log| !log.is_quiet()).map(|log| log.refresh()))
+    });
     let Ok(Some(window)) = window else { return vec![None; logs.len()] };
-    let mut ends = ends_after(Some(&window));
+    let mut ends = ends_after(&logs, Some(&window));
     // A transaction that was decided during the refresh may have its markers in only some partitions. So lower the end
     // of each log to the first offset of every such transaction.
     let later_decisions =

@@ -153,8 +153,6 @@ pub(crate) struct Notifier {
     /// directory entries changed. Before that event, adding a watch would only return the old one, which is about to
     /// end.
     ending: Mutex<HashMap<i32, bool>>,
-    /// Set from the time when `wait` reads events until its caller has handled them.
-    is_reporting: std::sync::atomic::AtomicBool,
     /// The directory of the store, with the lock of [`Scatter::ask_for_reports`].
     root: Mutex<Option<File>>,
 }
@@ -173,19 +171,13 @@ impl Notifier {
         let events = new_descriptor(|| inotify::init(CreateFlags::NONBLOCK | CreateFlags::CLOEXEC)).ok()?;
         let wakes = new_descriptor(|| eventfd(0, EventfdFlags::NONBLOCK | EventfdFlags::CLOEXEC)).ok()?;
         NOTIFIERS.fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment_below_max).ok()?;
-        Some(Notifier {
-            events,
-            wakes,
-            ending: Mutex::default(),
-            is_reporting: false.into(),
-            root: Mutex::default(),
-        })
+        Some(Notifier { events, wakes, ending: Mutex::default(), root: Mutex::default() })
     }
 
     /// Reads all queued inotify events. Each watch is one-shot: it reports one change and then ends. Returns the
     /// descriptor of each watch that has ended, and whether it saw directory entries change (rather than only the
     /// content of a file). Returns `None` if the event queue has overflowed.
-    fn drain(&self) -> Option<Vec<(i32, bool)>> {
+    pub(crate) fn take(&self) -> Option<Vec<(i32, bool)>> {
         let mut ended_watches = Vec::new();
         let mut ending = self.ending.lock();
         let mut buffer = [MaybeUninit::uninit(); 4_096];
@@ -228,10 +220,8 @@ impl Notifier {
         inotify::add_watch(&self.events, dir, changes | always).ok()
     }
 
-    /// Waits for a change in a watched directory, for [`Notifier::wake`] or for the timeout. Returns the descriptor of
-    /// each watch that has fired, and whether it saw directory entries change. Returns `None` if inotify has lost
-    /// events.
-    pub(crate) fn wait(&self, timeout: Option<Duration>) -> Option<Vec<(i32, bool)>> {
+    /// Sleeps until an event is queued, [`Notifier::wake`] is called or the time is up.
+    pub(crate) fn sleep(&self, timeout: Option<Duration>) {
         // A timeout that is too long for the system means no timeout.
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
         let mut poll_fds = [&self.events, &self.wakes].map(|fd| PollFd::new(fd, PollFlags::IN));
@@ -240,10 +230,6 @@ impl Notifier {
         let _ = poll(&mut poll_fds, timeout.as_ref());
         // Reset the counter of wakes, so that the next wait can sleep. The read does not block.
         let _ = rustix::io::read(&self.wakes, &mut [0; 8]);
-        // `has_reports` tells other threads whether there are unhandled events. Set the flag before `drain` takes the
-        // events out of the queue, so that the answer stays true until the caller has handled them.
-        self.is_reporting.store(true, Ordering::SeqCst);
-        self.drain()
     }
 
     /// Tells the writer of the store in `root`, by a lock on that directory, that this process relies on inotify.
@@ -253,15 +239,9 @@ impl Notifier {
         }
     }
 
-    pub(crate) fn set_handled(&self) {
-        self.is_reporting.store(false, Ordering::SeqCst);
-    }
-
-    /// Returns true if events are queued, or were read and not handled yet.
-    pub(crate) fn has_reports(&self) -> bool {
-        // Check the queue first, because an event leaves the queue before it is handled.
-        let queued = poll(&mut [PollFd::new(&self.events, PollFlags::IN)], Some(&Timespec::default()));
-        queued != Ok(0) || self.is_reporting.load(Ordering::SeqCst)
+    /// Returns the watches whose change [`Notifier::take`] has read, but not yet their end.
+    pub(crate) fn arriving(&self) -> Vec<i32> {
+        self.ending.lock().keys().copied().collect()
     }
 
     /// Returns true for ext4, XFS, Btrfs, F2FS, ZFS and tmpfs. Other file systems, such as those of servers, can change

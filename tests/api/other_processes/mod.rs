@@ -1,4 +1,6 @@
 //! Access beside the process that writes: read-only stores and the inbox.
 
+mod beside;
+mod costs;
 mod follow;
 mod inbox;
