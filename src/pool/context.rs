@@ -72,6 +72,8 @@ pub(super) enum Activity {
     /// Skipping damaged records.
     Damage,
     Breaker,
+    /// Storing the dead letter or the offset of a record that is given up.
+    GivingUp,
 }
 
 /// Why a pool has not got the records of a [`Gap`].
@@ -307,8 +309,9 @@ impl PoolContext {
         }
     }
 
-    /// Reports a transient error, and then waits for one second, or until the pool stops.
+    /// Reports a transient error, and then waits for one second, or until the pool stops or a `ManualClock` is moved.
     pub(super) fn pause_after(&self, activity: Activity, error: &Error) {
+        let clock_changes = self.watch.changes();
         self.report::<()>(activity, &Err(error.clone()));
         // While this guard exists, the pool's thread that polls counts as blocked, so receivers of jobs do not wait for
         // that thread.
@@ -317,7 +320,8 @@ impl PoolContext {
         let mut state = self.state.lock();
         // `moved` is notified only while it has watchers. `wait_until` returns `false` at the deadline.
         state.watchers += 1;
-        while !self.is_stopping() && self.moved.wait_until(&mut state, deadline) {}
+        let must_wait = || !self.is_stopping() && clock_changes == self.watch.changes();
+        while must_wait() && self.moved.wait_until(&mut state, deadline) {}
         state.watchers -= 1;
     }
 
@@ -350,6 +354,7 @@ impl PoolContext {
                 );
             }
             Activity::Breaker => "circuit breaker",
+            Activity::GivingUp => "giving up a record",
         };
         self.failures.report(Work::Pool, format_args!("{}: {activity}", self.group.id()), result);
     }
@@ -358,9 +363,8 @@ impl PoolContext {
     /// the list of done records. Then reports the error with which the pool has ended, if any. The store lists that
     /// error until another pool of the group starts.
     pub(super) fn report_end(&self) {
-        for activity in
-            [Activity::Read, Activity::Keys, Activity::Commit, Activity::Growth, Activity::Breaker]
-        {
+        use Activity::{Breaker, Commit, GivingUp, Growth, Keys, Read};
+        for activity in [Read, Keys, Commit, Growth, Breaker, GivingUp] {
             self.report(activity, &Ok(()));
         }
         if let failed @ Err(_) = self.signal.result() {

@@ -21,7 +21,7 @@ use super::crashes::CrashNotes;
 use super::done_ahead::{DoneAhead, LastDone, StoredDoneList};
 use super::done_topic;
 use super::schedule::{Commit, Schedule};
-use crate::workers::{Stoppable, commit_pause};
+use crate::workers::{Stoppable, commit_pause, lacks_space};
 use crate::{
     Consumer, Error, ErrorKind, Gap, OffsetAndMetadata, RebalanceListener, Records, RecordsIter, Result,
     TopicPartition,
@@ -391,6 +391,8 @@ impl Reader {
             self.committed_at = now;
         }
         if committed.is_ok() {
+            // Transactions may have committed the offsets whose commit has failed before.
+            self.context.report(Activity::Commit, &committed);
             return Ok(Duration::MAX);
         }
         self.context.schedule(|schedule| schedule.has_moved = true);
@@ -399,11 +401,13 @@ impl Reader {
     }
 }
 
-/// Ignores the error of a commit if the pool can continue after it: a lost partition or a retriable error. It has been
-/// reported already.
+/// Ignores the error of a commit if the pool can continue after it: a lost partition, a lack of space, or a retriable
+/// error. It has been reported already.
 fn ignore_recoverable(committed: Result<()>) -> Result<()> {
     match committed {
-        Err(error) if has_lost_partition(error.kind()) || error.is_retriable() => Ok(()),
+        Err(error) if has_lost_partition(error.kind()) || lacks_space(&error) || error.is_retriable() => {
+            Ok(())
+        }
         other => other,
     }
 }
@@ -560,6 +564,8 @@ impl RebalanceListener for Listener {
         self.lost(consumer, partitions)?;
         match committed {
             Err(error) if has_lost_partition(error.kind()) => Ok(()),
+            // The next owner repeats the records since the last commit.
+            Err(error) if lacks_space(&error) && !self.0.is_stopping() => Ok(()),
             other => other.map(drop),
         }
     }

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - Every record that was taken gets an outcome, even if code of the user's panics. So no thread waits for
 //!   it forever.
-//! - Only a record that has failed alone is given up.
+//! - Only a record that has failed alone is given up, and only while the store is open.
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -17,7 +17,7 @@ use super::outcome::{Failure, NextAction, Outcome, tries_again};
 use super::task::Task;
 use crate::sync::TurnGuard;
 use crate::topic::internal::{Handling, Purpose, Removal};
-use crate::workers::{DeadLetters, FailureReport, HandlerError, OnError, Stoppable};
+use crate::workers::{DeadLetters, FailureReport, HandlerError, OnError, Stoppable, lacks_space};
 use crate::{Error, ErrorKind, Result};
 
 /// How long a record that is suspected of a crash waits for the suspect of another pool, whose handler may hang or wait
@@ -179,17 +179,26 @@ fn erase_forgotten(context: &PoolContext, task: &mut Task) -> bool {
 
 /// Gives a record up, after erasing it if its encryption key was deleted: a dead letter would store the value of a
 /// forgotten subject under a new key. If the pool stops before the keyring answers, the record stays unfinished.
+///
+/// While there is no space for the dead letter or the offset, this waits and tries again, without calling the handler.
 fn erase_and_give_up(
     context: &Arc<PoolContext>,
     worker: usize,
     task: &mut Task,
     error: &HandlerError,
 ) -> NextAction {
-    if erase_forgotten(context, task) {
-        give_up(context, worker, task, error)
-    } else {
-        NextAction::Retry(None)
+    while erase_forgotten(context, task) {
+        match give_up(context, worker, task, error) {
+            NextAction::Stop(full) if lacks_space(&full) && !context.is_stopping() => {
+                context.pause_after(Activity::GivingUp, &full);
+            }
+            next => {
+                context.report(Activity::GivingUp, &Ok(()));
+                return next;
+            }
+        }
     }
+    NextAction::Retry(None)
 }
 
 /// Waits until no other pool of the store handles a record that is suspected of a crash. If two ran at once, a slow
@@ -213,6 +222,12 @@ pub(super) fn give_up(
     task: &Task,
     error: &HandlerError,
 ) -> NextAction {
+    // The handler may have failed only because the store is closing, which still accepts commits for a while.
+    if context.config.on_error != OnError::Stop
+        && let Err(closed) = context.group.store().check_open()
+    {
+        return NextAction::Stop(closed);
+    }
     let record = task.first().record.record();
     match (&context.config.on_error, &context.dead_letters) {
         (OnError::Skip, _) => match skip(context, task) {
@@ -231,7 +246,7 @@ pub(super) fn give_up(
     }
 }
 
-/// Sends the one record of `task` to the dead-letter topic. The pool stops if that fails.
+/// Sends the one record of `task` to the dead-letter topic.
 fn send_dead_letter(
     context: &Arc<PoolContext>,
     dead_letters: &DeadLetters,

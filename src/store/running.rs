@@ -3,7 +3,7 @@
 //! Most changes need no entry here. A log refuses them when it is closed, and waits for those that have begun. Changes
 //! of topics hold the catalog, which a close locks too.
 
-use super::StoreInner;
+use super::{Store, StoreInner};
 use crate::error::Result;
 use crate::sync::{Condvar, Mutex};
 
@@ -30,6 +30,13 @@ impl Drop for RunningChange<'_> {
     fn drop(&mut self) {
         *self.0.count.lock() -= 1;
         self.0.ended.notify_all();
+    }
+}
+
+impl Store {
+    /// Returns [`ErrorKind::Closed`](crate::ErrorKind::Closed) from the moment when a close begins to refuse work.
+    pub(crate) fn check_open(&self) -> Result<()> {
+        self.shared().check_open()
     }
 }
 

@@ -7,6 +7,7 @@ mod destination;
 mod handler_error;
 mod on_error;
 mod owned_headers;
+mod space;
 mod thread_group;
 
 pub(crate) use commit_pause::commit_pause;
@@ -15,4 +16,5 @@ pub(crate) use destination::check_destination;
 pub use handler_error::HandlerError;
 pub use on_error::OnError;
 pub(crate) use owned_headers::OwnedHeaders;
+pub(crate) use space::lacks_space;
 pub(crate) use thread_group::{StopSignal, Stoppable, ThreadGroup};

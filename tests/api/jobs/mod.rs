@@ -4,6 +4,7 @@ mod batches;
 mod crashes;
 mod dead_letters;
 mod device;
+mod giving_up;
 mod growth;
 mod pacing;
 mod pool;
