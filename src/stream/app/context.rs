@@ -1,12 +1,12 @@
 //! The data that the threads of a running application share with the program.
 
-use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::config::AppConfig;
+use super::goal::{Goal, Point};
 use super::plan::Plan;
 use super::topics::numbers;
 use crate::cipher::SharedKeyring;
@@ -14,9 +14,10 @@ use crate::failures::Work;
 use crate::stream::graph::Topology;
 use crate::stream::ids::{StateId, TopicId};
 use crate::stream::state::SharedState;
+use crate::sync::{AtomicU64, Ordering};
 use crate::time::ClockWatch;
 use crate::workers::{DeadLetters, StopSignal, Stoppable};
-use crate::{Clock, ErrorKind, Offset, Result, Store, Waker};
+use crate::{Clock, Error, ErrorKind, Offset, Result, Store, Waker};
 
 /// The polling interval of a thread that waits for the application.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
@@ -46,6 +47,8 @@ pub(super) struct AppContext {
     pub(super) watch: ClockWatch,
     pub(super) dead_letters: Option<DeadLetters>,
     pub(super) status: Arc<Status>,
+    /// See [`Point::looped_records`].
+    looped_records: AtomicU64,
 }
 
 /// The keyring, and the number of its deleted keys before anything was decrypted. Empty if there is no such count to
@@ -76,8 +79,12 @@ struct StatusInner {
     tables: Option<Arc<[Vec<SharedState>]>>,
     /// The state of the keyring when the tables were restored.
     keys: KeyState,
-    /// The positions at which the application last had no input left and had written all results.
-    idle: Option<IdlePoint>,
+    /// The lack of space because of which the application pauses.
+    shortage: Option<Error>,
+    /// The last point at which the application had written all results.
+    point: Option<Point>,
+    /// What the current calls of `wait_caught_up` wait for.
+    goals: Vec<Arc<Goal>>,
     waker: Option<Waker>,
     /// Whether the main thread waits for records.
     is_asleep: bool,
@@ -85,16 +92,10 @@ struct StatusInner {
     has_ended: bool,
 }
 
-struct IdlePoint {
-    positions: HashMap<(TopicId, i32), Offset>,
-    /// When the next timer that follows the wall clock is due.
-    due: Option<i64>,
-}
-
 impl Status {
     /// Returns the instances of a state, by partition. Waits while they are restored. If an encryption key was deleted
     /// since the last restore, it wakes the application and waits for the next restore, except on the application's own
-    /// threads.
+    /// threads. While the application waits for space, which can take any time, this returns that error.
     pub(super) fn states(&self, app: &str, id: StateId) -> Result<Vec<SharedState>> {
         let mut inner = self.inner.lock();
         loop {
@@ -126,7 +127,10 @@ impl Status {
                 None if self.signal.is_own_thread() => {
                     return Err(ErrorKind::WouldWaitForItself { call: "View::get" }.into());
                 }
-                None => self.changed.wait(&mut inner),
+                None => match &inner.shortage {
+                    Some(error) => return Err(error.clone()),
+                    None => self.changed.wait(&mut inner),
+                },
             }
         }
     }
@@ -169,7 +173,18 @@ impl AppContext {
         watch.start(&*clock, &status, Status::wake);
         let topology = Arc::clone(&plan.topology);
         let is_encrypted = plan.is_encrypted();
-        AppContext { topology, is_encrypted, config, store, clock, watch, dead_letters, status }
+        let looped_records = AtomicU64::new(0);
+        AppContext {
+            topology,
+            is_encrypted,
+            config,
+            store,
+            clock,
+            watch,
+            dead_letters,
+            status,
+            looped_records,
+        }
     }
 
     pub(super) fn name(&self) -> &str {
@@ -199,6 +214,16 @@ impl AppContext {
         !self.is_stopping()
     }
 
+    /// Waits after a lack of space until `pause` has passed, a `ManualClock` is moved, or the application is stopped.
+    pub(super) fn wait_for_space(&self, error: &Error, pause: Duration) {
+        let clock_changes = self.watch.changes();
+        self.status.change(|inner| inner.shortage = Some(error.clone()));
+        let mut inner = self.status.inner.lock();
+        let must_wait = |_: &mut StatusInner| !self.is_stopping() && clock_changes == self.watch.changes();
+        self.status.changed.wait_while_for(&mut inner, must_wait, pause);
+        inner.shortage = None;
+    }
+
     // ───────── tables and counts
 
     /// Captures the number of deleted encryption keys. Call it before anything is decrypted.
@@ -218,7 +243,7 @@ impl AppContext {
         // The state stores can be code of the user, so they are dropped after the lock is released.
         drop(
             self.status
-                .change(|inner| (inner.tables.take(), inner.idle.take(), std::mem::take(&mut inner.keys))),
+                .change(|inner| (inner.tables.take(), inner.point.take(), std::mem::take(&mut inner.keys))),
         );
     }
 
@@ -236,17 +261,30 @@ impl AppContext {
         self.status.inner.lock().waker = Some(waker);
     }
 
-    /// Records that everything before these positions is processed, and that the application is going to sleep. `due`
-    /// is the time at which its next wall-clock timer is due. Returns whether it may sleep, which it may unless it is
-    /// stopping.
-    pub(super) fn set_idle(
-        &self,
-        positions: impl Iterator<Item = (TopicId, i32, Offset)>,
-        due: Option<i64>,
-    ) -> bool {
-        let positions = positions.map(|(topic, number, offset)| ((topic, number), offset)).collect();
-        self.status
-            .change(|inner| (inner.idle, inner.is_asleep) = (Some(IdlePoint { positions, due }), true));
+    pub(super) fn count_looped_record(&self) {
+        self.looped_records.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(super) fn looped_records(&self) -> u64 {
+        self.looped_records.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn has_goals(&self) -> bool {
+        !self.status.inner.lock().goals.is_empty()
+    }
+
+    pub(super) fn is_goal_reached_at(&self, point: &Point) -> bool {
+        self.status.inner.lock().goals.iter().any(|goal| point.reaches(goal))
+    }
+
+    /// Records that everything before `point` is processed, and that its results are written.
+    pub(super) fn publish_point(&self, point: Point) {
+        self.status.change(|inner| inner.point = Some(point));
+    }
+
+    /// Records that the main thread is going to sleep. Returns whether it may, which it may unless it is stopping.
+    pub(super) fn fall_asleep(&self) -> bool {
+        self.status.change(|inner| inner.is_asleep = true);
         !self.is_stopping()
     }
 
@@ -254,34 +292,41 @@ impl AppContext {
         self.status.inner.lock().is_asleep = false;
     }
 
-    /// Waits until all records of the input topics have been processed, with all their results, and the timers have
-    /// fired that were due at the time of the call. Returns `false` after `timeout`, or if the application has ended
-    /// without an error.
+    /// Waits until the records that the input topics have now are processed, with all their results, and the timers
+    /// that are due now have fired. Returns `false` after `timeout`, or if the application has ended without an error.
     pub(super) fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
         // The timeout is measured in real time, and timers are due by the store's clock.
-        let start = Instant::now();
+        let deadline = Instant::now().checked_add(timeout);
         let called_ms = self.clock.now_ms();
+        let reach =
+            |topics: &[TopicId]| self.wait_for(Goal { ends: self.ends(topics)?, called_ms }, deadline);
+        let mut inputs = self.stored_inputs();
+        let Some(mut looped_records) = reach(&inputs)? else { return Ok(false) };
+        // Results can be further input. Each round takes them through one more of the topics that the application both
+        // writes and reads. In a loop they can pass a topic again, so the rounds begin anew while it gets records.
+        inputs.retain(|id| self.topology.sinks(*id).next().is_some());
+        let mut rounds_left = inputs.len();
+        while rounds_left > 0 {
+            let Some(looped_now) = reach(&inputs)? else { return Ok(false) };
+            rounds_left = if looped_now == looped_records { rounds_left - 1 } else { inputs.len() };
+            looped_records = looped_now;
+        }
+        Ok(true)
+    }
+
+    /// Waits until the application reaches `goal`, and returns [`Point::looped_records`] of that moment. Returns `None`
+    /// after `deadline`, or if the application has ended without an error.
+    fn wait_for(&self, goal: Goal, deadline: Option<Instant>) -> Result<Option<u64>> {
+        let goal = Arc::new(goal);
+        let mut inner = self.status.inner.lock();
+        inner.goals.push(Arc::clone(&goal));
         let mut woken_at: Option<Instant> = None;
-        loop {
-            // The application can write to its own input, so the ends are read again after the check and must not have
-            // moved.
-            let end_offsets = self.ends()?;
-            let is_caught_up = |idle: &IdlePoint| {
-                let has_due_timer = idle.due.is_some_and(|due| due <= called_ms);
-                let is_read_to =
-                    |partition, end| idle.positions.get(partition).is_some_and(|position| position >= end);
-                !has_due_timer && end_offsets.iter().all(|(partition, end)| is_read_to(partition, end))
-            };
-            let mut inner = self.status.inner.lock();
+        let reached = loop {
             if inner.has_ended {
-                return self.signal().result().map(|()| false);
+                break self.signal().result().map(|()| None);
             }
-            if inner.idle.as_ref().is_some_and(is_caught_up) {
-                drop(inner);
-                if self.ends()? == end_offsets {
-                    return Ok(true);
-                }
-                inner = self.status.inner.lock();
+            if let Some(point) = inner.point.as_ref().filter(|point| point.reaches(&goal)) {
+                break Ok(Some(point.looped_records));
             }
             // Wake the main thread: it does not notice by itself that the wall clock was set, or that a position has
             // moved without a record.
@@ -296,20 +341,32 @@ impl AppContext {
                     }
                 });
             }
-            let Some(time_left) = timeout.checked_sub(start.elapsed()) else { return Ok(false) };
-            self.status.changed.wait_for(&mut inner, time_left.min(CHECK_INTERVAL));
-        }
+            let now = Instant::now();
+            if deadline.is_some_and(|deadline| deadline <= now) {
+                break Ok(None);
+            }
+            let next_check = now + CHECK_INTERVAL;
+            self.status.changed.wait_until(&mut inner, deadline.map_or(next_check, |at| at.min(next_check)));
+        };
+        inner.goals.retain(|other| !Arc::ptr_eq(other, &goal));
+        reached
     }
 
-    /// Returns the end offset of each partition of the application's input topics. Its internal topics are left out.
-    fn ends(&self) -> Result<Vec<((TopicId, i32), Offset)>> {
+    /// Returns the topics that the application reads, without its internal ones.
+    fn stored_inputs(&self) -> Vec<TopicId> {
         let steps: Vec<_> = self.topology.sources.iter().map(|source| source.step).collect();
+        let mut topics = self.topology.sources_of(&steps);
+        topics.retain(|id| !self.topology.topics[id.0].internal);
+        topics
+    }
+
+    /// Returns the end offset of each partition of these topics.
+    fn ends(&self, topics: &[TopicId]) -> Result<Vec<((TopicId, i32), Offset)>> {
         let mut ends = Vec::new();
-        let read_topics = self.topology.sources_of(&steps);
-        for id in read_topics.into_iter().filter(|id| !self.topology.topics[id.0].internal) {
+        for id in topics {
             let topic = self.store.topic(&self.topology.topics[id.0].name)?;
             for number in numbers(topic.partitions()) {
-                ends.push(((id, number), topic.partition(number)?.try_log_end_offset()?));
+                ends.push(((*id, number), topic.partition(number)?.try_log_end_offset()?));
             }
         }
         Ok(ends)

@@ -482,6 +482,9 @@ impl<'a> Engine<'a> {
             let Some(outbox) = &mut self.outbox else { break };
             // `outbox::record` returns `None` for an internal topic, which is not in the store.
             let Some(record) = outbox::record(plan, &message, &passed_on_header) else { continue };
+            if plan.topics[message.topic.0].is_in_loop {
+                self.context.count_looped_record();
+            }
             match outbox.send_result(record) {
                 Err(error) if is_refusal(&error) => {
                     let input = Order::input(message.order);
@@ -498,6 +501,8 @@ impl<'a> Engine<'a> {
 
     /// Counts the failures, and sends the input records that have caused them to the dead-letter topic, each once.
     fn skip_failed_records(&mut self) -> Result<()> {
+        // A function may have failed only because the store is closing, which still accepts commits for a while.
+        self.context.store.check_open()?;
         let mut last_input = None;
         for Failure { input, is_detached, fault } in self.failures.drain(..) {
             // There is no outbox while states are rebuilt from records that were processed before. Their failures are

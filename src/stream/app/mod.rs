@@ -8,6 +8,7 @@ mod config;
 mod context;
 mod engine;
 mod former;
+mod goal;
 mod growth;
 mod inputs;
 mod migration;
@@ -179,6 +180,10 @@ impl Drop for NameGuard {
 /// records since the last commit again, with the tables of that commit. With
 /// [`exactly_once`](AppConfig::exactly_once), no result of their first processing is left.
 ///
+/// **While the disk, the store or a queue is full**, the application starts again from its last commit, after pauses
+/// that double up to ten seconds. [`Store::stats`] lists the failure. A stop returns it, and so do reads of tables
+/// during a pause.
+///
 /// Dropping this stops the application as [`RunningApp::stop`] does, but an error is only logged and listed in
 /// [`Store::stats`].
 ///
@@ -232,14 +237,17 @@ impl RunningApp {
     /// # Errors
     /// - [`ErrorKind::StreamFailed`] if a record could not be processed and the application uses
     ///   [`OnError::Stop`]
-    /// - any error of reading, writing or committing. If the error may pass, such as a full disk, the application has
-    ///   first started again from its last commit three times.
+    /// - any error of reading, writing or committing. If the error may pass, the application has first started again
+    ///   from its last commit three times. A lack of space does not end it.
     pub fn join(mut self) -> Result<()> {
         self.threads.join()
     }
 
-    /// Waits until the application has processed all records of its topics, has called the timers that are due, and
-    /// has written the results. Returns `false` if that did not happen in time.
+    /// Waits until the application has processed the records that its topics have now, has called the timers that are
+    /// due, and has written the results. Returns `false` if that did not happen in time.
+    ///
+    /// It also waits for results that the application reads again, but not for records that others send later. If the
+    /// results of a topic can come back to that topic, it waits until they no longer do.
     ///
     /// # Errors
     /// Returns the error that ended the application.

@@ -203,6 +203,11 @@ pub(super) fn committed(store: &Store, app: &str, topic: &Topic, number: i32) ->
     if is_stable()? {
         return Ok(partition);
     }
+    // Maintenance only reports a marker for which there is no space. This returns the error, which the caller waits out.
+    store.end_failed_transactions()?;
+    if is_stable()? {
+        return Ok(partition);
+    }
     let why = "a transaction there has not ended; Store::transactions lists it".to_owned();
     Err(ErrorKind::StreamFailed { app: app.to_owned(), place: format!("{}-{number}", topic.name()), why }
         .into())

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use super::context::{AppContext, DroppedRecords, KeyState};
 use super::engine::Engine;
+use super::goal::Point;
 use super::inputs::{self, Inputs};
 use super::moves::move_rows;
 use super::outbox::Outbox;
@@ -26,7 +27,7 @@ use crate::stream::graph::TimerClock;
 use crate::stream::ids::StateId;
 use crate::stream::task::Task;
 use crate::time::{self, WALL_CLOCK_SLEEP};
-use crate::workers::{Stoppable, commit_pause};
+use crate::workers::{Stoppable, commit_pause, lacks_space};
 use crate::{Consumer, Error, ErrorKind, Result};
 
 /// How long tasks hold partial counts while there are records to process.
@@ -38,6 +39,9 @@ const CHANGES_MAX: usize = 250_000;
 /// committed records in between.
 const PAUSES: [Duration; 3] =
     [Duration::from_millis(10), Duration::from_millis(50), Duration::from_millis(250)];
+/// The backoff before a restart after a lack of space doubles between these limits. Such restarts are not counted.
+const SPACE_PAUSE_MIN: Duration = Duration::from_millis(100);
+const SPACE_PAUSE_MAX: Duration = Duration::from_secs(10);
 
 /// The plan, the stored progress and the clients with which a run starts.
 pub(super) struct PreparedRun {
@@ -73,6 +77,8 @@ struct CarriedOver {
     dropped: DroppedRecords,
     /// How many runs have failed since records were last committed.
     failures: usize,
+    /// The last lack of space and the pause after it, until a run has got past it.
+    shortage: Option<(Error, Duration)>,
     /// The states that were found to have a row with the same key in two tasks, and have not been rebuilt.
     split: Vec<StateId>,
     /// The processors of a run that has ended because a topic has grown, each with its state and its task.
@@ -80,7 +86,7 @@ struct CarriedOver {
 }
 
 /// Runs the application until it is stopped or fails. A new run starts from the last commit after a topic has grown, an
-/// encryption key was deleted, a duplicate row was found, or a transient error occurred.
+/// encryption key was deleted, a duplicate row was found, space was lacking, or a transient error occurred.
 pub(super) fn run(context: &AppContext, first_run: PreparedRun) {
     let _ends = EndGuard(context);
     let mut first_run = Some(first_run);
@@ -115,12 +121,23 @@ pub(super) fn run(context: &AppContext, first_run: PreparedRun) {
         }
         let error = fault.into_error(context.name(), Some("its state".to_owned()), context.is_encrypted);
         context.report(&Err(error.clone()));
-        // Restart after a pause if the error is transient, a retry is left, and the application is not stopped.
-        match PAUSES.get(carried.failures) {
-            Some(pause) if is_transient(&error) && context.pause(*pause) => carried.failures += 1,
-            _ => return context.fail(error),
+        if lacks_space(&error) {
+            let doubled = carried.shortage.as_ref().map(|(_, pause)| SPACE_PAUSE_MAX.min(*pause * 2));
+            let pause = doubled.unwrap_or(SPACE_PAUSE_MIN);
+            context.wait_for_space(&error, pause);
+            carried.shortage = Some((error, pause));
+        } else {
+            // Restart after a pause if the error is transient, a retry is left, and the application is not stopped.
+            match PAUSES.get(carried.failures) {
+                Some(pause) if is_transient(&error) && context.pause(*pause) => carried.failures += 1,
+                _ => return context.fail(error),
+            }
         }
         context.count(|dropped| *dropped = carried.dropped);
+    }
+    if let Some((error, _)) = carried.shortage {
+        context.withdraw_tables();
+        context.fail(error);
     }
 }
 
@@ -277,8 +294,15 @@ impl Run<'_> {
             // The results of a transaction need a commit to become visible. With encrypted input, uncommitted work is
             // dropped when a key is deleted, and cannot be repeated for the records of that key.
             let commits_when_idle = context.config.exactly_once || context.is_encrypted;
-            if is_commit_due || (!is_busy && commits_when_idle) || self.states.changed() > CHANGES_MAX {
+            // Under steady load the application is never idle, so it also shows its results when a caller awaits them.
+            let is_awaited = is_busy && self.has_reached_goal()?;
+            let shows_results = !is_busy || is_awaited;
+            if is_commit_due || (shows_results && commits_when_idle) || self.states.changed() > CHANGES_MAX {
                 self.commit()?;
+            }
+            if is_awaited {
+                self.engine.release()?;
+                self.publish_progress()?;
             }
             if !is_busy && !self.inputs.have_grown {
                 self.wait_for_records()?;
@@ -293,17 +317,36 @@ impl Run<'_> {
         self.engine.next_due().map(|due| due.saturating_add(i64::from(due == self.started_ms)))
     }
 
-    /// Makes the results visible, and waits for records, the next commit or the next timer.
-    fn wait_for_records(&mut self) -> Result<()> {
-        let AppContext { clock, watch, .. } = self.context;
+    /// Returns how far the inputs are processed.
+    fn current_point(&mut self) -> Result<Point> {
+        self.inputs.update_positions()?;
+        Ok(Point::new(self.inputs.positions(), self.next_due(), self.context.looped_records()))
+    }
+
+    /// Returns true if the records for which a call of `wait_caught_up` waits are processed.
+    fn has_reached_goal(&mut self) -> Result<bool> {
+        let context = self.context;
+        Ok(context.has_goals() && context.is_goal_reached_at(&self.current_point()?))
+    }
+
+    /// Makes the results visible, and tells `wait_caught_up` how far the inputs are processed.
+    fn publish_progress(&mut self) -> Result<()> {
         if let Some(outbox) = &self.engine.outbox {
             outbox.flush()?;
         }
-        self.inputs.update_positions()?;
+        self.context.publish_point(self.current_point()?);
+        Ok(())
+    }
+
+    /// Makes the results visible, and waits for records, the next commit or the next timer.
+    fn wait_for_records(&mut self) -> Result<()> {
+        let AppContext { clock, watch, .. } = self.context;
         // An idle application with nothing to commit clears its entry in the store's list of failures.
         if !self.has_worked {
+            self.carried.shortage = None;
             self.context.report(&Ok(()));
         }
+        self.publish_progress()?;
         let until_commit = if self.has_worked || self.inputs.have_moved() {
             Some(self.commit_at().saturating_sub(clock.monotonic()))
         } else {
@@ -314,9 +357,7 @@ impl Run<'_> {
             Some(until_first) => watch.sleep_time(until_first),
             None => Duration::MAX,
         };
-        // `set_idle` publishes the processed positions for `wait_caught_up`, and marks this thread as asleep. It
-        // returns false if the application is stopping. `wake_up` clears the mark.
-        let may_sleep = self.context.set_idle(self.inputs.positions(), self.next_due());
+        let may_sleep = self.context.fall_asleep();
         if may_sleep {
             self.inputs.wait(timeout)?;
         }
@@ -360,9 +401,10 @@ impl Run<'_> {
         // Only a commit of real work resets the count of failed runs.
         if std::mem::take(&mut self.has_worked) {
             self.carried.failures = 0;
+            self.carried.shortage = None;
         }
         // Clear the application's entry in the store's list of failures.
-        if self.carried.failures == 0 {
+        if self.carried.failures == 0 && self.carried.shortage.is_none() {
             self.context.report(&Ok(()));
         }
         // The state stores, such as databases, commit last, when their rows are committed in the changelogs.

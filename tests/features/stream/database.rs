@@ -7,7 +7,7 @@ use logstead::state::StateStorage;
 use logstead::stream::{self, AppConfig, Builder, Running, Tumbling, Windowed};
 use logstead::{ErrorKind, ManualClock, SimDisk, Store, TopicConfig};
 
-use super::{DIR, PATIENCE, count, counter, once, run, send, with_topics};
+use super::{DIR, PATIENCE, count, counter, next_failure, once, run, send, with_topics};
 use crate::common::{cases, manual, sample, seed, telling, used};
 
 const CHANGELOG: &str = "app-counts-changelog";
@@ -124,15 +124,18 @@ fn after_a_kill_or_a_power_cut_at_any_operation_each_record_counts_once() {
 }
 
 #[test]
-fn without_space_for_its_database_an_application_ends_and_loses_nothing() {
+fn without_space_for_its_database_an_application_waits_and_loses_nothing() {
     let disk = SimDisk::new(1);
     let store = with_topics(open(&disk, DIR), &[("in", 1)]);
     send_keys(&store, ["a".to_owned()]);
     check(&store, once());
     disk.set_capacity(Some(used(&disk) + 10_000));
-    let error = counter().start_with(&store, database()).unwrap().wait_caught_up(PATIENCE).unwrap_err();
+    let running = counter().start_with(&store, database()).unwrap();
+    let error = next_failure(&store);
     assert!(matches!(error.kind(), ErrorKind::Full { .. }), "{error}");
     disk.set_capacity(None);
+    assert!(running.wait_caught_up(PATIENCE).unwrap());
+    running.stop().unwrap();
     check(&store, database());
 }
 

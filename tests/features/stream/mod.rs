@@ -9,6 +9,7 @@ mod database;
 mod failures;
 mod foreign_keys;
 mod forgetting;
+mod full;
 mod growing;
 mod headers;
 mod identity;
@@ -23,10 +24,12 @@ mod space;
 mod stopping;
 mod top;
 mod upgrade;
+mod waiting;
 
 use std::collections::BTreeMap;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
+use logstead::stats::Work;
 use logstead::stream::{AppConfig, Builder, Running};
 use logstead::{IsolationLevel, Record, Store, TopicConfig};
 
@@ -69,6 +72,24 @@ fn values(store: &Store, topic: &str) -> BTreeMap<String, Vec<String>> {
 
 fn caught_up(running: &Running) {
     assert!(running.wait_caught_up(PATIENCE).unwrap(), "the application was too slow");
+}
+
+/// Polls until `find` returns something.
+#[track_caller]
+fn until<T>(find: impl Fn() -> Option<T>) -> T {
+    let deadline = Instant::now() + PATIENCE;
+    loop {
+        if let Some(found) = find() {
+            return found;
+        }
+        assert!(Instant::now() < deadline, "it did not happen");
+        std::thread::park_timeout(Duration::from_millis(1));
+    }
+}
+
+/// Waits until the store lists a failure of an application, and returns its error.
+fn next_failure(store: &Store) -> logstead::Error {
+    until(|| store.stats().failures.into_iter().find(|failure| failure.work == Work::Stream)).error
 }
 
 /// Starts an application, and waits until it has processed everything.

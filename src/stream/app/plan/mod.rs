@@ -83,6 +83,8 @@ pub(super) struct PlannedTopic {
     processor_tasks: Option<u32>,
     /// Whether the records that the application sends to this topic are passed to its reader in memory.
     pub(super) is_passed_on: bool,
+    /// Whether the records that the application reads from this topic can lead to further records in it.
+    pub(super) is_in_loop: bool,
     /// Whether its keys are windows that meet those of an aggregation in the reading part. An aggregation has all
     /// windows of a key in one task, so the times of a window are not hashed.
     pub(super) meets_windows: bool,
@@ -200,6 +202,7 @@ impl Plan {
                 is_timed: false,
                 partitions: stored.as_ref().map_or(1, Topic::partitions),
                 is_passed_on: reader.is_some() && can_pass_on(topology, id, stored.as_ref()),
+                is_in_loop: is_in_loop(topology, id),
                 reader,
                 tasks: None,
                 processor_tasks: None,
@@ -300,12 +303,15 @@ fn new_part(topology: &Graph, steps: Vec<StepId>) -> SubTopology {
     }
 }
 
+fn is_in_loop(topology: &Graph, topic: TopicId) -> bool {
+    topology.sinks(topic).any(|sink| topology.sources_of(&topology.upstream(sink, |_| true)).contains(&topic))
+}
+
 /// Whether the application can pass its own records for a topic on in memory. They have to go through the store if they
 /// can come back to the same topic, because that may never end, and if the topic gives them other timestamps.
 fn can_pass_on(topology: &Graph, topic: TopicId, stored: Option<&Topic>) -> bool {
     let Some(stored) = stored else { return true };
-    let is_loop = |sink| topology.sources_of(&topology.upstream(sink, |_| true)).contains(&topic);
     topology.sinks(topic).next().is_some()
-        && !topology.sinks(topic).any(is_loop)
+        && !is_in_loop(topology, topic)
         && stored.config().get_timestamp_type() == TimestampType::CreateTime
 }
