@@ -232,6 +232,7 @@ impl Membership {
                 wanted: Arc::clone(&self.list),
                 assignors: Arc::clone(&self.assignors),
                 max_poll_interval: config.get_max_poll_interval(),
+                expires_alone: config.max_poll_interval_ms.is_some(),
                 session_timeout: Duration::from_millis(config.session_timeout_ms),
                 signal: Arc::clone(&self.signal),
             },
@@ -300,6 +301,9 @@ impl Consumer {
     /// `poll` or seek joins the group. Topics that do not exist yet are included once they are created, and until then
     /// `poll` ignores them, as in Kafka. [`Consumer::is_caught_up`] returns an error that names such a topic.
     /// Partitions that were assigned with [`Consumer::assign`] are removed.
+    ///
+    /// Where reading starts is chosen when the consumer joins. So a group that starts at the end skips a record that is
+    /// sent between this call and the first `poll`.
     ///
     /// ```
     /// # use std::time::Duration;

@@ -658,7 +658,7 @@ pub enum ErrorKind {
     /// The consumer did not poll in time, or has left, and is no longer a member of its group. Other members may read
     /// its partitions.
     #[error(
-        "{member} is no longer a member of group {group:?}: it was closed, has unsubscribed, or did not poll for max.poll.interval.ms; poll again, or subscribe again if it has left, to join the group and continue at the committed offsets"
+        "{member} is no longer a member of group {group:?}: it was closed, has unsubscribed, or did not poll for max.poll.interval.ms (if the records of a poll take that long, lower max.poll.records); poll again, or subscribe again if it has left, to join the group and continue at the committed offsets"
     )]
     RemovedFromGroup {
         /// The group.

@@ -17,7 +17,8 @@
 //!   removed members for the caller, who has released the lock by then.
 //!
 //! The design follows KIP-848 with two differences. A member learns what to do from its own next poll, not
-//! from the response to a heartbeat. And a member is alive as long as it polls (`max.poll.interval.ms`).
+//! from the response to a heartbeat. And a member is alive as long as it polls (`max.poll.interval.ms`). By default
+//! that limit does not apply to the only member of a group, because nobody waits for its partitions.
 
 use std::collections::HashMap;
 use std::time::Duration;
@@ -101,6 +102,8 @@ pub(crate) struct JoinSettings {
     /// In order of preference.
     pub(crate) assignors: Arc<[NamedAssignor]>,
     pub(crate) max_poll_interval: Duration,
+    /// Whether `max_poll_interval` also applies while the group has no other member.
+    pub(crate) expires_alone: bool,
     pub(crate) session_timeout: Duration,
     pub(crate) signal: Arc<Signal>,
 }
@@ -267,6 +270,8 @@ impl Coordinator {
             }
         };
         self.members.insert(no, member);
+        // A member that was alone has a deadline again, which may have passed.
+        self.earliest_expiry = self.earliest_expiry.min(now);
         // The list of members has to be written to the offsets topic again.
         self.unwritten = true;
         // If this consumer has replaced another one, free the partitions that the old one still owned although they
@@ -478,32 +483,42 @@ impl Coordinator {
         self.free(&unwanted, now, wakeups);
     }
 
-    /// Removes members whose deadline has passed.
+    /// Like [`Member::deadline`], but `None` for a member that may work for any time because it is alone.
+    fn deadline_of(&self, member: &Member) -> Option<Duration> {
+        let is_spared = self.members.len() == 1 && !member.joining.expires_alone && !member.is_absent();
+        if is_spared { None } else { member.deadline() }
+    }
+
+    /// Removes members whose deadline has passed. They go in the order of their deadlines, so that it does not depend on
+    /// the time of this call whether the last one is alone.
     pub(crate) fn expire(&mut self, now: Duration, now_ms: i64, wakeups: &mut Wakeups) {
-        if now < self.earliest_expiry {
-            return;
+        while self.earliest_expiry <= now {
+            let Some(earliest) = self.members.values().filter_map(|member| self.deadline_of(member)).min()
+            else {
+                self.earliest_expiry = Duration::MAX;
+                return;
+            };
+            self.earliest_expiry = earliest;
+            if earliest <= now {
+                self.expire_at(earliest, now, now_ms, wakeups);
+            }
         }
-        let is_overdue = |member: &Member| member.deadline().is_some_and(|deadline| deadline <= now);
-        let overdue: Vec<MemberNo> =
-            self.members.iter().filter(|(_, m)| is_overdue(m)).map(|(no, _)| *no).collect();
+    }
+
+    /// Expires the members that have this deadline.
+    fn expire_at(&mut self, deadline: Duration, now: Duration, now_ms: i64, wakeups: &mut Wakeups) {
+        let overdue = self.members.iter().filter(|(_, member)| member.deadline() == Some(deadline));
+        let overdue: Vec<MemberNo> = overdue.map(|(no, _)| *no).collect();
         for no in overdue {
             let Some(member) = self.members.get_mut(&no) else { continue };
             match (member.activity, &member.joining.instance_id) {
                 // A static member that has exceeded `max.poll.interval.ms` is not removed yet. It becomes absent, and
                 // its session timeout starts at the deadline that it has missed. Until that timeout ends, the consumer
                 // may still poll.
-                (MemberActivity::AtWork(_), Some(_)) => {
-                    member.activity = MemberActivity::Absent(member.deadline().unwrap_or(now));
-                    // The session timeout may have passed already too.
-                    if is_overdue(member) {
-                        self.remove(no, now, now_ms, wakeups);
-                    }
-                }
+                (MemberActivity::AtWork(_), Some(_)) => member.activity = MemberActivity::Absent(deadline),
                 _ => self.remove(no, now, now_ms, wakeups),
             }
         }
-        self.earliest_expiry =
-            self.members.values().filter_map(Member::deadline).min().unwrap_or(Duration::MAX);
     }
 
     /// Removes a member, frees its partitions, and starts a new epoch.
@@ -711,7 +726,7 @@ impl Coordinator {
         // A member in a poll has no deadline yet. It gets one when the poll ends, unseen by the caller, so assume the
         // earliest.
         let at = |member: &Member| {
-            member.deadline().unwrap_or_else(|| now.saturating_add(member.joining.max_poll_interval))
+            self.deadline_of(member).unwrap_or_else(|| now.saturating_add(member.joining.max_poll_interval))
         };
         self.members.values().map(at).min()
     }

@@ -86,6 +86,7 @@ impl Bench {
             wanted: topics.iter().map(|topic| Arc::from(*topic)).collect(),
             assignors: Arc::new([NamedAssignor::new(Arc::new(AssignmentStrategy::CooperativeSticky))]),
             max_poll_interval: POLL,
+            expires_alone: true,
             session_timeout: SESSION,
             signal: Arc::default(),
         }

@@ -620,8 +620,11 @@ impl TxnSlot {
     }
 
     pub(super) fn timed_out(&self) -> Error {
-        let why =
-            format!("it was open for longer than transaction.timeout.ms ({})", self.timeout.as_millis());
+        let why = format!(
+            "it was open for longer than transaction.timeout.ms ({}), so raise that, or lower max.poll.records if it \
+             has the records of a poll",
+            self.timeout.as_millis()
+        );
         ErrorKind::TransactionAborted { transactional_id: self.id.clone(), why }.into()
     }
 

@@ -140,7 +140,8 @@ fn a_listener_is_not_asked_to_give_back_what_it_has_not_accepted() {
 #[test]
 fn lost_partitions_are_gone_even_if_the_listener_panics() {
     let (bench, database) = (Bench::new(1, 4), Database::default());
-    let mut consumer = bench.member();
+    let config = ConsumerConfig::default().auto_offset_reset(AutoOffsetReset::Earliest);
+    let mut consumer = bench.member_with(config.max_poll_interval_ms(300_000));
     consumer.on_rebalance(database.clone());
     poll(&mut consumer);
     bench.clock.advance(Duration::from_secs(301));

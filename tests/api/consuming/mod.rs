@@ -4,3 +4,4 @@ mod consumer;
 mod groups;
 mod handover;
 mod positions;
+mod slow;

@@ -192,7 +192,8 @@ fn a_member_that_was_removed_or_has_left_continues_at_the_committed_offset() {
     let clock = ManualClock::new(NOW as _);
     let store = filled(manual(&clock).disk(&SimDisk::new(1)).open("/s"), TopicConfig::keep_all());
     store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
-    let mut member = store.group("g").consumer().unwrap();
+    let config = logstead::ConsumerConfig::default().max_poll_interval_ms(300_000);
+    let mut member = store.group("g").consumer_with(config).unwrap();
     member.subscribe(["t"]).unwrap();
     assert_eq!(first_polled(&mut member), 1);
     clock.advance(Duration::from_secs(3_600));
