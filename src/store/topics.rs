@@ -30,7 +30,7 @@ use crate::time::ClockFreeze;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicId, TopicState};
 use crate::topic::{Topic, TopicInner};
 use crate::txn::STATE_TOPIC;
-use crate::types::{Durability, TopicName};
+use crate::types::{Durability, TopicName, TopicRole};
 
 impl Store {
     /// Like [`Store::open_topic`], for a topic that a commit needs. It may use the reserve, so it works on a full disk.
@@ -107,11 +107,10 @@ impl Store {
                 return Ok(topic);
             };
             let differs = ErrorKind::TopicDiffers { topic: name.to_owned(), settings: differences };
-            let advice = "it cannot be changed in this way, so create another topic, or open it without these settings";
-            if self.shared().refuses_update(&topic.inner, &wanted) {
-                return Err(Error::with_advice(differs, advice));
-            }
-            return Err(differs.into());
+            return Err(match self.shared().refusal_of_update(&topic.inner, &wanted) {
+                Some(refusal) => Error::with_advice(differs, advice_after(&refusal, &topic, &wanted)),
+                None => differs.into(),
+            });
         }
     }
 
@@ -143,7 +142,10 @@ impl Store {
     /// wait meanwhile with records for which they choose the partition by the key, for up to five seconds.
     ///
     /// Encryption can be switched on only for a topic whose settings were lost, as its first change. An event store
-    /// keeps its one partition, and its index by keys and tags.
+    /// keeps its one partition, and its index by keys and tags. Timers keep their one partition too.
+    ///
+    /// A buffer or a queue has `retention.bytes=0`, which deletes records once they are read. So a change of its
+    /// `retention.ms` is refused unless `config` names `retention.bytes` too.
     ///
     /// ```
     /// use logstead::{Store, TopicConfig};
@@ -307,6 +309,40 @@ fn effective_config(name: &TopicName, config: TopicConfig) -> TopicConfig {
     }
 }
 
+/// Returns the advice for a program that asks for the settings `wanted`, which an update refuses with `refusal`.
+fn advice_after(refusal: &Error, topic: &Topic, wanted: &TopicConfig) -> String {
+    let partitions = topic.partitions();
+    let has_had = |count| {
+        topic.history().is_ok_and(|history| history.periods.iter().any(|period| period.partitions() == count))
+    };
+    let may_other_update_help = match refusal.kind() {
+        ErrorKind::InvalidConfig { name: "num.partitions", .. } if has_had(wanted.partitions) => {
+            return format!(
+                "the topic has grown since, so ask for {partitions} partitions, or name no number"
+            );
+        }
+        ErrorKind::InvalidConfig { name: "num.partitions" | "logstead.encrypted", .. } => false,
+        // Nothing lifts the restrictions of an append-only topic.
+        ErrorKind::InvalidConfig {
+            name:
+                "cleanup.policy"
+                | "retention.ms"
+                | "retention.bytes"
+                | "logstead.append.only"
+                | "logstead.index.keys",
+            ..
+        } => !topic.config().append_only,
+        ErrorKind::InvalidConfig { .. } => true,
+        _ => false,
+    };
+    if may_other_update_help {
+        format!("Store::update_topic needs further settings for this change: {refusal}")
+    } else {
+        "it cannot be changed in this way, so create another topic, or open it without these settings"
+            .to_owned()
+    }
+}
+
 /// Computes the new settings of a topic from its current ones. It is called while the catalog is locked, so that no
 /// concurrent change is lost.
 type ConfigChange<'c> = &'c dyn Fn(&TopicConfig) -> Result<TopicConfig>;
@@ -409,11 +445,10 @@ impl StoreInner {
         Ok(topic)
     }
 
-    /// Returns true if it is known that [`Store::update_topic`] would refuse these changes.
-    fn refuses_update(&self, topic: &TopicInner, changes: &TopicConfig) -> bool {
-        self.change_catalog("Store::open_topic").is_ok_and(|catalog| {
-            self.changed_config(&catalog, topic, &|before| before.updated(changes)).is_err()
-        })
+    /// Returns the error with which [`Store::update_topic`] would refuse these changes, if that is known.
+    fn refusal_of_update(&self, topic: &TopicInner, changes: &TopicConfig) -> Option<Error> {
+        let catalog = self.change_catalog("Store::open_topic").ok()?;
+        self.changed_config(&catalog, topic, &|before| before.updated(changes)).err()
     }
 
     /// Returns the settings that a topic has after `change`, or an error if the change is not allowed.
@@ -426,10 +461,9 @@ impl StoreInner {
         // A broker may have added partitions since the settings were written.
         let mut before = TopicConfig::clone(&topic.config());
         before.partitions = topic.partitions();
-        let config = change(&before)?;
+        let mut config = effective_config(&topic.name, change(&before)?);
         config.validate()?;
         let name = topic.name.as_str();
-        let mut config = effective_config(&topic.name, config);
         let adds_partitions = config.partitions > before.partitions;
         config.check_stays_append_only(&before)?;
         config.check_keeps_keys(name)?;
@@ -450,6 +484,14 @@ impl StoreInner {
         }
         if name == STATE_TOPIC && adds_partitions {
             return Err(transactions::refused_topic("the number of its partitions cannot be changed"));
+        }
+        let has_timers = TopicRole::Timers.fits(name)
+            && before.partitions == 1
+            && before.cleanup == CleanupPolicy::COMPACT;
+        if has_timers && adds_partitions {
+            let why = "the topic has timers, which could not be opened any more; leave it with one partition";
+            let value = config.partitions.to_string();
+            return Err(ErrorKind::InvalidConfig { name: "num.partitions", value, why }.into());
         }
         if config.partitions < before.partitions {
             let value = config.partitions.to_string();

@@ -73,6 +73,11 @@ impl TopicConfig {
         self.retention.queue_bytes
     }
 
+    /// Returns true for a queue and for a buffer. Their `retention.bytes=0` deletes each record once it is read.
+    pub(crate) fn deletes_read_records(&self) -> bool {
+        self.cleanup.delete && self.retention.bytes == Some(0) && !self.retention.hold.groups.is_empty()
+    }
+
     /// Refuses settings with which a queue would drop unread records, or keep those that were read.
     pub(super) fn validate_queue(&self) -> Result<()> {
         let retention = &self.retention;

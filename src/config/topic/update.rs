@@ -82,6 +82,14 @@ impl TopicConfig {
         if new.append_only && !new.is_set("retention.ms") {
             new.retention.ms = None;
         }
+        let keeps_limit_unasked =
+            new.deletes_read_records() && !changes.named.compared.contains("retention.bytes");
+        if self.deletes_read_records() && keeps_limit_unasked {
+            let why = "the topic is a buffer or a queue, whose retention.bytes=0 would still delete each record once it \
+                       is read; name retention.bytes too";
+            let value = new.retention.ms.map_or_else(|| "-1".to_owned(), |ms| ms.to_string());
+            check(new.retention.ms == self.retention.ms, "retention.ms", value, why)?;
+        }
         if self.is_event_store() && self.partitions == 1 {
             new.keep_event_store_settings()?;
         }

@@ -2,4 +2,5 @@
 
 mod catalog;
 mod keys;
+mod refusals;
 mod settings;
