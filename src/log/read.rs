@@ -604,18 +604,14 @@ impl Log {
         if let Some(error) = self.non_corruption_error(located, &fault) {
             return error;
         }
-        let next_good = match fault {
-            Fault::Bytes { position, .. } => located.segment.resync(position),
-            Fault::Disk(_) => Ok(None),
+        let resume_at = match fault {
+            Fault::Bytes { position, .. } => {
+                end_of_damage(&located.segment, position, from..located.next_base)
+            }
+            Fault::Disk(error) => return error,
         };
-        // Resume at the next valid batch if its offset is after `from` and in this segment, or else at the next
-        // segment.
-        let resume_at = match next_good {
-            Ok(Some((_, offset))) if (from + 1..located.next_base).contains(&offset) => offset,
-            Ok(_) => located.next_base,
-            Err(error) => return error,
-        };
-        self.corrupt(located, from..resume_at.min(end), fault)
+        resume_at
+            .map_or_else(|error| error, |resume_at| self.corrupt(located, from..resume_at.min(end), fault))
     }
 
     /// Returns the error for a fault that is not corruption: an I/O error, an unsupported format or codec, or a batch
@@ -681,6 +677,13 @@ impl Log {
         let why = "records are missing".to_owned();
         self.with_partition(ErrorKind::Corrupt { file, position, offsets, resume_at, why }.into())
     }
+}
+
+/// Returns the first offset that can be read after the damaged bytes at `position`: that of the next valid batch if it is
+/// after the first of `offsets` and among them, or else their end.
+pub(super) fn end_of_damage(segment: &Segment, position: u64, offsets: Range<Offset>) -> Result<Offset> {
+    let next_valid = segment.resync(position)?.map(|(_, offset)| offset);
+    Ok(next_valid.filter(|offset| (offsets.start + 1..offsets.end).contains(offset)).unwrap_or(offsets.end))
 }
 
 /// Returns the position of a record at or shortly before the offset `from`, in a memory-mapped batch, so that the

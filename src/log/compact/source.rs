@@ -9,6 +9,7 @@ use std::ops::Range;
 
 use crate::error::{Error, ErrorKind, Result};
 use crate::limits::BATCH_HEADER_BYTES;
+use crate::log::read::end_of_damage;
 use crate::record::{BatchHeader, Compression, Invalid, check_records, decompress, unpack, verify_crc};
 use crate::segment::{END_IS_MISSING, Fault, Segment};
 use crate::storage::{Open, ReadOnce, Region};
@@ -205,14 +206,21 @@ pub(super) fn damage(segment: &Segment, offsets: Range<Offset>, fault: Fault) ->
     }
 }
 
+/// Builds the error for invalid bytes somewhere in `offsets`. Like that of a read, it names only the unreadable ones.
 #[cold]
 fn corrupt(segment: &Segment, position: u64, offsets: Range<Offset>, why: Invalid) -> Error {
     let file = segment.path();
-    let resume_at = offsets.end;
     match why {
         Invalid::CodecMissing(codec) => ErrorKind::CodecMissing { codec },
         Invalid::TooLarge { needed, limit } => ErrorKind::UnpackedTooLarge { file, position, needed, limit },
-        why => ErrorKind::Corrupt { file, position, offsets, resume_at, why: why.to_string() },
+        why => {
+            let from = offsets.start;
+            let resume_at = match end_of_damage(segment, position, offsets) {
+                Ok(resume_at) => resume_at,
+                Err(error) => return error,
+            };
+            ErrorKind::Corrupt { file, position, offsets: from..resume_at, resume_at, why: why.to_string() }
+        }
     }
     .into()
 }

@@ -539,3 +539,22 @@ fn records_of_a_writer_are_stored_if_it_is_flushed_before_the_store_is_closed() 
         assert_eq!(site.partition().try_high_watermark().unwrap(), OLD_RECORDS + 1);
     });
 }
+
+#[test]
+fn a_compaction_names_the_same_damaged_offsets_as_a_read() {
+    let damaged_offsets = |error: Error| match error.kind() {
+        ErrorKind::Corrupt { offsets, resume_at, .. } => (offsets.clone(), *resume_at),
+        _ => panic!("{error}"),
+    };
+    // The length of the second batch, and the value of its record.
+    for byte_in_batch in [9, 70] {
+        let site = Site::new(Kind::Compacted);
+        let file = "/s/t-0/00000000000000000000.log";
+        let batch_bytes = site.partition().size_bytes() / OLD_RECORDS as u64;
+        site.write(10).unwrap();
+        site.disk.rot(file, batch_bytes + byte_in_batch, 1).unwrap();
+        let of_compaction = damaged_offsets(site.store.compact_now("t").unwrap_err());
+        let of_read = damaged_offsets(site.partition().scan(0).find_map(Result::err).unwrap());
+        assert_eq!((&of_compaction, &of_read), (&(1..2, 2), &(1..2, 2)));
+    }
+}
