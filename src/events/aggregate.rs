@@ -132,6 +132,14 @@ pub trait Aggregate: Clone + Default {
         (Self::encode(event), None)
     }
 
+    /// Returns whether `event`, which was decoded from a stored one of this kind, stands for kinds that the program does
+    /// not know.
+    #[doc(hidden)]
+    fn stands_for_unknown(kind: &str, event: &Self::Event) -> bool {
+        let _ = (kind, event);
+        false
+    }
+
     /// Describes how the kinds of the event type have changed, for queries by kind.
     #[doc(hidden)]
     fn changes() -> Changes {
@@ -301,6 +309,9 @@ pub(super) struct CachedAggregate<A> {
     /// The request ids of the events that match the query only after their kinds were converted. `None` if the state
     /// has no such events.
     pub(super) converted: Option<Arc<HashSet<String>>>,
+    /// Whether it has skipped an event of an unknown kind. It gets no snapshot then, because a version of the program
+    /// that knows the kind would believe it.
+    has_skipped: bool,
 }
 
 impl<A> Clone for CachedAggregate<A> {
@@ -325,7 +336,7 @@ impl<A> CachedAggregate<A> {
 impl<A: Aggregate> CachedAggregate<A> {
     fn empty(epoch: Option<Epoch>) -> Self {
         let state = Loaded { state: Arc::default(), version: 0 };
-        CachedAggregate { state, next: 0, snapshot_version: 0, epoch, converted: None }
+        CachedAggregate { state, next: 0, snapshot_version: 0, epoch, converted: None, has_skipped: false }
     }
 
     /// Decodes and applies a stored event. `parts` is a scratch buffer for the decoded events.
@@ -362,6 +373,7 @@ impl<A: Aggregate> CachedAggregate<A> {
         }
         let state = Arc::make_mut(&mut self.state.state);
         for part in parts.drain(..) {
+            self.has_skipped |= A::stands_for_unknown(event.kind(), &part);
             state.apply(&part);
         }
         // The version of a query's state is the number of its events.
@@ -712,7 +724,14 @@ impl<A: Aggregate> Aggregates<A> {
         let Snapshot { version, next, .. } = snapshot;
         let state = snapshot_form::decode(&*self.codec, &snapshot)?;
         let state = Loaded { state: Arc::new(state), version };
-        Some(CachedAggregate { state, next, snapshot_version: version, epoch, converted: None })
+        Some(CachedAggregate {
+            state,
+            next,
+            snapshot_version: version,
+            epoch,
+            converted: None,
+            has_skipped: false,
+        })
     }
 
     /// Caches the state of `scope`, a stream or a query, and stores it as a snapshot if one is due. With
@@ -766,7 +785,7 @@ impl<A: Aggregate> Aggregates<A> {
         // `converted` is `Some` if the state includes events that match its query only after their old kind was
         // converted to a new one. `converted` then holds the request ids of those events, which `check_converted` needs
         // to recognize a repeated request. A snapshot cannot store these ids, so such a state gets no snapshot.
-        if !is_due || cached.converted.is_some() {
+        if !is_due || cached.converted.is_some() || cached.has_skipped {
             return;
         }
         let Some((snapshots, key)) = self.snapshot_key(scope) else { return };

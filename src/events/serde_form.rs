@@ -41,6 +41,8 @@ pub(super) struct Form {
     pub(super) is_untagged: bool,
     /// If an untagged variant accepts any input, its [`variant_of`].
     catch_all: Option<u64>,
+    /// If the type is an enum that accepts any kind, the [`variant_of`] the value that an unknown kind becomes.
+    unknown_kinds: Option<u64>,
     /// Whether a variant has several names.
     pub(super) has_aliases: bool,
 }
@@ -93,13 +95,27 @@ impl Form {
         form
     }
 
-    /// Deserializes `T` from [`Probe`], and derives the form from what `T` requests.
+    /// Finds the form of `T`, and the variant that it has for unknown kinds.
     fn probe<T: DeserializeOwned>() -> Form {
+        let form = Form::probe_layout::<T>();
+        let data = match form.layout {
+            Layout::Key => Value::Null,
+            Layout::Tag { tag, .. } => object(tag, NO_NAME.into()),
+            Layout::TypeName => return form,
+        };
+        let unknown_kinds =
+            form.catch_all.or_else(|| form.value::<T>(NO_NAME, data).ok().as_ref().map(variant_of));
+        Form { unknown_kinds, ..form }
+    }
+
+    /// Deserializes `T` from [`Probe`], and derives the form from what `T` requests.
+    fn probe_layout<T: DeserializeOwned>() -> Form {
         let tagged = |layout, variants: &[&'static str]| Form {
             layout,
             variants: variants.to_vec(),
             is_untagged: false,
             catch_all: None,
+            unknown_kinds: None,
             has_aliases: false,
         };
         match T::deserialize(Probe).err() {
@@ -135,7 +151,7 @@ impl Form {
         let layout = if variants.is_empty() { Layout::TypeName } else { layout };
         // If `T` has accepted even `NO_NAME`, the resulting variant is a catch-all: it accepts any input.
         let catch_all = catch_all_value.as_ref().map(variant_of);
-        Form { layout, variants, is_untagged: true, catch_all, has_aliases: false }
+        Form { layout, variants, is_untagged: true, catch_all, unknown_kinds: None, has_aliases: false }
     }
 
     /// Deserializes `T` from the map `{key: NO_NAME}`, to learn its variants from the errors. `NO_NAME` is a name that
@@ -178,6 +194,16 @@ impl Form {
 
     pub(super) fn has_variant(&self, kind: &str) -> bool {
         self.variants.contains(&kind)
+    }
+
+    /// Returns whether `value`, which was decoded from an event of this kind, is the variant for kinds that `T` does not
+    /// know: one with `#[serde(other)]`, or an untagged one that accepts any input.
+    pub(super) fn stands_for_unknown<T: serde::Serialize>(&self, kind: &str, value: &T) -> bool {
+        // A struct with a text field looks like an internally tagged enum that accepts any kind, but it keeps the kind.
+        let keeps_kind =
+            || serde_json::to_value(value).is_ok_and(|json| self.variant_in(&json) == Some(kind));
+        self.unknown_kinds.is_some_and(|variant| variant == variant_of(value))
+            && (self.is_untagged || !keeps_kind())
     }
 
     /// Returns the field that has the kind.

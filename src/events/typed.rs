@@ -134,6 +134,10 @@ impl<A: TypedAggregate> Aggregate for A {
         encode_and_decode(event)
     }
 
+    fn stands_for_unknown(kind: &str, event: &Self::Event) -> bool {
+        Form::of::<Self::Event>().stands_for_unknown(kind, event)
+    }
+
     fn changes() -> Changes {
         changes::<Self::Event>()
     }

@@ -293,3 +293,62 @@ fn a_request_from_before_a_rename_is_repeated_or_an_error_and_never_decided_agai
         }
     }
 }
+
+/// Stores an event of a newer program between known ones, and checks that only states without it get a snapshot.
+fn check_snapshots_with<T: EventType + 'static>(known: T, newer: Event) {
+    struct Count<T>(u8, std::marker::PhantomData<fn() -> T>);
+    impl<T> Clone for Count<T> {
+        fn clone(&self) -> Self {
+            Count(self.0, self.1)
+        }
+    }
+    impl<T> Default for Count<T> {
+        fn default() -> Self {
+            Count(0, std::marker::PhantomData)
+        }
+    }
+    impl<T: EventType> TypedAggregate for Count<T> {
+        type Event = T;
+        fn apply(&mut self, _: &T) {
+            self.0 += 1;
+        }
+    }
+    struct OneByte;
+    impl<T> logstead::codec::Codec<Count<T>> for OneByte {
+        fn encode(&self, count: &Count<T>, bytes: &mut Vec<u8>) -> std::result::Result<(), CodecError> {
+            bytes.push(count.0);
+            Ok(())
+        }
+        fn decode(&self, bytes: &[u8]) -> std::result::Result<Count<T>, CodecError> {
+            Ok(Count(bytes[0], std::marker::PhantomData))
+        }
+    }
+
+    let (_store, events) = open_manual(&SimDisk::new(1));
+    let counts = events.aggregates::<Count<T>>().snapshots_with("count", 1, OneByte).unwrap();
+    let snapshots = events.snapshots("count").unwrap();
+    for event in [Event::encode(&known), newer, Event::encode(&known)] {
+        let version = events.version("s").unwrap();
+        events.append("s", version, [event]).unwrap();
+        assert_eq!(u64::from(counts.load("s").unwrap().0), version + 1);
+        assert_eq!(snapshots.load("s").unwrap().version, 1, "{}", std::any::type_name::<T>());
+    }
+}
+
+#[test]
+fn a_state_that_has_skipped_an_unknown_kind_gets_no_snapshot() {
+    macro_rules! check {
+        ($(#[$form:meta])*, { $($last:tt)* }, $data:expr) => {{
+            #[derive(Serialize, Deserialize)]
+            $(#[$form])*
+            enum Change { Known { cents: u8 }, $($last)* }
+            impl EventType for Change {}
+            check_snapshots_with(Change::Known { cents: 1 }, Event::new("Later", $data));
+        }};
+    }
+    check!(, { #[serde(other)] Newer }, r#"{"cents":2}"#);
+    check!(, { #[serde(untagged)] Newer(Value) }, r#"{"cents":2}"#);
+    check!(#[serde(tag = "t")], { #[serde(other)] Newer }, r#"{"t":"Later","cents":2}"#);
+    check!(#[serde(tag = "t")], { #[serde(untagged)] Newer(Value) }, r#"{"t":"Later","cents":2}"#);
+    check!(#[serde(tag = "t", content = "c")], { #[serde(other)] Newer }, r#"{"t":"Later","c":{"cents":2}}"#);
+}
