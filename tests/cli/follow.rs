@@ -313,3 +313,26 @@ fn after_its_topic_is_restored_it_continues_behind_the_lines_that_the_topic_has(
     }
     run(4);
 }
+
+#[test]
+fn topics_with_long_names_that_begin_alike_keep_their_own_positions_through_a_restore() {
+    let shell = Shell::new();
+    let names = ["a", "b"].map(|end| format!("{}{end}", "t".repeat(200)));
+    let lines = ["1", "2", "3"];
+    // The command stops at the invalid line, when everything before it is stored.
+    let run = |name: &str, count: usize| {
+        shell.file("app.log", [lines[..count].join("\n").as_bytes(), b"\n\xff\n"].concat());
+        assert_has(&shell.bad(1, &["write", name, "--follow", "app.log", "--create"]), &["not UTF-8"]);
+        assert_eq!(shell.values(name), lines[..count]);
+    };
+    for count in [1, 2] {
+        names.iter().for_each(|name| run(name, count));
+    }
+    shell.good(&words("backup copy"));
+    fs::remove_dir_all(shell.store()).unwrap();
+    shell.good(&words("create other"));
+    for name in &names {
+        shell.good(&["restore-topic", name, "copy"]);
+    }
+    names.iter().for_each(|name| run(name, 3));
+}

@@ -57,8 +57,7 @@ impl Position {
         options: String,
         compression: Compression,
     ) -> Result<Position, Failure> {
-        let stem = format!("{:.NAME_BYTES_MAX$}", topic.name());
-        let name = TopicRole::Position.name_with(&stem, &format!("{input:016x}"));
+        let name = position_topic_name(inbox.store(), topic, input)?;
         let saved_in = open_position_topic(inbox, topic, &name, compression)?;
         let mut saved = Saved::read(&saved_in)?.unwrap_or_else(|| Saved::new(topic));
 
@@ -136,6 +135,40 @@ impl Position {
         inbox.forget_producer(&self.producer)?;
         Ok(())
     }
+}
+
+/// Returns the part of a topic's name with which the names of its position topics begin.
+fn stem_of(topic: &str) -> String {
+    format!("{topic:.NAME_BYTES_MAX$}")
+}
+
+/// Returns the name of the topic that stores how far the input with the id `input` was read for `topic`. Topics whose
+/// long names begin alike have the same stem. If one of them has the usual name, this one gets another.
+fn position_topic_name(store: &Store, topic: &Topic, input: u64) -> logstead::Result<String> {
+    let name_for = |id: u64| TopicRole::Position.name_with(&stem_of(topic.name()), &format!("{id:016x}"));
+    let usual = name_for(input);
+    let own = name_for(input ^ u64::from(crc32c::crc32c(topic.name().as_bytes())));
+    let needs_own = store.topic(&own).is_ok() || is_of_namesake(store, &usual, topic.name())?;
+    Ok(if needs_own { own } else { usual })
+}
+
+/// Returns whether the position topic `name` exists and belongs to another topic with the same stem as `topic`.
+fn is_of_namesake(store: &Store, name: &str, topic: &str) -> logstead::Result<bool> {
+    if topic.len() < NAME_BYTES_MAX {
+        return Ok(false);
+    }
+    let Ok(positions) = store.topic(name) else { return Ok(false) };
+    let saved = match last_value(&positions.partition(0)?) {
+        Err(error) if lacks_key(&error) => None,
+        saved => saved?,
+    };
+    let is_owner =
+        |other: &Topic| saved.as_ref().is_some_and(|saved| was_saved_for(saved, &json!(other.id())));
+    Ok(store.topics().iter().any(|other| other.name() != topic && other.id().is_some() && is_owner(other)))
+}
+
+fn was_saved_for(saved: &Value, topic_id: &Value) -> bool {
+    saved["topic_id"] == *topic_id || saved["restored_id"] == *topic_id
 }
 
 /// Returns the only partition of the topic `name`, which stores how far the input for `topic` was read. Creates the
@@ -269,15 +302,25 @@ fn record<'r>(saved_in: &'r Partition, saved: &'r str) -> Record<'r> {
 pub(crate) fn restore_positions(store: &Store, topic: &str, from: &Store) -> logstead::Result<()> {
     let old_id = json!(from.topic(topic)?.id());
     let new_id = store.topic(topic)?.id();
-    let is_position = |name: &String| TopicRole::Position.stem(name) == Some(topic);
+    let stem = stem_of(topic);
+    let is_position = |name: &String| TopicRole::Position.stem(name) == Some(&stem);
     for name in from.topic_names().into_iter().filter(is_position) {
+        if is_of_namesake(from, &name, topic)? {
+            continue;
+        }
+        if is_of_namesake(store, &name, topic)? {
+            warn(format_args!(
+                "warning: {name} was not restored, because it has the position of another topic now"
+            ));
+            continue;
+        }
         if store.topic(&name).is_ok() {
             store.delete_topic(&name)?;
         }
         store.restore_topic(&name, from)?;
         let saved_in = store.topic(&name)?.partition(0)?;
         match last_value(&saved_in) {
-            Ok(Some(mut saved)) if saved["topic_id"] == old_id || saved["restored_id"] == old_id => {
+            Ok(Some(mut saved)) if was_saved_for(&saved, &old_id) => {
                 saved["restored_id"] = json!(new_id);
                 // `None`: the append expects no particular end offset.
                 saved_in.append([record(&saved_in, &saved.to_string())], None, Acks::All)?;
