@@ -18,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use logstead::pool::{HandlerError, PoolConfig, WorkerPool};
+use logstead::pool::{HandlerError, OnError, PoolConfig, WorkerPool};
 use logstead::{Acks, Record, RecordRef, Store, TopicConfig};
 
 type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
@@ -27,6 +27,7 @@ type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
 const BUFFER_BYTES: u64 = 320 * 1024;
 const READING_BYTES: usize = 200;
 const READINGS_AT_ONCE: i64 = 25;
+const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
 /// If this variable names a directory, the program is the device.
 const DEVICE: &str = "UPLOADER_DEVICE";
 
@@ -35,6 +36,7 @@ const DEVICE: &str = "UPLOADER_DEVICE";
 fn open(dir: &Path) -> Result<Store> {
     let store = Store::open(dir.join("buffer"))?;
     store.open_topic("readings", TopicConfig::buffer_for("upload", BUFFER_BYTES))?;
+    store.open_topic("readings.dead", TopicConfig::keep_all().retention_bytes(BUFFER_BYTES))?;
     Ok(store)
 }
 
@@ -47,6 +49,8 @@ fn upload(store: &Store, server: Server) -> Result<WorkerPool> {
         .batch_wait(Duration::from_millis(20))
         .buffered_records(200)
         .skip_damaged(true)
+        // A reading that the server refuses must not hold up the later ones.
+        .on_error(OnError::dead_letter("readings.dead"))
         .commit_interval(Duration::from_millis(100))
         // An outage of any length gives up no reading, and the backlog does not flood the server afterwards.
         .retries(u32::MAX)
@@ -57,14 +61,20 @@ fn upload(store: &Store, server: Server) -> Result<WorkerPool> {
 /// Measures until it is killed, and prints how many readings are stored.
 fn device(dir: &Path) -> Result<()> {
     let store = open(dir)?;
-    let _upload = upload(&store, Server(dir.to_owned()))?;
+    let pool = upload(&store, Server(dir.to_owned()))?;
     let readings = store.topic("readings")?.partition(0)?;
     loop {
         // The offset of a reading is its number.
         let first = readings.try_log_end_offset()?;
         let values = Vec::from_iter((first..first + READINGS_AT_ONCE).map(reading));
         let records = values.iter().map(|value| Record::to("readings").value(value));
-        println!("\nstored {}", readings.append(records, Some(first), Acks::All)?.offsets.end);
+        match readings.append(records, Some(first), Acks::All) {
+            // These readings are lost, and the device goes on measuring.
+            Err(error) if error.is_full() => std::thread::park_timeout(FULL_DISK_PAUSE),
+            appended => println!("\nstored {}", appended?.offsets.end),
+        }
+        // This returns the error if the pool has ended.
+        pool.wait_caught_up(Duration::ZERO)?;
     }
 }
 
@@ -81,26 +91,32 @@ struct Server(PathBuf);
 struct Totals {
     received: i64,
     dropped: i64,
+    /// The offset after the last reading, and the timestamp of that reading.
+    next_offset: i64,
+    last_ms: i64,
 }
 
 impl Server {
     /// After a crash the device repeats some readings, and after a long outage it leaves some out. Their offsets show
     /// both. `PoolProgress::missed` counts the dropped readings too, but only those since the start of the pool.
+    /// A device that was restored from a backup uses offsets again, but with later timestamps.
     fn receive(&self, readings: &[RecordRef<'_>]) -> std::result::Result<(), HandlerError> {
         if self.0.join("outage").exists() {
             return Err(HandlerError::retry_after(Duration::from_millis(50), "503 Service Unavailable"));
         }
-        let Totals { mut received, mut dropped } = self.totals()?;
+        let Totals { mut received, mut dropped, mut next_offset, mut last_ms } = self.totals()?;
         for record in readings {
             if record.value() != Some(reading(record.offset()).as_bytes()) {
                 return Err(HandlerError::permanent("400 Bad Request"));
             }
-            if record.offset() >= received + dropped {
-                dropped = record.offset() - received;
+            if record.offset() >= next_offset || record.timestamp_ms() > last_ms {
                 received += 1;
+                dropped += (record.offset() - next_offset).max(0);
+                next_offset = record.offset() + 1;
+                last_ms = last_ms.max(record.timestamp_ms());
             }
         }
-        fs::write(self.0.join("totals.new"), format!("{received} {dropped}"))?;
+        fs::write(self.0.join("totals.new"), format!("{received} {dropped} {next_offset} {last_ms}"))?;
         Ok(fs::rename(self.0.join("totals.new"), self.0.join("totals"))?)
     }
 
@@ -109,8 +125,11 @@ impl Server {
             return Ok(Totals::default());
         }
         let text = fs::read_to_string(self.0.join("totals"))?;
-        let (received, dropped) = text.split_once(' ').ok_or("the totals are damaged")?;
-        Ok(Totals { received: received.parse()?, dropped: dropped.parse()? })
+        let numbers = text.split(' ').map(str::parse).collect::<std::result::Result<Vec<i64>, _>>()?;
+        let [received, dropped, next_offset, last_ms] = numbers[..] else {
+            return Err("the totals are damaged".into());
+        };
+        Ok(Totals { received, dropped, next_offset, last_ms })
     }
 }
 
@@ -184,5 +203,25 @@ mod tests {
             return main();
         }
         experiment(tempfile::tempdir()?.path(), &["--nocapture"])
+    }
+
+    #[test]
+    fn the_server_gets_the_readings_after_an_invalid_one_and_after_a_restore() -> Result<()> {
+        let server = tempfile::tempdir()?;
+        // The second store stands for a backup from before the first reading.
+        for (time_ms, received) in [(1_000, 2), (2_000, 4)] {
+            let dir = tempfile::tempdir()?;
+            let store = open(dir.path())?;
+            let values = [reading(0), "invalid".to_owned(), reading(2)];
+            let records = (time_ms..)
+                .zip(&values)
+                .map(|(ms, value)| Record::to("readings").value(value).timestamp_ms(ms));
+            store.producer()?.send_all(records)?;
+            let pool = upload(&store, Server(server.path().to_owned()))?;
+            assert!(pool.wait_caught_up(Duration::from_secs(600))?);
+            assert_eq!(pool.progress().dead_lettered, 1);
+            assert_eq!(Server(server.path().to_owned()).totals()?.received, received);
+        }
+        Ok(())
     }
 }

@@ -9,6 +9,9 @@
 //! middle. The pool sums up the delays of each carrier, and handles the flights of each aircraft in order.
 //! The invalid row goes to the topic `flights.dead`, with headers that say where it was and what is wrong
 //! with it.
+//!
+//! The sums are in memory, and so is the store, with the offsets that the pool commits. With a store on a disk, a second
+//! start would skip the rows that the lost sums had. Keep such state in a stream application, as `delays.rs` does.
 
 // The crate itself may not read files in this way, but a program that uses it may.
 #![allow(clippy::disallowed_methods, reason = "the input file does not belong to a store")]
@@ -59,7 +62,10 @@ fn run(threads: usize, csv: &str) -> Result<(Delays, Vec<String>), Box<dyn Error
     let config = PoolConfig::default()
         .threads(threads)
         .order_by(OrderBy::Key)
-        .on_error(OnError::dead_letter("flights.dead"));
+        .retries(50)
+        .retry_backoff_max(Duration::from_secs(3_600))
+        .on_error(OnError::dead_letter("flights.dead"))
+        .skip_damaged(true);
     let delays = Arc::new(Mutex::new(Delays::new()));
     let sums = Arc::clone(&delays);
     let pool = group.run_with(consumer, config, move |record| {

@@ -190,9 +190,15 @@ async fn main() -> Result<(), Box<dyn Error>> {
         let _ = running.changed().await;
         tokio::time::sleep(STOP_WITHIN).await;
     };
+    let failed = async {
+        while !deadlines.have_ended() {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+        }
+    };
     tokio::select! {
         served = axum::serve(listener, router).with_graceful_shutdown(stop) => served?,
         () = overdue => eprintln!("closing the connections that are still open"),
+        () = failed => eprintln!("stopping, because unpaid bookings are no longer cancelled"),
     }
     deadlines.stop()?;
     Ok(store.close()?)

@@ -2,6 +2,8 @@
 //!
 //! `outbox DIR COUNT` takes orders until its database has COUNT of them, and ends when all have their invoices.
 //! Ctrl-C and SIGTERM stop it earlier. `docs/outbox.md` explains the pattern.
+//!
+//! After a restore of the store or the database alone, it refuses to work until you run `outbox DIR continue`.
 
 mod database;
 
@@ -10,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use database::Database;
-use logstead::{Acks, Consumer, ErrorKind, Partition, Record, Store, TopicConfig};
+use logstead::{Acks, AutoOffsetReset, Consumer, ConsumerConfig, Partition, Record, Store, TopicConfig};
 use tokio::sync::{Notify, watch};
 use tokio::task::block_in_place;
 
@@ -20,7 +22,7 @@ const TOPIC: &str = "orders";
 const GROUP: &str = "billing";
 const QUEUE_BYTES: u64 = 20_000_000;
 const TIME_BETWEEN_ORDERS: Duration = Duration::from_millis(2);
-const FULL_QUEUE_PAUSE: Duration = Duration::from_millis(100);
+const FULL_PAUSE: Duration = Duration::from_millis(100);
 
 /// Becomes `true` when the service has to stop.
 type Stop = watch::Receiver<bool>;
@@ -28,20 +30,29 @@ type Stop = watch::Receiver<bool>;
 #[tokio::main]
 async fn main() -> Result<()> {
     let arguments = Vec::from_iter(std::env::args().skip(1));
-    let [dir, count] = &arguments[..] else { return Err("usage: outbox DIR COUNT".into()) };
+    let [dir, count] = &arguments[..] else { return Err("usage: outbox DIR COUNT|continue".into()) };
     let dir = Path::new(dir);
-    let count: i64 = count.parse().map_err(|_| format!("COUNT must be a number, not {count:?}"))?;
+    let count: Option<i64> = match count.as_str() {
+        "continue" => None,
+        count => Some(count.parse().map_err(|_| format!("COUNT must be a number, not {count:?}"))?),
+    };
     let signal = stop_signal()?;
 
     let store = Store::open(dir.join("store"))?;
     let orders = store.open_topic(TOPIC, TopicConfig::queue_for(GROUP, QUEUE_BYTES))?.partition(0)?;
     let open_database = || Database::open(&dir.join("shop.db"));
+    let Some(count) = count else {
+        open_database()?.continue_with(orders.try_log_start_offset()?, orders.try_high_watermark()?)?;
+        return Ok(store.close()?);
+    };
     let of_shop = open_database()?;
     let of_billing = open_database()?;
     let mut of_relay = open_database()?;
     // The first round also checks that the store and the database belong together, before any order is taken.
     relay_once(&mut of_relay, &orders)?;
-    let consumer = store.group(GROUP).consumer()?;
+    // A position that the log does not have is an error, and no reason to skip records.
+    let config = ConsumerConfig::default().auto_offset_reset(AutoOffsetReset::None);
+    let consumer = store.group(GROUP).consumer_with(config)?;
 
     let (stopper, stop) = watch::channel(false);
     let has_rows = Arc::new(Notify::new());
@@ -109,7 +120,7 @@ async fn relay(mut database: Database, log: Partition, has_rows: Arc<Notify>, mu
     while !*stop.borrow() {
         match block_in_place(|| relay_once(&mut database, &log))? {
             Round::Appended => {}
-            Round::QueueFull => tokio::time::sleep(FULL_QUEUE_PAUSE).await,
+            Round::Full => tokio::time::sleep(FULL_PAUSE).await,
             Round::OutboxEmpty => tokio::select! {
                 () = has_rows.notified() => {}
                 _ = stop.changed() => {}
@@ -122,8 +133,8 @@ async fn relay(mut database: Database, log: Partition, has_rows: Arc<Notify>, mu
 /// How a round of the relay has ended.
 enum Round {
     Appended,
-    /// The queue is full. The rows stay in the outbox until the consumer's commits have freed space.
-    QueueFull,
+    /// The queue or the disk is full. The rows stay in the outbox until there is space.
+    Full,
     OutboxEmpty,
 }
 
@@ -136,7 +147,7 @@ fn relay_once(database: &mut Database, log: &Partition) -> Result<Round> {
     let records = rows.iter().map(|row| Record::without_topic().key(&row.key).value(&row.value));
     match log.append(records, Some(end), Acks::All) {
         Ok(_) => Ok(Round::Appended),
-        Err(error) if matches!(error.kind(), ErrorKind::QueueFull { .. }) => Ok(Round::QueueFull),
+        Err(error) if error.is_full() => Ok(Round::Full),
         Err(error) => Err(error.into()),
     }
 }

@@ -58,3 +58,24 @@ fn a_store_that_does_not_belong_to_the_database_is_refused() {
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(said.contains("restore the store and the database from the same time"), "{said}");
 }
+
+#[test]
+fn a_database_whose_new_orders_hide_its_restore_is_refused_until_the_operator_continues() {
+    let dir = tempfile::tempdir().unwrap();
+    assert!(service(dir.path(), 5).output().unwrap().status.success());
+    // As if it had been restored from the time of the second order, and had taken four others since.
+    let restore = "
+        DELETE FROM outbox;
+        INSERT INTO outbox VALUES (2, '13', 'a'), (3, '14', 'b'), (4, '15', 'c'), (5, '16', 'd');
+        UPDATE offsets SET next = 6 WHERE name = 'outbox';
+        UPDATE offsets SET next = 2 WHERE name = 'relayed';";
+    Connection::open(dir.path().join("shop.db")).unwrap().execute_batch(restore).unwrap();
+    assert!(!service(dir.path(), 0).output().unwrap().status.success());
+    assert_eq!(numbers(dir.path(), "SELECT offset FROM outbox ORDER BY offset"), [2, 3, 4, 5]);
+
+    let mut operator = Command::new(env!("CARGO_BIN_EXE_outbox"));
+    assert!(operator.arg(dir.path()).arg("continue").status().unwrap().success());
+    assert!(service(dir.path(), 9).output().unwrap().status.success());
+    let invoices = numbers(dir.path(), "SELECT order_id FROM invoices ORDER BY id");
+    assert_eq!(invoices[5..9], [13, 14, 15, 16]);
+}
