@@ -13,6 +13,7 @@ mod common;
 mod encryption;
 mod events;
 mod figures;
+mod guides;
 mod stream;
 mod typed;
 mod values;

@@ -1,14 +1,14 @@
 //! The table of the guide has the rows of a `BTreeMap`, through restarts and power cuts, in a store that is often full.
 
-mod recipe;
+#![allow(dead_code, reason = "the program comes with its `main`, which runs as a doc test")]
 
-use std::collections::BTreeMap;
+include_guide::program!("docs/table.md", "struct Table");
+
 use std::time::Duration;
 
-use logstead::{ErrorKind, ManualClock, SimDisk, Store};
+use logstead::{ErrorKind, ManualClock, SimDisk};
 
 use crate::common::{self, Random, manual};
-use recipe::Table;
 
 const STORE_BYTES: u64 = 1 << 20;
 const VALUE_BYTES_MAX: u64 = 40_000;
@@ -76,10 +76,4 @@ fn the_table_has_the_rows_of_a_map_and_takes_deletions_when_its_store_is_full() 
         let seed = first + number as u64;
         common::telling(|| format!("replay with LOGSTEAD_SEED={seed}"), || check_random_steps(seed));
     });
-}
-
-#[test]
-fn the_guide_has_the_table_that_is_tested() {
-    let (_, recipe) = include_str!("recipe.rs").split_once("\n\n").unwrap();
-    assert!(include_str!("../../../docs/table.md").contains(&recipe.replace("pub(crate) ", "")));
 }

@@ -1,0 +1,253 @@
+//! The bad days, and the check of what a program has done after each.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use logstead::Clock;
+
+use super::site::{Outcome, Program, Site, Started};
+use crate::common::telling;
+
+const MINUTE: Duration = Duration::from_secs(60);
+pub(super) const HOUR: Duration = Duration::from_secs(3_600);
+const DAY: Duration = Duration::from_secs(86_400);
+const PATIENCE: Duration = Duration::from_secs(120);
+/// After so many checks without progress, the program is taken to wait for the clock.
+const IDLE_CHECKS: u32 = 50;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Day {
+    SecondStart,
+    Backlog,
+    SlowWork,
+    BadRecord,
+    Outage,
+    FullDisk,
+    TwoMonthsOff,
+    Kills,
+    Restore,
+}
+
+pub(super) const ALL: [Day; 9] = {
+    use Day::{Backlog, BadRecord, FullDisk, Kills, Outage, Restore, SecondStart, SlowWork, TwoMonthsOff};
+    [SecondStart, Backlog, SlowWork, BadRecord, Outage, FullDisk, TwoMonthsOff, Kills, Restore]
+};
+
+/// When a piece may take effect twice.
+#[derive(Clone, Copy)]
+pub(super) enum Repeats {
+    Never,
+    /// After a kill, a restore, or a write that has failed.
+    AfterTrouble,
+    /// The handler writes to the store after its work, which fails if the test moves the clock in that moment.
+    Anytime,
+}
+
+pub(super) struct Row<'r> {
+    pub(super) start: fn(&Site) -> Started,
+    pub(super) repeats: Repeats,
+    /// The number of pieces in a backlog, of 3 kB each.
+    pub(super) backlog: u32,
+    pub(super) skipped: &'r [Day],
+}
+
+/// A program through all of its runs.
+struct Life<'r> {
+    row: &'r Row<'r>,
+    program: Box<dyn Program>,
+    site: Site,
+    next_piece: u32,
+}
+
+pub(super) fn live(row: &Row<'_>, day: Day) {
+    telling(
+        || format!("on the day {day:?}"),
+        || {
+            let mut life = Life::begin(row, Site::new(), 0).through(day);
+            life.finish_work();
+            life.check(day);
+            life.program.stop().unwrap();
+            life.site.store.close().unwrap();
+        },
+    );
+}
+
+/// Returns `None` if the disk is full, and panics after any other error.
+#[track_caller]
+fn unless_full<T>(outcome: Outcome<T>) -> Option<T> {
+    let is_full = |error: &(dyn std::error::Error + 'static)| {
+        error.downcast_ref().is_some_and(logstead::Error::is_full)
+    };
+    outcome.inspect_err(|error| assert!(is_full(&**error), "{error}")).ok()
+}
+
+impl<'r> Life<'r> {
+    fn begin(row: &'r Row<'r>, site: Site, next_piece: u32) -> Self {
+        Life { row, program: (row.start)(&site).unwrap(), site, next_piece }
+    }
+
+    fn through(mut self, day: Day) -> Self {
+        let work = Arc::clone(&self.site.work);
+        self.submit(3);
+        self.finish_work();
+        match day {
+            Day::SecondStart => self = self.restart("/data"),
+            Day::Backlog => {
+                work.state().piece_bytes = 3_000;
+                self.submit(self.row.backlog);
+            }
+            Day::SlowWork => {
+                work.state().time_for_piece = MINUTE;
+                self.submit(10);
+            }
+            Day::BadRecord => {
+                work.state().bad_piece = Some(self.next_piece + 1);
+                self.submit(3);
+                self.finish_work();
+                self = self.restart("/data");
+            }
+            Day::Outage => {
+                work.state().is_down = true;
+                self.submit(3);
+                self.pass(DAY);
+                work.state().is_down = false;
+            }
+            Day::FullDisk => self.fill_disk_for(HOUR),
+            Day::TwoMonthsOff => self = self.kill_with_work_left(60 * DAY),
+            Day::Kills => {
+                for _ in 0..2 {
+                    self = self.kill_with_work_left(MINUTE);
+                    self.finish_work();
+                    self = self.kill_with_work_left(MINUTE);
+                }
+            }
+            Day::Restore => {
+                self.site.store.checkpoint("/backup").unwrap();
+                let before = work.state().submitted.clone();
+                self.submit(3);
+                self.finish_work();
+                // The backup has not got these pieces.
+                work.state().submitted = before;
+                self = self.restart("/backup");
+            }
+        }
+        self.submit(3);
+        self
+    }
+
+    /// Submits new pieces. None of them begins before the program has accepted all.
+    fn submit(&mut self, count: u32) {
+        let work = Arc::clone(&self.site.work);
+        let _closed = work.gate.write().unwrap();
+        self.try_submit(count).unwrap();
+    }
+
+    fn try_submit(&mut self, count: u32) -> Outcome {
+        let pieces = Vec::from_iter(self.next_piece..self.next_piece + count);
+        self.next_piece += count;
+        self.program.submit(&self.site, &pieces)?;
+        self.site.work.state().submitted.extend(pieces);
+        Ok(())
+    }
+
+    fn restart(self, dir: &str) -> Self {
+        let Site { disk, store, work } = self.site;
+        self.program.stop().unwrap();
+        store.close().unwrap();
+        work.clock.advance(MINUTE);
+        Life::begin(self.row, Site::open(disk, dir, work), self.next_piece)
+    }
+
+    fn kill_with_work_left(mut self, time_off: Duration) -> Self {
+        let work = Arc::clone(&self.site.work);
+        let closed = work.gate.write().unwrap();
+        self.try_submit(3).unwrap();
+        let disk = self.site.disk.kill();
+        let done = work.state().done.len();
+        drop(closed);
+        // What the threads of the killed program still do does not count.
+        drop((self.program, self.site));
+        work.state().done.truncate(done);
+        work.clock.advance(time_off);
+        let site = Site::open(disk, "/data", work);
+        site.store.maintain().unwrap();
+        Life::begin(self.row, site, self.next_piece)
+    }
+
+    /// Lets another program fill the disk while pieces wait. One of them is invalid, if the program can have such.
+    fn fill_disk_for(&mut self, time: Duration) {
+        let work = Arc::clone(&self.site.work);
+        let closed = work.gate.write().unwrap();
+        if !self.row.skipped.contains(&Day::BadRecord) {
+            work.state().bad_piece = Some(self.next_piece + 1);
+        }
+        self.try_submit(3).unwrap();
+        self.site.disk.set_capacity(Some(self.site.disk.used_bytes()));
+        unless_full(self.try_submit(1));
+        drop(closed);
+        self.pass(time);
+        self.site.disk.set_capacity(None);
+    }
+
+    /// Moves the clock in steps, and leaves the program a moment for each. A program that is too slow for that makes
+    /// fewer attempts, so the test then demands less of it, and never more.
+    fn pass(&mut self, time: Duration) {
+        const STEPS: u32 = 48;
+        let clock = self.site.work.clock.clone();
+        let end = clock.monotonic() + time;
+        while clock.monotonic() < end {
+            unless_full(self.program.step(&self.site));
+            std::thread::park_timeout(Duration::from_millis(2));
+            clock.advance(time / STEPS);
+        }
+    }
+
+    /// Returns how many of the submitted pieces are neither done nor given up.
+    fn pieces_left(&self) -> Outcome<usize> {
+        let mut ended = BTreeSet::from_iter(self.program.done(&self.site)?);
+        ended.extend(self.program.given_up(&self.site)?);
+        Ok(self.site.work.state().submitted.iter().filter(|piece| !ended.contains(piece)).count())
+    }
+
+    fn finish_work(&mut self) {
+        let deadline = Instant::now() + PATIENCE;
+        let (mut last_progress, mut idle_checks) = (None, 0);
+        loop {
+            unless_full(self.program.step(&self.site));
+            let left = unless_full(self.pieces_left());
+            if left == Some(0) {
+                return;
+            }
+            assert!(
+                Instant::now() < deadline,
+                "{left:?} pieces are left: {:?}",
+                self.site.store.stats().failures
+            );
+            let progress = Some((left, self.site.work.state().attempts));
+            idle_checks = if progress == last_progress { idle_checks + 1 } else { 1 };
+            last_progress = progress;
+            let step = if idle_checks % IDLE_CHECKS == 0 { 2 * HOUR } else { Duration::from_millis(20) };
+            self.site.work.clock.advance(step);
+            std::thread::park_timeout(Duration::from_millis(1));
+        }
+    }
+
+    fn check(&self, day: Day) {
+        let done = self.program.done(&self.site).unwrap();
+        let given_up = BTreeSet::from_iter(self.program.given_up(&self.site).unwrap());
+        let bad_piece = self.site.work.state().bad_piece;
+        assert_eq!(given_up, BTreeSet::from_iter(bad_piece), "only the invalid piece is given up");
+        let may_repeat = match self.row.repeats {
+            Repeats::Never => false,
+            Repeats::AfterTrouble => {
+                matches!(day, Day::FullDisk | Day::TwoMonthsOff | Day::Kills | Day::Restore)
+            }
+            Repeats::Anytime => true,
+        };
+        assert!(
+            may_repeat || BTreeSet::from_iter(&done).len() == done.len(),
+            "a piece was repeated: {done:?}"
+        );
+    }
+}

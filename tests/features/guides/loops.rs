@@ -1,0 +1,252 @@
+//! The programs of the guides that work on the caller's thread.
+
+pub(super) mod readme {
+    use std::cell::RefCell;
+    use std::sync::Arc;
+
+    use crate::guides::site::{Outcome, Program, Site, Started, Work, piece_of};
+
+    thread_local! {
+        static SITE: RefCell<Option<(::logstead::Store, Arc<Work>)>> = const { RefCell::new(None) };
+    }
+
+    /// The program is only a `main`. So its `Store::open` gets the store of the test, which stays open.
+    mod logstead {
+        pub(super) use ::logstead::{Record, Result, TopicConfig};
+
+        pub(super) struct Store(::logstead::Store);
+
+        impl Store {
+            pub(super) fn open(_: &str) -> Result<Store> {
+                Ok(Store(super::SITE.with_borrow(|site| site.clone().unwrap().0)))
+            }
+
+            pub(super) fn close(self) -> Result<()> {
+                Ok(())
+            }
+        }
+
+        impl std::ops::Deref for Store {
+            type Target = ::logstead::Store;
+
+            fn deref(&self) -> &Self::Target {
+                &self.0
+            }
+        }
+    }
+
+    /// Printing an order is the work. The order that the program sends itself is no piece.
+    macro_rules! println {
+        ("to be paid: {}", $order:expr) => {
+            if $order != "2 apples" {
+                let (_, work) = SITE.with_borrow(|site| site.clone().unwrap());
+                assert!(work.perform(piece_of(&*$order)).is_ok());
+            }
+        };
+        ($($other:tt)*) => {
+            drop(format!($($other)*))
+        };
+    }
+
+    include_guide::program!("README.md", "fn main");
+
+    struct Readme;
+
+    pub(in crate::guides) fn start(site: &Site) -> Started {
+        site.store.open_topic("orders", TopicConfig::keep_all())?;
+        Ok(Box::new(Readme))
+    }
+
+    impl Program for Readme {
+        fn submit(&mut self, site: &Site, pieces: &[u32]) -> Outcome {
+            site.send("orders", pieces)
+        }
+
+        fn step(&mut self, site: &Site) -> Outcome {
+            SITE.set(Some((site.store.clone(), site.work.clone())));
+            let ended = main();
+            SITE.set(None);
+            Ok(ended?)
+        }
+    }
+}
+
+pub(super) mod import {
+    include_guide::program!("docs/exactly-once.md", "fn import");
+
+    use crate::guides::site::{Outcome, Program, Site, Started, piece_of};
+
+    /// Each submission is a file. A step imports all files, as a job does that looks into a folder.
+    struct Importer;
+
+    pub(in crate::guides) fn start(_: &Site) -> Started {
+        Ok(Box::new(Importer))
+    }
+
+    impl Program for Importer {
+        fn submit(&mut self, site: &Site, pieces: &[u32]) -> Outcome {
+            let padding = |piece| " ".repeat(if site.work.is_bad(piece) { 1 << 20 } else { 0 });
+            let lines = pieces.iter().map(|piece| format!("{}{}\n", site.work.text(*piece), padding(*piece)));
+            site.work.kept::<Vec<String>>().lock().unwrap().push(lines.collect());
+            Ok(())
+        }
+
+        fn step(&mut self, site: &Site) -> Outcome {
+            for (number, text) in site.work.kept::<Vec<String>>().lock().unwrap().iter().enumerate() {
+                let name = format!("day-{number}");
+                // The first run meets the file while its last line is being written.
+                import(&site.store, &name, &text[..text.len() - 2])?;
+                for line in import(&site.store, &name, text)? {
+                    let line = text.lines().nth(line as usize - 1).unwrap();
+                    site.work.state().refused.push(piece_of(line.trim_end()));
+                }
+            }
+            Ok(())
+        }
+
+        fn done(&self, site: &Site) -> Outcome<Vec<u32>> {
+            site.pieces_in("lines")
+        }
+    }
+}
+
+pub(super) mod outbox {
+    include_guide::program!("docs/outbox.md", "struct Database");
+
+    use crate::guides::site::{Outcome, Program, Site, Started, piece_of};
+
+    struct Shop;
+
+    fn open_log(store: &Store) -> Outcome<Partition> {
+        Ok(store.open_topic("orders", TopicConfig::queue_for("billing", 20_000_000))?.partition(0)?)
+    }
+
+    pub(in crate::guides) fn start(_: &Site) -> Started {
+        Ok(Box::new(Shop))
+    }
+
+    impl Program for Shop {
+        fn submit(&mut self, site: &Site, pieces: &[u32]) -> Outcome {
+            let database = site.work.kept::<Database>();
+            for piece in pieces {
+                let padding = " ".repeat(if site.work.is_bad(*piece) { 1 << 20 } else { 0 });
+                if database.lock().unwrap().place_order(&(site.work.text(*piece) + &padding)).is_err() {
+                    site.work.state().refused.push(*piece);
+                }
+            }
+            Ok(())
+        }
+
+        fn step(&mut self, site: &Site) -> Outcome {
+            work(&mut site.work.kept::<Database>().lock().unwrap(), &site.store)
+        }
+
+        fn done(&self, site: &Site) -> Outcome<Vec<u32>> {
+            Ok(site.work.kept::<Database>().lock().unwrap().invoices.iter().map(piece_of).collect())
+        }
+    }
+
+    fn work(database: &mut Database, store: &Store) -> Outcome {
+        relay(database, &open_log(store)?)?;
+        bill(database, store)
+    }
+
+    fn order(database: &mut Database, store: &Store, goods: &[&str]) -> Outcome {
+        goods.iter().try_for_each(|goods| database.place_order(goods))?;
+        work(database, store)
+    }
+
+    /// Checks that the program refuses to work, and does what the guide tells an operator.
+    #[track_caller]
+    fn mend(database: &mut Database, store: &Store) {
+        let rows = database.outbox.len();
+        assert!(work(database, store).is_err() && database.outbox.len() == rows);
+        let log = open_log(store).unwrap();
+        database.continue_with(log.try_log_start_offset().unwrap(), log.try_high_watermark().unwrap());
+        work(database, store).unwrap();
+    }
+
+    #[test]
+    fn a_restored_database_is_noticed_also_after_new_orders_and_loses_none_of_them() {
+        let (Site { store, .. }, mut database) = (Site::new(), Database::default());
+        order(&mut database, &store, &["a"]).unwrap();
+        let mut restored = database.clone();
+        order(&mut database, &store, &["b", "c"]).unwrap();
+        assert!(order(&mut restored, &store, &["d", "e", "f"]).is_err());
+        mend(&mut restored, &store);
+        assert_eq!(restored.invoices, ["a", "b", "c", "d", "e", "f"]);
+    }
+
+    #[test]
+    fn a_restored_position_does_not_skip_deleted_records_silently() {
+        let (Site { store, .. }, mut database) = (Site::new(), Database::default());
+        order(&mut database, &store, &["a", "b"]).unwrap();
+        store.delete_records("orders", 0, 1).unwrap();
+        database.position = 0;
+        mend(&mut database, &store);
+    }
+
+    #[test]
+    fn a_restored_store_is_noticed_and_gets_the_new_orders() {
+        let (site, mut database) = (Site::new(), Database::default());
+        order(&mut database, &site.store, &["a"]).unwrap();
+        site.store.checkpoint("/backup").unwrap();
+        order(&mut database, &site.store, &["b"]).unwrap();
+        let restored = Site::open(site.disk, "/backup", site.work).store;
+        assert!(order(&mut database, &restored, &["c"]).is_err());
+        mend(&mut database, &restored);
+        assert_eq!(database.invoices, ["a", "b", "c"]);
+    }
+
+    #[test]
+    fn a_row_that_was_deleted_by_hand_duplicates_no_other() {
+        let (Site { store, .. }, mut database) = (Site::new(), Database::default());
+        ["a", "b", "c"].iter().for_each(|goods| database.place_order(goods).unwrap());
+        database.outbox.remove(&1);
+        assert!(work(&mut database, &store).is_err());
+        mend(&mut database, &store);
+        assert_eq!(database.invoices, ["a", "c"]);
+    }
+}
+
+pub(super) mod table {
+    include_guide::program!("docs/table.md", "struct Table");
+
+    use crate::guides::site::{Outcome, Program, Site, Started, piece_of};
+
+    pub(in crate::guides) fn start(site: &Site) -> Started {
+        Ok(Box::new(Table::open(&site.store, "messages")?))
+    }
+
+    impl Program for Table {
+        fn submit(&mut self, site: &Site, pieces: &[u32]) -> Outcome {
+            Ok(pieces
+                .iter()
+                .try_for_each(|piece| self.put(&piece.to_string(), site.work.text(*piece).as_bytes()))?)
+        }
+
+        fn step(&mut self, _: &Site) -> Outcome {
+            Ok(())
+        }
+
+        fn done(&self, _: &Site) -> Outcome<Vec<u32>> {
+            self.keys("").map(|key| Ok(piece_of(self.get(&key)?.unwrap()))).collect()
+        }
+    }
+
+    #[test]
+    fn the_tombstones_of_an_empty_table_do_not_fill_its_store() {
+        let clock = logstead::ManualClock::new(1_800_000_000_000);
+        let options = crate::common::manual(&clock).disk(&logstead::SimDisk::new(1)).max_store_bytes(1 << 20);
+        let store = options.open("/data").unwrap();
+        let mut table = Table::open(&store, "messages").unwrap();
+        // In five hours, the keys alone take three times the limit.
+        for minute in 0..300 {
+            let key = format!("{minute:010000}");
+            table.put(&key, b"hello").unwrap();
+            table.delete(&key).unwrap();
+            clock.advance(std::time::Duration::from_secs(60));
+            store.maintain().unwrap();
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! The text of the guides' programs, run through bad days. Each piece of work must take effect, or be given up visibly
+//! if it is invalid, without an operator.
+//!
+//! `site` has what the test supplies, and `days` what happens. The other files connect the programs to them.
+
+#![allow(dead_code, reason = "the programs come with their `main`, which runs as a doc test")]
+
+mod days;
+mod events;
+mod loops;
+mod pools;
+mod site;
+
+use days::Day::{self, BadRecord, Outage, Restore, SlowWork};
+use days::{Repeats, Row};
+
+/// Makes a test of each row. It has all days but those that the row lists.
+macro_rules! table {
+    ($($name:ident: $start:path, $repeats:ident, backlog $backlog:literal, not $skipped:expr;)*) => {$(
+        #[test]
+        fn $name() {
+            let skipped: &[Day] = &$skipped;
+            let row = Row { start: $start, repeats: Repeats::$repeats, backlog: $backlog, skipped };
+            days::ALL.into_iter().filter(|day| !skipped.contains(day)).for_each(|day| days::live(&row, day));
+        }
+    )*};
+}
+
+// Slow work and an outage do not apply to a program that calls nothing outside of the store. The README says what its
+// loop repeats after an error. A restore of the outbox needs an operator, whose steps have tests of their own.
+table! {
+    the_readme_survives_bad_days: loops::readme::start, AfterTrouble, backlog 400, not [BadRecord, Outage];
+    the_import_survives_bad_days: loops::import::start, Never, backlog 400, not [SlowWork, Outage];
+    the_outbox_survives_bad_days: loops::outbox::start, Never, backlog 400, not [SlowWork, Outage, Restore];
+    the_table_survives_bad_days: loops::table::start, Never, backlog 100, not [SlowWork, BadRecord, Outage];
+    the_uploads_survive_bad_days: pools::uploads::start, Never, backlog 400, not [];
+    the_job_queue_survives_bad_days: pools::job_queue::start, AfterTrouble, backlog 400, not [];
+    the_jobs_with_ids_survive_bad_days: pools::job_book::start, Anytime, backlog 30, not [];
+    the_repeating_job_survives_bad_days: pools::reports::start, Anytime, backlog 30, not [];
+    the_service_on_tokio_survives_bad_days: pools::on_tokio::start, AfterTrouble, backlog 400, not [];
+    the_service_with_signals_survives_bad_days: pools::with_signals::start, AfterTrouble, backlog 100, not [];
+    the_transactions_survive_bad_days: pools::transactions::start, Never, backlog 400, not [];
+    the_stream_survives_bad_days: events::stream::start, Never, backlog 400, not [SlowWork, Outage];
+    the_deadlines_survive_bad_days: events::deadlines::start, Never, backlog 60, not [SlowWork, BadRecord, Outage];
+    the_view_survives_bad_days: events::view::start, Never, backlog 100, not [SlowWork, Outage];
+    the_emails_survive_bad_days: events::emails::start, Never, backlog 60, not [SlowWork, BadRecord, Outage];
+    the_thanks_survive_bad_days: events::thanks::start, Never, backlog 60, not [SlowWork, BadRecord, Outage];
+}

@@ -1,0 +1,384 @@
+//! The programs of the guides that have a worker pool.
+
+use std::time::Duration;
+
+use logstead::pool::WorkerPool;
+
+use super::site::Outcome;
+
+fn check_alive(pool: &WorkerPool) -> Outcome {
+    Ok(pool.wait_caught_up(Duration::ZERO).map(drop)?)
+}
+
+pub(super) mod uploads {
+    include_guide::program!("docs/recipes.md", "fn start_uploads");
+
+    use std::collections::BTreeSet;
+
+    use crate::guides::site::{Outcome, Program, Site, Started, Trouble, Work, piece_of, unreachable_server};
+
+    const BODY_BYTES_MAX: usize = 300_000;
+
+    /// A server that stores a body whole or not at all, and leaves out the readings that it recognizes.
+    fn receive(work: &Work, body: &str) -> std::io::Result<u16> {
+        if body.len() > BODY_BYTES_MAX {
+            return Ok(413);
+        }
+        let readings = Vec::from_iter(body.lines().map(|line| line.rsplit_once(',').unwrap()));
+        for (_, value) in &readings {
+            match work.attempt(piece_of(value)) {
+                Ok(()) => {}
+                Err(Trouble::Invalid) => return Ok(400),
+                Err(Trouble::Down) => return Err(unreachable_server()),
+            }
+        }
+        // A reading is new unless the piece that came with its id is done.
+        let ids = work.kept::<std::collections::BTreeMap<String, u32>>();
+        let done = BTreeSet::from_iter(work.state().done.clone());
+        for (id, value) in readings {
+            let earlier = ids.lock().unwrap().insert(id.to_owned(), piece_of(value));
+            if !earlier.is_some_and(|piece| done.contains(&piece)) {
+                work.state().done.push(piece_of(value));
+            }
+        }
+        Ok(200)
+    }
+
+    struct Device(WorkerPool);
+
+    pub(in crate::guides) fn start(site: &Site) -> Started {
+        let work = site.work.clone();
+        Ok(Box::new(Device(start_uploads(&site.store, move |body| receive(&work, body))?)))
+    }
+
+    impl Program for Device {
+        fn submit(&mut self, site: &Site, pieces: &[u32]) -> Outcome {
+            let [piece] = pieces else { return site.send("readings", pieces) };
+            // A single piece comes only while the disk is full. If it is lost, the error is that of another attempt.
+            if store_reading(&site.store.producer()?, &site.work.text(*piece)).unwrap() {
+                return Ok(());
+            }
+            site.send("readings", pieces)
+        }
+
+        fn step(&mut self, _: &Site) -> Outcome {
+            super::check_alive(&self.0)
+        }
+
+        fn stop(self: Box<Self>) -> Outcome {
+            Ok(self.0.stop()?)
+        }
+    }
+}
+
+pub(super) mod job_queue {
+    include_guide::program!("docs/recipes.md", "fn start_workers");
+
+    use crate::guides::site::{Outcome, Program, Site, Started, unreachable_server};
+
+    struct Queue(WorkerPool);
+
+    pub(in crate::guides) fn start(site: &Site) -> Started {
+        let work = site.work.clone();
+        let print = move |invoice| work.perform(invoice).map_err(|_| unreachable_server());
+        Ok(Box::new(Queue(start_workers(&site.store, print)?)))
+    }
+
+    impl Program for Queue {
+        fn submit(&mut self, site: &Site, pieces: &[u32]) -> Outcome {
+            let job =
+                |piece| if site.work.is_bad(piece) { format!("job {piece}") } else { site.work.text(piece) };
+            let jobs = Vec::from_iter(pieces.iter().copied().map(job));
+            site.store
+                .producer()?
+                .send_all(jobs.iter().map(|job| Record::to("jobs").key("alice").value(job)))?;
+            Ok(())
+        }
+
+        fn step(&mut self, _: &Site) -> Outcome {
+            super::check_alive(&self.0)
+        }
+
+        fn stop(self: Box<Self>) -> Outcome {
+            Ok(self.0.stop()?)
+        }
+    }
+}
+
+pub(super) mod job_book {
+    include_guide::program!("docs/job-recipes.md", "struct JobBook");
+
+    use crate::guides::site::{Outcome, Program, Site, Started, Trouble, piece_of};
+
+    struct Workers(Arc<JobBook>, WorkerPool);
+
+    pub(in crate::guides) fn start(site: &Site) -> Started {
+        let (book, work) = (Arc::new(JobBook::open(&site.store)?), site.work.clone());
+        let run = move |job: &[u8]| work.perform(piece_of(job)).map_err(Trouble::for_handler);
+        Ok(Box::new(Workers(Arc::clone(&book), start_workers(&site.store, book, run)?)))
+    }
+
+    impl Program for Workers {
+        fn submit(&mut self, site: &Site, pieces: &[u32]) -> Outcome {
+            // A job that still runs can move the clock, so that the transaction times out.
+            let has_timed_out =
+                |error: &logstead::Error| error.to_string().contains("transaction.timeout.ms");
+            for piece in pieces {
+                let attempts =
+                    std::iter::repeat_with(|| self.0.submit(&piece.to_string(), &site.work.text(*piece)));
+                assert!(
+                    attempts
+                        .take(9)
+                        .find(|submitted| !submitted.as_ref().is_err_and(has_timed_out))
+                        .unwrap()?
+                );
+            }
+            Ok(())
+        }
+
+        fn step(&mut self, _: &Site) -> Outcome {
+            super::check_alive(&self.1)
+        }
+
+        /// Only those whose state says so.
+        fn done(&self, site: &Site) -> Outcome<Vec<u32>> {
+            let mut done = site.work.state().done.clone();
+            done.retain(|piece| self.0.state(&piece.to_string()).unwrap() == "done");
+            Ok(done)
+        }
+
+        fn stop(self: Box<Self>) -> Outcome {
+            Ok(self.1.stop()?)
+        }
+    }
+
+    #[test]
+    fn a_job_that_has_failed_says_so_and_can_be_cancelled() {
+        let site = Site::new();
+        let book = Arc::new(JobBook::open(&site.store).unwrap());
+        book.submit("7", "7").unwrap();
+        let pool =
+            start_workers(&site.store, Arc::clone(&book), |_| Err(Trouble::Invalid.for_handler())).unwrap();
+        assert!(pool.wait_caught_up(Duration::from_secs(120)).unwrap());
+        assert_eq!(book.state("7").unwrap(), "failed");
+        assert!(book.cancel("7").unwrap());
+    }
+}
+
+pub(super) mod reports {
+    include_guide::program!("docs/job-recipes.md", "fn start_reports");
+
+    use logstead::Clock;
+
+    use crate::guides::days::HOUR;
+    use crate::guides::site::{Outcome, Program, Site, Started, Trouble, Work};
+
+    /// A report has all pieces that were submitted since the last one. It fails once for an invalid piece.
+    fn write_report(work: &Work) -> std::result::Result<(), Trouble> {
+        let state = work.state();
+        let is_new = |piece: &u32| !state.done.contains(piece) && !state.refused.contains(piece);
+        let pieces = Vec::from_iter(state.submitted.iter().copied().filter(is_new));
+        drop(state);
+        for piece in pieces {
+            let performed = work.perform(piece);
+            if matches!(performed, Err(Trouble::Invalid)) {
+                work.state().refused.push(piece);
+            }
+            performed?;
+        }
+        Ok(())
+    }
+
+    struct Reporter(WorkerPool);
+
+    pub(in crate::guides) fn start(site: &Site) -> Started {
+        let work = site.work.clone();
+        let write = move |_: &str| write_report(&work).map_err(Trouble::for_handler);
+        Ok(Box::new(Reporter(start_reports(&site.store, &["sales"], site.work.clock.now_ms(), write)?)))
+    }
+
+    impl Program for Reporter {
+        fn submit(&mut self, _: &Site, _: &[u32]) -> Outcome {
+            Ok(())
+        }
+
+        fn step(&mut self, _: &Site) -> Outcome {
+            super::check_alive(&self.0)
+        }
+
+        fn given_up(&self, site: &Site) -> Outcome<Vec<u32>> {
+            let letters = site.pieces_in("reports.dead")?.len();
+            Ok(site.work.state().refused.iter().copied().take(letters).collect())
+        }
+
+        fn stop(self: Box<Self>) -> Outcome {
+            Ok(self.0.stop()?)
+        }
+    }
+
+    #[test]
+    fn each_report_starts_beside_other_jobs_and_after_a_wrong_clock() {
+        let site = Site::new();
+        site.store.open_topic("reports", TopicConfig::queue_for("reporters", 1_000_000)).unwrap();
+        let report = |name| Record::to("reports").value(name);
+        site.store.producer().unwrap().send_all([report("other")]).unwrap();
+        site.store.timers("schedule").unwrap().send_after("stock", 9_000 * HOUR, report("stock")).unwrap();
+
+        let (done, written) = std::sync::mpsc::channel();
+        let write = move |name: &str| Ok(done.send(name.to_owned())?);
+        let _pool = start_reports(&site.store, &["sales", "stock"], site.work.clock.now_ms(), write).unwrap();
+        let names = [(); 3].map(|()| written.recv_timeout(Duration::from_secs(120)).unwrap());
+        assert_eq!(names, ["other", "sales", "stock"]);
+    }
+}
+
+pub(super) mod on_tokio {
+    include_guide::program!("docs/recipes.md", "async fn bill");
+
+    use crate::guides::site::{Outcome, Program, Site, Started, Trouble, piece_of};
+
+    struct Service {
+        // It is dropped first, which drops the tasks with their jobs.
+        runtime: tokio::runtime::Runtime,
+        tasks: Vec<tokio::task::JoinHandle<logstead::Result<()>>>,
+        jobs: Jobs,
+    }
+
+    pub(in crate::guides) fn start(site: &Site) -> Started {
+        let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build()?;
+        let jobs = open_orders(&site.store)?;
+        let spawn = |_| {
+            let work = site.work.clone();
+            let charge =
+                async move |order: Vec<u8>| work.perform(piece_of(order)).map_err(Trouble::for_handler);
+            runtime.spawn(bill(jobs.clone(), charge))
+        };
+        let tasks = (0..2).map(spawn).collect();
+        Ok(Box::new(Service { runtime, tasks, jobs }))
+    }
+
+    impl Program for Service {
+        fn submit(&mut self, site: &Site, pieces: &[u32]) -> Outcome {
+            site.send("orders", pieces)
+        }
+
+        fn step(&mut self, _: &Site) -> Outcome {
+            assert!(!self.tasks.iter().any(|task| task.is_finished()), "{}", self.jobs.progress());
+            Ok(())
+        }
+
+        fn stop(self: Box<Self>) -> Outcome {
+            Ok(self.runtime.block_on(self.jobs.stop_async())?)
+        }
+    }
+}
+
+pub(super) mod with_signals {
+    include_guide::program!("docs/running.md", "fn serve");
+
+    use crate::guides::site::{Outcome, Program, Site, Started, Trouble, piece_of};
+
+    struct Service {
+        signal: mpsc::Sender<()>,
+        thread: Option<std::thread::JoinHandle<logstead::Result<()>>>,
+    }
+
+    fn start_service(site: &Site) -> Outcome<Service> {
+        for topic in ["orders", "orders.dead", "invoices"] {
+            site.store.open_topic(topic, TopicConfig::keep_all())?;
+        }
+        let (store, work) = (site.store.clone(), site.work.clone());
+        let invoice_for = move |order: &[u8]| {
+            work.attempt(piece_of(order)).map(|()| order.to_vec()).map_err(Trouble::for_handler)
+        };
+        let (signal, signals) = mpsc::channel();
+        Ok(Service { signal, thread: Some(std::thread::spawn(move || serve(store, signals, invoice_for))) })
+    }
+
+    pub(in crate::guides) fn start(site: &Site) -> Started {
+        Ok(Box::new(start_service(site)?))
+    }
+
+    impl Service {
+        fn end(&mut self) -> logstead::Result<()> {
+            let _ = self.signal.send(());
+            self.thread.take().map_or(Ok(()), |thread| thread.join().unwrap())
+        }
+    }
+
+    impl Drop for Service {
+        fn drop(&mut self) {
+            let _ = self.end();
+        }
+    }
+
+    impl Program for Service {
+        fn submit(&mut self, site: &Site, pieces: &[u32]) -> Outcome {
+            site.send("orders", pieces)
+        }
+
+        fn step(&mut self, _: &Site) -> Outcome {
+            assert!(!self.thread.as_ref().unwrap().is_finished(), "{:?}", self.end());
+            Ok(())
+        }
+
+        fn done(&self, site: &Site) -> Outcome<Vec<u32>> {
+            site.pieces_in("invoices")
+        }
+
+        fn stop(mut self: Box<Self>) -> Outcome {
+            Ok(self.end()?)
+        }
+    }
+
+    #[test]
+    fn the_service_ends_with_the_error_of_its_pool_without_a_signal() {
+        let site = Site::new();
+        for topic in ["orders", "orders.dead"] {
+            site.store.open_topic(topic, TopicConfig::keep_all()).unwrap();
+        }
+        site.send("orders", &[1]).unwrap();
+        let store = site.store.clone();
+        let lose_dead_letters = move |_: &[u8]| {
+            store.delete_topic("orders.dead")?;
+            Err(Trouble::Invalid.for_handler())
+        };
+        let (_signal, signals) = mpsc::channel();
+        let error = serve(site.store.clone(), signals, lose_dead_letters).unwrap_err();
+        assert!(error.to_string().contains("orders.dead"), "{error}");
+    }
+}
+
+pub(super) mod transactions {
+    include_guide::program!("docs/transactions.md", "fn start_billing");
+
+    use crate::guides::site::{Outcome, Program, Site, Started, Trouble, piece_of};
+
+    struct Billing(WorkerPool);
+
+    pub(in crate::guides) fn start(site: &Site) -> Started {
+        let work = site.work.clone();
+        let invoice_for = move |order: &[u8]| {
+            work.attempt(piece_of(order)).map(|()| order.to_vec()).map_err(Trouble::for_handler)
+        };
+        Ok(Box::new(Billing(start_billing(&site.store, invoice_for)?)))
+    }
+
+    impl Program for Billing {
+        fn submit(&mut self, site: &Site, pieces: &[u32]) -> Outcome {
+            site.send("orders", pieces)
+        }
+
+        fn step(&mut self, _: &Site) -> Outcome {
+            super::check_alive(&self.0)
+        }
+
+        fn done(&self, site: &Site) -> Outcome<Vec<u32>> {
+            site.pieces_in("invoices")
+        }
+
+        fn stop(self: Box<Self>) -> Outcome {
+            Ok(self.0.stop()?)
+        }
+    }
+}
