@@ -132,8 +132,8 @@ pub trait Aggregate: Clone + Default {
         (Self::encode(event), None)
     }
 
-    /// Returns whether `event`, which was decoded from a stored one of this kind, stands for kinds that the program does
-    /// not know.
+    /// Returns whether `event`, which was decoded from a stored one of this kind, stands for kinds that the program
+    /// does not know.
     #[doc(hidden)]
     fn stands_for_unknown(kind: &str, event: &Self::Event) -> bool {
         let _ = (kind, event);

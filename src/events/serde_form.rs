@@ -196,8 +196,8 @@ impl Form {
         self.variants.contains(&kind)
     }
 
-    /// Returns whether `value`, which was decoded from an event of this kind, is the variant for kinds that `T` does not
-    /// know: one with `#[serde(other)]`, or an untagged one that accepts any input.
+    /// Returns whether `value`, which was decoded from an event of this kind, is the variant for kinds that `T` does
+    /// not know: one with `#[serde(other)]`, or an untagged one that accepts any input.
     pub(super) fn stands_for_unknown<T: serde::Serialize>(&self, kind: &str, value: &T) -> bool {
         // A struct with a text field looks like an internally tagged enum that accepts any kind, but it keeps the kind.
         let keeps_kind =

@@ -489,8 +489,8 @@ impl Coordinator {
         if is_spared { None } else { member.deadline() }
     }
 
-    /// Removes members whose deadline has passed. They go in the order of their deadlines, so that it does not depend on
-    /// the time of this call whether the last one is alone.
+    /// Removes members whose deadline has passed. They go in the order of their deadlines, so that it does not depend
+    /// on the time of this call whether the last one is alone.
     pub(crate) fn expire(&mut self, now: Duration, now_ms: i64, wakeups: &mut Wakeups) {
         while self.earliest_expiry <= now {
             let Some(earliest) = self.members.values().filter_map(|member| self.deadline_of(member)).min()

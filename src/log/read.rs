@@ -679,8 +679,8 @@ impl Log {
     }
 }
 
-/// Returns the first offset that can be read after the damaged bytes at `position`: that of the next valid batch if it is
-/// after the first of `offsets` and among them, or else their end.
+/// Returns the first offset that can be read after the damaged bytes at `position`: that of the next valid batch if it
+/// is after the first of `offsets` and among them, or else their end.
 pub(super) fn end_of_damage(segment: &Segment, position: u64, offsets: Range<Offset>) -> Result<Offset> {
     let next_valid = segment.resync(position)?.map(|(_, offset)| offset);
     Ok(next_valid.filter(|offset| (offsets.start + 1..offsets.end).contains(offset)).unwrap_or(offsets.end))

@@ -203,7 +203,8 @@ pub(super) fn committed(store: &Store, app: &str, topic: &Topic, number: i32) ->
     if is_stable()? {
         return Ok(partition);
     }
-    // Maintenance only reports a marker for which there is no space. This returns the error, which the caller waits out.
+    // Maintenance only reports a marker for which there is no space. This returns the error, which the caller waits
+    // out.
     store.end_failed_transactions()?;
     if is_stable()? {
         return Ok(partition);

@@ -4,6 +4,13 @@ use logstead::events::{Event, Events};
 
 use super::site::{Outcome, Site};
 
+/// Opens the event store as the worst crash leaves it: the subscription gets all events again.
+fn open_without_position(site: &Site, subscription: &str) -> Outcome<Events> {
+    let events = Events::open(&site.store, "shop")?;
+    events.set_subscription_position(subscription, None)?;
+    Ok(events)
+}
+
 fn append_orders(events: &Events, site: &Site, kind: &str, pieces: &[u32]) -> Outcome {
     for piece in pieces {
         events.append(format!("order-{piece}"), 0, [Event::new(kind, site.work.text(*piece))])?;
@@ -147,7 +154,7 @@ pub(super) mod emails {
     struct Shop(Events);
 
     pub(in crate::guides) fn start(site: &Site) -> Started {
-        Ok(Box::new(Shop(Events::open(&site.store, "shop")?)))
+        Ok(Box::new(Shop(super::open_without_position(site, "emails")?)))
     }
 
     impl Program for Shop {
@@ -178,7 +185,7 @@ pub(super) mod thanks {
     struct Shop(Events, Option<Task>);
 
     pub(in crate::guides) fn start(site: &Site) -> Started {
-        Ok(Box::new(Shop(Events::open(&site.store, "shop")?, None)))
+        Ok(Box::new(Shop(super::open_without_position(site, "thanks")?, None)))
     }
 
     impl Program for Shop {
