@@ -74,6 +74,8 @@ pub(super) enum Activity {
     Breaker,
     /// Storing the dead letter or the offset of a record that is given up.
     GivingUp,
+    /// Beginning or committing the transaction of an attempt.
+    Transaction,
 }
 
 /// Why a pool has not got the records of a [`Gap`].
@@ -355,6 +357,7 @@ impl PoolContext {
             }
             Activity::Breaker => "circuit breaker",
             Activity::GivingUp => "giving up a record",
+            Activity::Transaction => "transactions",
         };
         self.failures.report(Work::Pool, format_args!("{}: {activity}", self.group.id()), result);
     }
@@ -363,8 +366,8 @@ impl PoolContext {
     /// the list of done records. Then reports the error with which the pool has ended, if any. The store lists that
     /// error until another pool of the group starts.
     pub(super) fn report_end(&self) {
-        use Activity::{Breaker, Commit, GivingUp, Growth, Keys, Read};
-        for activity in [Read, Keys, Commit, Growth, Breaker, GivingUp] {
+        use Activity::{Breaker, Commit, GivingUp, Growth, Keys, Read, Transaction};
+        for activity in [Read, Keys, Commit, Growth, Breaker, GivingUp, Transaction] {
             self.report(activity, &Ok(()));
         }
         if let failed @ Err(_) = self.signal.result() {

@@ -9,7 +9,7 @@
 
 use super::context::PoolContext;
 use super::task::Item;
-use crate::workers::HandlerError;
+use crate::workers::{HandlerError, lacks_space};
 use crate::{Error, ErrorKind, Producer, Result, Transaction};
 
 /// Runs `work` in a transaction, and commits that together with the offsets after the processed records. `work` returns
@@ -38,6 +38,12 @@ pub(super) fn process<E: From<Error>>(
     Ok(count)
 }
 
+/// Returns the error of a failed attempt if it is a lack of space for the beginning or the commit of the transaction,
+/// and not an error that the handler has returned for a record.
+pub(super) fn own_lack_of_space(failed_record: Option<usize>, error: &HandlerError) -> Option<&Error> {
+    error.cause::<Error>().filter(|cause| failed_record.is_none() && lacks_space(cause))
+}
+
 /// The reason why an attempt in a transaction has failed.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum FailureKind {
@@ -45,7 +51,7 @@ pub(super) enum FailureKind {
     Lost,
     /// The transaction is in doubt, so the record may or may not count as processed.
     InDoubt,
-    /// There was no space for the transaction. This is no fault of the record, so it is not given up.
+    /// There was no space for what the handler has sent. This is no fault of the record, so it is not given up.
     Full,
     /// The handler failed.
     Failed,

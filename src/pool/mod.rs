@@ -219,8 +219,11 @@ impl Group {
     /// With [`PoolConfig::batch_records`], several records share a transaction, which is much faster. If the handler
     /// fails for one of them, the transaction is aborted, and the handler is called again for the records before it.
     ///
-    /// The failed record is then retried alone after its pause, once even with `retries(0)`. If the disk is still too
-    /// full for a transaction after all retries, the pool stops, whatever `OnError` says.
+    /// The failed record is then retried alone after its pause, once even with `retries(0)`.
+    ///
+    /// While there is no space to begin or commit a transaction, the pool tries again once a second, without using a
+    /// retry. If the handler itself still returns the error of a full disk after all retries, the pool stops, whatever
+    /// `OnError` says.
     ///
     /// # Errors
     /// Returns the errors of [`Group::run_with`], and [`ErrorKind::InvalidConfig`] with [`OrderBy::Key`]: a

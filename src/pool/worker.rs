@@ -95,11 +95,20 @@ fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &
         // A suspect is a record that may have crashed the process before. The pools of a store handle one suspect at a
         // time, so that the next crash is blamed on the right record.
         let _turn = if task.is_suspect { Some(wait_for_other_suspects(context)) } else { None };
-        let failed = match handler.call(context, thread, task) {
+        let called = handler.call(context, thread, task);
+        let is_transactional = handler.producer().is_some();
+        if is_transactional {
+            if let Err(Failed { error, record }) = &called
+                && let Some(full) = exactly_once::own_lack_of_space(*record, error)
+            {
+                return wait_for_space(context, full);
+            }
+            context.report(Activity::Transaction, &Ok(()));
+        }
+        let failed = match called {
             Ok(count) => return Outcome::Handled(count),
             Err(failed) => failed,
         };
-        let is_transactional = handler.producer().is_some();
         let kind = if is_transactional { exactly_once::classify(&failed.error) } else { FailureKind::Failed };
         (failed, kind)
     };
@@ -115,6 +124,16 @@ fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &
             .unwrap_or_else(|| erase_and_give_up(context, thread, task, &error)),
     };
     Outcome::Failed(Failure::new(&error, next))
+}
+
+/// Pauses after a transaction could not begin or commit for lack of space. That is no failure of the handler, so the
+/// records come again without using a retry. If the pool is stopping, it ends with this error.
+fn wait_for_space(context: &PoolContext, full: &Error) -> Outcome {
+    context.pause_after(Activity::Transaction, full);
+    if context.is_stopping() {
+        context.fail(full.clone());
+    }
+    Outcome::Released
 }
 
 /// Returns an error if the record has crashed the process as often as `crash_limit` allows, and is to be given up.

@@ -82,6 +82,24 @@ fn a_stop_while_a_dead_letter_waits_returns_the_error_and_leaves_the_record() {
 }
 
 #[test]
+fn a_transaction_without_space_uses_no_retry_and_a_stop_returns_its_error() {
+    let world = full_world();
+    let start = || {
+        let (group, consumer) = world.member("g", &["t"]);
+        group.run_transactional_with(consumer, PoolConfig::default().retries(0), |_, _| Ok(())).unwrap()
+    };
+    let pool = start();
+    until(|| lacks_space(&world));
+    assert!(pool.stop().unwrap_err().is_full());
+
+    let pool = start();
+    until(|| lacks_space(&world));
+    world.disk.set_capacity(None);
+    world.run_until(|| pool.progress().handled == 3);
+    assert_eq!(pool.progress().failures, 0);
+}
+
+#[test]
 fn the_dead_letter_of_a_job_waits_for_space() {
     let world = full_world();
     let jobs = world.jobs(with_dead_letters());
