@@ -86,6 +86,11 @@ impl Error {
         Error(Arc::new(Details { advice: Some(advice.into()), ..Details::of(kind) }))
     }
 
+    /// Returns the advice of [`Error::with_advice`].
+    pub(crate) fn advice(&self) -> Option<&str> {
+        self.0.advice.as_deref()
+    }
+
     /// Returns an error whose source is a copy of `cause`. If `cause` is an error of the user, no lock may be held,
     /// because copying it runs the user's code.
     #[cold]

@@ -349,12 +349,18 @@ fn put_compatible_kind(error: &Error, out: &mut Writer) -> bool {
 /// can read.
 impl Wire for Error {
     fn put(&self, out: &mut Writer) {
-        if !put_compatible_kind(self, out) {
+        // The figures of a full disk are in its advice. Earlier versions would take that for a kind, unless one is
+        // there.
+        let advice = self.advice().filter(|_| matches!(self.kind(), ErrorKind::Full { .. }));
+        if !put_compatible_kind(self, out) || advice.is_some() {
             self.kind().put(out);
             self.resume_at().map(|(partition, _)| partition).put(out);
         }
         if let ErrorKind::QueueFull { holder, .. } = self.kind() {
             holder.put(out);
+        }
+        if let Some(advice) = advice {
+            Some(advice.to_owned()).put(out);
         }
     }
 
@@ -369,7 +375,12 @@ impl Wire for Error {
             // The holder comes last. Earlier versions do not send a holder.
             *holder = Wire::get(from).unwrap_or(None);
         }
-        let error = Error::from(kind);
+        let is_full_disk = matches!(kind, ErrorKind::Full { .. });
+        let advice: Option<String> = if is_full_disk { Wire::get(from).unwrap_or(None) } else { None };
+        let error = match advice {
+            Some(advice) => Error::with_advice(kind, advice),
+            None => Error::from(kind),
+        };
         Ok(match partition {
             Some(partition) => Error::in_partition(error, partition),
             None => error,

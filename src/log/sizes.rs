@@ -225,8 +225,17 @@ impl LogCore {
 
     /// Returns up to which size closed segments are merged.
     pub(super) fn merged_bytes(&self, config: &TopicConfig) -> u64 {
+        self.segment_bytes_max(config, self.segments.closed_bytes())
+    }
+
+    /// Returns the size that no new segment with several batches exceeds, however the log grows.
+    pub(super) fn largest_new_segment(&self, config: &TopicConfig) -> u64 {
+        self.segment_bytes_max(config, u64::MAX)
+    }
+
+    fn segment_bytes_max(&self, config: &TopicConfig, closed_bytes: u64) -> u64 {
         if self.has_automatic_sizes(config) {
-            within_limits(config, self.store_scale(config), self.segments.closed_bytes())
+            within_limits(config, self.store_scale(config), closed_bytes)
         } else {
             config.segment_bytes
         }

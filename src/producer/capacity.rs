@@ -1,5 +1,5 @@
 //! How the senders of a producer claim capacity in a queue topic, or in a store with a size limit. The rules are in
-//! `log::capacity`.
+//! `log::space`.
 
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -10,9 +10,8 @@ use super::delivery::Delivery;
 use super::queue::{Incoming, PartitionQueue};
 use super::{Producer, ProducerShared};
 use crate::error::{Error, ErrorKind, Result};
-use crate::limits::BATCH_HEADER_BYTES;
-use crate::log::{CapacityClaim, CapacityWait, Log};
-use crate::record::{BatchBuilder, BatchHeader};
+use crate::log::{CapacityClaim, CapacityWait, Log, Shortage};
+use crate::record::BatchHeader;
 use crate::sync::{Arc, Oneshot, Ordering, Task, callback};
 use crate::topic::Record;
 
@@ -41,12 +40,16 @@ impl Producer {
         let shared = &self.0.shared;
         let began = Instant::now();
         loop {
-            match self.send_when_queue_has_space(&record).await {
-                Err(full) if full.is_full() && !is_queue_full(&full) => {}
-                sent => return sent,
-            }
-            let bytes = BatchBuilder::size_bound(record.key, record.value, record.all_headers());
-            let has_space = shared.free_space_for_task((bytes + BATCH_HEADER_BYTES) as u64).receive().await;
+            let shortage = {
+                let wait = CapacityWait::of_task(shared.config.space_wait());
+                match self.send_when_queue_has_space(&record, &wait).await {
+                    Err(full) if full.is_full() && !is_queue_full(&full) => {
+                        wait.take_shortage().ok_or(full)?
+                    }
+                    sent => return sent,
+                }
+            };
+            let has_space = shared.free_space_for_task(Some(shortage)).receive().await;
             // Other senders may take the space first, so it is freed again for as long as that works.
             if !has_space || began.elapsed() >= shared.config.space_wait() {
                 return self.send_as(&record, Some(&CapacityWait::of_task(Duration::ZERO)));
@@ -55,15 +58,14 @@ impl Producer {
     }
 
     /// Sends a record, and awaits the space that the readers of a queue can free.
-    async fn send_when_queue_has_space(&self, record: &Record<'_>) -> Result<Delivery> {
+    async fn send_when_queue_has_space(&self, record: &Record<'_>, wait: &CapacityWait) -> Result<Delivery> {
         let shared = &self.0.shared;
-        let wait = CapacityWait::of_task(shared.config.space_wait());
         let mut is_first_attempt = true;
         poll_fn(|cx| {
             // Before a later attempt, register the waker again, so that space which is freed during the attempt wakes
             // the task. At the first attempt this does nothing.
             wait.prepare_task(cx.waker());
-            let full = match self.send_as(record, Some(&wait)) {
+            let full = match self.send_as(record, Some(wait)) {
                 Err(full) if full.is_full() => full,
                 sent => return Poll::Ready(sent),
             };
@@ -83,8 +85,8 @@ impl Producer {
 
 impl PartitionQueue {
     /// Claims capacity for a new batch of `bytes` that holds only `record`, without waiting. If a limit is reached and
-    /// the sender is prepared to wait (`record.wait`), this appends lingering batches and tries
-    /// again. The caller does the waiting.
+    /// the sender is prepared to wait (`record.wait`), this appends lingering batches and tries again. The caller does
+    /// the waiting.
     pub(super) fn claim_capacity(
         &self,
         log: &Arc<Log>,
@@ -95,16 +97,15 @@ impl PartitionQueue {
         // The most that a batch of 1 record can take when it is stored, including the overhead of encryption.
         let bytes = space.stored_bound(bytes, 1);
         space.check_fits_queue(bytes)?;
-        // With 0 bytes, space is freed only if the store or its disk is nearly full already. An async task must not
-        // block, so maintenance does that for it. For a queue it does so only after a refusal.
+        // An async task must not block, so maintenance frees space for it: for a queue, only after a refusal.
         let env = &self.shared.env;
         if !record.wait.is_some_and(CapacityWait::is_of_task) {
-            env.free_space_before_write(0);
+            env.free_space_if_tight();
         } else if log.queue_bytes().is_none()
             && env.space.quota.is_tight()
             && !self.shared.is_freeing_space.swap(true, Ordering::Relaxed)
         {
-            self.shared.free_space_for_task(0);
+            self.shared.free_space_for_task(None);
         }
         if let Some(claim) = space.try_claim(bytes, record.purpose, record.wait) {
             return Ok(claim);
@@ -207,13 +208,13 @@ impl ProducerShared {
         wait.repeat(|| send(&Incoming { wait: Some(&wait), ..*record }))
     }
 
-    /// Has a maintenance thread free space in the store for `bytes`, or does that now if there is none. The result says
-    /// whether that has freed enough.
+    /// Has a maintenance thread free space for a refused write, or else in a tight store. Does that now if there is no
+    /// such thread. The result says whether the refused write fits.
     #[cold]
-    fn free_space_for_task(self: &Arc<Self>, bytes: u64) -> Arc<Oneshot<bool>> {
+    fn free_space_for_task(self: &Arc<Self>, shortage: Option<Shortage>) -> Arc<Oneshot<bool>> {
         let has_space = Arc::new(Oneshot::default());
         let work =
-            Arc::new(FreeSpace { producer: Arc::clone(self), bytes, has_space: Arc::clone(&has_space) });
+            Arc::new(FreeSpace { producer: Arc::clone(self), shortage, has_space: Arc::clone(&has_space) });
         if !self.env.flush.timer.run_beside(Arc::clone(&work) as Arc<dyn Task>) {
             work.run();
         }
@@ -239,26 +240,24 @@ impl ProducerShared {
 /// See [`ProducerShared::free_space_for_task`].
 struct FreeSpace {
     producer: Arc<ProducerShared>,
-    bytes: u64,
+    shortage: Option<Shortage>,
     has_space: Arc<Oneshot<bool>>,
 }
 
 impl Task for FreeSpace {
     fn run(self: Arc<Self>) {
-        let env = &self.producer.env;
-        let fits = || env.space.quota.admit(self.bytes).is_ok();
-        let mut has_freed = false;
-        // A panic, for example of the program's clock, must not leave the task without an answer.
-        let _ = catch_unwind(AssertUnwindSafe(|| {
-            while !self.producer.is_closed() && env.free_space_before_write(self.bytes) {
-                has_freed = true;
-                if fits() {
-                    break;
-                }
+        let free_space = || match &self.shortage {
+            _ if self.producer.is_closed() => false,
+            Some(shortage) => shortage.free_space(),
+            None => {
+                self.producer.env.free_space_if_tight();
+                false
             }
-        }));
+        };
+        // A panic, for example of the program's clock, must not leave the task without an answer.
+        let fits = catch_unwind(AssertUnwindSafe(free_space)).unwrap_or(false);
         self.producer.is_freeing_space.store(false, Ordering::Relaxed);
-        self.has_space.set(has_freed && fits());
+        self.has_space.set(fits);
     }
 }
 

@@ -3,7 +3,7 @@
 use super::{StoreInner, space, stored_bytes};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result};
-use crate::log::env::hooks::{Need, StoreHooks};
+use crate::log::env::hooks::{Need, StoreHooks, TopicSize};
 use crate::log::{Decided, Decision, Purpose};
 use crate::sync::Arc;
 use crate::types::{Offset, TopicName};
@@ -29,7 +29,7 @@ impl StoreHooks for StoreInner {
         let released_after = self.archivers.release_segments(&self.env);
         let has_freed = released_before || has_deleted || released_after;
         // The journal does not count for `max_store_bytes`, so removing it only helps a full disk.
-        let is_for_disk = need == Need::Disk || (need == Need::Now && self.env.space.quota.is_disk_tight());
+        let is_for_disk = need == Need::Disk || (need >= Need::Now && self.env.space.quota.is_disk_tight());
         has_freed || (is_for_disk && self.free_journal())
     }
 
@@ -49,6 +49,18 @@ impl StoreHooks for StoreInner {
 
     fn record_bytes(&self) -> u64 {
         stored_bytes(&self.topics)
+    }
+
+    fn topic_size(&self, topic: &str) -> Option<TopicSize> {
+        self.topics.known(topic).ok().map(|topic| space::topic_size(&topic))
+    }
+
+    fn has_backlog(&self) -> bool {
+        self.scheduler.cleaner.has_backlog()
+    }
+
+    fn has_uncompacted_tombstones(&self, topic: &str) -> bool {
+        self.topics.known(topic).is_ok_and(|topic| space::has_uncompacted_tombstones(&topic))
     }
 
     fn measure_space(&self) {

@@ -243,6 +243,9 @@ impl StoreOptions {
     /// uncompressed size of its record, so the limit refuses no record later. A store that is above its limit opens,
     /// and can be read.
     ///
+    /// Such a compaction must be able to gain a fiftieth of its partition. Until it can, a topic with new tombstones may
+    /// exceed the limit by 2.5 %.
+    ///
     /// Records count until their files are removed, and so do indexes, the databases of views and tables, and the
     /// reserve for a full disk. The directory exceeds the limit by at most 10 % and a fixed part: 600 KiB, 100 KiB for
     /// each partition, and 4 MiB for each database. The handlers of queues and the tombstones of compacted topics may
@@ -263,6 +266,9 @@ impl StoreOptions {
     /// The rest of the free space is a size limit, with the rules of [`StoreOptions::max_store_bytes`]. But the error
     /// is [`ErrorKind::Full`], and a send to a queue does not wait for the disk. Commits, tombstones, the results of
     /// jobs and compactions use the space that is kept free. With less than the default, they can find the disk full.
+    ///
+    /// The default does not refuse a topic whose own size limit fits on the disk, and leaves a margin for the work on a
+    /// backlog: see [`guide::retention`](crate::guide::retention). An amount that you set has neither exception.
     ///
     /// With 0 the store writes until the file system refuses. So it does if the file system does not tell its free
     /// space, or if a disk quota of the account is reached first. Set `max_store_bytes` below such a quota.

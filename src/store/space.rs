@@ -1,12 +1,14 @@
 //! Measures what a store with a size limit needs besides its records: indexes, databases, the other files of its
-//! partitions, and its reserve.
+//! partitions, and its reserve. Also tells the rules for space what they need to know about a whole topic.
 //!
 //! Invariant: index entries count only while their records exist. They are removed much later, so a full store could
 //! otherwise stay full for ever.
 
 use crate::key_index::range_of;
 use crate::log::LogEnv;
+use crate::log::env::hooks::TopicSize;
 use crate::store::dirs::holds_log;
+use crate::store::maintenance::retention::partition_bytes;
 use crate::topic::{TopicInner, Topics};
 
 /// File systems allocate blocks of this size.
@@ -23,6 +25,20 @@ const DATABASE_NAME: &str = "logstead-state";
 
 /// The size of a database without rows, which does not count.
 const EMPTY_DATABASE_BYTES: u64 = 4 << 20;
+
+pub(super) fn topic_size(topic: &TopicInner) -> TopicSize {
+    let partitions = topic.partitions();
+    let bytes = (0..partitions.cast_signed()).map(|partition| partition_bytes(topic, partition)).sum();
+    let open_logs = topic.opened_logs().into_iter().map(|(_, log)| log).collect();
+    TopicSize { partitions, bytes, open_logs }
+}
+
+/// Opens the partitions that are not open yet, as a compaction for space would.
+pub(super) fn has_uncompacted_tombstones(topic: &TopicInner) -> bool {
+    let partitions = 0..topic.partitions().cast_signed();
+    let mut logs = partitions.filter_map(|partition| topic.log_to_clean(partition, |_| true));
+    logs.any(|log| log.space().has_uncompacted_tombstones())
+}
 
 /// If the store has a size limit, measures the files other than records in all partitions, and passes their size and
 /// that of the reserve to the quota.

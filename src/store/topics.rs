@@ -604,6 +604,7 @@ impl StoreInner {
             let (freed_bytes, _) = remove_partition_dir(self.env.storage.as_ref(), &dir);
             self.env.space.quota.subtract(freed_bytes);
         }
+        self.env.measure_disk_if_short();
         // Wake the senders that wait for free space.
         self.env.space.senders.wake();
         // If recording the deletion for checkpoints failed above, for example on a full disk, retry now that space is

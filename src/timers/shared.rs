@@ -119,7 +119,7 @@ impl SharedTimers {
         if bytes == 0 { Ok(()) } else { self.topic.check_free_space(bytes as u64, 16) }
     }
 
-    /// Returns the free space of the store in bytes, or `usize::MAX` if it has no limit.
+    /// Returns how many bytes the store can take for firing, or `usize::MAX` if it has no limit.
     pub(super) fn free_space(&self) -> usize {
         self.topic.free_bytes().and_then(|bytes| bytes.try_into().ok()).unwrap_or(usize::MAX)
     }

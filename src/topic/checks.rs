@@ -87,7 +87,7 @@ impl TopicInner {
             // already. It keeps that purpose, which names the job, so that the write can wait for the commit of the
             // job's worker pool.
             Purpose::ResultOf(job) if self.env.space.queues.is_read_by(job.pool.group()) => record.purpose,
-            Purpose::Records | Purpose::ResultOf(_) => Purpose::Tombstones,
+            Purpose::Records | Purpose::FiredTimer | Purpose::ResultOf(_) => Purpose::Tombstones,
             Purpose::Tombstones | Purpose::Commit | Purpose::Deletion => record.purpose,
         }
     }

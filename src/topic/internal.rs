@@ -67,9 +67,9 @@ impl Topic {
         &self.inner.env.root
     }
 
-    /// Returns how many bytes the store can still take, if it has a limit.
+    /// Returns how many bytes the store can still take for the work on a backlog, if it has a limit.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
-        self.inner.env.space.quota.remaining_capacity()
+        self.inner.env.space.quota.capacity_for_backlog()
     }
 
     /// Returns an error unless the store can take these bytes and keep `1 / share` of its limit free. Retention may
@@ -78,9 +78,7 @@ impl Topic {
         let env = &self.inner.env;
         env.measure_if_due();
         let Some(scale) = env.space.quota.scale() else { return Ok(()) };
-        let needed = bytes + scale / share;
-        env.free_space_before_write(needed);
-        env.space.quota.admit(needed)
+        env.admit_unclaimed(self.name(), bytes + scale / share)
     }
 }
 

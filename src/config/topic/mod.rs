@@ -170,7 +170,7 @@ impl TopicConfig {
     ///
     /// Unread records are safe up to four fifths of `max_bytes`. Beyond that the oldest are dropped, and the rest of
     /// the space is for the segments that are being written and deleted. A writer that is faster than the deletion
-    /// waits for it. A buffer of less than 10 MB can exceed its size by 400 KiB of small files, and by batches that are
+    /// waits for it. A buffer of less than 10 MB can exceed its size by 600 KiB of small files, and by batches that are
     /// larger than a twentieth of it. If you set `segment.bytes` to more than a tenth of `max_bytes`, the buffer can
     /// exceed its size by up to two segments.
     ///

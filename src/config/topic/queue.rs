@@ -36,7 +36,7 @@ impl TopicConfig {
     /// delete any record until that job is done.
     ///
     /// Apart from that, the files stay within the limit plus 10 %, without an index by keys, if handlers send no batch
-    /// of more than a sixteenth of the limit. A queue of less than 10 MB can exceed that by 400 KiB of small files.
+    /// of more than a sixteenth of the limit. A queue of less than 10 MB can exceed that by 600 KiB of small files.
     ///
     /// A record without a key goes to a partition that is not full. If a queue refuses a record, and its slowest group
     /// then makes no progress for ten seconds, [`Stats::failures`](crate::stats::Stats::failures) lists the queue.

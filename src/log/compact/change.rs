@@ -111,8 +111,7 @@ impl Compactor<'_> {
             self.log.roll_active_if(|_| {
                 self.log.segments.all().last().is_some_and(|active| active.base() <= last)
             })?;
-            // Syncing can run user code, so it is done before the lock `running` is taken.
-            self.sync_closed()?;
+            self.prepare_pass()?;
             let _frozen = self.log.env.freeze_clock();
             let _running = self.log.compaction.running.lock();
             match self.change_once(change, options) {

@@ -27,6 +27,9 @@ use crate::types::Offset;
 /// The minimum delay before a tombstone that was kept for another partition triggers another pass.
 const RECHECK_MS: i64 = 24 * 60 * 60 * 1_000;
 
+/// About what a record takes besides its key and its value.
+const RECORD_OVERHEAD_BYTES: u64 = 8;
+
 /// A change to the records of closed segments.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Change<'c> {
@@ -95,6 +98,19 @@ impl From<Invalid> for Refused {
 pub(super) struct RecordCounts {
     pub(super) read: u64,
     pub(super) kept: u64,
+    /// How many of the kept records are tombstones, and about how many bytes they take before compression.
+    pub(super) tombstones: u64,
+    pub(super) tombstone_bytes: u64,
+}
+
+impl RecordCounts {
+    /// Returns the mean size of the kept records that have a value, if all kept records take `bytes`.
+    pub(super) fn row_bytes(&self, bytes: u64) -> Option<u64> {
+        let of_all = bytes.checked_div(self.kept);
+        let of_rows = bytes.saturating_sub(self.tombstone_bytes).checked_div(self.kept - self.tombstones);
+        // Compression can make the tombstones far smaller than their estimate.
+        of_all.max(of_rows)
+    }
 }
 
 /// A batch that was checked and decompressed.
@@ -193,15 +209,24 @@ impl<'r> Filter<'r> {
         }
         // Decide for each record whether it stays.
         let mut kept_count = 0_u32;
-        let mut keeps_tombstone = false;
+        let mut kept_tombstones = 0_u32;
         self.stays.clear();
         for record in RecordIter::new(section) {
             let stays = self.keeps(batch, &record);
             kept_count += u32::from(stays);
-            keeps_tombstone |= stays && record.value.is_none();
+            if stays && record.value.is_none() {
+                kept_tombstones += 1;
+                self.counted.tombstone_bytes +=
+                    record.key.map_or(0, <[u8]>::len) as u64 + RECORD_OVERHEAD_BYTES;
+            }
             self.stays.push(stays);
         }
+        let keeps_tombstone = kept_tombstones > 0;
         self.counted.kept += u64::from(kept_count);
+        self.counted.tombstones += u64::from(kept_tombstones);
+        if keeps_tombstone && kept_tombstones == kept_count {
+            self.counted.tombstone_bytes += BATCH_HEADER_BYTES as u64;
+        }
         if kept_count == 0 {
             return Ok(if keeps_header {
                 FilterOutcome::Emptied(empty_batch(header))

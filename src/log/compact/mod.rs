@@ -187,6 +187,11 @@ impl CompactionState {
         self.known_progress().map_or(0, |progress| progress.replaced_to)
     }
 
+    /// Returns about how many bytes of tombstones the last pass has kept, if it is known to have kept any.
+    pub(crate) fn tombstone_bytes(&self) -> Option<u64> {
+        self.known_progress()?.tombstone_bytes
+    }
+
     /// Returns a number that changes whenever segments are replaced.
     pub(crate) fn exchanges(&self) -> u64 {
         self.cleaned().exchanges
@@ -367,8 +372,7 @@ impl<'l> Compactor<'l> {
             return Err(why);
         }
         self.log.check_writable()?;
-        // Syncing can run user code, so it is done before taking `running`, for which other threads wait.
-        self.sync_closed()?;
+        self.prepare_pass()?;
         let _frozen = self.log.env.freeze_clock();
         let running = if options.wait {
             Some(self.log.compaction.running.lock())
@@ -499,9 +503,12 @@ impl<'l> Compactor<'l> {
         swap::remove_leftovers(log.env.storage.as_ref(), &log.dir, first_base)
     }
 
-    /// Syncs closed segments and their indexes. In a `Disk` topic everything is synced, so that nothing in
-    /// them is uncommitted.
-    fn sync_closed(&self) -> Result<()> {
+    /// Measures the disk, and syncs the closed segments and their indexes. In a `Disk` topic everything is synced, so
+    /// that nothing in them is uncommitted. This can run user code, so it is called before `running` is locked.
+    fn prepare_pass(&self) -> Result<()> {
+        // The free space limits the size of merged segments, whose copies must fit later. A store that has not written
+        // for long, or not at all, does not know it.
+        self.log.env.measure_disk();
         let Some(lead) = self.log.lead_until(None) else { return Ok(()) };
         lead.commit()?;
         self.log.close_late_index();

@@ -24,8 +24,11 @@ use crate::storage::{Entry, EntryKind, Open};
 use crate::sync::{Arc, Ordering};
 use crate::types::Offset;
 
-/// If a pass is cancelled after it has read this many bytes for its offset map, the next one covers fewer offsets.
-const LONG_READ_BYTES: u64 = 4 * 1024 * 1024;
+/// If a pass is cancelled after this many bytes without having replaced a segment, the next one covers fewer offsets.
+const LONG_WORK_BYTES: u64 = 4 * 1024 * 1024;
+
+/// For a throttled pass, long work is what its rate allows in a second, divided by this.
+const LONG_WORK_PER_SECOND: u64 = 2;
 
 /// The closed segments of a log, and what is needed to decide about them.
 pub(super) struct ClosedSegments {
@@ -94,6 +97,8 @@ pub(super) struct CompactionPass<'p> {
     pub(super) closed: ClosedSegments,
     now_ms: i64,
     throttle: Throttle,
+    /// How many bytes the pass has read and written.
+    worked_bytes: u64,
     /// The base of the first segment that the pass still has to replace.
     next_base_to_replace: Offset,
     /// See [`Filter::is_needed`].
@@ -134,6 +139,7 @@ impl<'p> CompactionPass<'p> {
             closed,
             now_ms,
             throttle,
+            worked_bytes: 0,
             next_base_to_replace,
             is_needed: &|_| false,
         }
@@ -182,6 +188,7 @@ impl<'p> CompactionPass<'p> {
         {
             return Err(Stopped::Overtaken);
         }
+        self.worked_bytes += bytes;
         self.throttle.take(bytes, &|| stop() || log.check_writable().is_err());
         Ok(())
     }
@@ -221,17 +228,9 @@ impl<'p> CompactionPass<'p> {
         let mut map = OffsetMap::for_offsets(map_bytes, dirty.clone());
         self.next_base_to_replace =
             self.closed.infos.get(self.first_to_rewrite(cleanable)).map_or(Offset::MAX, |info| info.base);
-        let mut read_bytes = 0;
-        let fill_result = self.fill(&mut map, dirty.clone(), aborted, &mut read_bytes);
-        if matches!(fill_result, Err(Stopped::Cancelled)) && read_bytes >= LONG_READ_BYTES {
-            // The pass was cancelled after a long read. Save a smaller range for the next pass, half of the offsets
-            // that were read, so that it has a chance to get to the rewriting before it is cancelled too.
-            let end = dirty.start.midpoint(map.latest()) + 1;
-            // Unless this pass resumes an earlier one, no segment is rewritten yet, and no tombstone is known
-            // (`i64::MAX`).
-            let earlier_progress =
-                cleanable.paused.unwrap_or(Paused { end, rewritten_to: 0, first_horizon: i64::MAX });
-            self.pause(cleanable, Paused { end, ..earlier_progress });
+        let fill_result = self.fill(&mut map, dirty, aborted);
+        if matches!(fill_result, Err(Stopped::Cancelled)) {
+            self.shorten_next_pass(cleanable, map.latest());
         }
         let is_full = fill_result?;
         if is_full && map.len() == 0 {
@@ -241,6 +240,25 @@ impl<'p> CompactionPass<'p> {
         Ok((map, is_full))
     }
 
+    fn long_work_bytes(&self) -> u64 {
+        self.options
+            .bytes_per_second
+            .map_or(u64::MAX, |rate| rate / LONG_WORK_PER_SECOND)
+            .min(LONG_WORK_BYTES)
+    }
+
+    /// Called if the pass is cancelled before it has replaced a segment. After long work, saves half of the offsets up
+    /// to `mapped_to` as the range of the next pass, so that this has a chance to get further before it is cancelled.
+    fn shorten_next_pass(&self, cleanable: &Cleanable, mapped_to: Offset) {
+        if self.worked_bytes < self.long_work_bytes() {
+            return;
+        }
+        let end = cleanable.first_dirty.midpoint(mapped_to) + 1;
+        // Unless this pass resumes an earlier one, no segment is rewritten yet, and no tombstone is known.
+        let earlier = cleanable.paused.unwrap_or(Paused { end, rewritten_to: 0, first_horizon: i64::MAX });
+        self.pause(cleanable, Paused { end, ..earlier });
+    }
+
     /// Puts the keys of the `dirty` offsets into the map, without those of aborted transactions. Returns true if the
     /// map is full.
     fn fill(
@@ -248,7 +266,6 @@ impl<'p> CompactionPass<'p> {
         map: &mut OffsetMap,
         dirty: Range<Offset>,
         aborted: &[AbortedTxn],
-        read_bytes: &mut u64,
     ) -> Result<bool, Stopped> {
         let first = self.closed.infos.partition_point(|info| info.base <= dirty.start).saturating_sub(1);
         let mut transactions = TransactionTracker::new(aborted);
@@ -281,7 +298,6 @@ impl<'p> CompactionPass<'p> {
                 if header.last_offset() >= dirty.start {
                     map.set_latest(header.last_offset().min(dirty.end - 1));
                 }
-                *read_bytes += size;
                 self.check_progress(size)?;
             }
             // The segment may end with a gap after its last batch.
@@ -339,11 +355,17 @@ impl<'p> CompactionPass<'p> {
         }
         // Counted again, because emptying segments has merged some of them.
         let end_index = count_below_end(&self.closed);
-        // `u64::MAX` adds no limit of its own to the size of a merged segment.
-        for group in self.groups(first_index..end_index, cleanable.first_uncleanable, u64::MAX) {
+        // Progress is saved for whole groups, so a throttled pass that was interrupted before merges little.
+        let has_short_runs = cleanable.paused.is_some() && self.options.bytes_per_second.is_some();
+        let group_bytes_max = if has_short_runs { self.long_work_bytes() } else { u64::MAX };
+        for group in self.groups(first_index..end_index, cleanable.first_uncleanable, group_bytes_max) {
             let base = self.closed.infos.get(group.start).map_or(0, |info| info.base);
             let rewritten =
                 self.rewrite_group(group.clone(), &mut filter, &mut transactions, legacy_horizon_ms);
+            let is_first_group = group.start == first_index;
+            if is_first_group && cleanable.first_dirty < end && matches!(rewritten, Err(Stopped::Cancelled)) {
+                self.shorten_next_pass(cleanable, map.latest());
+            }
             let exchanged = rewritten.and_then(|rewritten| self.exchange(group.clone(), rewritten, end));
             let new_segment = exchanged.inspect_err(|_| self.discard(base))?;
             self.next_base_to_replace = self.closed.next_base(group.end - 1);
@@ -370,12 +392,15 @@ impl<'p> CompactionPass<'p> {
         let is_partial = end < cleanable.first_uncleanable.min(self.log.compaction.cleaned().sparse_below);
         let horizon_of_rest = if is_partial { earlier_progress.first_horizon } else { i64::MAX };
         let first_horizon = filter.first_horizon.min(horizon_of_rest);
-        let record_bytes = report.bytes_after.checked_div(report.records_after);
+        let record_bytes = filter.counted.row_bytes(report.bytes_after);
+        let tombstone_bytes =
+            Some(filter.counted.tombstone_bytes.min(report.bytes_after)).filter(|bytes| *bytes > 0);
         let done = Progress {
             cleaned_to: end,
             first_horizon,
             paused: None,
             record_bytes,
+            tombstone_bytes,
             ..self.log.compaction.progress()
         };
         self.log.compaction.save(self.log, done);
@@ -389,8 +414,7 @@ impl<'p> CompactionPass<'p> {
             self.closed.infos.get(group.clone()).unwrap_or_default().iter().map(|info| info.bytes).sum()
         };
         let largest = groups.iter().map(bytes_of).max().unwrap_or(0);
-        let free_bytes = self.log.env.storage.free_bytes(&self.log.dir);
-        self.options.is_disk_full || free_bytes.is_some_and(|free_bytes| free_bytes < largest)
+        self.options.is_disk_full || !self.log.env.has_space_for_copy(largest)
     }
 
     /// Frees disk space before the rewriting, by emptying the segments from `first` on whose records are all
@@ -645,10 +669,9 @@ impl<'p> CompactionPass<'p> {
         log.compaction.rewrites.fetch_add(1, Ordering::AcqRel);
         log.key_index.note_exchange(swap.base..end);
         let old_bytes = old.iter().map(|old| old.written()).sum::<u64>();
-        let quota = &log.env.space.quota;
         match old_bytes.checked_sub(rewritten.bytes) {
-            Some(freed_bytes) => quota.subtract(freed_bytes),
-            None => quota.add(rewritten.bytes - old_bytes),
+            Some(freed_bytes) => log.count_removed(freed_bytes),
+            None => log.env.space.quota.add(rewritten.bytes - old_bytes),
         }
         // Each old entry becomes the new segment, which releases the old files and keeps the indexes of later groups
         // valid.

@@ -53,9 +53,11 @@ pub(crate) struct Cleanable {
     pub(crate) first_uncleanable: Offset,
     pub(crate) clean_bytes: u64,
     pub(crate) cleanable_bytes: u64,
-    /// An estimate of the bytes that the cleanable records supersede: their number times the mean size of a compacted
-    /// record. A tombstone frees more than its own size.
+    /// An estimate of the bytes that the cleanable records supersede: their number times the mean size of a
+    /// row. A tombstone frees more than its own size.
     pub(crate) replaced_bytes: u64,
+    /// The same estimate for all records that were never compacted, up to the end of the log.
+    pub(crate) replaced_bytes_with_active: u64,
     /// Whether the active segment should be rolled for a compaction, because its records are far smaller than those
     /// that they supersede.
     pub(crate) is_due_with_active: bool,
@@ -89,7 +91,7 @@ fn share(bytes: u64, all: u64) -> f64 {
     if all == 0 { 0.0 } else { bytes.min(all) as f64 / all as f64 }
 }
 
-/// Returns the mean size of a compacted record. If the last pass has not saved it, each offset counts as a record.
+/// Returns the mean size of a row. If the last pass has not saved it, each offset counts as a row.
 fn record_bytes(view: &CleanerView<'_>, first_dirty: Offset, clean_bytes: u64) -> u64 {
     let offsets = first_dirty.abs_diff(view.log_start);
     view.progress.record_bytes.or(clean_bytes.checked_div(offsets)).unwrap_or(0)
@@ -152,8 +154,8 @@ pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
     // The active segment is worth closing for a compaction if its records would free much more than their own size.
     let is_active_worth_closing = bytes_replaced_by(view.active_base, view.log_end).min(clean_bytes)
         >= view.active_bytes + WORTH_CLOSING;
-    let ratio_with_active =
-        share(bytes_replaced_by(first_dirty, view.log_end), sum(view.closed) + view.active_bytes);
+    let replaced_bytes_with_active = bytes_replaced_by(first_dirty, view.log_end);
+    let ratio_with_active = share(replaced_bytes_with_active, sum(view.closed) + view.active_bytes);
     let exceeds_max_lag = cleanable_bytes > 0 && max_lag_ends_ms.is_some_and(|end_ms| end_ms <= now_ms);
     let has_due_tombstones = clean_bytes + cleanable_bytes > 0 && tombstones_due_ms <= now_ms;
     Cleanable {
@@ -166,6 +168,7 @@ pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
         } else {
             0
         },
+        replaced_bytes_with_active,
         is_due_with_active: is_active_worth_closing && ratio_with_active > config.min_cleanable_dirty_ratio.0,
         overdue: exceeds_max_lag || has_due_tombstones,
         next_ms: deadlines.filter(|at| *at > now_ms).min(),

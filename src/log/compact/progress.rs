@@ -20,8 +20,10 @@ pub(super) struct Progress {
     pub(super) paused: Option<Paused>,
     /// See [`super::CompactionState::replaced_to`]. It is 0 unless the topic may have grown.
     pub(super) replaced_to: Offset,
-    /// The mean size of the records that the last pass has kept.
+    /// The mean size of the records with a value that the last pass has kept.
     pub(super) record_bytes: Option<u64>,
+    /// About how many bytes of tombstones the last pass has kept, if it has kept any.
+    pub(super) tombstone_bytes: Option<u64>,
 }
 
 /// A pass that began at [`Progress::cleaned_to`] and has not ended.
@@ -47,6 +49,7 @@ impl Progress {
             paused: None,
             replaced_to: 0,
             record_bytes: None,
+            tombstone_bytes: None,
         }
     }
 
@@ -69,9 +72,11 @@ impl Progress {
         if lines.next()? != format!("exchanges {exchanges}") {
             return None;
         }
-        // These two lines are optional, and are searched by name. The others have a fixed order.
+        // These lines are optional, and are searched by name. The others have a fixed order.
         let replaced_to = lines.clone().find_map(|line| line.strip_prefix("replaced-to ")?.parse().ok());
         let record_bytes = lines.clone().find_map(|line| line.strip_prefix("record-bytes ")?.parse().ok());
+        let tombstone_bytes =
+            lines.clone().find_map(|line| line.strip_prefix("tombstone-bytes ")?.parse().ok());
         let mut next_field =
             |name: &str| lines.next()?.strip_prefix(name)?.strip_prefix(' ')?.parse::<i64>().ok();
         let cleaned_to = next_field("cleaned-to")?;
@@ -90,6 +95,7 @@ impl Progress {
             paused,
             replaced_to: replaced_to.unwrap_or(0),
             record_bytes,
+            tombstone_bytes,
         })
     }
 
@@ -106,6 +112,9 @@ impl Progress {
         }
         if let Some(bytes) = self.record_bytes {
             text.push_str(&format!("record-bytes {bytes}\n"));
+        }
+        if let Some(bytes) = self.tombstone_bytes {
+            text.push_str(&format!("tombstone-bytes {bytes}\n"));
         }
         FILE.encode(&text)
     }
@@ -126,8 +135,15 @@ mod tests {
         let paused = Paused { end: 90, rewritten_to: 40, first_horizon: i64::MAX };
         for (paused, replaced_to) in [(None, 0), (None, 30), (Some(paused), 0), (Some(paused), 30)] {
             let record_bytes = paused.map(|_| 120);
-            let progress =
-                Progress { cleaned_to: 70, first_horizon: i64::MIN, paused, replaced_to, record_bytes };
+            let tombstone_bytes = paused.map(|_| 7_000);
+            let progress = Progress {
+                cleaned_to: 70,
+                first_horizon: i64::MIN,
+                paused,
+                replaced_to,
+                record_bytes,
+                tombstone_bytes,
+            };
             let bytes = progress.encode(3);
             assert_eq!((Progress::parse(&bytes, 3), Progress::parse(&bytes, 4)), (Some(progress), None));
             assert!((0..bytes.len() - 1).all(|len| Progress::parse(&bytes[..len], 3).is_none()));

@@ -1,6 +1,7 @@
 //! All calls from the layers below the store up to it.
 
 use crate::error::Result;
+use crate::log::Log;
 use crate::log::producers::outcomes::{Decided, Decision};
 use crate::sync::Arc;
 use crate::types::Offset;
@@ -10,10 +11,20 @@ use crate::types::Offset;
 pub(crate) enum Need {
     /// The store is nearly full. Only work that frees much space is worth doing.
     Soon,
-    /// A size limit is about to refuse a write.
+    /// A size limit is about to refuse a write. A compaction must be able to gain a share of its log.
     Now,
+    /// A size limit is about to refuse a write that leads to free space. Any gain is worth a compaction.
+    Urgent,
     /// The file system has refused a write.
     Disk,
+}
+
+/// The size of a topic, and the logs of its open partitions.
+pub(crate) struct TopicSize {
+    pub(crate) partitions: u32,
+    /// The size of the records of all partitions, also of those that are not open.
+    pub(crate) bytes: u64,
+    pub(crate) open_logs: Vec<Arc<Log>>,
 }
 
 /// The calls of logs, topics, groups and transactions to their store. They are made with no lock held.
@@ -33,6 +44,15 @@ pub(crate) trait StoreHooks: Send + Sync {
 
     /// Returns the size of the records of all partitions, for which it lists their directories.
     fn record_bytes(&self) -> u64;
+
+    /// Returns `None` if the topic was deleted.
+    fn topic_size(&self, topic: &str) -> Option<TopicSize>;
+
+    /// Returns true if a queue has records that one of its groups has not committed.
+    fn has_backlog(&self) -> bool;
+
+    /// Returns true if a partition of the topic has a tombstone that no compaction has processed.
+    fn has_uncompacted_tombstones(&self, topic: &str) -> bool;
 
     /// Measures the files that count for the limit of the store besides its records.
     fn measure_space(&self);

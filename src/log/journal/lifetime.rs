@@ -48,9 +48,7 @@ impl Journal {
     pub(crate) fn create(&self, env: &LogEnv, announce: impl FnOnce() -> Result<()>) {
         let Some(options) = self.options else { return };
         let now = env.clock.monotonic();
-        let required_bytes = 2 * options.file_bytes() as u64 * SPACE_SHARE;
-        let limits = [env.storage.free_bytes(&env.root), env.space.quota.limit()];
-        let has_space = limits.into_iter().flatten().all(|bytes| bytes >= required_bytes);
+        let has_space = env.can_spare(2 * options.file_bytes() as u64, SPACE_SHARE);
         let create = || {
             // `mark` is the number with which each frame begins. It is random, except in tests (`is_eager`), which
             // compare the files of two runs.

@@ -299,13 +299,7 @@ impl<'l> Retention<'l> {
     /// active, one more record in it would keep all of its space.
     fn is_space_needed(&self) -> bool {
         let Some(active) = self.log.segments.last() else { return false };
-        let env = &self.log.env;
-        let needed_bytes = active.written().saturating_mul(SPARE_SEGMENTS);
-        let on_disk = env.storage.free_bytes(&self.log.dir);
-        on_disk
-            .into_iter()
-            .chain(env.space.quota.remaining_capacity())
-            .any(|free_bytes| free_bytes < needed_bytes)
+        self.log.env.is_short_of(active.written().saturating_mul(SPARE_SEGMENTS))
     }
 
     /// Rolls the active segment if records below `before` are to be deleted from it, so that its space can be freed. A
@@ -544,7 +538,7 @@ impl<'l> Retention<'l> {
         let has_records = names.iter().any(|name| name.contains(name::LOG_SUFFIX));
         // If no `.log` is among the files, it is gone already, and its bytes are free now.
         if !has_records {
-            self.log.env.space.quota.subtract(bytes);
+            self.log.count_removed(bytes);
         }
         if !names.is_empty() {
             let log = Arc::downgrade(self.log);

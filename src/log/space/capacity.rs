@@ -13,14 +13,18 @@ pub(in crate::log) mod wait;
 
 use std::time::Duration;
 
+use super::bounded::Exemption;
 use super::purpose::{Handling, Purpose};
+use super::quota::{Exceptions, StoreAllowance};
+use super::tombstones::Tombstones;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::Log;
 use crate::log::env::cleaner::CleanerWork;
+use crate::log::env::hooks::Need;
 use crate::log::sizes::queue_segment_bytes;
 use crate::record::Sealed;
-use crate::sync::{Arc, AtomicU64, Mutex, Ordering, callback};
+use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, Ordering, callback};
 use stall::Stall;
 use wait::{CapacityWait, PendingRequests};
 
@@ -34,6 +38,10 @@ const TOMBSTONES_BYTES: u64 = 64 * 1024;
 /// batch, and its own batch can be as large.
 const OLDEST_JOB_TIMES: u64 = 3;
 
+/// A sender frees space at most this often before it is refused. Beside a topic that keeps turning over, each round
+/// frees something, and the rounds would never end.
+const FREEING_ROUNDS_MAX: usize = 32;
+
 /// The bytes that senders have claimed in a log, are waiting for, or were refused.
 #[derive(Debug, Default)]
 pub(in crate::log) struct Demand {
@@ -44,6 +52,10 @@ pub(in crate::log) struct Demand {
     /// The size of the last refused request, until the queue has capacity for it.
     refused: AtomicU64,
     stall: Mutex<Stall>,
+    pub(super) exemption: Exemption,
+    pub(super) tombstones: Tombstones,
+    /// Whether the last compaction that a large record has forced did not make it fit. See [`Space::need_at_limit`].
+    has_compacted_in_vain: AtomicBool,
 }
 
 /// How far a sender may go beyond the limits.
@@ -65,21 +77,11 @@ enum QueueAllowance {
     OldestJob,
 }
 
-/// How far a sender may exceed the size limits of the store.
-#[derive(Clone, Copy, Debug, Default)]
-enum StoreAllowance {
-    #[default]
-    Limit,
-    /// The margin beyond the store's limit, plus this many bytes.
-    Margin(u64),
-    Unlimited,
-}
-
 impl Allowance {
     fn of(purpose: Purpose<'_>) -> Allowance {
         let in_store = match purpose {
-            Purpose::Records | Purpose::ResultOf(_) => StoreAllowance::Limit,
-            Purpose::Tombstones => StoreAllowance::Margin(TOMBSTONES_BYTES),
+            Purpose::Records | Purpose::FiredTimer | Purpose::ResultOf(_) => StoreAllowance::Limit,
+            Purpose::Tombstones => StoreAllowance::Margin { extra_bytes: TOMBSTONES_BYTES },
             Purpose::Commit | Purpose::Deletion => StoreAllowance::Unlimited,
         };
         Allowance { in_queue: QueueAllowance::Limit, in_store }
@@ -95,8 +97,7 @@ impl Allowance {
             allowance.in_queue = in_own_queue;
         }
         if log.env.space.queues.is_read_by(group) {
-            // 0 is the number of bytes that are allowed in addition to the margin.
-            allowance.in_store = StoreAllowance::Margin(0);
+            allowance.in_store = StoreAllowance::Margin { extra_bytes: 0 };
         }
         allowance
     }
@@ -107,6 +108,8 @@ impl Allowance {
 pub(crate) struct CapacityClaim {
     log: Arc<Log>,
     bytes: u64,
+    /// Those that applied when the batch began. Finding them can take locks, and the claim grows under one.
+    exceptions: Exceptions,
 }
 
 impl CapacityClaim {
@@ -119,6 +122,9 @@ impl CapacityClaim {
     /// Like [`CapacityClaim::holds`], but enlarges the claim if that is possible without waiting.
     #[inline]
     pub(crate) fn grow_to(&mut self, bytes: usize, records: u32, purpose: Purpose<'_>) -> bool {
+        if matches!(purpose, Purpose::Tombstones) {
+            self.log.space().note_tombstone();
+        }
         self.holds(bytes, records) || self.grow(self.log.space().stored_bound(bytes, records), purpose)
     }
 
@@ -149,13 +155,13 @@ impl CapacityClaim {
     fn add(&mut self, bytes: u64, allowance: Allowance, wait: Option<&CapacityWait>) -> bool {
         let space = self.log.space();
         let batch_bytes = self.bytes + bytes;
-        if !space.has_capacity(bytes, batch_bytes, allowance, wait) {
+        if !space.has_capacity(bytes, batch_bytes, allowance, self.exceptions, wait) {
             return false;
         }
         space.claim(bytes);
         // A concurrent sender may have claimed the same capacity since the first check. 0 bytes are asked for, because
         // this sender's own are counted now.
-        if !space.has_capacity(0, batch_bytes, allowance, wait) {
+        if !space.has_capacity(0, batch_bytes, allowance, self.exceptions, wait) {
             space.release(bytes);
             return false;
         }
@@ -174,6 +180,28 @@ impl Drop for CapacityClaim {
     }
 }
 
+/// A write of an async task that was refused before any space was freed for it.
+#[derive(Debug)]
+pub(crate) struct Shortage {
+    log: Arc<Log>,
+    bytes: u64,
+    purpose: Purpose<'static>,
+}
+
+impl Shortage {
+    /// Frees space as the sender would, if it could block. Returns true if its write fits now.
+    pub(crate) fn free_space(&self) -> bool {
+        let space = self.log.space();
+        let had_tombstones = space.exceptions_for(self.bytes, self.purpose).has_tombstones;
+        let fits = space.claim_capacity(self.bytes, self.purpose, Duration::ZERO).is_ok();
+        if fits && had_tombstones {
+            // The task has yet to claim the space, and must not lose its exception to the compaction for it.
+            space.note_tombstone();
+        }
+        fits
+    }
+}
+
 /// Grants claims on the capacity of a log.
 pub(crate) struct Space<'l> {
     pub(in crate::log) log: &'l Arc<Log>,
@@ -185,6 +213,9 @@ impl Space<'_> {
     #[inline]
     pub(crate) fn is_limited(&self) -> bool {
         self.log.env.measure_if_due();
+        if self.log.env.space.quota.is_disk_tight() {
+            self.review_exemption();
+        }
         self.log.queue_bytes().is_some() || self.log.env.space.quota.is_limited()
     }
 
@@ -220,10 +251,11 @@ impl Space<'_> {
         bytes: u64,
         batch_bytes: u64,
         allowance: Allowance,
+        exceptions: Exceptions,
         wait: Option<&CapacityWait>,
     ) -> bool {
         self.queue_has_capacity(bytes, batch_bytes, allowance.in_queue, wait)
-            && self.store_has_capacity(bytes, allowance.in_store)
+            && self.store_admits(bytes, allowance.in_store, exceptions)
     }
 
     /// Returns true if the log is not a queue, or if the queue can take `bytes` more. `allowed` says how far this
@@ -250,12 +282,38 @@ impl Space<'_> {
         }
     }
 
-    fn store_has_capacity(&self, bytes: u64, allowed: StoreAllowance) -> bool {
-        let quota = &self.log.env.space.quota;
-        match allowed {
-            StoreAllowance::Limit => quota.has_capacity(bytes),
-            StoreAllowance::Margin(more) => quota.has_margin(bytes, more),
-            StoreAllowance::Unlimited => true,
+    /// Returns true if the size limits of the store admit these bytes. The exemption depends on the size of the log, so
+    /// it is checked anew.
+    fn store_admits(&self, bytes: u64, allowance: StoreAllowance, exceptions: Exceptions) -> bool {
+        let exceptions = Exceptions { is_exempt: self.is_exempt(), ..exceptions };
+        self.log.env.space.quota.admits(bytes, allowance, exceptions)
+    }
+
+    /// Returns true if the size limits of the store admit these bytes from any sender.
+    fn store_has_capacity(&self, bytes: u64) -> bool {
+        self.store_admits(bytes, StoreAllowance::Limit, Exceptions::default())
+    }
+
+    /// Returns the exceptions that apply to a write which the limits of the store would refuse. No lock may be held.
+    fn exceptions_for(&self, bytes: u64, purpose: Purpose<'_>) -> Exceptions {
+        let env = &self.log.env;
+        let is_admitted = || self.store_admits(bytes, Allowance::of(purpose).in_store, Exceptions::default());
+        if is_admitted() {
+            return Exceptions::default();
+        }
+        self.review_exemption();
+        let Some(store) = env.hooks().filter(|_| !is_admitted()) else { return Exceptions::default() };
+        // New jobs would take the space that the results of the old ones need.
+        let may_be_result = || {
+            self.log.queue_bytes().is_none()
+                && env.space.quota.disk_with_default_headroom().is_some()
+                && store.has_backlog()
+        };
+        Exceptions {
+            is_exempt: self.is_exempt(),
+            has_backlog: matches!(purpose, Purpose::FiredTimer) || may_be_result(),
+            has_tombstones: self.log.config().cleanup.compact
+                && store.has_uncompacted_tombstones(self.log.topic()),
         }
     }
 
@@ -317,15 +375,31 @@ impl Space<'_> {
 
     // ───────── claiming capacity
 
-    /// Claims `bytes` if the capacity is free now. It neither waits nor frees space.
+    /// Claims `bytes` if the capacity is free now. It neither waits nor frees space. No lock may be held.
     pub(crate) fn try_claim(
         &self,
         bytes: u64,
         purpose: Purpose<'_>,
         wait: Option<&CapacityWait>,
     ) -> Option<CapacityClaim> {
-        let mut claim = CapacityClaim { log: Arc::clone(self.log), bytes: 0 };
-        claim.add_for(bytes, purpose, wait).then_some(claim)
+        self.try_claim_with(bytes, purpose, self.exceptions_for(bytes, purpose), wait)
+    }
+
+    fn try_claim_with(
+        &self,
+        bytes: u64,
+        purpose: Purpose<'_>,
+        exceptions: Exceptions,
+        wait: Option<&CapacityWait>,
+    ) -> Option<CapacityClaim> {
+        let mut claim = CapacityClaim { log: Arc::clone(self.log), bytes: 0, exceptions };
+        if !claim.add_for(bytes, purpose, wait) {
+            return None;
+        }
+        if matches!(purpose, Purpose::Tombstones) {
+            self.note_tombstone();
+        }
+        Some(claim)
     }
 
     /// Claims `bytes` with the larger allowance of the oldest unfinished job, if `job` is that one.
@@ -333,7 +407,8 @@ impl Space<'_> {
         if !job.pool.has_oldest(job.worker) {
             return None;
         }
-        let mut claim = CapacityClaim { log: Arc::clone(self.log), bytes: 0 };
+        let mut claim =
+            CapacityClaim { log: Arc::clone(self.log), bytes: 0, exceptions: Exceptions::default() };
         let allowance = Allowance::of_job(job, self.log, QueueAllowance::OldestJob);
         claim.add(bytes, allowance, Some(wait)).then_some(claim)
     }
@@ -348,7 +423,11 @@ impl Space<'_> {
         wait: &CapacityWait,
     ) -> Result<CapacityClaim> {
         self.check_fits_queue(bytes)?;
-        if let Some(claim) = self.try_claim(bytes, purpose, Some(wait)) {
+        // They are found before space is freed. A row that replaces a deleted one must not lose its exception to the
+        // compaction that it forces.
+        let exceptions = self.exceptions_for(bytes, purpose);
+        let try_claim = || self.try_claim_with(bytes, purpose, exceptions, Some(wait));
+        if let Some(claim) = try_claim() {
             return Ok(claim);
         }
         // `job` is set if the sender is a handler of a worker pool, which writes the results of a job.
@@ -369,13 +448,22 @@ impl Space<'_> {
             wait.leave(self.log);
         }
 
-        // An async task must not block, so maintenance frees the space of a queue for it.
-        let is_left_to_maintenance = readers_can_free_space && wait.is_of_task();
+        // An async task must not block. Maintenance frees the space of a queue while it waits, and that of the store
+        // after its refusal.
+        let is_left_to_maintenance = wait.is_of_task() && (readers_can_free_space || !is_waiting);
+        let mut claim = None;
         if !is_left_to_maintenance {
-            self.free_space(bytes, is_waiting);
+            let need = self.need_at_limit(bytes, purpose, exceptions);
+            self.free_space(bytes, is_waiting, need, &mut || {
+                claim = try_claim();
+                claim.is_some()
+            });
+            if need == Need::Urgent && exceptions.has_tombstones {
+                self.log.demand.has_compacted_in_vain.store(claim.is_none(), Ordering::Relaxed);
+            }
         }
         self.log.check_writable()?;
-        if let Some(claim) = self.try_claim(bytes, purpose, Some(wait)) {
+        if let Some(claim) = claim.or_else(try_claim) {
             return Ok(claim);
         }
         // The oldest unfinished job of a worker pool may exceed the limit, because no space is freed until it finishes.
@@ -389,14 +477,31 @@ impl Space<'_> {
         {
             return Ok(claim);
         }
-        Err(self.refuse(bytes))
+        let refusal = self.refuse(bytes);
+        if is_left_to_maintenance {
+            wait.note_shortage(Shortage { log: Arc::clone(self.log), bytes, purpose: purpose.without_job() });
+        } else {
+            self.log.env.report_refusal(bytes, &refusal);
+        }
+        Err(refusal)
+    }
+
+    /// Returns how urgently space is needed if a size limit refuses this write.
+    fn need_at_limit(&self, bytes: u64, purpose: Purpose<'_>, exceptions: Exceptions) -> Need {
+        // A large row may replace a deleted one that was far larger than the mean, so a compaction can gain more than
+        // it seems. After one that did not, the estimate counts again.
+        let may_replace_large_row = exceptions.has_tombstones
+            && self.log.env.space.quota.exceeds_half_margin(bytes)
+            && !self.log.demand.has_compacted_in_vain.load(Ordering::Relaxed);
+        let leads_to_deletion = matches!(purpose, Purpose::Tombstones | Purpose::FiredTimer);
+        if leads_to_deletion || may_replace_large_row { Need::Urgent } else { Need::Now }
     }
 
     /// Returns true if only the disk's headroom refuses these bytes. A sender to a queue does not wait in that case,
     /// because the queue's readers may be unable to free disk space.
     fn lacks_only_disk_space(&self, bytes: u64, wait: &CapacityWait) -> bool {
         let quota = &self.log.env.space.quota;
-        !quota.disk_has_capacity(bytes)
+        !self.store_has_capacity(bytes)
             && quota.store_has_capacity(bytes)
             && self.queue_has_capacity(bytes, bytes, QueueAllowance::Limit, Some(wait))
     }
@@ -434,14 +539,15 @@ impl Space<'_> {
 
     /// Frees space for `bytes`. If the log is a queue, this first deletes the records that its consumer groups have
     /// finished. Then it deletes what a full store may delete. `sender_waits` says that the sender will wait for the
-    /// space. Inside a callback the work is left to maintenance.
-    fn free_space(&self, bytes: u64, sender_waits: bool) {
+    /// space. Inside a callback the work is left to maintenance. `is_enough` is asked between the steps.
+    fn free_space(&self, bytes: u64, sender_waits: bool, need: Need, is_enough: &mut dyn FnMut() -> bool) {
         let env = &self.log.env;
         if callback::is_inside() {
             env.cleaner.request_check(self.log.key(), Duration::ZERO);
             // The cached free space of the disk may be stale, so measure it again if it seems too small.
             env.confirm_lack_of_space(bytes);
-            if !env.space.quota.has_capacity(bytes) {
+            self.review_exemption();
+            if !self.store_has_capacity(bytes) {
                 env.cleaner.request(CleanerWork::FreeSpace);
             }
             return;
@@ -449,7 +555,8 @@ impl Space<'_> {
         if self.log.queue_bytes().is_some()
             && let Some(store) = env.hooks()
         {
-            let bytes_fit = || self.has_capacity(bytes, bytes, Allowance::default(), None);
+            let bytes_fit =
+                || self.has_capacity(bytes, bytes, Allowance::default(), Exceptions::default(), None);
             let trim = || store.trim_queue(self.log.topic(), self.log.partition, &bytes_fit);
             trim();
             // Groups can read and finish only the records below the high watermark. So if space is still short and the
@@ -463,7 +570,21 @@ impl Space<'_> {
             }
         }
         // Free space in the whole store until the bytes fit, or until a round frees nothing.
-        while !env.space.quota.has_capacity(bytes) && env.free_space_before_write(bytes) {}
+        let quota = &env.space.quota;
+        for _ in 0..FREEING_ROUNDS_MAX {
+            let removals_before = quota.removals();
+            // If the store has capacity, the queue refuses the bytes, or another sender has just freed space.
+            if is_enough() || self.store_has_capacity(bytes) && quota.removals() == removals_before {
+                return;
+            }
+            let has_freed = env.free_space_for(bytes, need);
+            self.review_exemption();
+            // Another sender may have done the deletion that a topic at its own limit needs.
+            let was_trimmed = self.has_fitting_limit() && quota.removals() != removals_before;
+            if !has_freed && !was_trimmed {
+                return;
+            }
+        }
     }
 
     /// Returns the error for refused records. In a queue it records the refusal, which makes the readers commit early.
@@ -472,6 +593,6 @@ impl Space<'_> {
         let quota = &self.log.env.space.quota;
         let Some(max_bytes) = self.log.queue_bytes() else { return quota.full(bytes) };
         self.note_refusal(bytes);
-        if quota.has_capacity(bytes) { self.queue_full(max_bytes) } else { quota.full(bytes) }
+        if self.store_has_capacity(bytes) { self.queue_full(max_bytes) } else { quota.full(bytes) }
     }
 }

@@ -1,7 +1,10 @@
 //! Queries the free space of the disk, and asks the store to free space before a write is refused.
 
+use std::time::Duration;
+
+use super::quota::{Exceptions, StoreAllowance};
 use super::reserve::is_disk_full;
-use crate::error::Result;
+use crate::error::{Error, ErrorKind, Result};
 use crate::failures::Work;
 use crate::log::LogEnv;
 use crate::log::env::hooks::Need;
@@ -10,7 +13,21 @@ use crate::sync::callback;
 /// The name under which a failure is reported while the headroom refuses records.
 const FREE_SPACE: &str = "the free space of the disk";
 
+/// On a disk that stays tight, that failure ends only this long after the last refusal. Otherwise a program that
+/// deletes a little for each write would log it each time.
+const REFUSAL_LIFETIME: Duration = Duration::from_secs(60);
+
+/// The last write that the headroom has refused.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Refusal {
+    bytes: u64,
+    /// On the monotonic clock.
+    at: Duration,
+}
+
 impl LogEnv {
+    // ───────── freeing space
+
     /// Calls `write`, and retries it after a full disk for as long as this thread or another one frees space.
     /// Concurrent writes may take that space first, so there can be several retries. Only for callers that may block.
     pub(crate) fn retry_on_full_disk<T>(&self, mut write: impl FnMut() -> Result<T>) -> Result<T> {
@@ -30,52 +47,90 @@ impl LogEnv {
     /// Frees space before a write of about `bytes`, if the store is nearly full or its disk is full. Returns true if
     /// space was freed. Only for callers that may block.
     pub(crate) fn free_space_before_write(&self, bytes: u64) -> bool {
+        self.free_space_for(bytes, Need::Now)
+    }
+
+    /// Does the work that frees much space, if the store is nearly full or its disk is full. Only for callers that may
+    /// block.
+    pub(crate) fn free_space_if_tight(&self) {
+        self.free_space_for(0, Need::Soon);
+    }
+
+    /// Like [`LogEnv::free_space_before_write`]. `at_limit` says how urgent space is if the bytes exceed a limit.
+    pub(super) fn free_space_for(&self, bytes: u64, at_limit: Need) -> bool {
+        let quota = &self.space.quota;
+        // A refusal must not rest on a stale value of the disk's free space, neither before nor after a deletion.
+        let confirm_lack_of_space = || {
+            if at_limit > Need::Soon {
+                self.confirm_lack_of_space(bytes);
+            }
+        };
         self.measure_if_due();
-        // Make sure that the decision below does not rest on a stale value of the disk's free space.
-        self.confirm_lack_of_space(bytes);
+        confirm_lack_of_space();
         let need = if self.space.reserve.is_short() {
             Need::Disk
-        } else if !self.space.quota.has_capacity(bytes) {
-            Need::Now
-        } else if self.space.quota.is_tight() {
+        } else if !quota.has_capacity(bytes) {
+            at_limit
+        } else if quota.is_tight() {
             Need::Soon
         } else {
             return false;
         };
         let has_freed = self.free_space(need);
-        // Query the free space again if it still seems too small, because `free_space` may have deleted files.
-        self.confirm_lack_of_space(bytes);
-        // If the disk's headroom still refuses the write, put that on the store's list of failures.
-        if !has_freed && self.space.quota.is_disk_tight() && !self.space.quota.disk_has_capacity(bytes) {
-            self.failures.report::<()>(Work::Files, FREE_SPACE, &Err(self.space.quota.full(bytes)));
-        }
+        confirm_lack_of_space();
         has_freed
     }
+
+    /// Frees space if the store is tight, and returns an error unless the limits would then admit `bytes` to this
+    /// compacted topic. Claims nothing. Only for callers that may block.
+    pub(crate) fn admit_unclaimed(&self, topic: &str, bytes: u64) -> Result<()> {
+        let quota = &self.space.quota;
+        let has_tombstones = !quota.has_capacity(bytes)
+            && self.hooks().is_some_and(|store| store.has_uncompacted_tombstones(topic));
+        self.free_space_before_write(bytes);
+        if quota.admits(bytes, StoreAllowance::Limit, Exceptions { has_tombstones, ..Exceptions::default() })
+        {
+            return Ok(());
+        }
+        quota.admit(bytes).inspect_err(|refusal| self.report_refusal(bytes, refusal))
+    }
+
+    #[cold]
+    fn free_space(&self, need: Need) -> bool {
+        !callback::is_inside() && self.hooks().is_some_and(|store| store.free_space(need))
+    }
+
+    // ───────── measuring
 
     /// If the cached free space is too small for `bytes`, queries the file system again, so that no write is refused
     /// because of a stale value. After deletions it also makes the file system account for them, which XFS and Btrfs do
     /// late.
     pub(super) fn confirm_lack_of_space(&self, bytes: u64) {
-        if self.space.quota.disk_has_capacity(bytes) {
+        let quota = &self.space.quota;
+        if quota.disk_has_capacity(bytes) {
             return;
         }
         self.measure_disk();
-        if !self.space.quota.disk_has_capacity(bytes)
-            && !callback::is_inside()
-            && self.space.quota.take_removals()
-        {
+        if !quota.disk_has_capacity(bytes) && !callback::is_inside() && quota.take_removals() {
             self.storage.settle_free_bytes(&self.root);
             self.measure_disk();
         }
     }
 
-    /// Queries the free space of the disk, and updates the size limit that follows from it.
+    /// Queries the free space of the disk, and updates the size limit that follows from it. No lock may be held.
     #[cold]
     pub(crate) fn measure_disk(&self) {
         let count_records = || self.hooks().map(|store| store.record_bytes());
         self.space.quota.measure_disk(&|| self.storage.free_bytes(&self.root), &count_records);
-        if !self.space.quota.is_disk_tight() {
-            self.failures.report(Work::Files, FREE_SPACE, &Ok(()));
+        self.end_refusal_if_over();
+    }
+
+    /// Queries the free space of the disk if the store is short of it, so that it notices without a write when there is
+    /// space again.
+    pub(crate) fn measure_disk_if_short(&self) {
+        let is_refusal_listed = self.space.refusal.lock().is_some();
+        if is_refusal_listed || self.space.quota.is_disk_tight() {
+            self.measure_disk();
         }
     }
 
@@ -83,22 +138,64 @@ impl LogEnv {
     /// due. Only for callers that may block.
     #[inline]
     pub(crate) fn measure_if_due(&self) {
-        if self.space.quota.is_disk_measurement_due() && !callback::is_inside() {
+        let quota = &self.space.quota;
+        if quota.is_disk_measurement_due() && !callback::is_inside() {
             self.measure_disk();
         }
-        // The files count only for `max_store_bytes`. `take_measurement` returns true if their measurement is due, and
-        // then false until more has been written.
-        if self.space.quota.limit().is_some()
+        // The files count only for `max_store_bytes`.
+        if quota.limit().is_some()
             && !callback::is_inside()
-            && self.space.quota.take_measurement()
+            && quota.take_measurement()
             && let Some(store) = self.hooks()
         {
             store.measure_space();
         }
     }
 
-    #[cold]
-    fn free_space(&self, need: Need) -> bool {
-        !callback::is_inside() && self.hooks().is_some_and(|store| store.free_space(need))
+    // ───────── what fits
+
+    /// Returns true unless the disk is known to have less free space than this. The headroom counts as free, because it
+    /// is kept for the copies that a compaction writes.
+    pub(in crate::log) fn has_space_for_copy(&self, bytes: u64) -> bool {
+        self.storage.free_bytes(&self.root).is_none_or(|free_bytes| free_bytes >= bytes)
+    }
+
+    /// Returns true if this many bytes of records would reach a size limit or fill the disk.
+    pub(in crate::log) fn is_short_of(&self, bytes: u64) -> bool {
+        let exceeds_limit = self.space.quota.remaining_capacity().is_some_and(|remaining| remaining < bytes);
+        // The disk is asked too, because it sets no limit with `keep_free_bytes(0)` or before the first write.
+        exceeds_limit || !self.has_space_for_copy(bytes)
+    }
+
+    /// Returns true if the store can spare `bytes` for files that only make it faster: they leave the headroom free,
+    /// and take at most one of `parts` parts of the free space and of `max_store_bytes`.
+    pub(in crate::log) fn can_spare(&self, bytes: u64, parts: u64) -> bool {
+        let quota = &self.space.quota;
+        let whole_bytes = bytes * parts;
+        self.measure_disk();
+        quota.disk_has_capacity(bytes)
+            && quota.limit().is_none_or(|limit| limit >= whole_bytes)
+            && self.has_space_for_copy(whole_bytes)
+    }
+
+    // ───────── the failure that the statistics list
+
+    /// Lists `error` among the store's failures, if the headroom of a tight disk has refused these bytes with it.
+    pub(super) fn report_refusal(&self, bytes: u64, error: &Error) {
+        if matches!(error.kind(), ErrorKind::Full { .. }) && self.space.quota.is_disk_tight() {
+            let at = self.clock.monotonic();
+            self.failures.report::<()>(Work::Files, FREE_SPACE, &Err(error.clone()));
+            *self.space.refusal.lock() = Some(Refusal { bytes, at });
+        }
+    }
+
+    fn end_refusal_if_over(&self) {
+        let quota = &self.space.quota;
+        let Some(refusal) = *self.space.refusal.lock() else { return };
+        let is_old = || self.clock.monotonic() >= refusal.at + REFUSAL_LIFETIME;
+        if !quota.is_disk_tight() || quota.disk_has_capacity(refusal.bytes) && is_old() {
+            *self.space.refusal.lock() = None;
+            self.failures.report(Work::Files, FREE_SPACE, &Ok(()));
+        }
     }
 }

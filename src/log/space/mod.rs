@@ -5,23 +5,28 @@
 //! | `quota` | the size limits of the store, and what counts for them |
 //! | `measure` | when the disk is queried, and when space is freed |
 //! | `purpose` | which writes may exceed a limit |
+//! | `bounded` | which topics are exempt from the default headroom, because their own limit fits |
+//! | `tombstones` | whether a topic may exceed a limit, because a compaction will free space in it |
 //! | `capacity` | whether one batch is accepted, and how its sender waits |
 //! | `queues` | which groups read a queue, and when they commit early |
 //! | `reserve` | the space that is kept for a file system that refuses writes |
 
+mod bounded;
 pub(super) mod capacity;
 mod measure;
 pub(super) mod purpose;
 mod queues;
 mod quota;
 pub(crate) mod reserve;
+mod tombstones;
 
 use std::path::Path;
 
 use crate::failures::Failures;
 use crate::storage::Storage;
-use crate::sync::Arc;
+use crate::sync::{Arc, Mutex};
 use capacity::wait::WaitingSenders;
+use measure::Refusal;
 use queues::Queues;
 use quota::Quota;
 use reserve::Reserve;
@@ -32,6 +37,8 @@ pub(crate) struct StoreSpace {
     pub(crate) reserve: Reserve,
     pub(crate) queues: Queues,
     pub(crate) senders: WaitingSenders,
+    /// `None` unless the store's failures list a refusal.
+    refusal: Mutex<Option<Refusal>>,
 }
 
 impl StoreSpace {
@@ -39,6 +46,12 @@ impl StoreSpace {
     pub(super) fn new(disk: Option<&Arc<dyn Storage>>, root: &Path, failures: &Failures) -> StoreSpace {
         let quota = Arc::new(Quota::default());
         let reserve = Reserve::new(disk, root, failures, &quota);
-        StoreSpace { quota, reserve, queues: Queues::default(), senders: WaitingSenders::default() }
+        StoreSpace {
+            quota,
+            reserve,
+            queues: Queues::default(),
+            senders: WaitingSenders::default(),
+            refusal: Mutex::default(),
+        }
     }
 }

@@ -5,10 +5,13 @@
 //! | purpose | full queue | size limit | the reserve, if the file system refuses |
 //! |---|---|---|---|
 //! | `Records` | refused | refused | none of it |
+//! | `FiredTimer` | refused | 2.5 % more of the default headroom | none of it |
 //! | `ResultOf` | a little more; the oldest job much more | 5 % more, if its group reads a queue | none of it |
 //! | `Tombstones` | | 5 % and 64 KiB more | half of it |
 //! | `Commit` | | no limit; the log is compacted | all of it |
 //! | `Deletion` | | no limit | all of it |
+//!
+//! The state of the topic and the store can allow more: see [`Exceptions`](super::quota::Exceptions).
 
 use std::cell::RefCell;
 use std::fmt;
@@ -21,6 +24,8 @@ use crate::sync::{Arc, thread_local};
 pub(crate) enum Purpose<'h> {
     /// New records.
     Records,
+    /// The record of a timer that is due. The timer cannot be deleted without it.
+    FiredTimer,
     /// Records that the handler of a job writes. The job cannot finish without them, and its commit frees space.
     ResultOf(&'h Handling),
     /// Tombstones of a compacted topic, which let a compaction free space.
@@ -35,7 +40,7 @@ impl Purpose<'_> {
     /// Drops the reference to the job, which no longer matters once a batch has passed the size checks.
     pub(crate) fn without_job(self) -> Purpose<'static> {
         match self {
-            Purpose::Records | Purpose::ResultOf(_) => Purpose::Records,
+            Purpose::Records | Purpose::FiredTimer | Purpose::ResultOf(_) => Purpose::Records,
             Purpose::Tombstones => Purpose::Tombstones,
             Purpose::Commit => Purpose::Commit,
             Purpose::Deletion => Purpose::Deletion,
@@ -43,7 +48,7 @@ impl Purpose<'_> {
     }
 
     pub(crate) fn leads_to_free_space(self) -> bool {
-        !matches!(self, Purpose::Records | Purpose::ResultOf(_))
+        !matches!(self, Purpose::Records | Purpose::FiredTimer | Purpose::ResultOf(_))
     }
 }
 
@@ -103,7 +108,7 @@ impl Handling {
     pub(super) fn of(purpose: Purpose<'_>) -> Option<Handling> {
         match purpose {
             Purpose::ResultOf(handling) => Some(handling.clone()),
-            Purpose::Records | Purpose::Tombstones => {
+            Purpose::Records | Purpose::FiredTimer | Purpose::Tombstones => {
                 OF_HANDLER.try_with(|handling| handling.borrow().clone()).ok().flatten()
             }
             Purpose::Commit | Purpose::Deletion => None,

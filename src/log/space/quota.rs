@@ -21,6 +21,10 @@ const MARGIN_PARTS: u64 = 20;
 /// The smallest margin, which is more than the smallest segment.
 const MARGIN_MIN: u64 = 20 * 1024;
 
+/// A compaction that a limit forces must be able to gain its log divided by this. That is less than half of the margin,
+/// so a topic that has used up its [`Exceptions::has_tombstones`] can be compacted.
+const GAIN_PARTS: u64 = 50;
+
 /// Files besides the records count as far as they exceed `max_store_bytes` divided by this. So in most stores the
 /// records can use all of it.
 const OTHER_FILES_PARTS: u64 = 20;
@@ -41,6 +45,36 @@ const DISK_STEP_BYTES_MAX: u64 = 16 << 20;
 
 /// See [`Quota::few_commits_bytes`], which is at most the scale divided by this.
 const FEW_COMMITS_PARTS: u64 = 16;
+
+/// How far the purpose of a write lets it exceed the size limits.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) enum StoreAllowance {
+    #[default]
+    Limit,
+    Margin {
+        extra_bytes: u64,
+    },
+    Unlimited,
+}
+
+/// The states of a topic and its store in which any write may exceed a size limit.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Exceptions {
+    /// The topic's own size limit fits on the disk, so the default headroom does not apply.
+    pub(super) is_exempt: bool,
+    /// The write may belong to the work on a backlog, so it may use half of the margin of the default headroom.
+    pub(super) has_backlog: bool,
+    /// The topic has tombstones that are not compacted, so it may exceed each limit by half of the margin.
+    pub(super) has_tombstones: bool,
+}
+
+/// The free space of a disk that sets a limit.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct DiskSpace {
+    pub(super) free_bytes: u64,
+    /// Changes when a measurement has another result than the last one.
+    pub(super) measurement: u64,
+}
 
 /// A limit, and the bytes that count for it.
 #[derive(Clone, Copy, Debug)]
@@ -63,9 +97,29 @@ impl Limit {
         self.used.saturating_add(bytes) <= self.end
     }
 
-    fn has_margin(self, bytes: u64, extra: u64) -> bool {
-        let over = self.used.saturating_add(bytes).saturating_sub(self.margin_start);
-        over <= (self.scale / MARGIN_PARTS).max(MARGIN_MIN) + extra
+    fn margin(self) -> u64 {
+        (self.scale / MARGIN_PARTS).max(MARGIN_MIN)
+    }
+
+    /// Returns how many bytes are left up to the middle of the margin.
+    fn left_of_half_margin(self) -> u64 {
+        self.margin_start.saturating_add(self.margin() / 2).saturating_sub(self.used)
+    }
+
+    /// Returns true if the bytes are within the allowance, or within the exception that applies to each limit.
+    #[inline]
+    fn admits(self, bytes: u64, allowance: StoreAllowance, exceptions: Exceptions) -> bool {
+        let allowed_end = match allowance {
+            StoreAllowance::Limit => self.end,
+            StoreAllowance::Margin { extra_bytes } => {
+                self.margin_start.saturating_add(self.margin() + extra_bytes)
+            }
+            StoreAllowance::Unlimited => u64::MAX,
+        };
+        // This half counts from the limit itself, so that a restart beyond the limit adds nothing.
+        let end_with_tombstones = || self.end.saturating_add(self.margin() / 2);
+        let size = self.used.saturating_add(bytes);
+        size <= allowed_end || exceptions.has_tombstones && size <= end_with_tombstones()
     }
 
     fn is_tight(self) -> bool {
@@ -207,6 +261,37 @@ impl Quota {
         self.lowest(Limit::remaining)
     }
 
+    /// Like [`Quota::remaining_capacity`], for the work on a backlog.
+    pub(crate) fn capacity_for_backlog(&self) -> Option<u64> {
+        let figure = if self.has_default_headroom() { Limit::left_of_half_margin } else { Limit::remaining };
+        let capacities = [self.of_store().map(Limit::remaining), self.of_disk().map(figure)];
+        capacities.into_iter().flatten().min()
+    }
+
+    fn has_default_headroom(&self) -> bool {
+        self.headroom.get().is_some_and(Headroom::is_default)
+    }
+
+    /// Returns the free space of the disk, if the default headroom makes it a limit.
+    pub(super) fn disk_with_default_headroom(&self) -> Option<DiskSpace> {
+        let headroom = self.headroom.get().filter(|headroom| headroom.is_default() && headroom.is_near())?;
+        Some(headroom.disk_space(self.record_bytes()))
+    }
+
+    /// Returns how many bytes a compaction of a log of this size must be able to gain, if a limit forces it.
+    pub(crate) fn least_gain(&self, log_bytes: u64) -> u64 {
+        // The margin of a disk stops growing with the store. The gains that all logs need must still fit into it.
+        let scale = self.scale().unwrap_or(u64::MAX);
+        let stored_bytes = self.record_bytes().max(scale).max(1);
+        let counted_bytes = u128::from(log_bytes) * u128::from(scale) / u128::from(stored_bytes);
+        u64::try_from(counted_bytes).unwrap_or(log_bytes) / GAIN_PARTS
+    }
+
+    /// Returns true if a write of this size needs more than half of the margin.
+    pub(super) fn exceeds_half_margin(&self, bytes: u64) -> bool {
+        self.lowest(Limit::margin).is_some_and(|margin| bytes > margin / 2)
+    }
+
     /// Returns true if less than a sixteenth of a limit remains.
     #[inline]
     pub(crate) fn is_tight(&self) -> bool {
@@ -240,10 +325,39 @@ impl Quota {
         self.of_disk().is_none_or(|limit| limit.has_capacity(bytes))
     }
 
-    /// Returns true if these bytes exceed the margin by at most `extra`.
-    pub(in crate::log) fn has_margin(&self, bytes: u64, extra: u64) -> bool {
+    /// Returns true if both limits admit a write of this size.
+    #[inline]
+    pub(super) fn admits(&self, bytes: u64, allowance: StoreAllowance, exceptions: Exceptions) -> bool {
+        self.store_admits(bytes, allowance, exceptions) && self.disk_admits(bytes, allowance, exceptions)
+    }
+
+    #[inline]
+    fn store_admits(&self, bytes: u64, allowance: StoreAllowance, exceptions: Exceptions) -> bool {
         let bytes = self.plus_claimed(bytes);
-        self.holds_for_each(|limit| limit.has_margin(bytes, extra))
+        self.of_store().is_none_or(|limit| limit.admits(bytes, allowance, exceptions))
+    }
+
+    #[inline]
+    fn disk_admits(&self, bytes: u64, allowance: StoreAllowance, exceptions: Exceptions) -> bool {
+        let bytes = self.plus_claimed(bytes);
+        let Some(limit) = self.of_disk() else { return true };
+        if limit.admits(bytes, allowance, exceptions) {
+            return true;
+        }
+        let fits_as_backlog = exceptions.has_backlog && bytes <= limit.left_of_half_margin();
+        self.has_default_headroom() && (exceptions.is_exempt || fits_as_backlog)
+    }
+
+    /// See [`Headroom::raise_margin`]. The bytes must be counted already.
+    pub(super) fn raise_margin(&self, bytes: u64) -> u64 {
+        let headroom = self.headroom.get().filter(|headroom| headroom.is_near());
+        headroom.map_or(0, |headroom| headroom.raise_margin(bytes, self.record_bytes()))
+    }
+
+    pub(super) fn lower_margin(&self, bytes: u64) {
+        if let Some(headroom) = self.headroom.get() {
+            headroom.lower_margin(bytes);
+        }
     }
 
     /// Adds the claimed bytes. Must be called before the size of the records is loaded, so that a batch that is

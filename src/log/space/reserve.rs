@@ -125,7 +125,7 @@ impl Reserve {
     #[inline]
     pub(crate) fn write<T>(&self, purpose: Purpose<'_>, mut write: impl FnMut() -> Result<T>) -> Result<T> {
         let usable_parts = match purpose {
-            Purpose::Records | Purpose::ResultOf(_) => 0,
+            Purpose::Records | Purpose::FiredTimer | Purpose::ResultOf(_) => 0,
             Purpose::Tombstones => 1,
             Purpose::Commit | Purpose::Deletion => PARTS,
         };

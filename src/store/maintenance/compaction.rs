@@ -1,6 +1,8 @@
-//! Runs the compactions that the checks of partitions have queued, the most urgent first, and limits memory and speed.
+//! Runs the compactions that the checks of partitions have queued, and limits their memory and speed.
 //!
 //! Invariants:
+//! - The queue is served in rounds. A round has the logs that were queued when it began, and takes the most urgent
+//!   first. So a log waits for at most two compactions of each other one.
 //! - A store compacts one log at a time. The memory is released when the compaction ends.
 //! - If the compaction of a log fails, others continue. A damaged log is not compacted again until it is
 //!   reopened. After other errors it is tried again, with a pause that doubles each time.
@@ -57,6 +59,8 @@ pub(super) enum Compacted {
 /// A log whose compaction is due.
 struct Queued {
     urgency: f64,
+    /// False if the log was queued after the current round began.
+    is_in_round: bool,
     log: Weak<Log>,
 }
 
@@ -113,10 +117,10 @@ impl Store {
     /// transaction. If that setting has its default, logstead removes its own commit markers without this wait. Markers
     /// alone start no compaction.
     ///
-    /// Background compactions take one partition at a time: first those that are overdue, then the one with the largest
-    /// share of new bytes. An interrupted compaction continues in the next run of the program. To make progress, a run
-    /// must last long enough to compact one segment. That time includes the one second for which `Store::close` lets a
-    /// compaction go on.
+    /// Background compactions take one partition at a time, in rounds. A round has those that are due when it begins:
+    /// first the overdue ones, and then the others by their share of new bytes. An interrupted compaction continues in
+    /// the next run of the program. To make progress, a run must last long enough to compact one segment. That time
+    /// includes the one second for which `Store::close` lets a compaction go on.
     ///
     /// ```
     /// use logstead::{CleanupPolicy, Record, Store, TopicConfig};
@@ -193,8 +197,10 @@ impl CompactionScheduler {
         }
     }
 
-    /// Compacts a log in as many passes as its keys need, and adds their reports to `reports`.
+    /// Compacts the segments that are closed now, in as many passes as their keys need. Adds the reports to `reports`.
     fn compact_fully(&self, log: &Arc<Log>, reports: &mut Vec<CompactionReport>) -> Result<()> {
+        // A writer can close segments faster than the passes get through them.
+        let goal = log.log_end();
         loop {
             let bytes_before = log.size_bytes();
             // `true`: wait for other work on the log. The closure never stops the pass.
@@ -205,9 +211,9 @@ impl CompactionScheduler {
                 Err(error) => return Err(error),
                 Ok(None) => return Ok(()),
                 Ok(Some(report)) => {
-                    let have_keys_fit = !report.map_was_full;
+                    let is_done = !report.map_was_full || report.to >= goal;
                     reports.push(report);
-                    if have_keys_fit {
+                    if is_done {
                         return Ok(());
                     }
                 }
@@ -255,7 +261,10 @@ impl CompactionScheduler {
             let is_overdue = cleanable.overdue || is_replacing_due;
             // The dirty ratio is at most 1, so adding 1 puts an overdue log before all others.
             let urgency = cleanable.ratio() + f64::from(is_overdue);
-            self.queue.lock().insert(log.key(), Queued { urgency, log: Arc::downgrade(log) });
+            let mut queue = self.queue.lock();
+            let is_in_round = queue.get(&log.key()).is_some_and(|queued| queued.is_in_round);
+            queue.insert(log.key(), Queued { urgency, is_in_round, log: Arc::downgrade(log) });
+            drop(queue);
             self.env.cleaner.wake_compaction.wake_always();
         }
         let next = cleanable.next_ms.map(|at_ms| time.until(at_ms));
@@ -277,7 +286,7 @@ impl CompactionScheduler {
         if self.queue.lock().is_empty() { Duration::MAX } else { Duration::ZERO }
     }
 
-    /// Compacts the queued log that needs it most. `stop` cancels the compaction without leaving it half done.
+    /// Compacts the log of this round that needs it most. `stop` cancels the compaction without leaving it half done.
     pub(super) fn run_slice(&self, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
         if callback::is_inside() {
             return Ok(());
@@ -323,8 +332,14 @@ impl CompactionScheduler {
 
     fn take_most_urgent(&self) -> Option<Arc<Log>> {
         let mut queue = self.queue.lock();
+        if !queue.values().any(|queued| queued.is_in_round) {
+            for queued in queue.values_mut() {
+                queued.is_in_round = true;
+            }
+        }
+        let round = queue.iter().filter(|(_, queued)| queued.is_in_round);
         // The comparison is reversed, so this finds the first of the most urgent logs.
-        let (key, _) = queue.iter().min_by(|(_, one), (_, other)| other.urgency.total_cmp(&one.urgency))?;
+        let (key, _) = round.min_by(|(_, one), (_, other)| other.urgency.total_cmp(&one.urgency))?;
         let key = key.clone();
         queue.remove(&key)?.log.upgrade()
     }
@@ -360,7 +375,11 @@ impl CompactionScheduler {
         let min_commit_bytes = if log.has_commits() { self.env.space.quota.few_commits_bytes() } else { 0 };
         // If the store is only nearly full, the new bytes must exceed a fixed fraction of the compacted bytes.
         let min_dirty_bytes = if need == Need::Soon { cleanable.clean_bytes / TIGHT_PARTS } else { 0 };
-        let has_enough_new_bytes = new_bytes > min_commit_bytes.max(min_dirty_bytes);
+        // Each compaction rewrites the whole log. Without a least gain, a full store would do that for each write.
+        let least_gain =
+            if need == Need::Now { self.env.space.quota.least_gain(log.size_bytes()) } else { 0 };
+        let can_gain_enough = new_bytes.max(cleanable.replaced_bytes_with_active) >= least_gain;
+        let has_enough_new_bytes = new_bytes > min_commit_bytes.max(min_dirty_bytes) && can_gain_enough;
         // On a full disk, a user's topic is compacted even without new bytes, because merging segments frees inodes.
         let is_disk_full = need == Need::Disk && !log.has_commits();
         if !has_enough_new_bytes && !is_disk_full {

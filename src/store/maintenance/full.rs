@@ -25,6 +25,9 @@ const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How many partitions the error of a full store names.
 const NAMED_MAX: usize = 5;
 
+/// That error names the tombstones of a partition if they take its size divided by this.
+const NAMED_TOMBSTONES_PARTS: u64 = 10;
+
 /// Returns `true` if `attempt` would fail like the recent attempt `failed`: less than `RETRY_PAUSE` has passed, and
 /// either the space is not needed yet or nothing has changed.
 fn would_fail_again(attempt: Attempt, failed: Attempt) -> bool {
@@ -46,6 +49,21 @@ impl Cleaner {
         if self.commit_offsets_for(&queue, &log) {
             self.clean_one(topic, partition);
         }
+    }
+
+    /// See [`StoreHooks::has_backlog`](crate::log::env::hooks::StoreHooks::has_backlog).
+    pub(in crate::store) fn has_backlog(&self) -> bool {
+        let is_queue = |topic: &Arc<TopicInner>| topic.config().retention.queue_bytes.is_some();
+        self.topics.sorted().into_iter().filter(is_queue).any(|queue| {
+            (0..queue.partitions().cast_signed()).any(|partition| self.has_unread(&queue, partition))
+        })
+    }
+
+    fn has_unread(&self, queue: &TopicInner, partition: i32) -> bool {
+        let Some(log) = queue.log_to_clean(partition, |_| true) else { return false };
+        let end = log.log_end();
+        let is_behind = |held: Held| held.position < end;
+        log.log_start() < end && self.held(queue, partition, &queue.config()).is_some_and(is_behind)
     }
 
     /// Frees space for a waiting thread, cheapest step first: retention, then syncing records and offsets that hold
@@ -86,9 +104,9 @@ impl Cleaner {
             space::measure(&self.env, &self.topics);
             has_freed |= has_shrunk();
         }
-        // If the store is nearly full, or a size limit is about to refuse a write (`Need::Now`), record the largest
+        // If the store is nearly full, or a size limit is about to refuse a write, record the largest
         // partitions for the error that a refused write returns.
-        if quota.is_tight() || need == Need::Now {
+        if quota.is_tight() || matches!(need, Need::Now | Need::Urgent) {
             quota.set_held(self.space_held());
         }
         self.attempts.lock().failed = if has_freed { None } else { Some(attempt) };
@@ -226,6 +244,12 @@ impl Cleaner {
             );
             return HeldSpace::new(name, partition, bytes, why, false);
         }
+        if config.cleanup.compact
+            && !log.has_commits()
+            && let Some(why) = explain_compacted(&log, bytes)
+        {
+            return HeldSpace::new(name, partition, bytes, why, false);
+        }
         let has_unread = held.as_ref().is_some_and(|held| held.position < log.log_end());
         let input = log.retention().input(self.env.checked_now(), held);
         // The last decision is about the oldest segment that stays, whose fate is the reason.
@@ -235,4 +259,21 @@ impl Cleaner {
         };
         HeldSpace::new(name, partition, bytes, why, allows_deleting && !has_unread)
     }
+}
+
+/// Returns why a compacted partition of `bytes` is larger than its rows, if the program can change that.
+fn explain_compacted(log: &Arc<Log>, bytes: u64) -> Option<String> {
+    let tombstone_bytes =
+        log.compaction.tombstone_bytes().filter(|of_all| *of_all >= bytes / NAMED_TOMBSTONES_PARTS);
+    if let Some(tombstone_bytes) = tombstone_bytes {
+        return Some(format!(
+            "about {tombstone_bytes} of them are tombstones; a lower delete.retention.ms frees such space sooner"
+        ));
+    }
+    let config = log.config();
+    let cleanable = log.compactor().cleanable().ok()??;
+    let new_bytes = bytes.saturating_sub(cleanable.clean_bytes);
+    let waits_for_gain = new_bytes > 0 && config.min_compaction_lag_ms == 0 && !config.cleanup.delete;
+    waits_for_gain
+        .then(|| format!("the last {new_bytes} are not compacted yet; Store::compact_now does that at once"))
 }

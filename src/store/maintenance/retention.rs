@@ -254,9 +254,7 @@ impl Cleaner {
         if self.env.space.reserve.is_short() {
             self.env.space.reserve.restore();
         }
-        if self.env.space.quota.is_disk_tight() {
-            self.env.measure_disk();
-        }
+        self.env.measure_disk_if_short();
     }
 
     /// Removes the files of deleted segments whose `file.delete.delay.ms` has passed, or with `ignores_delay` all of

@@ -9,7 +9,9 @@ use rustix::fs::{Mode, OFlags};
 use rustix::io::Errno;
 
 use super::host::{self, check_file_size, new_descriptor};
-pub(crate) use super::variant::{drop_cache, read_ahead, settle_free_bytes, size_and_names, sync_once};
+pub(crate) use super::variant::{
+    drop_cache, free_bytes, read_ahead, settle_free_bytes, size_and_names, sync_once,
+};
 use crate::sys::{FileInfo, OpenMode, uninterrupted};
 pub(crate) use std::fs::remove_file as remove_link_to_dir;
 
@@ -95,16 +97,6 @@ pub(crate) fn set_len(file: &File, len: u64) -> io::Result<()> {
         Err(error) if len > size_and_names(file)?.0 => Err(error),
         _ => file.set_len(len),
     }
-}
-
-/// Returns how many bytes a user without privileges can still write to the file system of a directory.
-pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
-    let found = uninterrupted(|| rustix::fs::statvfs(dir))?;
-    // A file system without a size, such as ramfs or some of FUSE, reports no blocks at all.
-    if found.f_blocks == 0 || found.f_frsize == 0 {
-        return Err(io::ErrorKind::Unsupported.into());
-    }
-    Ok(found.f_bavail.saturating_mul(found.f_frsize).saturating_sub(super::variant::unusable_bytes(dir)))
 }
 
 /// Returns how many files can still be created there. A file system without a limit reports no inodes at all.

@@ -10,12 +10,13 @@ use std::ops::Range;
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
+use std::sync::LazyLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
-use rustix::fs::{Advice, AtFlags, StatxFlags, fadvise, statx};
+use rustix::fs::{Advice, AtFlags, StatVfs, StatxFlags, fadvise, statx};
 use rustix::ioctl::{Getter, Opcode, ioctl, opcode};
 use rustix::time::ClockId;
 
@@ -23,7 +24,7 @@ use super::host::new_descriptor;
 use super::record_lock::{self, ALL, Kind};
 pub(crate) use super::scatter::Scatter;
 use crate::sync::Mutex;
-use crate::sys::{DirInUse, DirUse};
+use crate::sys::{DirInUse, DirUse, OpenMode, uninterrupted};
 
 pub(super) const REALTIME: ClockId = ClockId::RealtimeCoarse;
 pub(super) const MONOTONIC: ClockId = ClockId::MonotonicCoarse;
@@ -70,6 +71,7 @@ pub(crate) fn drop_cache(file: &File) -> io::Result<()> {
     Ok(fadvise(file, 0, None, Advice::DontNeed)?)
 }
 
+const EXT: u32 = 0xEF53;
 const XFS: u32 = 0x5846_5342;
 const BTRFS: u32 = 0x9123_683E;
 
@@ -82,12 +84,43 @@ pub(crate) fn settle_free_bytes(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns how much of the space that a file system reports as free cannot be used. A Btrfs that was made with
-/// `--mixed` takes its metadata from that space, and refuses to create or rename files in the last 4 MB.
-pub(super) fn unusable_bytes(dir: &Path) -> u64 {
+/// Returns how many bytes this user can still write to the file system of a directory.
+pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
+    /// A Btrfs that was made with `--mixed` takes its metadata from the free space, and refuses to create or rename
+    /// files in the last 4 MB.
     const MIXED_BYTES: u64 = 4 << 20;
-    let is_btrfs = kind_of_file_system(dir).is_ok_and(|kind| kind == BTRFS);
-    if is_btrfs && has_mixed_groups(dir).unwrap_or(false) { MIXED_BYTES } else { 0 }
+    let found = uninterrupted(|| rustix::fs::statvfs(dir))?;
+    // A file system without a size, such as ramfs or some of FUSE, reports no blocks at all.
+    if found.f_blocks == 0 || found.f_frsize == 0 {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    let (blocks, unusable_bytes) = match kind_of_file_system(dir) {
+        Ok(EXT) if is_root_of_machine() => (blocks_for_root(&found), 0),
+        Ok(BTRFS) if has_mixed_groups(dir).unwrap_or(false) => (found.f_bavail, MIXED_BYTES),
+        _ => (found.f_bavail, 0),
+    };
+    Ok(blocks.saturating_mul(found.f_frsize).saturating_sub(unusable_bytes))
+}
+
+/// Returns the free blocks of ext4 including those that it keeps for root. It keeps a fiftieth, and at most 4,096, for
+/// its own metadata, which root cannot have either.
+fn blocks_for_root(found: &StatVfs) -> u64 {
+    const METADATA_PARTS: u64 = 50;
+    const METADATA_BLOCKS_MAX: u64 = 4096;
+    // `f_blocks` leaves out the blocks of the journal and of the inode tables, so this errs on the low side.
+    let metadata_blocks = (found.f_blocks / METADATA_PARTS).min(METADATA_BLOCKS_MAX);
+    found.f_bfree.saturating_sub(metadata_blocks).max(found.f_bavail)
+}
+
+/// Returns true if the process runs as root, and not only as the root of a user namespace.
+fn is_root_of_machine() -> bool {
+    static MAPS_ROOT_TO_ROOT: LazyLock<bool> = LazyLock::new(|| {
+        // Each line has an id inside the namespace, and the one outside. Without `/proc` there is hardly a namespace.
+        let map =
+            super::fs::open(Path::new("/proc/self/uid_map"), OpenMode::Read).and_then(io::read_to_string);
+        map.map_or(true, |map| map.lines().any(|line| line.split_whitespace().take(2).eq(["0", "0"])))
+    });
+    rustix::process::geteuid().is_root() && *MAPS_ROOT_TO_ROOT
 }
 
 /// Returns true if the file system was made with `--mixed`. The directory must be on Btrfs.

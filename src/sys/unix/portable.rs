@@ -10,7 +10,7 @@ use rustix::io::Errno;
 use rustix::time::ClockId;
 
 pub(crate) use crate::sys::missing::{Notifier, Scatter, WipedPage};
-use crate::sys::{DirInUse, DirUse};
+use crate::sys::{DirInUse, DirUse, uninterrupted};
 
 pub(super) const REALTIME: ClockId = ClockId::Realtime;
 pub(super) const MONOTONIC: ClockId = ClockId::Monotonic;
@@ -79,8 +79,17 @@ pub(crate) fn drop_cache(_file: &File) -> io::Result<()> {
     Ok(())
 }
 
-pub(super) fn unusable_bytes(_dir: &std::path::Path) -> u64 {
-    0
+/// Returns how many bytes this user can still write to the file system of a directory.
+pub(crate) fn free_bytes(dir: &std::path::Path) -> io::Result<u64> {
+    // `statvfs` truncates its counts to 32 bits on Apple's systems, and turns a negative one into a huge one on FreeBSD.
+    let found = uninterrupted(|| rustix::fs::statfs(dir))?;
+    if found.f_blocks == 0 || found.f_bsize == 0 {
+        return Err(io::ErrorKind::Unsupported.into());
+    }
+    let may_use_reserved = cfg!(target_os = "freebsd") && rustix::process::geteuid().is_root();
+    let blocks = if may_use_reserved { i128::from(found.f_bfree) } else { i128::from(found.f_bavail) };
+    let bytes = blocks.max(0).saturating_mul(i128::from(found.f_bsize));
+    Ok(u64::try_from(bytes).unwrap_or(u64::MAX))
 }
 
 /// No call here waits for the space of removed files.

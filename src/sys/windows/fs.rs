@@ -130,7 +130,8 @@ pub(crate) fn free_inodes(_dir: &Path) -> Option<u64> {
 /// Returns how many bytes this user can still write to the volume of a directory.
 pub(crate) fn free_bytes(dir: &Path) -> io::Result<u64> {
     use std::os::windows::ffi::OsStrExt;
-    let name: Vec<u16> = dir.as_os_str().encode_wide().chain([0]).collect();
+    // The name of a network share must end with a backslash here.
+    let name: Vec<u16> = dir.join("").as_os_str().encode_wide().chain([0]).collect();
     let mut free = 0;
     let unwanted = std::ptr::null_mut();
     // SAFETY: the name ends with a zero, the first pointer leads to a number, and the others may be null.

@@ -3,5 +3,6 @@
 mod adverse_conditions;
 mod compaction;
 mod deletion;
+mod progress;
 mod resume;
 mod space;

@@ -10,23 +10,23 @@ use logstead::{
 use super::{PATIENCE, Site, job};
 use crate::common::options;
 
-const MIB: u64 = 1 << 20;
+pub(super) const MIB: u64 = 1 << 20;
 
 /// Returns a store whose disk has so many bytes free.
-fn site_with(free_bytes: u64, set: impl Fn(StoreOptions) -> StoreOptions) -> Site {
+pub(super) fn site_with(free_bytes: u64, set: impl Fn(StoreOptions) -> StoreOptions) -> Site {
     let site = Site::with(set);
     site.disk.set_block_size(4_096);
     site.disk.set_capacity(Some(site.disk.used_bytes() + free_bytes));
     site
 }
 
-fn put(site: &Site, topic: &str, key: u64, bytes: usize) -> Result<(), Error> {
+pub(super) fn put(site: &Site, topic: &str, key: u64, bytes: usize) -> Result<(), Error> {
     let (key, value) = (key.to_string(), vec![7; bytes]);
     site.partition(topic).append([Record::to(topic).key(&key).value(&value)], None, Acks::All).map(drop)
 }
 
 /// Returns the number of records that fit, and the error of the next one.
-fn fill(site: &Site, topic: &str, bytes: usize) -> (u64, Error) {
+pub(super) fn fill(site: &Site, topic: &str, bytes: usize) -> (u64, Error) {
     (0..).find_map(|key| Some((key, put(site, topic, key, bytes).err()?))).unwrap()
 }
 

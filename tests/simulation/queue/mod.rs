@@ -1,6 +1,8 @@
 //! Bounded queues and full stores: what each kind of sender gets, and that readers can always make room.
 
 mod draining;
+mod exceptions;
+mod fitting_model;
 mod headroom;
 mod limits_model;
 mod model;

@@ -10,9 +10,10 @@
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
-use super::Space;
+use super::{Shortage, Space};
 use crate::error::Result;
 use crate::log::Log;
+use crate::log::env::hooks::Need;
 use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, Notify, OnceLock, Ordering};
 
 /// How often a sender retries without being woken. That also detects a stalled queue.
@@ -61,7 +62,7 @@ impl Space<'_> {
         }
         let Some(first) = self.log.demand.requests.0.lock().first().copied() else { return };
         // The requests of later waiters do not count against the first one.
-        if !self.would_exceed_queue(first.bytes) && self.log.env.space.quota.has_capacity(first.bytes) {
+        if !self.would_exceed_queue(first.bytes) && self.store_has_capacity(first.bytes) {
             senders.wake();
         }
     }
@@ -76,6 +77,7 @@ pub(crate) struct CapacityWait {
     is_timed_out: AtomicBool,
     /// Set when it first has to wait.
     waiter: OnceLock<Arc<Waiter>>,
+    shortage: Mutex<Option<Shortage>>,
 }
 
 /// A sender that waits.
@@ -101,7 +103,13 @@ struct WaiterState {
 impl CapacityWait {
     pub(crate) fn of_thread(timeout: Duration) -> CapacityWait {
         let is_timed_out = AtomicBool::new(timeout.is_zero());
-        CapacityWait { timeout, is_of_task: false, is_timed_out, waiter: OnceLock::new() }
+        CapacityWait {
+            timeout,
+            is_of_task: false,
+            is_timed_out,
+            waiter: OnceLock::new(),
+            shortage: Mutex::default(),
+        }
     }
 
     /// Creates the wait of an async task. Even with a timeout of zero, it gives maintenance one chance to delete what
@@ -112,11 +120,21 @@ impl CapacityWait {
             is_of_task: true,
             is_timed_out: AtomicBool::new(false),
             waiter: OnceLock::new(),
+            shortage: Mutex::default(),
         }
     }
 
     pub(crate) fn is_of_task(&self) -> bool {
         self.is_of_task
+    }
+
+    pub(super) fn note_shortage(&self, shortage: Shortage) {
+        let _earlier = self.shortage.lock().replace(shortage);
+    }
+
+    /// Returns the last write of a task for which no space was freed.
+    pub(crate) fn take_shortage(&self) -> Option<Shortage> {
+        self.shortage.lock().take()
     }
 
     pub(super) fn has_begun(&self) -> bool {
@@ -312,7 +330,7 @@ impl WaitingSenders {
         }
         for (log, bytes) in total_needs {
             let sender_waits = true;
-            log.space().free_space(bytes, sender_waits);
+            log.space().free_space(bytes, sender_waits, Need::Now, &mut || false);
         }
         for task in tasks {
             task.notify.notify();

@@ -8,7 +8,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::Limit;
+use super::{DiskSpace, Limit};
 use crate::error::{Error, ErrorKind, HeldSpace};
 use crate::sync::{AtomicBool, AtomicU64, Mutex, Ordering};
 
@@ -32,15 +32,18 @@ pub(super) struct Headroom {
     scale: AtomicU64,
     /// Locked while these fields are changed.
     last: Mutex<Measurement>,
+    /// How many measurements have differed from the one before.
+    measurements: AtomicU64,
     /// See [`Headroom::note_removals`].
     removals: AtomicU64,
 }
 
-/// The last measurement of the free space near the headroom, for error messages.
-#[derive(Clone, Copy, Debug, Default)]
+/// The last measurement of the free space near the headroom.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct Measurement {
     free_bytes: u64,
     kept_bytes: u64,
+    record_bytes: u64,
 }
 
 impl Headroom {
@@ -53,6 +56,7 @@ impl Headroom {
             margin_start: AtomicU64::new(0),
             scale: AtomicU64::new(0),
             last: Mutex::default(),
+            measurements: AtomicU64::new(0),
             removals: AtomicU64::new(0),
         }
     }
@@ -60,6 +64,19 @@ impl Headroom {
     #[inline]
     pub(super) fn is_near(&self) -> bool {
         self.is_near.load(Ordering::Acquire)
+    }
+
+    #[inline]
+    pub(super) fn is_default(&self) -> bool {
+        self.chosen_bytes.is_none()
+    }
+
+    /// Returns the free space that the last measurement and the present size of the records imply.
+    pub(super) fn disk_space(&self, record_bytes: u64) -> DiskSpace {
+        let last = self.last.lock();
+        let all_bytes = last.free_bytes.saturating_add(last.record_bytes);
+        let measurement = self.measurements.load(Ordering::Relaxed);
+        DiskSpace { free_bytes: all_bytes.saturating_sub(record_bytes), measurement }
     }
 
     /// Returns true if this much free space is little enough for the disk to set a limit.
@@ -98,18 +115,42 @@ impl Headroom {
         let scale = end.max(record_bytes).min(SCALE_MAX);
 
         let mut last = self.last.lock();
-        *last = Measurement { free_bytes, kept_bytes: headroom_bytes };
-        // The margin for tombstones and results of jobs begins at `end`, or at the size of the records if that is
-        // already greater. That size is capped by the earlier start of the margin, so that writing into the margin does
-        // not move the margin up. `is_near` says whether the disk has set a limit before, and so whether there is an
-        // earlier start.
-        let earlier_start = if self.is_near() { self.margin_start.load(Ordering::Relaxed) } else { u64::MAX };
-        let margin_start = end.max(record_bytes.min(earlier_start));
+        let measured = Measurement { free_bytes, kept_bytes: headroom_bytes, record_bytes };
+        if std::mem::replace(&mut *last, measured) != measured || !self.is_near() {
+            self.measurements.fetch_add(1, Ordering::Relaxed);
+        }
+        // The margin begins at `end`, or at the size of the records if that is already greater. That size is capped by
+        // the earlier start of the margin, if there is one, so that writing into the margin does not move it up.
+        let had_limit = self.is_near();
+        let start_after = |earlier_start: u64| {
+            let cap = if had_limit { earlier_start } else { u64::MAX };
+            end.max(record_bytes.min(cap))
+        };
         self.end.store(end, Ordering::Relaxed);
-        self.margin_start.store(margin_start, Ordering::Relaxed);
+        let margin_start = start_after(self.move_margin(start_after));
         self.scale.store(scale, Ordering::Relaxed);
         self.is_near.store(true, Ordering::Release);
         Limit { used: record_bytes, end, margin_start, scale }
+    }
+
+    /// Moves the start of the margin up by the part of `bytes` that lies beyond it. These are the last bytes of
+    /// `record_bytes`. Returns the size of that part.
+    pub(super) fn raise_margin(&self, bytes: u64, record_bytes: u64) -> u64 {
+        let part_beyond = |start: u64| record_bytes.saturating_sub(start).min(bytes);
+        part_beyond(self.move_margin(|start| start + part_beyond(start)))
+    }
+
+    pub(super) fn lower_margin(&self, bytes: u64) {
+        let end = self.end.load(Ordering::Relaxed);
+        self.move_margin(|start| start.saturating_sub(bytes).max(end));
+    }
+
+    /// Changes the start of the margin, and returns the earlier one. It takes no lock, because appends call it.
+    fn move_margin(&self, new_start: impl Fn(u64) -> u64) -> u64 {
+        let moved = self
+            .margin_start
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |start| Some(new_start(start)));
+        moved.unwrap_or_else(|start| start)
     }
 
     /// Stores the store's count of removals. Returns true if it has changed since the last call.
@@ -118,12 +159,15 @@ impl Headroom {
     }
 
     pub(super) fn full(&self, held: &[HeldSpace]) -> Error {
-        let Measurement { free_bytes, kept_bytes } = *self.last.lock();
+        let Measurement { free_bytes, kept_bytes, .. } = *self.last.lock();
         let held: String = held.iter().map(|held| format!("; {held}")).collect();
-        let advice = format!(
+        let mut advice = format!(
             "its disk has {free_bytes} bytes free, and {kept_bytes} are kept free (keep_free_bytes){held}; free \
              space, then repeat the call"
         );
+        if free_bytes == 0 {
+            advice += ", or set keep_free_bytes(0) if the file system reports its free space wrongly";
+        }
         Error::with_advice(ErrorKind::Full { path: self.root.clone() }, advice)
     }
 }

@@ -1,0 +1,129 @@
+//! Exempts a topic from the default headroom if its own size limit fits on the disk.
+//!
+//! Such a topic deletes only when it has reached that limit. A headroom that refused it earlier would stop it for good.
+//!
+//! Invariants:
+//! - An exempt partition is at most as large as its *peak*: the size from which it certainly has a segment to delete.
+//!   Beyond that the headroom applies, so the sender has to run retention first.
+//! - What an exempt partition adds beyond the start of the margin moves that start up, so it takes no space from
+//!   tombstones and the results of jobs.
+
+use super::capacity::Space;
+use crate::config::TopicConfig;
+use crate::log::Log;
+use crate::sync::{AtomicU64, Ordering};
+
+/// Whether a partition is exempt from the default headroom.
+#[derive(Debug, Default)]
+pub(super) struct Exemption {
+    /// The size up to which the partition is exempt, or 0 if it is not.
+    peak_bytes: AtomicU64,
+    /// The number of the measurement on which that rests. The first one is 1.
+    measurement: AtomicU64,
+    /// How far the appends of this partition have moved the start of the margin.
+    shift_bytes: AtomicU64,
+}
+
+/// Returns how many bytes a partition keeps by its settings, or `None` if they limit no size.
+fn kept_bytes(config: &TopicConfig) -> Option<u64> {
+    let retention = &config.retention;
+    if let Some(queue_bytes) = retention.queue_bytes {
+        return Some(queue_bytes);
+    }
+    if !config.cleanup.delete || config.append_only {
+        return None;
+    }
+    let held_bytes = if retention.hold.groups.is_empty() { 0 } else { retention.hold.max_bytes? };
+    Some(retention.bytes?.max(held_bytes))
+}
+
+impl Space<'_> {
+    /// Decides again for all open partitions of the topic whether it is exempt, if the disk was measured since the last
+    /// decision. No lock may be held.
+    pub(super) fn review_exemption(&self) {
+        let log = self.log;
+        let exemption = &log.demand.exemption;
+        let Some(disk) = log.env.space.quota.disk_with_default_headroom() else { return };
+        if exemption.measurement.load(Ordering::Acquire) == disk.measurement {
+            return;
+        }
+        let config = log.config();
+        let Some(kept_bytes) = kept_bytes(&config) else {
+            exemption.set(0, disk.measurement);
+            return;
+        };
+        let Some(topic) = log.env.hooks().and_then(|store| store.topic_size(log.topic())) else { return };
+
+        // A queue refuses records at its limit. Any other partition deletes its oldest segment only when the limit is
+        // reached without that one.
+        let is_queue = config.retention.queue_bytes.is_some();
+        let new_segment_bytes = if is_queue { 0 } else { log.largest_new_segment(&config) };
+        let peak_of = |log: &Log| {
+            let old_segment_bytes = if is_queue { 0 } else { largest_segment(log) };
+            kept_bytes.saturating_add(new_segment_bytes.max(old_segment_bytes))
+        };
+        let peaks = Vec::from_iter(topic.open_logs.iter().map(|log| peak_of(log)));
+        let unopened = u64::from(topic.partitions).saturating_sub(peaks.len() as u64);
+        let unopened_bytes = unopened.saturating_mul(kept_bytes.saturating_add(new_segment_bytes));
+        let topic_peak_bytes = peaks.iter().copied().fold(unopened_bytes, u64::saturating_add);
+
+        let fits = topic_peak_bytes <= topic.bytes.saturating_add(disk.free_bytes);
+        for (log, peak_bytes) in topic.open_logs.iter().zip(peaks) {
+            log.demand.exemption.set(if fits { peak_bytes } else { 0 }, disk.measurement);
+        }
+    }
+
+    /// Returns true if the default headroom does not apply to the next batch.
+    pub(super) fn is_exempt(&self) -> bool {
+        let peak_bytes = self.log.demand.exemption.peak_bytes.load(Ordering::Relaxed);
+        peak_bytes > 0 && self.log.size_bytes() <= peak_bytes
+    }
+
+    /// Returns true if the topic is exempt once retention has deleted what is beyond its limit.
+    pub(super) fn has_fitting_limit(&self) -> bool {
+        self.log.demand.exemption.peak_bytes.load(Ordering::Relaxed) > 0
+    }
+}
+
+fn largest_segment(log: &Log) -> u64 {
+    log.segments.all().iter().map(|segment| segment.written()).max().unwrap_or(0)
+}
+
+impl Exemption {
+    fn set(&self, peak_bytes: u64, measurement: u64) {
+        self.peak_bytes.store(peak_bytes, Ordering::Relaxed);
+        self.measurement.store(measurement, Ordering::Release);
+    }
+}
+
+impl Log {
+    /// Withdraws the exemption until it is decided again, because the settings of the topic have changed.
+    pub(in crate::log) fn withdraw_exemption(&self) {
+        self.demand.exemption.set(0, 0);
+    }
+
+    /// Counts appended records for the size limits of the store.
+    #[inline]
+    pub(in crate::log) fn count_appended(&self, bytes: u64) {
+        let quota = &self.env.space.quota;
+        let exemption = &self.demand.exemption;
+        quota.add(bytes);
+        if exemption.peak_bytes.load(Ordering::Relaxed) > 0 {
+            exemption.shift_bytes.fetch_add(quota.raise_margin(bytes), Ordering::Relaxed);
+        }
+    }
+
+    /// Counts removed records for the size limits of the store.
+    pub(in crate::log) fn count_removed(&self, bytes: u64) {
+        let quota = &self.env.space.quota;
+        quota.subtract(bytes);
+        // The space of finished jobs is for their results. Any other topic needs its space again, and must not renew
+        // the margin each time that it turns over.
+        if self.queue_bytes().is_none() {
+            let take = |shift_bytes: u64| Some(shift_bytes.saturating_sub(bytes));
+            let shift = &self.demand.exemption.shift_bytes;
+            let shift_bytes = shift.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).unwrap_or(0);
+            quota.lower_margin(shift_bytes.min(bytes));
+        }
+    }
+}

@@ -1,0 +1,329 @@
+//! What may exceed the default headroom or a size limit, and what a full store spends on compactions.
+
+use std::pin::pin;
+use std::time::Duration;
+
+use logstead::inbox::Inbox;
+use logstead::testing::SimDisk;
+use logstead::{Acks, CleanupPolicy, ErrorKind, Record, Result, Store, StoreOptions, TopicConfig};
+
+use super::headroom::{MIB, fill, put, site_with};
+use super::{PATIENCE, Site};
+use crate::common::{cases, manual};
+use crate::tasks::poll;
+
+impl Site {
+    fn restart(&mut self, set: impl Fn(StoreOptions) -> StoreOptions) {
+        self.store.clone().close().unwrap();
+        self.store = set(manual(&self.clock)).disk(&self.disk).open("/s").unwrap();
+    }
+
+    /// Lets another program take all but so many bytes.
+    fn leave_free(&self, bytes: u64) {
+        self.disk.set_capacity(Some(self.disk.used_bytes() + bytes));
+    }
+
+    fn create_table(&self, partitions: u32) {
+        let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).partitions(partitions);
+        self.store.create_topic("table", config).unwrap();
+    }
+
+    fn delete_row(&self, key: u64) {
+        self.partition("table").append([Record::to("table").key(&key.to_string())], None, Acks::All).unwrap();
+    }
+}
+
+/// Returns a store with `max_store_bytes`, on a disk that keeps no history.
+fn limited_site(bytes: u64) -> Site {
+    let site = Site::with(|options| options);
+    let disk = SimDisk::in_memory();
+    let store = manual(&site.clock).max_store_bytes(bytes).disk(&disk).open("/s").unwrap();
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    Site { disk, store, ..site }
+}
+
+// ───────── a limit of the topic's own
+
+#[test]
+fn a_topic_whose_limit_fits_turns_over_inside_the_headroom_and_is_no_failure() {
+    let by_size = TopicConfig::keep_all().retention_bytes(3_500_000).segment_bytes(400_000);
+    for config in [by_size, TopicConfig::buffer_for("g", 4_200_000)] {
+        let site = site_with(4_750_000, |options| options);
+        site.store.create_topic("bounded", config).unwrap();
+        for key in 0..250 {
+            put(&site, "bounded", key, 30_000).unwrap();
+        }
+        assert!(site.store.stats().failures.is_empty());
+        assert!(site.partition("bounded").try_log_start_offset().unwrap() > 100);
+    }
+}
+
+#[test]
+fn an_async_sender_keeps_a_topic_turning_over_inside_the_headroom() {
+    let site = site_with(4_750_000, |options| options);
+    let config = TopicConfig::keep_all().retention_bytes(3_500_000).segment_bytes(400_000);
+    site.store.create_topic("bounded", config).unwrap();
+    let producer = site.producer(0);
+    for _ in 0..200 {
+        let send = pin!(producer.send_async(Record::to("bounded").value(&[7; 30_000])));
+        poll(send).unwrap().unwrap().wait().unwrap();
+    }
+    assert!(site.store.stats().failures.is_empty());
+}
+
+#[test]
+fn the_headroom_refuses_a_topic_whose_limit_does_not_fit_and_one_that_the_program_has_set_refuses_any() {
+    let bounded = TopicConfig::keep_all().retention_bytes(3_500_000).segment_bytes(400_000);
+    let cases = [
+        (bounded.clone().partitions(2), None),
+        (bounded.clone().segment_bytes(2 * MIB), None),
+        (bounded.clone().hold_for(["g"]).hold_max_ms(1 << 40), None),
+        (bounded, Some(700_000)),
+    ];
+    for (config, kept_bytes) in cases {
+        let site = site_with(4_750_000, |options| match kept_bytes {
+            Some(bytes) => options.keep_free_bytes(bytes),
+            None => options,
+        });
+        site.store.create_topic("bounded", config).unwrap();
+        let (_, error) = fill(&site, "bounded", 100_000);
+        assert!(error.to_string().contains("are kept free"), "{error}");
+    }
+}
+
+#[test]
+fn a_queue_that_fits_inside_the_headroom_is_refused_by_its_own_limit() {
+    let site = site_with(3 * MIB, |options| options);
+    fill(&site, "t", 20_000);
+    assert!(matches!(site.fill("q").kind(), ErrorKind::QueueFull { .. }));
+}
+
+#[test]
+fn a_buffer_inside_the_headroom_neither_takes_the_margin_nor_renews_it() {
+    let site = site_with(8 * MIB, |options| options);
+    site.store.create_topic("buffer", TopicConfig::buffer_for("upload", 700_000)).unwrap();
+    site.create_table(1);
+    put(&site, "table", 0, 10).unwrap();
+    put(&site, "q", 0, 10).unwrap();
+    fill(&site, "t", 20_000);
+    let mut results = 0;
+    for key in 0..150 {
+        put(&site, "buffer", key, 20_000).unwrap();
+        results += u64::from(put(&site, "t", key, 20_000).is_ok());
+    }
+    assert!(results < 15, "{results}");
+    site.delete_row(0);
+}
+
+// ───────── a backlog
+
+#[test]
+fn a_loop_of_transactions_works_off_its_queue_from_inside_the_headroom() {
+    const JOBS: i64 = 200;
+    let mut site = site_with(100 * MIB, |options| options);
+    site.store.create_topic("jobs", TopicConfig::queue_for("workers", 5 * MIB)).unwrap();
+    for key in 0..JOBS as u64 {
+        put(&site, "jobs", key, 20_000).unwrap();
+    }
+    site.restart(|options| options);
+    site.leave_free(500_000);
+    assert!(put(&site, "jobs", 0, 10).unwrap_err().is_full(), "new jobs get no margin");
+
+    let producer = site.store.producer().unwrap();
+    let member = site.store.group("workers").consumer().unwrap().group_metadata().unwrap();
+    for done in (5..=JOBS).step_by(5) {
+        let txn = producer.begin().unwrap();
+        txn.send(Record::to("t").value(&[1; 10_000])).unwrap();
+        txn.commit_offsets_of(&member, [("jobs", 0, done)]).unwrap();
+        txn.commit().unwrap();
+    }
+    site.store.run_retention_now().unwrap();
+    assert!(site.store.used_bytes().unwrap() < MIB);
+}
+
+#[test]
+fn the_margin_for_a_backlog_ends_with_it_and_belongs_to_the_default_headroom() {
+    type Limit = fn(StoreOptions) -> StoreOptions;
+    let limits: [(Limit, bool); 3] = [
+        (|options| options, true),
+        (|options| options.keep_free_bytes(500_000), false),
+        (|options| options.max_store_bytes(MIB), false),
+    ];
+    for (limit, has_margin) in limits {
+        let [with_backlog, without] = [0, 1].map(|committed| {
+            let site = site_with(3 * MIB, limit);
+            put(&site, "q", 0, 10).unwrap();
+            site.store.group("g").commit_offsets([("q", 0, committed)]).unwrap();
+            let (records, _) = fill(&site, "t", 10_000);
+            records
+        });
+        assert_eq!(with_backlog >= without + 3, has_margin, "{with_backlog} {without}");
+    }
+}
+
+#[test]
+fn due_timers_fire_from_inside_the_headroom() {
+    const TIMERS: usize = 100;
+    let mut site = site_with(3 * MIB, |options| options);
+    let timers = site.store.timers("later").unwrap();
+    for id in 0..TIMERS {
+        timers
+            .send_after(&id.to_string(), Duration::from_secs(1), Record::to("t").value(&[7; 15_000]))
+            .unwrap();
+    }
+    drop(timers);
+    site.restart(|options| options);
+    site.leave_free(MIB / 4);
+    site.clock.advance(Duration::from_secs(2));
+    assert!(put(&site, "t", 0, 10).unwrap_err().is_full());
+    assert_eq!(site.store.timers("later").unwrap().fire_due().unwrap(), TIMERS);
+}
+
+// ───────── a table at the limit
+
+/// Deletes the oldest rows until a new one fits, again and again. Returns the bytes that were written meanwhile.
+fn replace_oldest_rows(limit: u64, rounds: u64, restart_every: u64) -> u64 {
+    let mut site = limited_site(limit);
+    site.create_table(1);
+    let (rows, _) = fill(&site, "table", 200);
+    let written_before = site.disk.counts().bytes_written;
+    let mut oldest = 0;
+    for round in 1..=rounds {
+        while put(&site, "table", rows + round, 200).is_err() {
+            site.delete_row(oldest);
+            oldest += 1;
+        }
+        if round % restart_every == 0 {
+            site.restart(|options| options.max_store_bytes(limit));
+        }
+        if round % 20 == 0 {
+            assert!(site.disk.used_bytes() <= limit + limit / 10, "{}", site.disk.used_bytes());
+        }
+    }
+    site.disk.counts().bytes_written - written_before
+}
+
+#[test]
+fn a_full_table_is_rewritten_only_for_a_fiftieth_of_its_size_and_restarts_do_not_make_it_grow() {
+    let (limit, rounds) = cases((500_000, 300), (4_000_000, 10_000));
+    for restart_every in [u64::MAX, 100] {
+        let times = replace_oldest_rows(limit, rounds, restart_every) / (rounds * 200);
+        println!("{times} times the bytes of the new rows");
+        assert!(times <= 200, "{times}");
+    }
+}
+
+#[test]
+fn a_row_fits_in_place_of_a_deleted_one_also_after_a_restart_and_in_another_partition() {
+    let limit = |options: StoreOptions| options.max_store_bytes(MIB);
+    let mut site = limited_site(MIB);
+    site.create_table(2);
+    let (rows, _) = fill(&site, "table", 3_000);
+    for row in 0..40 {
+        site.delete_row(row);
+        if row % 7 == 0 {
+            site.restart(limit);
+        }
+        let other = site.store.topic("table").unwrap().partition(row as i32 % 2).unwrap();
+        let key = (rows + row).to_string();
+        other.append([Record::to("table").key(&key).value(&[7; 3_000])], None, Acks::All).unwrap();
+    }
+}
+
+#[test]
+fn a_row_that_is_far_larger_than_the_others_fits_in_place_of_its_like() {
+    const LARGE: usize = 200_000;
+    let site = limited_site(MIB);
+    site.create_table(1);
+    put(&site, "table", 1_000_000, LARGE).unwrap();
+    fill(&site, "table", 3_000);
+    site.store.compact_now("table").unwrap();
+    for key in 1_000_000..1_000_003 {
+        site.delete_row(key);
+        put(&site, "table", key + 1, LARGE).unwrap();
+    }
+}
+
+#[test]
+fn a_small_deletion_frees_space_for_other_topics_with_compact_now() {
+    let site = limited_site(MIB);
+    site.create_table(1);
+    fill(&site, "table", 3_000);
+    site.store.compact_now("table").unwrap();
+    site.delete_row(0);
+    site.delete_row(1);
+    site.clock.advance(Duration::from_secs(2));
+    let error = put(&site, "t", 0, 4_000).unwrap_err().to_string();
+    assert!(error.contains("compact_now"), "{error}");
+    site.store.compact_now("table").unwrap();
+    put(&site, "t", 0, 4_000).unwrap();
+}
+
+#[test]
+fn the_error_names_tombstones_that_take_the_space_and_they_do_not_hide_the_size_of_the_rows() {
+    let mut site = limited_site(MIB);
+    site.create_table(1);
+    let keys = Vec::from_iter((0..5_000).map(|key| format!("{key:0100}")));
+    let tombstones = keys.iter().map(|key| Record::to("table").key(key));
+    site.partition("table").append(tombstones, None, Acks::All).unwrap();
+    site.store.compact_now("table").unwrap();
+    fill(&site, "table", 50_000);
+    site.store.compact_now("table").unwrap();
+    site.restart(|options| options.max_store_bytes(MIB));
+    let error = put(&site, "t", 0, 50_000).unwrap_err().to_string();
+    assert!(error.contains("are tombstones") && error.contains("delete.retention.ms"), "{error}");
+    site.delete_row(0);
+    put(&site, "t", 0, 50_000).unwrap();
+}
+
+// ───────── measuring
+
+#[test]
+fn a_compaction_before_the_first_write_merges_no_more_than_the_headroom_can_copy() {
+    let mut site = site_with(6 * MIB, |options| options);
+    site.create_table(1);
+    for key in 0..100 {
+        put(&site, "table", key, 20_000).unwrap();
+    }
+    site.restart(|options| options);
+    site.store.compact_now("table").unwrap();
+    let sizes = site.disk.files().into_iter().map(|file| site.disk.read_file(&file).unwrap().len() as u64);
+    assert!(sizes.max().unwrap() <= 6 * MIB / 16);
+}
+
+#[test]
+fn another_process_is_told_how_much_is_free_and_how_much_is_kept_free() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::options().inbox(true).keep_free_bytes(1 << 60).open(&dir).unwrap();
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    let inbox = Inbox::open(&dir).unwrap().timeout(PATIENCE);
+    let error = inbox.send_all([Record::to("t").value("v")]).unwrap_err();
+    assert!(error.is_full() && error.to_string().contains("are kept free"), "{error}");
+}
+
+#[test]
+fn a_refusal_is_no_failure_any_more_when_there_is_space_again() {
+    type Free = fn(&Site, i64) -> Result<()>;
+    let ways: [Free; 4] = [
+        |site, end| site.store.delete_records("t", 0, end / 10 * 9).map(drop),
+        |site, _| site.store.delete_topic("t"),
+        // The disk stays tight.
+        |site, _| {
+            site.leave_free(600_000);
+            Ok(())
+        },
+        |site, _| {
+            site.leave_free(1 << 40);
+            Ok(())
+        },
+    ];
+    for (way, free) in ways.into_iter().enumerate() {
+        let site = site_with(3 * MIB + 500_000, |options| options);
+        let (end, _) = fill(&site, "t", 20_000);
+        assert_eq!(site.store.stats().failures.len(), 1);
+        free(&site, end as i64).unwrap();
+        site.clock.advance(Duration::from_secs(301));
+        site.store.maintain().unwrap();
+        assert!(site.store.stats().failures.is_empty(), "way {way}: {:?}", site.store.stats().failures);
+    }
+}
