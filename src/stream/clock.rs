@@ -33,6 +33,8 @@ pub(super) struct Closing {
     /// The longest time from the timestamp of a record to the end of a window that contains it, or to the timestamp of
     /// a record that it can be combined with.
     pub(super) length: i64,
+    /// How much later than a record another one can be in a window with it, if that is less than `length`.
+    pub(super) shared_within: Option<i64>,
     pub(super) grace: i64,
 }
 

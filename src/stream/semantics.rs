@@ -35,6 +35,18 @@ impl Semantics {
         self == Semantics::Corrected
     }
 
+    /// Whether a late record is kept for the sliding windows that later records define, and whether a record counts as
+    /// late that has reached no sliding window, or whose partners in a join may have expired.
+    pub(super) fn tracks_late_records(self) -> bool {
+        self == Semantics::Corrected
+    }
+
+    /// Whether a lookup in a suppressed table with a name returns the row that was emitted last. Kafka Streams can
+    /// return a change that is still on its way to the suppression.
+    pub(super) fn looks_up_emitted_rows(self) -> bool {
+        self == Semantics::Corrected
+    }
+
     /// Whether a join of tables stores its pairs where a lookup could find other rows than it has joined.
     pub(super) fn stores_pairs(self) -> bool {
         self == Semantics::Corrected

@@ -40,6 +40,9 @@ impl<K, V> fmt::Debug for SessionWindowedStream<'_, K, V> {
 
 impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
     /// Aggregates the records in sessions: periods in which a key has no pause longer than a gap.
+    ///
+    /// A closed session does not change. So a record that is later than the grace period can begin or extend a session
+    /// that is near a closed one of its key, or overlaps it. A grace period that covers each delay prevents that.
     pub fn by_session(&self, session: Session) -> SessionWindowedStream<'b, K, V>
     where
         K::Inner: Serde,
@@ -146,7 +149,8 @@ where
             // `length` is how long after its timestamp a record matters, apart from the grace period. That is two gaps:
             // a record up to one gap later continues the session, and that later record is accepted for another gap.
             let length = self.session.gap.saturating_mul(2);
-            graph.states[state.0].closing = Some(Closing { length, grace: self.session.grace });
+            graph.states[state.0].closing =
+                Some(Closing { length, shared_within: None, grace: self.session.grace });
             graph.states[state.0].method =
                 format!("{} in sessions with a gap of {} ms", fold.method.name(), self.session.gap);
             (step, state)

@@ -3,14 +3,20 @@
 //! For each record there is a window that ends with it, and one that begins right after it if later records
 //! belong to that one. Only these windows have a row, since all others contain the same records as one of
 //! them. The order of the results is that of Kafka Streams.
+//!
+//! A new window inherits the result of its neighbour, which may be closed. So a late record is added to closed windows
+//! too, but to a *shadow* of their row, which is neither emitted nor shown by queries.
+//!
+//! Invariant: the shadow of a window, or else its row, has each of its records that an open window can contain.
 
+use std::cell::Cell;
 use std::sync::Arc;
 
 use super::clock::UNKNOWN;
 use super::fault::StepResult;
 use super::ids::StateId;
 use super::serde::{Data, Serde, Stored, copied};
-use super::state::{Span, Spans};
+use super::state::{SHADOW, Span, Spans};
 use super::task::Task;
 use super::window_results::{ByStart, Closed, Results, add_and_close};
 
@@ -27,20 +33,51 @@ where
 }
 
 pub(super) struct AddedRecord<'a, K, V> {
-    pub(super) key: &'a K,
-    pub(super) value: &'a V,
-    pub(super) time: i64,
+    key: &'a K,
+    value: &'a V,
+    time: i64,
+    is_in_open_window: Cell<bool>,
 }
 
-/// A window that exists: its result, and the greatest timestamp in it.
+impl<'a, K, V> AddedRecord<'a, K, V> {
+    pub(super) fn new(key: &'a K, value: &'a V, time: i64) -> Self {
+        AddedRecord { key, value, time, is_in_open_window: Cell::new(false) }
+    }
+}
+
+/// The result of a window, and the greatest timestamp in it.
 type Row<R> = (R, i64);
+
+/// What a window has before a record is added to it.
+enum Before<R> {
+    /// The window is new, and has no other record.
+    Nothing,
+    /// The window is new, and has the records of this row of its neighbour.
+    Inherited(Row<R>),
+    Row(Row<R>),
+    Shadow(Row<R>),
+}
+
+impl<R> Before<R> {
+    /// `span` is that of the stored row.
+    fn stored(span: Span, row: Row<R>) -> Self {
+        if span.1 == SHADOW { Before::Shadow(row) } else { Before::Row(row) }
+    }
+
+    fn into_row(self) -> Option<Row<R>> {
+        match self {
+            Before::Nothing => None,
+            Before::Inherited(row) | Before::Row(row) | Before::Shadow(row) => Some(row),
+        }
+    }
+}
 
 impl<K: Data, V: Data, R: Stored> SlidingAggregator<K, V, R>
 where
     K::Inner: Serde,
 {
-    /// Adds a record to all open windows that contain it, and creates the windows that it defines. Drops it if it is
-    /// late.
+    /// Adds a record to all open windows that contain it, and creates the windows that it defines. Counts it as late if
+    /// no open window contains it.
     pub(super) fn add(&self, task: &mut Task, added: &AddedRecord<'_, K::Inner, V>) -> StepResult {
         let closed_to = task.advance(self.state, added.time, self.grace)?;
         if added.time + self.size < closed_to {
@@ -49,14 +86,17 @@ where
         }
         // Windows begin at 0 or later, so none ends before the window size. A record with a smaller timestamp therefore
         // closes no window, and only needs to be added.
-        if added.time < self.size {
-            return self.add_early(task, added);
+        let closed = if added.time < self.size {
+            self.add_early(task, added)?;
+            Vec::new()
+        } else {
+            let add = |task: &mut Task| self.add_regular(task, added);
+            add_and_close(task, self.results.semantics, add, |task| self.take_closed(task))?
+        };
+        if !added.is_in_open_window.get() && self.results.semantics.tracks_late_records() {
+            task.count_late();
         }
-        // Add the record, and collect the windows that its timestamp has closed. `add_and_close` chooses the order of
-        // these two steps, which differs if the application imitates Kafka Streams.
-        let add = |task: &mut Task| self.add_regular(task, added);
-        let rows = add_and_close(task, self.results.semantics, add, |task| self.take_closed(task))?;
-        self.results.emit_closed(task, rows)
+        self.results.emit_closed(task, closed)
     }
 
     /// Advances the stream time to `now` and emits the windows that close. Returns the stream time at which the next
@@ -70,34 +110,52 @@ where
         Ok(next.map_or(i64::MAX, |start| start + self.size + self.grace + 1))
     }
 
-    /// Adds the record to the window that begins at `start`, unless that is closed. `before` is its row, if it exists.
+    /// Returns the windows of a key that begin in `first..=last`, in ascending order. A shadow takes the place of its
+    /// row.
+    fn windows(&self, task: &Task, key: &K::Inner, first: i64, last: i64) -> StepResult<Vec<(Span, R, i64)>> {
+        let mut windows = self.rows.of_key(task, key, first, last)?;
+        windows.dedup_by(|shadow, row| {
+            let is_same_window = shadow.0.0 == row.0.0;
+            if is_same_window {
+                std::mem::swap(shadow, row);
+            }
+            is_same_window
+        });
+        Ok(windows)
+    }
+
+    /// Adds the record to the window that begins at `start`, or to its shadow if that window is closed.
     fn update(
         &self,
         task: &mut Task,
         added: &AddedRecord<'_, K::Inner, V>,
         start: i64,
-        before: Option<Row<R>>,
+        before: Before<R>,
     ) -> StepResult {
-        let is_new = before.is_none();
-        self.update_from(task, added, start, (before, is_new))
-    }
-
-    /// Adds the record to the window that begins at `start`, unless that window is closed. `before` has the row to
-    /// which the record is added, and whether the window is new. A new window can have such a row too, if it inherits
-    /// the result of another window.
-    fn update_from(
-        &self,
-        task: &mut Task,
-        added: &AddedRecord<'_, K::Inner, V>,
-        start: i64,
-        before: (Option<Row<R>>, bool),
-    ) -> StepResult {
-        // A window is closed once its end lies more than the grace period behind the stream time.
-        if start + self.size < task.closes(self.state, self.grace) {
+        let AddedRecord { key, value, time, .. } = *added;
+        // A window with a shadow can seem open again, if only the former task of its key had closed it.
+        let is_closed =
+            start + self.size < task.closes(self.state, self.grace) || matches!(before, Before::Shadow(_));
+        if !is_closed {
+            added.is_in_open_window.set(true);
+            let is_new = !matches!(before, Before::Row(_));
+            return self.results.update(
+                task,
+                &*self.rows,
+                key,
+                start,
+                value,
+                (before.into_row(), is_new),
+                time,
+            );
+        }
+        if !self.results.semantics.tracks_late_records() {
             return Ok(());
         }
-        let AddedRecord { key, value, time } = added;
-        self.results.update(task, &*self.rows, key, start, value, before, *time)
+        let (result, row_time) = before.into_row().unzip();
+        let result = (self.results.fold.add)(key, value, result)?;
+        let latest_time = row_time.map_or(time, |row_time| time.max(row_time));
+        self.rows.put(task, key, Span(start, SHADOW), result.as_ref(), latest_time)
     }
 
     /// Creates the window that begins right after the record. `row_of_later_records` is the row that has the records
@@ -127,25 +185,25 @@ where
     /// window that begins at 0.
     fn add_early(&self, task: &mut Task, added: &AddedRecord<'_, K::Inner, V>) -> StepResult {
         let time = added.time;
-        let windows = self.rows.of_key(task, added.key, 0, time + 1)?;
+        let windows = self.windows(task, added.key, 0, time + 1)?;
         let existing_starts: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
         // `row_at_zero` is the row of the window at 0, `row_of_later_records` a row with the records after this one,
         // and `previous_time` the timestamp of the record before this one.
         let mut row_at_zero = None;
         let mut row_of_later_records = None;
         let mut previous_time = None;
-        for (Span(start, _), result, latest_time) in windows {
+        for (span @ Span(start, _), result, latest_time) in windows {
             if start == 0 {
                 previous_time = (latest_time < time).then_some(latest_time);
-                row_at_zero = Some((result, latest_time));
+                row_at_zero = Some((span, (result, latest_time)));
             } else if start <= time {
                 row_of_later_records = Some((copied(&result)?, latest_time));
-                self.update(task, added, start, Some((result, latest_time)))?;
+                self.update(task, added, start, Before::stored(span, (result, latest_time)))?;
             }
         }
         // If no other window has the later records, the window at 0 can have them.
         if row_of_later_records.is_none()
-            && let Some((result, latest_time)) = &row_at_zero
+            && let Some((_, (result, latest_time))) = &row_at_zero
             && *latest_time > time
         {
             row_of_later_records = Some((copied(result)?, *latest_time));
@@ -157,9 +215,10 @@ where
         if let Some(previous_time) = previous_time
             && !existing_starts.contains(&(previous_time + 1))
         {
-            self.update(task, added, previous_time + 1, None)?;
+            self.update(task, added, previous_time + 1, Before::Nothing)?;
         }
-        self.update(task, added, 0, row_at_zero)
+        let before = row_at_zero.map_or(Before::Nothing, |(span, row)| Before::stored(span, row));
+        self.update(task, added, 0, before)
     }
 
     /// Adds a record whose timestamp is at least the window size. Updates the windows that contain it, and creates
@@ -169,7 +228,7 @@ where
         let time = added.time;
         let size = self.size;
         // The window that holds the previous record can begin up to two sizes earlier.
-        let windows = self.rows.of_key(task, added.key, (time - 2 * size).max(0), time + 1)?;
+        let windows = self.windows(task, added.key, (time - 2 * size).max(0), time + 1)?;
         let existing_starts: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
         // `preceding_result` is the result of the last window that ends before the record, `row_of_later_records` the
         // row of the last window that contains it and ends after it, and `previous_time` the timestamp of the record
@@ -177,7 +236,7 @@ where
         let mut preceding_result = None;
         let mut row_of_later_records = None;
         let mut previous_time = None;
-        for (Span(start, _), result, latest_time) in windows.into_iter().rev() {
+        for (span @ Span(start, _), result, latest_time) in windows.into_iter().rev() {
             let end = start + size;
             // The window that begins right after the record does not contain it.
             if start == time + 1 {
@@ -191,7 +250,7 @@ where
             if end > time && row_of_later_records.is_none() {
                 row_of_later_records = Some((copied(&result)?, latest_time));
             }
-            self.update(task, added, start, Some((result, latest_time)))?;
+            self.update(task, added, start, Before::stored(span, (result, latest_time)))?;
             if end == time {
                 if latest_time == time {
                     // Another record with this timestamp has created the windows around it.
@@ -200,14 +259,13 @@ where
                 previous_time = Some(latest_time);
             }
         }
-        // Create the window that begins after the previous record, if it contains this record. It has no earlier row
-        // (`None`). `last_ms` is usually 1, which leaves a window that ends exactly with this record to the next step.
-        // It is 0 if the application imitates Kafka Streams, which creates that window here and again below.
+        // Create the window that begins after the previous record, if it contains this record. One that ends exactly
+        // with this record is left to the next step. Kafka Streams creates it in both.
         if let Some(previous_time) = previous_time {
             let start = previous_time + 1;
             let contains_record = start + size >= time + self.results.semantics.last_ms();
             if contains_record && !existing_starts.contains(&start) {
-                self.update(task, added, start, None)?;
+                self.update(task, added, start, Before::Nothing)?;
             }
         }
         // Create the window that ends with this record. If the previous record is in it, it inherits the result
@@ -215,9 +273,8 @@ where
         if !existing_starts.contains(&(time - size)) {
             let has_previous = previous_time.is_some_and(|previous_time| time - size <= previous_time);
             let shared = if has_previous { preceding_result } else { None };
-            let inherited_row = shared.map(|result| (result, time));
-            let is_new = true;
-            self.update_from(task, added, time - size, (inherited_row, is_new))?;
+            let before = shared.map_or(Before::Nothing, |result| Before::Inherited((result, time)));
+            self.update(task, added, time - size, before)?;
         }
         if existing_starts.contains(&(time + 1)) {
             Ok(())
@@ -240,7 +297,8 @@ where
         clock.emitted_to = closed_to;
         let max_start = closed_to - self.size - 1;
         let rows = self.rows.between(task, min_start, max_start)?;
-        let rows = rows.into_iter().map(|(Span(start, _), key, result, time)| (start, key, result, time));
+        let rows = rows.into_iter().filter(|(span, ..)| span.1 != SHADOW);
+        let rows = rows.map(|(Span(start, _), key, result, time)| (start, key, result, time));
         Ok(rows.collect())
     }
 }

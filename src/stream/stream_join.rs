@@ -22,6 +22,9 @@ use crate::HandlerError;
 impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// Joins the records of two streams that have the same key and about the same time.
     ///
+    /// A record that is later than the grace period finds only the partners that have not expired. If it finds none,
+    /// and some may have expired, it counts as [late](super::DroppedRecords::late).
+    ///
     /// ```
     /// # use logstead::stream::{Builder, JoinWithin};
     /// let app = Builder::new("payments");
@@ -45,6 +48,9 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
 
     /// Like [`Stream::join`], but records of this stream without a partner give a result too, once no partner
     /// can come any more.
+    ///
+    /// Such a result has the timestamp of its record, and comes when the join window and the grace period have passed.
+    /// So a window after this join needs a grace period of at least both together, or it drops these results as late.
     pub fn left_join<V2: Data, R: 'static>(
         &self,
         other: &Stream<'b, K, V2>,
@@ -56,7 +62,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     }
 
     /// Like [`Stream::join`], but records without a partner give a result too, whichever stream they come
-    /// from.
+    /// from. A window after this join needs a grace period as after [`Stream::left_join`].
     pub fn outer_join<V2: Data, R: 'static>(
         &self,
         other: &Stream<'b, K, V2>,
@@ -105,7 +111,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             // be up to `before.max(after)` later, and is then kept for a whole join window itself.
             let length = (before + after).saturating_add(before.max(after));
             for state in states {
-                graph.states[state.0].closing = Some(Closing { length, grace });
+                graph.states[state.0].closing = Some(Closing { length, shared_within: None, grace });
             }
             let step = graph.join("KSTREAM-MERGE", &[left_step, right_step], StepKind::Processor);
             // Left and outer joins have a third state, for the unmatched records. No join emits only those of the right
@@ -302,13 +308,16 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
         let number = self.own_rows.add(task, row_key, time, value)?;
         // If the topic has got more partitions, this key may have been in another task before, its former task. Records
         // that would have expired in that task are no partners, and `now` is at least the time that it had reached.
-        let min_partner_time = (time - max_earlier_ms).max(self.other_rows.kept_by_former_task(task));
-        let partners = self.other_rows.of_key(task, row_key, min_partner_time, time + max_later_ms)?;
+        let first_partner_time = (time - max_earlier_ms).max(0);
+        let kept_from = self.other_rows.kept_from(task).max(self.other_rows.kept_by_former_task(task));
+        let partners =
+            self.other_rows.of_key(task, row_key, first_partner_time.max(kept_from), time + max_later_ms)?;
         let now = now.max(self.own_rows.former_time(task)).max(self.other_rows.former_time(task));
         let has_partner = !partners.is_empty();
-        // The record is late: it gives no result, and partners that it may have had have expired.
-        if !has_partner && !self.emits_unmatched && time + max_earlier_ms + max_later_ms + context.grace < now
-        {
+        // The record is late if it gives no result, and its partners may have expired or cannot find it any more.
+        let may_have_lost_partner = first_partner_time < kept_from && context.semantics.tracks_late_records();
+        let is_expired = time + max_earlier_ms + max_later_ms + context.grace < now;
+        if !has_partner && !self.emits_unmatched && (may_have_lost_partner || is_expired) {
             task.count_late();
         }
         // The partners are matched now, so they no longer wait.

@@ -14,7 +14,7 @@ use super::pair::Pair;
 use super::semantics::Semantics;
 use super::serde::{Serde, Stored, bytes_of, copied};
 use super::state::{Layout, Rows};
-use super::table::{Getter, Table, TableNode, TableWindows};
+use super::table::{Getter, Table, TableNode, TableWindows, rows_getter};
 use super::task::{MemorySlot, Task, TaskLocal};
 use super::windows::Windowed;
 use crate::config::to_ms;
@@ -58,6 +58,10 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
     /// Emits one result for each window, after the window has closed.
     ///
     /// Time advances only with records. So the last windows wait until a later record of any key arrives.
+    ///
+    /// After a left or an outer join of two windowed tables, a window is emitted again, completed, if its row in one of
+    /// them comes late: that table is behind the other and has not closed the window yet. For one result only, use an
+    /// inner join, or merge the two streams and aggregate them in one step.
     pub fn suppress_until_window_closes(&self) -> Table<'b, Windowed<K>, V> {
         // A window that was emitted must accept no more records, whichever task has closed it. So in each windowed
         // state upstream of this step, all tasks share one stream time. The search upstream continues through internal
@@ -82,6 +86,9 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     /// Emits at most one change of a key in this time, namely the last one. Time advances only with records.
     ///
     /// If more than `max_keys` keys of a partition wait, the oldest leave early.
+    ///
+    /// The wait counts from the timestamp of the change. So a key that lags behind the stream time by more than this
+    /// time is not limited. Choose a time that is longer than any key can lag.
     pub fn suppress_for_ms(&self, ms: u64, max_keys: usize) -> Table<'b, K, V> {
         let wait = i64::try_from(ms).unwrap_or(i64::MAX);
         self.suppress(EmitRule { wait_start: |_, time| time, wait, max_keys, emits_deletions: true })
@@ -124,7 +131,8 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     }
 
     /// Builds the handle of the suppressed table. Later steps look rows up in the table before the suppression, except
-    /// for the keys that are buffered in `waiting`: for these they get the value that was emitted last.
+    /// for the keys that are buffered in `waiting`: for these they get the value that was emitted last. A table with a
+    /// name has rows of its own, which take the place of the table before.
     fn suppressed(
         &self,
         step: StepId,
@@ -135,8 +143,13 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let input_hooks = Rc::clone(&self.hooks);
         let send_old =
             move |app: &Builder, may_add_state| (hooks_for_old_values.send_old)(app, may_add_state);
+        let table = Arc::clone(&node);
         let getter = move |app: &Builder| -> Getter<K, V> {
-            let get = (input_hooks.getter)(app);
+            let of_input = (input_hooks.getter)(app);
+            // The table before can have a change that has not reached this step yet. A join relies on these rows not
+            // having it, and stores no pairs then.
+            let own_rows = table.rows.get().filter(|_| app.graph().semantics.looks_up_emitted_rows());
+            let get = own_rows.map_or(of_input, |rows| rows_getter(*rows));
             // A buffered row needs the value that was emitted last, so the table before has to send old values.
             let may_add_state = true;
             (input_hooks.send_old)(app, may_add_state);

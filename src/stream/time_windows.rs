@@ -22,6 +22,9 @@ use crate::config::to_ms;
 ///
 /// A record counts in each window that contains its timestamp and is still open. A window closes when a record
 /// arrives that is later than its end by more than the grace period.
+///
+/// Tumbling and hopping windows take records without a value, so `count` counts them. Sliding windows leave them out.
+/// Call [`Stream::flatten`](super::Stream::flatten) first to leave them out of all kinds.
 #[must_use = "windows do nothing until their records are aggregated"]
 pub struct TimeWindowedStream<'b, K, V> {
     grouped: GroupedStream<'b, K, V>,
@@ -87,6 +90,9 @@ where
     }
 
     /// Emits one result for each window, when it closes, instead of one for each record.
+    ///
+    /// Queries of the table still show the windows that are open. For final results only, query the table that
+    /// `to_stream().to_table()` makes of this one, or name that of [`Table::suppress_until_window_closes`].
     pub fn emit_on_window_close(mut self) -> Self {
         self.on_close = true;
         self
@@ -137,11 +143,11 @@ where
             let mut graph = self.grouped.stream.app.graph();
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
             let state = graph.state::<K::Inner, R>(layout, step);
-            // `length` is how long after its timestamp a record matters, apart from the grace period. With sliding
-            // windows it is two sizes: a window can contain the record and a later one, whose own windows reach one
-            // more size ahead.
+            // A sliding window can contain a record and a later one, whose own windows reach one more size ahead.
             let length = if is_sliding { size.saturating_mul(2) } else { size };
-            graph.states[state.0].closing = Some(Closing { length, grace: self.windows.grace });
+            let shared_within = is_sliding.then_some(size);
+            graph.states[state.0].closing =
+                Some(Closing { length, shared_within, grace: self.windows.grace });
             graph.states[state.0].method = match self.windows.advance {
                 Some(advance) => format!("{} in windows of {size} ms every {advance} ms", fold.method.name()),
                 None => format!("{} in sliding windows of {size} ms", fold.method.name()),
@@ -207,9 +213,9 @@ where
         }
         self.grouped.stream.out.add(Box::new(move |task, key, value, time| {
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
-            sliding.add(task, &AddedRecord { key, value, time })
+            sliding.add(task, &AddedRecord::new(key, value, time))
         }));
-        // The row of a sliding window is stored under its start, and the second time of the span is always 0.
+        // The row of a sliding window is stored under its start, and the second time of the span is 0.
         let getter =
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.start, 0));
         let closes_after = grace + self.grouped.stream.app.graph().semantics.last_ms();

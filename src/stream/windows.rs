@@ -113,6 +113,10 @@ pub struct Hopping {
 
 /// Windows of a fixed size around records: two records share a window if their times differ by at most this
 /// size.
+///
+/// The records of a key define its windows: one ends with each record, and one begins right after it. A record that is
+/// later than the grace period is added to those that are still open. If there is none, it counts as
+/// [late](super::DroppedRecords::late). A window that a later record defines includes it nevertheless.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sliding {
     difference: i64,

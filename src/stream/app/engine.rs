@@ -327,7 +327,7 @@ impl<'a> Engine<'a> {
                 } else {
                     task.state(id).newest_row_time
                 };
-                former_times[id.0] = former_times[id.0].max(former.time_for_key(closing, now));
+                former_times[id.0] = former_times[id.0].max(former.time_for_key(closing, now, message.time));
             }
         }
         self.task(part, message.partition).former_times = former_times;

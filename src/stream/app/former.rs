@@ -60,13 +60,16 @@ pub(super) struct FormerTask {
 }
 
 impl FormerTask {
-    /// Returns the stream time that applies to the key in a step, whose stream time in the former task is `now`. It is
-    /// limited to the time of the partition at the growth, and to the time that closes all windows of the key.
-    pub(super) fn time_for_key(&self, closing: Closing, now: i64) -> Option<i64> {
+    /// Returns the stream time that applies to a record of the key in a step, whose stream time in the former task is
+    /// `now`. It is limited to the time of the partition at the growth, and to the time that closes all windows of the
+    /// key.
+    pub(super) fn time_for_key(&self, closing: Closing, now: i64, record_time: i64) -> Option<i64> {
         // A step whose time is before the key's last record has not seen that record, for example because of a filter.
         let has_taken_key = self.key_time <= now;
+        let may_share_window =
+            closing.shared_within.is_none_or(|within| record_time <= self.key_time.saturating_add(within));
         let closes_key_at = self.key_time.saturating_add(closing.reach());
-        has_taken_key.then_some(now.min(self.partition_time).min(closes_key_at))
+        (has_taken_key && may_share_window).then_some(now.min(self.partition_time).min(closes_key_at))
     }
 }
 

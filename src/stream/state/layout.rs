@@ -1,6 +1,6 @@
 //! How the keys of a state are built, and how they follow from the keys of the table.
 
-use super::spans::{BY_KEY, BY_TIME, TIMES};
+use super::spans::{BY_KEY, BY_TIME, SHADOW, TIMES};
 use crate::stream::clock::UNKNOWN;
 
 /// How the keys of a state are built.
@@ -17,7 +17,7 @@ pub(in crate::stream) enum Layout {
 /// The meaning of the two times of a row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::stream) enum SpansOf {
-    /// The start of a window of this size, and 0.
+    /// The start of a window of this size, and 0 or [`SHADOW`].
     Windows { size: i64 },
     /// The end and the start of a session.
     Sessions,
@@ -60,7 +60,7 @@ impl Layout {
 
     /// Converts the key under which the state stores a row into the key of the table, as the user sees it. Also returns
     /// the time by which the row expires. Returns `None` for entries that are no rows of a table: the records that a
-    /// join of streams has buffered, and the entries of the index that orders the rows by time.
+    /// join of streams has buffered, shadows of sliding windows, and the entries of the index by time.
     pub(in crate::stream) fn key_of_table(self, key: &[u8]) -> Option<(Vec<u8>, i64)> {
         let windowed = |key: &[u8], start: i64, end: i64, is_session: bool| {
             [key, &start.to_be_bytes(), &end.to_be_bytes(), &[u8::from(is_session)]].concat()
@@ -81,11 +81,12 @@ impl Layout {
                 let (key, times) = key.split_at_checked(key.len().checked_sub(TIMES)?)?;
                 let (first, second) = times.split_first_chunk()?;
                 let first = i64::from_be_bytes(*first);
-                let second = second.first_chunk()?;
+                let second = i64::from_be_bytes(*second.first_chunk()?);
                 // For a session, `first` is its end and `second` its start.
                 let key = match of {
+                    SpansOf::Windows { .. } if second == SHADOW => return None,
                     SpansOf::Windows { size } => time_window(key, first, size),
-                    SpansOf::Sessions => session(key, i64::from_be_bytes(*second), first),
+                    SpansOf::Sessions => session(key, second, first),
                     SpansOf::Records => return None,
                 };
                 (key, first)

@@ -31,7 +31,7 @@ pub(super) use changes::KeyHasher;
 pub(super) use difference::RowChange;
 pub(super) use layout::{Layout, SpansOf};
 pub(super) use rows::Rows;
-pub(super) use spans::{Span, Spans};
+pub(super) use spans::{SHADOW, Span, Spans};
 pub(super) use windows::WindowRows;
 
 /// Holds the rows of a state, sorted by key.

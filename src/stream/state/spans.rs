@@ -1,8 +1,8 @@
 //! Rows with a key and two times, which are found by key and time, and by time alone.
 //!
 //! Each row is stored twice: under the key with the value, and without a value in a *time index*, under the times.
-//! Sliding windows use the start and 0, sessions their end and their start, and joins of streams the timestamp of a
-//! record and the order of its arrival.
+//! Sliding windows use the start and 0 or [`SHADOW`], sessions their end and their start, and joins of streams the
+//! timestamp of a record and the order of its arrival.
 
 use std::marker::PhantomData;
 
@@ -24,6 +24,9 @@ pub(in crate::stream) struct Spans<K, V> {
     removal_interval: i64,
     types: PhantomData<fn(K) -> V>,
 }
+
+/// The second time of a row that has a closed sliding window together with its late records. It is no row of the table.
+pub(in crate::stream) const SHADOW: i64 = 1;
 
 pub(super) const BY_KEY: u8 = 0;
 pub(super) const BY_TIME: u8 = 1;
@@ -103,6 +106,11 @@ impl<K: Stored, V: Stored> Spans<K, V> {
     /// Returns the newest time of a row in the former task of the current record's key.
     pub(in crate::stream) fn former_time(&self, task: &impl StateLookup) -> i64 {
         task.former_time(self.state).unwrap_or(UNKNOWN)
+    }
+
+    /// Returns the earliest time of a row that has not expired.
+    pub(in crate::stream) fn kept_from(&self, task: &impl StateLookup) -> i64 {
+        (task.state(self.state).expired(self.retention) + 1).max(0)
     }
 
     /// Returns the earliest time of a row that would not have expired in the former task of the current record's key.

@@ -182,6 +182,24 @@ fn a_partition_that_lags_loses_no_record_for_a_window_that_no_former_task_can_ha
 }
 
 #[test]
+fn a_moved_key_has_the_sliding_windows_that_begin_after_its_last_record_from_before_the_growth() {
+    let store = store(&[("in", 1), ("out", 1)]);
+    let moved = &keys_of(1)[..1];
+    send(&store, moved, None, 100);
+    send(&store, &keys_of(0)[..1], None, 300);
+    let running =
+        start(|input| emit(&input.group_by_key().windowed_by(Sliding::of_ms(10)).count()), &store, 1);
+    grow(&store, 2);
+    for time in [111, 112, 113] {
+        send(&store, moved, None, time);
+    }
+    caught_up(&running);
+    assert_eq!(running.dropped().late, 0);
+    running.stop().unwrap();
+    assert!(values(&store, "out")[&moved[0]].contains(&"103..113: Some(3)".to_owned()));
+}
+
+#[test]
 fn a_moved_key_loses_no_record_for_a_window_that_cannot_have_its_earlier_ones() {
     let store = store(&[("in", 2), ("out", 1)]);
     let ahead = keys_of(0);

@@ -13,6 +13,7 @@ mod full;
 mod growing;
 mod headers;
 mod identity;
+mod laws;
 mod layout_model;
 mod nexmark;
 mod old;
