@@ -252,9 +252,7 @@ impl Log {
         now_ms: i64,
     ) -> Result<usize> {
         self.producers.prepare_to_write()?;
-        // If the topic has grown, it may promise that the hash has placed all keys. If these batches break that
-        // promise, withdraw it durably before they are appended.
-        self.placement.record(self, batches)?;
+        self.placement.record(self, &[])?;
         // At intervals, check that no other program has moved or deleted the file of the active segment.
         if now_ms.abs_diff(self.writer.name_checked_at_ms.load(Ordering::Relaxed)) >= NAME_CHECK_INTERVAL_MS {
             self.check_not_moved()?;
@@ -266,12 +264,20 @@ impl Log {
                 batch.stamp_append_time(now_ms);
             }
         }
-        match &self.encryption {
+        let append = |batches: &mut [Sealed]| match &self.encryption {
             Some(encryption) if !is_marker(batches) => {
                 self.append_encrypted(encryption, batches, expected_end, now_ms)
             }
             _ => self.append_plain(batches, expected_end, now_ms),
+        };
+        let count = append(batches)?;
+        if count > 0 || !self.placement.is_unrecorded(batches) {
+            return Ok(count);
         }
+        // A topic that has grown may promise that the hash has placed all keys. That is withdrawn for good, so only for
+        // batches that have passed all checks.
+        self.placement.record(self, batches)?;
+        append(batches)
     }
 
     /// Appends batches without encrypting them. After a transient error, syncs the truncation of the failed write.
@@ -355,12 +361,7 @@ impl Log {
             let valid_count = count_within_size_limit(&tail.config, batches)?;
             let batches = batches.get_mut(..valid_count).unwrap_or_default();
             self.check_offsets_left(tail.next_offset, batches)?;
-            if self.placement.is_unrecorded(batches) {
-                // A sender has chosen the partition of a key, and the topic has begun to grow since `stamp_and_append`
-                // called `placement.record`. The caller's retry repeats that call, which withdraws the promise that the
-                // hash places all keys.
-                return Ok(0);
-            }
+            let breaks_promise = self.placement.is_unrecorded(batches);
             if let Some(expected) = expected_end
                 && expected != tail.next_offset
             {
@@ -378,6 +379,8 @@ impl Log {
                     batch.place_duplicate(base_offset, self.leader_epoch, timestamp);
                     return Ok(1);
                 }
+                // `stamp_and_append` withdraws the promise, which needs a sync, and tries again.
+                FirstBatch::Append if breaks_promise => return Ok(0),
                 FirstBatch::Append if !tail.is_full_for(&[], batch, limits, now_ms) => {
                     // The first batch fits into the active segment (`&[]` says that no batches are pending before it).
                     // `group` is all batches that are written with it.

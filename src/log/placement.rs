@@ -42,8 +42,8 @@ impl PlacementGate {
         watch.before_append(log.partition, log.log_end(), has_chosen_keys(batches))
     }
 
-    /// Returns true if the topic has begun to grow since [`PlacementGate::record`], which must then be called again.
-    /// The tail must be locked: adding partitions arms the watch first, and then reads the log end under that lock.
+    /// Returns true if [`PlacementGate::record`] must be called for these batches before they are appended. False is
+    /// certain only with the tail locked: adding partitions arms the watch, and then reads the log end under that lock.
     #[inline]
     pub(super) fn is_unrecorded(&self, batches: &[Sealed]) -> bool {
         self.armed_watch().is_some() && has_chosen_keys(batches)

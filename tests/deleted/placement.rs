@@ -89,6 +89,35 @@ fn a_record_that_its_sender_puts_into_the_partition_of_its_hash_replaces_none_in
 }
 
 #[test]
+fn an_append_that_is_refused_leaves_the_rule_as_it_is() {
+    let key = moving_key();
+    let bench = grown(&key, compacted().max_message_bytes(1_000));
+    let partition = bench.topic().partition(0).unwrap();
+    let large = "v".repeat(2_000);
+    assert!(partition.append([record(&key, Some("unexpected"))], Some(7), Acks::All).is_err());
+    assert!(partition.append([record(&key, Some(&large))], None, Acks::All).is_err());
+    bench.send(record(&key, Some("second")));
+    assert!(!keeps_first_value(&bench));
+}
+
+/// Version 0.1.6 appends without withdrawing the promise. Putting the old growth file back has the same effect.
+#[test]
+fn a_record_that_is_not_where_the_hash_put_its_key_is_not_replaced_despite_the_promise() {
+    let key = moving_key();
+    let bench = grown(&key, compacted());
+    bench.send(record(&key, Some("second")));
+    let promise = bench.disk.read_file(GROWTH_FILE).unwrap();
+    bench.pass(Duration::from_secs(1));
+    bench.send(record(&key, Some("third")).partition(0));
+    bench.store.close().unwrap();
+    bench.disk.write_file(GROWTH_FILE, &promise).unwrap();
+
+    let bench = Bench::open(bench.disk, bench.clock);
+    assert!(!keeps_first_value(&bench));
+    assert_eq!(bench.last_of(&key).as_deref(), Some("third"));
+}
+
+#[test]
 fn a_producer_that_ignores_keys_chooses_partitions_too() {
     let key = moving_key();
     let bench = grown(&key, compacted());

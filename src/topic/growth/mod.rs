@@ -80,6 +80,9 @@ struct KeyPosition {
     has_moved: bool,
     /// Another partition can have an older record of the key.
     has_others: bool,
+    /// The hash has put the key into this partition when the record was written. A version that does not know the
+    /// promise may have stored it elsewhere.
+    is_in_place: bool,
 }
 
 /// Of two records of a key in different partitions, the one with the greater value is newer.
@@ -180,6 +183,7 @@ impl History {
             order,
             has_moved: partition_of_hash(hash, self.partitions()) != partition,
             has_others,
+            is_in_place: self.periods[period].count_for(hash, partition).is_some(),
         })
     }
 

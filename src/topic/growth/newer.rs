@@ -4,6 +4,7 @@
 //! Invariants:
 //! - A record replaces a record of its key that was placed with a smaller number of partitions, if the hash has placed
 //!   all keys since the first growth. In a topic that had not grown, both would be in one partition, in this order.
+//!   Both must lie where the hash put their key at the time.
 //! - A tombstone hides a value that a search finds before it: see [`History::position_of`].
 
 use std::ops::Range;
@@ -244,7 +245,8 @@ impl<'k> NewerKeys<'k> {
         // The *rank* of a record is the latest number of partitions that the topic has certainly had and that maps the
         // key to the record's partition. A record is replaced if its rank is smaller than that of the newer record.
         // Rank 0 is excluded, because it stands for a number that the topic may never have had.
-        let is_replaced = is_hashed && (1..newer.position.order.rank).contains(&position.order.rank);
+        let are_in_place = is_hashed && position.is_in_place && newer.position.is_in_place;
+        let is_replaced = are_in_place && (1..newer.position.order.rank).contains(&position.order.rank);
         if !is_replaced {
             let is_value = is_encrypted || record.value().is_some();
             newer.has_value_that_stays |= is_value && position.order < newer.position.order;
