@@ -21,6 +21,8 @@ const OF_3196F112: &[u8] = include_bytes!("../../fixtures/every-feature-3196f112
 const OF_E0F0CD3E: &[u8] = include_bytes!("../../fixtures/every-feature-e0f0cd3e.tar.zst");
 /// The store in `shards` has a reserve, a skip, a release, and a compacted topic that has grown.
 const OF_9A1361F0: &[u8] = include_bytes!("../../fixtures/every-feature-9a1361f0.tar.zst");
+/// The store in `grown` has a recorded growth, and an application with sliding windows.
+const OF_8BF55798: &[u8] = include_bytes!("../../fixtures/every-feature-8bf55798.tar.zst");
 
 /// Returns the files below a folder of an archive.
 fn unpacked(archive: &[u8], folder: &str) -> Files {
@@ -64,6 +66,44 @@ fn stores_of_e0f0cd3e_give_the_same_answers() {
 #[test]
 fn stores_of_9a1361f0_give_the_same_answers() {
     check_answers(OF_9A1361F0);
+}
+
+#[test]
+fn stores_of_8bf55798_give_the_same_answers() {
+    check_answers(OF_8BF55798);
+}
+
+/// The hash has put one key into the first partition, and after the growth into the second.
+#[test]
+fn a_topic_that_8bf55798_has_grown_is_compacted_across_its_partitions() {
+    let disk = disk_of(&unpacked(OF_8BF55798, "grown/"));
+    let store = options(&disk).open("/home/data").unwrap();
+    store.compact_now("states").unwrap();
+    let states = store.topic("states").unwrap();
+    assert_eq!([0, 1].map(|number| states.partition(number).unwrap().last(5).unwrap().len()), [0, 1]);
+}
+
+/// It has counted payments of `ada` at the seconds 100 and 103, and one of `bob` at 105.
+#[test]
+fn the_sliding_windows_of_8bf55798_continue_with_a_late_record() {
+    use logstead::stream::{Builder, Sliding, Windowed};
+
+    let disk = disk_of(&unpacked(OF_8BF55798, "grown/"));
+    let store = options(&disk).open("/home/data").unwrap();
+    // Without its input, the table cannot be built again.
+    store.delete_records("payments", 0, -1).unwrap();
+    let payment =
+        |second: i64| logstead::Record::to("payments").key("ada").value("").timestamp_ms(second * 1_000);
+    store.producer().unwrap().send_all([104, 111].map(payment)).unwrap();
+
+    let app = Builder::new("cards");
+    let payments = app.stream::<String, ()>("payments");
+    payments.group_by_key().windowed_by(Sliding::of_seconds(10)).count().named("counts");
+    let running = app.start(&store).unwrap();
+    assert!(running.wait_caught_up(super::program::PATIENCE).unwrap());
+    let counts = running.table::<Windowed<String>, u64>("counts").unwrap();
+    let count_until = |end: i64| counts.get(&Windowed::new("ada".to_owned(), end - 10_000, end)).unwrap();
+    assert_eq!([103_000, 104_000, 111_000].map(count_until), [Some(2), None, Some(3)]);
 }
 
 /// The log of `wal` has skipped to 1,000, got ten records there, and released the first four.
