@@ -30,6 +30,7 @@ mod fuzz_seeds;
 mod group_model;
 mod inbox;
 mod journal;
+mod load;
 mod lost_files;
 mod marks;
 mod model;

@@ -1,0 +1,100 @@
+//! The calls of the table, and the background work that a program can wait for.
+
+use std::time::Duration;
+
+use logstead::archive::{ArchiveConfig, Archiver, Directory};
+use logstead::events::Events;
+use logstead::testing::SimDisk;
+use logstead::{Record, TopicConfig};
+
+use super::single::Counter;
+use super::{LONG, OPERATION_TIME, Outcome, World};
+use crate::common::options;
+use crate::tasks::block_on;
+
+pub(super) struct Call {
+    pub(super) name: &'static str,
+    pub(super) make: fn(&World) -> Outcome,
+}
+
+pub(super) const CALLS: &[Call] = &[
+    Call { name: "flush", make: |world| Ok(world.producer.flush()?) },
+    Call { name: "flush async", make: |world| Ok(block_on(world.producer.flush_async())?) },
+    Call { name: "delivery", make: |world| deliver(world, "busy", 10) },
+    Call { name: "large record", make: |world| deliver(world, "quiet", 950_000) },
+    Call { name: "linger", make: linger },
+    Call { name: "append", make: |world| (0..20).try_for_each(|_| world.append("busy", 0, b"v").map(drop)) },
+    Call { name: "sync", make: |world| Ok(world.store.sync()?) },
+    Call { name: "transaction", make: transaction },
+    Call { name: "retention", make: retention },
+    Call { name: "checkpoint", make: |world| Ok(world.store.checkpoint("/copy").map(drop)?) },
+    Call { name: "archive", make: archive },
+    Call {
+        name: "full round",
+        make: |world| Ok(archiver(world, &SimDisk::new(2))?.drop_history().map(drop)?),
+    },
+    Call { name: "command", make: command },
+    Call { name: "fire due", make: fire_due },
+    Call { name: "close", make: |world| Ok(world.store.clone().close()?) },
+];
+
+fn deliver(world: &World, topic: &str, bytes: usize) -> Outcome {
+    Ok(world.producer.send(Record::to(topic).value(&vec![0; bytes]))?.wait().map(drop)?)
+}
+
+fn linger(world: &World) -> Outcome {
+    let quiet = world.partition("quiet", 0)?;
+    for end in 1..=3 {
+        world.producer.send(Record::to("quiet").value("v"))?;
+        world.until(|| Ok(quiet.try_log_end_offset()? == end))?;
+    }
+    Ok(())
+}
+
+fn transaction(world: &World) -> Outcome {
+    let transaction = world.producer.begin()?;
+    for topic in ["busy", "quiet"] {
+        transaction.send(Record::to(topic).value("v"))?;
+    }
+    Ok(transaction.commit()?)
+}
+
+fn retention(world: &World) -> Outcome {
+    world.store.create_topic("brief", TopicConfig::default().retention_ms(20).segment_ms(20))?;
+    let offset = world.append("brief", 0, b"v")?;
+    world.until(|| Ok(world.partition("brief", 0)?.try_log_start_offset()? > offset))
+}
+
+fn archiver(world: &World, disk: &SimDisk) -> Outcome<Archiver> {
+    let config = ArchiveConfig::default().interval(Some(Duration::from_millis(200))).close_timeout(LONG);
+    Ok(world.store.archive_to(Directory::with_options("/a", options().disk(disk)), config)?)
+}
+
+/// The second archiver has to compare the store with the rounds of the first.
+fn archive(world: &World) -> Outcome {
+    let disk = SimDisk::new(2);
+    archiver(world, &disk)?.stop()?;
+    Ok(archiver(world, &disk)?.wait().map(drop)?)
+}
+
+fn command(world: &World) -> Outcome {
+    let counters = Events::open(&world.store, "events")?.aggregates::<Counter>();
+    let decide = |_: &Counter| {
+        world.pace.take(3 * OPERATION_TIME);
+        Ok::<_, logstead::Error>([()])
+    };
+    match counters.execute("busy", decide) {
+        Err(error) if !error.is_conflict() => Err(error.into()),
+        _ => Ok(()),
+    }
+}
+
+fn fire_due(world: &World) -> Outcome {
+    let timers = world.store.timers("timers")?;
+    for end in 1..=10 {
+        timers.send_after("own", Duration::ZERO, Record::to("quiet"))?;
+        timers.fire_due()?;
+        assert!(timers.get("own")?.is_none(), "timer {end} has not fired");
+    }
+    Ok(())
+}
