@@ -105,6 +105,8 @@ pub(super) struct Upload<'u> {
     has_put_piece: bool,
     /// About how many pieces this attempt still has to put.
     pieces_left: u64,
+    /// The attempt may be interrupted only with fewer pieces left than this.
+    interruptible_below: u64,
 }
 
 impl<'u> Upload<'u> {
@@ -119,6 +121,13 @@ impl<'u> Upload<'u> {
     ) -> Self {
         let mut round = Buffer::default();
         round.grow(Header::BYTES);
+        let pieces_left: u64 = jobs.iter().map(UploadJob::pieces).sum();
+        // An attempt first makes up for the pieces that the store has added since the last one, and then gains more
+        // than as many. So the attempts get longer for as long as the store undoes most of their work.
+        let interruptible_below = match sent.pieces_left {
+            Some(left_before) => left_before.saturating_sub(pieces_left.saturating_sub(left_before)),
+            None => u64::MAX,
+        };
         Upload {
             archive,
             sent,
@@ -132,7 +141,8 @@ impl<'u> Upload<'u> {
             batches: Buffer::default(),
             last_batch: Default::default(),
             has_put_piece: false,
-            pieces_left: jobs.iter().map(UploadJob::pieces).sum(),
+            pieces_left,
+            interruptible_below,
         }
     }
 
@@ -258,8 +268,7 @@ impl<'u> Upload<'u> {
         archived: &mut ArchivedSegment,
         kind: PieceKind,
     ) -> Result<bool> {
-        let has_gained =
-            self.has_put_piece && self.sent.pieces_left.is_none_or(|left| self.pieces_left < left);
+        let has_gained = self.has_put_piece && self.pieces_left < self.interruptible_below;
         if (self.pace)() == Pace::Interrupt && has_gained {
             self.sent.pieces_left = Some(self.pieces_left);
             return Ok(false);
