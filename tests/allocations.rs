@@ -318,3 +318,29 @@ fn a_reader_lists_the_segments_of_a_partition_only_after_a_change() {
         }
     }
 }
+
+/// A visit of all groups begins with a list of them.
+#[test]
+fn maintenance_without_due_work_does_not_visit_the_groups() {
+    let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let [few, many] = [30, 300].map(|groups| {
+        let options = Store::options().maintenance(logstead::Maintenance::Manual);
+        let options = options.clock(logstead::ManualClock::new(0)).disk(&logstead::SimDisk::in_memory());
+        let store = options.open("/s").unwrap();
+        store.create_topic("t", TopicConfig::keep_all()).unwrap();
+        let join = |number| {
+            let mut consumer = store.group(&format!("g{number}")).consumer().unwrap();
+            consumer.subscribe(["t"]).unwrap();
+            consumer.poll(Duration::ZERO).unwrap();
+            consumer
+        };
+        let mut members = Vec::from_iter((0..groups).map(join));
+        store.maintain().unwrap();
+        store.maintain().unwrap();
+        members[0].poll(Duration::ZERO).unwrap();
+        let before = ALLOCATED_BYTES.load(Ordering::Relaxed);
+        store.maintain().unwrap();
+        ALLOCATED_BYTES.load(Ordering::Relaxed) - before
+    });
+    assert!(many < few + 300, "{few} bytes, and {many} with ten times the groups");
+}

@@ -36,6 +36,19 @@ pub(super) struct MaintenanceState {
     pub(super) uncompared: UncomparedLogs,
     /// Offsets that were moved back, for the report of `Store::open` or `Store::recover`.
     pub(super) unreported: Vec<PartitionReport>,
+    /// Kept between two wake-ups of the timer, which would otherwise visit all groups each time.
+    survey: Option<Survey>,
+    /// Counts the calls of [`Groups::discard_survey`].
+    discarded_surveys: u64,
+}
+
+/// What the groups in memory need from the maintenance.
+#[derive(Clone, Copy, Debug, Default)]
+struct Survey {
+    /// No member expires before this time. Polls only move the deadlines of members to later times.
+    next_expiry_check: Option<Duration>,
+    has_unwritten_members: bool,
+    has_empty_group: bool,
 }
 
 impl MaintenanceState {
@@ -47,6 +60,8 @@ impl MaintenanceState {
             moved: Vec::new(),
             uncompared: UncomparedLogs::default(),
             unreported: Vec::new(),
+            survey: None,
+            discarded_surveys: 0,
         }
     }
 }
@@ -60,6 +75,41 @@ impl Groups {
         self.topics.contains(OFFSETS_TOPIC)
     }
 
+    /// Must follow each change that adds a group or a member, ends a membership, or sets `unwritten`.
+    pub(super) fn discard_survey(&self) {
+        let mut maintenance = self.maintenance.lock();
+        maintenance.survey = None;
+        maintenance.discarded_surveys += 1;
+    }
+
+    /// Returns the last survey if it still holds and asks for no work now. Otherwise visits all groups.
+    fn survey(&self, now: Duration) -> Survey {
+        let (last, discarded_before) = {
+            let maintenance = self.maintenance.lock();
+            (maintenance.survey, maintenance.discarded_surveys)
+        };
+        // The members cannot be written before the offsets topic exists.
+        if let Some(last) = last
+            && !(last.has_unwritten_members && self.has_offsets())
+            && last.next_expiry_check.is_none_or(|at| at > now)
+        {
+            return last;
+        }
+        let mut survey = Survey::default();
+        for cell in self.known_cells() {
+            let state = cell.state.lock();
+            survey.has_unwritten_members |= state.unwritten;
+            survey.has_empty_group |= state.is_empty();
+            survey.next_expiry_check =
+                survey.next_expiry_check.into_iter().chain(state.next_expiry_check(now)).min();
+        }
+        let mut maintenance = self.maintenance.lock();
+        if maintenance.discarded_surveys == discarded_before {
+            maintenance.survey = Some(survey);
+        }
+        survey
+    }
+
     /// Returns whether [`Groups::tick`] has something to do now, and how long until it has. Does not access
     /// files.
     pub(crate) fn due(&self, now: Duration) -> (bool, Option<Duration>) {
@@ -67,27 +117,18 @@ impl Groups {
             return (false, None);
         }
         let has_offsets = self.has_offsets();
-        let mut first_due: Option<Duration> = None;
+        let survey = self.survey(now);
+        let mut first_due = survey.next_expiry_check;
         let mut due_by =
             |time: Duration| first_due = Some(first_due.map_or(time, |earlier| earlier.min(time)));
-        let mut unwritten = false;
-        let mut has_empty_group = false;
-        for cell in self.known_cells() {
-            let state = cell.state.lock();
-            unwritten |= state.unwritten;
-            has_empty_group |= state.is_empty();
-            if let Some(next) = state.next_expiry_check(now) {
-                due_by(next);
-            }
-        }
         let maintenance = self.maintenance.lock();
-        if has_offsets && has_empty_group {
+        if has_offsets && survey.has_empty_group {
             // The next call of `tick` evicts idle groups from memory.
             due_by(maintenance.ticked_at + CHECK_INTERVAL);
         }
         // A list of members still has to be written, or an offset that was moved back because it was beyond the end of
         // its log.
-        if has_offsets && (unwritten || !maintenance.moved.is_empty()) {
+        if has_offsets && (survey.has_unwritten_members || !maintenance.moved.is_empty()) {
             due_by(maintenance.ticked_at + RETRY);
         }
         if has_offsets && self.retention.ms.is_some() {
@@ -129,6 +170,7 @@ impl Groups {
         // Only a group without other references is evicted, so drop these references first.
         drop(cells);
         self.evict_idle_groups();
+        self.discard_survey();
         outcome
     }
 

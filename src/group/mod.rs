@@ -209,9 +209,11 @@ impl Groups {
         // Maintenance may have removed an earlier state of this group from memory. Number the members after those of
         // all removed groups, so that no member id is used twice.
         cell.state.lock().next_no = self.maintenance.lock().next_no;
-        let mut cells = self.cells.lock();
         // Another thread may have created the state meanwhile. Then that one counts.
-        Ok(Arc::clone(cells.entry(Arc::clone(&cell.id)).or_insert_with(|| Arc::new(cell))))
+        let cell =
+            Arc::clone(self.cells.lock().entry(Arc::clone(&cell.id)).or_insert_with(|| Arc::new(cell)));
+        self.discard_survey();
+        Ok(cell)
     }
 
     /// Removes expired members, then works on a group's state. Wakes the affected members after the lock is
@@ -223,11 +225,16 @@ impl Groups {
     ) -> T {
         let mut wakeups = Wakeups::default();
         let (now, now_ms) = self.time();
-        let result = {
+        let needs = |state: &Coordinator| (state.unwritten, state.is_empty());
+        let (result, has_new_needs) = {
             let mut state = cell.state.lock();
+            let needs_before = needs(&state);
             state.expire(now, now_ms, &mut wakeups);
-            work(&mut state, now, &mut wakeups)
+            (work(&mut state, now, &mut wakeups), needs(&state) != needs_before)
         };
+        if has_new_needs {
+            self.discard_survey();
+        }
         wakeups.notify();
         result
     }
@@ -257,6 +264,7 @@ impl Groups {
             );
         };
         // The timer may be asleep for long and does not know the deadline of the new member.
+        self.discard_survey();
         self.env.flush.timer.wake();
         Ok(MemberHandle { cell: Arc::clone(cell), no, instance, member_id, losses })
     }
@@ -365,6 +373,7 @@ impl Groups {
             state.is_empty()
         });
         // The session timeout of a static member starts now.
+        self.discard_survey();
         self.env.flush.timer.wake();
         if is_group_empty && !self.topics.is_closed() {
             // A failed write is reported and retried later.

@@ -322,6 +322,7 @@ impl Groups {
         self.env.failures.report(Work::Groups, format_args!("members of {}", cell.id), &outcome);
         if outcome.is_err() {
             cell.state.lock().unwritten = true;
+            self.discard_survey();
         }
         outcome
     }
