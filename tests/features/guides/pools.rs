@@ -140,10 +140,12 @@ pub(super) mod job_book {
             super::check_alive(&self.1)
         }
 
-        /// Only those whose state says so.
+        /// Only those whose state says so, or is forgotten after its month.
         fn done(&self, site: &Site) -> Outcome<Vec<u32>> {
             let mut done = site.work.state().done.clone();
-            done.retain(|piece| self.0.state(&piece.to_string()).unwrap() == "done");
+            done.retain(|piece| {
+                ["done", "unknown"].contains(&self.0.state(&piece.to_string()).unwrap().as_str())
+            });
             Ok(done)
         }
 
