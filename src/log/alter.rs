@@ -59,7 +59,7 @@ impl Log {
         self.waiters.notify();
         // If the log is a queue under the new settings, register it with the groups that read it.
         self.env.space.queues.add(self);
-        self.withdraw_exemption();
+        self.space().withdraw_exemption();
         self.env.space.senders.wake();
         self.run_completions();
     }

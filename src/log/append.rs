@@ -575,7 +575,7 @@ impl Log {
         let bytes = tail.active.written() - position;
         let records = group.iter().map(|batch| u64::from(batch.header().count.unsigned_abs())).sum();
         self.counters.written.add_alone(records, bytes);
-        self.count_appended(bytes);
+        self.env.space.count_appended(self, bytes);
         // The flags are set first, so that a consumer that reads the new end does not skip this partition as idle.
         self.waiters.set_flags();
         self.ends.log_end.store(tail.next_offset, Ordering::SeqCst);

@@ -60,6 +60,8 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
     ///
     /// One task ranks all rows. When a row falls to the end of a ranking, that task reads all rows of the window. A
     /// change counts as late if it comes after the retention of its window, as measured in all partitions together.
+    /// That can happen to a table that an outer join has combined with one that is ahead of it. A longer retention of
+    /// the windows prevents it.
     ///
     /// ```
     /// use logstead::stream::{Builder, Ranking, TestDriver, Tumbling, Windowed};

@@ -12,7 +12,6 @@ use super::queue::{Entry, IdHash};
 use super::shared::{CHECK_INTERVAL, SharedTimers};
 use super::timer::{Timer, destination, partition_of};
 use crate::failures::Work;
-use crate::log::Purpose;
 use crate::sorted::{SortedMap, sort_by_key};
 use crate::store::Attachment;
 use crate::time;
@@ -297,7 +296,7 @@ impl<'s> FiringRound<'s> {
     }
 
     fn send(&self, txn: &Transaction, timer: &Timer) -> Result<()> {
-        let mut record = timer.record().for_purpose(Purpose::FiredTimer);
+        let mut record = timer.record().of_fired_timer();
         let topic = destination(&self.shared.store, &record)?;
         // Choose the partition only for a record without a key. One with a key is left to the producer's partitioner,
         // so that it does not count as placed by its sender after the topic has grown.

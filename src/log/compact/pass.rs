@@ -670,7 +670,7 @@ impl<'p> CompactionPass<'p> {
         log.key_index.note_exchange(swap.base..end);
         let old_bytes = old.iter().map(|old| old.written()).sum::<u64>();
         match old_bytes.checked_sub(rewritten.bytes) {
-            Some(freed_bytes) => log.count_removed(freed_bytes),
+            Some(freed_bytes) => log.env.space.count_removed(log, freed_bytes),
             None => log.env.space.quota.add(rewritten.bytes - old_bytes),
         }
         // Each old entry becomes the new segment, which releases the old files and keeps the indexes of later groups

@@ -538,7 +538,7 @@ impl<'l> Retention<'l> {
         let has_records = names.iter().any(|name| name.contains(name::LOG_SUFFIX));
         // If no `.log` is among the files, it is gone already, and its bytes are free now.
         if !has_records {
-            self.log.count_removed(bytes);
+            self.log.env.space.count_removed(self.log, bytes);
         }
         if !names.is_empty() {
             let log = Arc::downgrade(self.log);

@@ -8,15 +8,15 @@
 //!   until it finishes.
 //! - A sender that does not wait causes a sync only if records are deleted or compacted after it.
 
+mod bounded;
 mod stall;
+mod tombstones;
 pub(in crate::log) mod wait;
 
 use std::time::Duration;
 
-use super::bounded::Exemption;
 use super::purpose::{Handling, Purpose};
 use super::quota::{Exceptions, StoreAllowance};
-use super::tombstones::Tombstones;
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result};
 use crate::log::Log;
@@ -25,7 +25,9 @@ use crate::log::env::hooks::Need;
 use crate::log::sizes::queue_segment_bytes;
 use crate::record::Sealed;
 use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, Ordering, callback};
+use bounded::Exemption;
 use stall::Stall;
+use tombstones::Tombstones;
 use wait::{CapacityWait, PendingRequests};
 
 /// Encryption adds at most this much to a record.
@@ -52,8 +54,8 @@ pub(in crate::log) struct Demand {
     /// The size of the last refused request, until the queue has capacity for it.
     refused: AtomicU64,
     stall: Mutex<Stall>,
-    pub(super) exemption: Exemption,
-    pub(super) tombstones: Tombstones,
+    exemption: Exemption,
+    tombstones: Tombstones,
     /// Whether the last compaction that a large record has forced did not make it fit. See [`Space::need_at_limit`].
     has_compacted_in_vain: AtomicBool,
 }

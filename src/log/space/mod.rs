@@ -5,20 +5,18 @@
 //! | `quota` | the size limits of the store, and what counts for them |
 //! | `measure` | when the disk is queried, and when space is freed |
 //! | `purpose` | which writes may exceed a limit |
-//! | `bounded` | which topics are exempt from the default headroom, because their own limit fits |
-//! | `tombstones` | whether a topic may exceed a limit, because a compaction will free space in it |
 //! | `capacity` | whether one batch is accepted, and how its sender waits |
+//! | `capacity::bounded` | which topics are exempt from the default headroom, because their own limit fits |
+//! | `capacity::tombstones` | whether a topic may exceed a limit, because a compaction will free space in it |
 //! | `queues` | which groups read a queue, and when they commit early |
 //! | `reserve` | the space that is kept for a file system that refuses writes |
 
-mod bounded;
 pub(super) mod capacity;
 mod measure;
 pub(super) mod purpose;
 mod queues;
 mod quota;
 pub(crate) mod reserve;
-mod tombstones;
 
 use std::path::Path;
 

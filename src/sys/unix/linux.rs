@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 use rustix::fs::inotify::{self, CreateFlags, ReadFlags, WatchFlags};
-use rustix::fs::{Advice, AtFlags, StatVfs, StatxFlags, fadvise, statx};
+use rustix::fs::{Advice, AtFlags, Mode, OFlags, StatVfs, StatxFlags, fadvise, statx};
 use rustix::ioctl::{Getter, Opcode, ioctl, opcode};
 use rustix::time::ClockId;
 
@@ -24,7 +24,7 @@ use super::host::new_descriptor;
 use super::record_lock::{self, ALL, Kind};
 pub(crate) use super::scatter::Scatter;
 use crate::sync::Mutex;
-use crate::sys::{DirInUse, DirUse, OpenMode, uninterrupted};
+use crate::sys::{DirInUse, DirUse, uninterrupted};
 
 pub(super) const REALTIME: ClockId = ClockId::RealtimeCoarse;
 pub(super) const MONOTONIC: ClockId = ClockId::MonotonicCoarse;
@@ -116,8 +116,8 @@ fn blocks_for_root(found: &StatVfs) -> u64 {
 fn is_root_of_machine() -> bool {
     static MAPS_ROOT_TO_ROOT: LazyLock<bool> = LazyLock::new(|| {
         // Each line has an id inside the namespace, and the one outside. Without `/proc` there is hardly a namespace.
-        let map =
-            super::fs::open(Path::new("/proc/self/uid_map"), OpenMode::Read).and_then(io::read_to_string);
+        let open = || rustix::fs::open("/proc/self/uid_map", OFlags::RDONLY | OFlags::CLOEXEC, Mode::empty());
+        let map = new_descriptor(open).map(File::from).and_then(io::read_to_string);
         map.map_or(true, |map| map.lines().any(|line| line.split_whitespace().take(2).eq(["0", "0"])))
     });
     rustix::process::geteuid().is_root() && *MAPS_ROOT_TO_ROOT

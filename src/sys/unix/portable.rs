@@ -81,7 +81,7 @@ pub(crate) fn drop_cache(_file: &File) -> io::Result<()> {
 
 /// Returns how many bytes this user can still write to the file system of a directory.
 pub(crate) fn free_bytes(dir: &std::path::Path) -> io::Result<u64> {
-    // `statvfs` truncates its counts to 32 bits on Apple's systems, and turns a negative one into a huge one on FreeBSD.
+    // `statvfs` truncates its counts to 32 bits on Apple's systems, and makes a negative one huge on FreeBSD.
     let found = uninterrupted(|| rustix::fs::statfs(dir))?;
     if found.f_blocks == 0 || found.f_bsize == 0 {
         return Err(io::ErrorKind::Unsupported.into());

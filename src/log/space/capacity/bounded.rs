@@ -8,9 +8,10 @@
 //! - What an exempt partition adds beyond the start of the margin moves that start up, so it takes no space from
 //!   tombstones and the results of jobs.
 
-use super::capacity::Space;
+use super::Space;
 use crate::config::TopicConfig;
 use crate::log::Log;
+use crate::log::space::StoreSpace;
 use crate::sync::{AtomicU64, Ordering};
 
 /// Whether a partition is exempt from the default headroom.
@@ -73,6 +74,11 @@ impl Space<'_> {
         }
     }
 
+    /// Withdraws the exemption until it is decided again, because the settings of the topic have changed.
+    pub(in crate::log) fn withdraw_exemption(&self) {
+        self.log.demand.exemption.set(0, 0);
+    }
+
     /// Returns true if the default headroom does not apply to the next batch.
     pub(super) fn is_exempt(&self) -> bool {
         let peak_bytes = self.log.demand.exemption.peak_bytes.load(Ordering::Relaxed);
@@ -96,34 +102,27 @@ impl Exemption {
     }
 }
 
-impl Log {
-    /// Withdraws the exemption until it is decided again, because the settings of the topic have changed.
-    pub(in crate::log) fn withdraw_exemption(&self) {
-        self.demand.exemption.set(0, 0);
-    }
-
-    /// Counts appended records for the size limits of the store.
+impl StoreSpace {
+    /// Counts the records that were appended to a log for the size limits of the store.
     #[inline]
-    pub(in crate::log) fn count_appended(&self, bytes: u64) {
-        let quota = &self.env.space.quota;
-        let exemption = &self.demand.exemption;
-        quota.add(bytes);
+    pub(in crate::log) fn count_appended(&self, log: &Log, bytes: u64) {
+        let exemption = &log.demand.exemption;
+        self.quota.add(bytes);
         if exemption.peak_bytes.load(Ordering::Relaxed) > 0 {
-            exemption.shift_bytes.fetch_add(quota.raise_margin(bytes), Ordering::Relaxed);
+            exemption.shift_bytes.fetch_add(self.quota.raise_margin(bytes), Ordering::Relaxed);
         }
     }
 
-    /// Counts removed records for the size limits of the store.
-    pub(in crate::log) fn count_removed(&self, bytes: u64) {
-        let quota = &self.env.space.quota;
-        quota.subtract(bytes);
+    /// Counts the records that were removed from a log for the size limits of the store.
+    pub(in crate::log) fn count_removed(&self, log: &Log, bytes: u64) {
+        self.quota.subtract(bytes);
         // The space of finished jobs is for their results. Any other topic needs its space again, and must not renew
         // the margin each time that it turns over.
-        if self.queue_bytes().is_none() {
+        if log.queue_bytes().is_none() {
             let take = |shift_bytes: u64| Some(shift_bytes.saturating_sub(bytes));
-            let shift = &self.demand.exemption.shift_bytes;
+            let shift = &log.demand.exemption.shift_bytes;
             let shift_bytes = shift.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).unwrap_or(0);
-            quota.lower_margin(shift_bytes.min(bytes));
+            self.quota.lower_margin(shift_bytes.min(bytes));
         }
     }
 }

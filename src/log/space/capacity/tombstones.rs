@@ -2,7 +2,7 @@
 //!
 //! Invariant: each record is read at most once in a run, and only in a store that has reached a limit.
 
-use super::capacity::Space;
+use super::Space;
 use crate::log::{Cursor, CursorItem, ReadOptions};
 use crate::sync::{AtomicI64, Ordering};
 
