@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use logstead::archive::{ArchiveConfig, Archiver, Directory};
 use logstead::events::Events;
+use logstead::stream::Builder;
 use logstead::testing::SimDisk;
 use logstead::{Record, TopicConfig};
 
@@ -27,6 +28,9 @@ pub(super) const CALLS: &[Call] = &[
     Call { name: "sync", make: |world| Ok(world.store.sync()?) },
     Call { name: "transaction", make: transaction },
     Call { name: "retention", make: retention },
+    Call { name: "compact now", make: |world| Ok(world.store.compact_now("table").map(drop)?) },
+    Call { name: "overdue compaction", make: overdue_compaction },
+    Call { name: "caught up", make: caught_up },
     Call { name: "checkpoint", make: |world| Ok(world.store.checkpoint("/copy").map(drop)?) },
     Call { name: "archive", make: archive },
     Call {
@@ -63,6 +67,22 @@ fn retention(world: &World) -> Outcome {
     world.store.create_topic("brief", TopicConfig::default().retention_ms(20).segment_ms(20))?;
     let offset = world.append("brief", 0, b"v")?;
     world.until(|| Ok(world.partition("brief", 0)?.try_log_start_offset()? > offset))
+}
+
+/// No load writes to the last partition of the table.
+fn overdue_compaction(world: &World) -> Outcome {
+    let replaced = world.append("table", 3, b"old")?;
+    world.append("table", 3, b"new")?;
+    world.until(|| Ok(world.partition("table", 3)?.get(replaced)?.is_none()))
+}
+
+fn caught_up(world: &World) -> Outcome {
+    let builder = Builder::new("counting");
+    let records = builder.stream::<Option<Vec<u8>>, Option<Vec<u8>>>("busy");
+    records.map(|_, _| ("all".to_owned(), 1_u64)).group_by_key().count().named("count");
+    let app = builder.start(&world.store)?;
+    assert!(app.wait_caught_up(LONG)?);
+    Ok(app.stop()?)
 }
 
 fn archiver(world: &World, disk: &SimDisk) -> Outcome<Archiver> {

@@ -31,11 +31,12 @@ const OPERATION_TIME: Duration = Duration::from_millis(1);
 const LONG: Duration = Duration::from_secs(600);
 
 /// The cells of a plain `cargo test`, as a load and its calls.
-const SHORT_TABLE: [(&str, &[&str]); 7] = [
+const SHORT_TABLE: [(&str, &[&str]); 8] = [
     ("one queue", &["flush", "flush async", "delivery", "linger", "close"]),
     ("slow hook", &["append", "retention", "close"]),
     ("full buffer memory", &["large record"]),
-    ("durable appends", &["checkpoint"]),
+    ("durable appends", &["checkpoint", "caught up"]),
+    ("overwrites", &["compact now", "overdue compaction"]),
     ("turnover", &["archive"]),
     ("events", &["command"]),
     ("timers", &["fire due"]),
