@@ -104,8 +104,8 @@ impl<A: Aggregate> Aggregates<A> {
     ///
     /// # Errors
     /// Returns the error of `decide`, and the errors of [`Aggregates::load`] and
-    /// [`Events::append`](super::Events::append). It returns [`ErrorKind::VersionConflict`] only after other events have
-    /// outdated 100 decisions in a row.
+    /// [`Events::append`](super::Events::append). It returns [`ErrorKind::VersionConflict`] only after other events
+    /// have outdated 100 decisions in a row.
     pub fn execute<D, E>(&self, stream: &str, decide: impl FnMut(&A) -> Result<D, E>) -> Result<Loaded<A>, E>
     where
         D: IntoIterator<Item = A::Event>,

@@ -173,8 +173,8 @@ impl PendingSnapshot {
         drop(paused);
     }
 
-    /// Reads the `.snapshot` file at the base of the first segment now, because retention may delete it during the syncs
-    /// that complete a cut. If that fails, nothing is kept, and the reader of the snapshot looks for the file itself.
+    /// Reads the `.snapshot` file at the base of the first segment now, because retention may delete it during the
+    /// syncs that complete a cut. If that fails, the reader of the snapshot looks for the file itself.
     pub(crate) fn keep_first_producers(&mut self) {
         let log = &self.log;
         let bases = || self.segments.iter().map(|segment| segment.base());

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use super::appended::Appended;
 use super::delivery::{BatchCell, BatchQueue, Refused};
-use super::queue::{BatchOwner, OpenBatch, PartitionQueue, QueueState};
+use super::queue::{BatchOwner, Drained, OpenBatch, PartitionQueue, QueueState};
 use crate::error::{Error, ErrorKind, Result};
 use crate::failures::{FailureSite, Work};
 use crate::log::{Completion, Log, Purpose};
@@ -57,17 +57,6 @@ impl Goal {
             Drainer::Helper | Drainer::Pool => None,
         }
     }
-}
-
-/// How an attempt to append batches has ended. It returns an error instead if the disk or the store is full.
-#[derive(Debug)]
-pub(super) enum Drained {
-    /// Each batch of the goal was appended or has failed.
-    Done,
-    /// There is so much unsynced data that a sync has to come first.
-    NeedsSync,
-    /// Another thread drains.
-    NotBegun,
 }
 
 /// The batches and results of the thread that drains.
@@ -227,9 +216,9 @@ impl PartitionQueue {
         }
     }
 
-    /// Appends the batches of `goal` and those that other threads want, the oldest first. Returns early if a batch needs
-    /// a sync or free space. No other thread may be draining. A round takes the batches out of `state`, appends them
-    /// with the queue unlocked, and stores the results back. Only a thread of the pool makes several rounds, and
+    /// Appends the batches of `goal` and those that other threads want, the oldest first. Returns early if a batch
+    /// needs a sync or free space. No other thread may be draining. A round takes the batches out of `state`, appends
+    /// them with the queue unlocked, and stores the results back. Only a thread of the pool makes several rounds, and
     /// raises `goal` for each.
     fn drain_locked<'s>(
         self: &'s Arc<Self>,

@@ -9,7 +9,6 @@
 use std::time::{Duration, Instant};
 
 use super::ProducerShared;
-use super::queue::Incoming;
 use crate::error::{ErrorKind, Result};
 use crate::log::CapacityWait;
 use crate::record::{BatchBuilder, Sealed};
@@ -111,8 +110,8 @@ impl ProducerShared {
 
     /// Returns the precedence of a sender that has not waited yet. A callback, an async task and a sender with a
     /// `max.block.ms` of 0 are not held up while memory is free.
-    pub(super) fn precedence_of_new(&self, record: &Incoming<'_>) -> Precedence {
-        let is_task = record.wait.is_some_and(CapacityWait::is_of_task);
+    pub(super) fn precedence_of_new(&self, wait: Option<&CapacityWait>) -> Precedence {
+        let is_task = wait.is_some_and(CapacityWait::is_of_task);
         let must_not_wait = is_task || self.config.max_block_ms == 0 || callback::is_inside();
         if must_not_wait { Precedence::First } else { Precedence::Last }
     }

@@ -12,7 +12,6 @@ use std::time::{Duration, Instant};
 use super::ProducerShared;
 use super::appended::Appended;
 use super::delivery::{BatchCell, BatchQueue, Delivery, Refused};
-use super::drain::Drained;
 use super::memory::MemoryWait;
 use super::senders::Senders;
 use crate::error::{Error, ErrorKind, Result};
@@ -85,6 +84,17 @@ pub(super) struct QueueState {
     /// Set if the producer has a name and one of its records could not be stored. Nothing more is stored
     /// then.
     pub(super) stopped: Option<Error>,
+}
+
+/// How an attempt to append batches has ended. It returns an error instead if the disk or the store is full.
+#[derive(Debug)]
+pub(super) enum Drained {
+    /// Each batch of the goal was appended or has failed.
+    Done,
+    /// There is so much unsynced data that a sync has to come first.
+    NeedsSync,
+    /// Another thread drains.
+    NotBegun,
 }
 
 /// The result of [`PartitionQueue::due_or_delist`].
@@ -173,7 +183,8 @@ impl OpenBatch {
     fn claim_more_memory(&mut self, bytes: usize, record: &Incoming<'_>, shared: &ProducerShared) -> bool {
         let doubled = self.owner.claimed_bytes.saturating_mul(2);
         let wanted = doubled.max(bytes).min(self.batch_size);
-        if !shared.try_claim_memory(wanted - self.owner.claimed_bytes, shared.precedence_of_new(record)) {
+        if !shared.try_claim_memory(wanted - self.owner.claimed_bytes, shared.precedence_of_new(record.wait))
+        {
             return false;
         }
         self.owner.claimed_bytes = wanted;
@@ -406,7 +417,7 @@ impl PartitionQueue {
                 Some(waiting) => (waiting.bytes, waiting.precedence()),
                 None => {
                     let usual = self.shared.initial_claim(batch_size, state.last_batch_bytes);
-                    (usual.max(single_record_bytes), self.shared.precedence_of_new(record))
+                    (usual.max(single_record_bytes), self.shared.precedence_of_new(record.wait))
                 }
             };
             if self.shared.try_claim_memory(bytes, precedence) {
