@@ -156,6 +156,12 @@ pub(super) mod outbox {
         work(database, store)
     }
 
+    /// Returns a store without threads, whose queue deletes no record while the test looks at it.
+    fn without_retention() -> Store {
+        let clock = logstead::ManualClock::new(1_800_000_000_000);
+        crate::common::manual(&clock).disk(&logstead::SimDisk::new(1)).open("/data").unwrap()
+    }
+
     /// Checks that the program refuses to work, and does what the guide tells an operator.
     #[track_caller]
     fn mend(database: &mut Database, store: &Store) {
@@ -168,7 +174,7 @@ pub(super) mod outbox {
 
     #[test]
     fn a_restored_database_is_noticed_also_after_new_orders_and_loses_none_of_them() {
-        let (Site { store, .. }, mut database) = (Site::new(), Database::default());
+        let (store, mut database) = (without_retention(), Database::default());
         order(&mut database, &store, &["a"]).unwrap();
         let mut restored = database.clone();
         order(&mut database, &store, &["b", "c"]).unwrap();
@@ -179,7 +185,7 @@ pub(super) mod outbox {
 
     #[test]
     fn a_restored_position_does_not_skip_deleted_records_silently() {
-        let (Site { store, .. }, mut database) = (Site::new(), Database::default());
+        let (store, mut database) = (without_retention(), Database::default());
         order(&mut database, &store, &["a", "b"]).unwrap();
         store.delete_records("orders", 0, 1).unwrap();
         database.position = 0;
@@ -200,7 +206,7 @@ pub(super) mod outbox {
 
     #[test]
     fn a_row_that_was_deleted_by_hand_duplicates_no_other() {
-        let (Site { store, .. }, mut database) = (Site::new(), Database::default());
+        let (store, mut database) = (without_retention(), Database::default());
         ["a", "b", "c"].iter().for_each(|goods| database.place_order(goods).unwrap());
         database.outbox.remove(&1);
         assert!(work(&mut database, &store).is_err());
