@@ -3,6 +3,10 @@
 use std::time::{Duration, Instant};
 
 use super::Consumer;
+use super::position::Assigned;
+use crate::config::IsolationLevel;
+use crate::log::Log;
+use crate::sync::Arc;
 
 /// How often a consumer has its active partitions watched and checked, so that those without news become idle.
 const QUIET_CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,13 +42,21 @@ impl Consumer {
             && env.check_process().is_ok()
             && watcher.finds_quiet_logs(&env.root, self.assigned.len())
         {
-            let active = self.assigned.active();
             let logs =
-                Vec::from_iter(active.filter_map(|assigned| assigned.topic.opened_log(assigned.partition)));
+                Vec::from_iter(self.assigned.active().filter_map(|assigned| self.log_to_watch(assigned)));
             watcher.make_quiet(&logs);
             self.assigned.sweep();
         }
         self.next_quiet_check = Some(Instant::now() + QUIET_CHECK_INTERVAL);
+    }
+
+    /// Returns the log of a partition unless polls look at it only to fetch its backlog, which a watch does not make
+    /// cheaper. With `ReadCommitted` each poll needs the ends of all partitions.
+    fn log_to_watch(&self, assigned: &Assigned) -> Option<Arc<Log>> {
+        let log = assigned.topic.opened_log(assigned.partition)?;
+        let has_backlog = assigned.known_position().is_some_and(|position| position < log.log_end());
+        let needs_end = self.config.get_isolation_level() == IsolationLevel::ReadCommitted;
+        (needs_end || !has_backlog).then_some(log)
     }
 
     /// Asks the watcher to wake this consumer when the files of an active partition change. Those of idle partitions
