@@ -180,6 +180,12 @@ impl Log {
         follower.refresh()
     }
 
+    /// Returns true if this log of a read-only store has all that its writer did before the last call of
+    /// [`Watcher::take_reports`], so that it needs no refresh.
+    pub(crate) fn is_quiet(&self) -> bool {
+        self.follower().is_some_and(|follower| follower.is_quiet())
+    }
+
     /// Returns the recovery point to write to `recovery-point-offset-checkpoint`. A broker recovers only the segment
     /// that contains that offset and later ones. So it stays inside a sealed segment until that segment's length and
     /// indexes are durable.

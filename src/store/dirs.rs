@@ -48,8 +48,8 @@ impl KnownDirs {
         found.is_ok_and(|found| Some(found) == self.partitions)
     }
 
-    /// Returns true if the directories that are named after `topic` are exactly its known partitions, of which there may
-    /// be none. The root is listed only if it may have changed.
+    /// Returns true if the directories that are named after `topic` are exactly its known partitions, of which there
+    /// may be none. The root is listed only if it may have changed.
     pub(super) fn are_current_for(&mut self, storage: &dyn Storage, root: &Path, topic: &TopicName) -> bool {
         let stamp = storage.dir_stamp(root);
         if stamp.is_none() || stamp != self.stamp {

@@ -94,8 +94,8 @@ impl Cleaned {
         Ok(FILE.read(storage, dir, Cleaned::of_lines)?.unwrap_or_default())
     }
 
-    /// Returns what [`readable`] says now, if it has said `self` before. If the file is still missing, no compaction has
-    /// begun since, because each writes it first. So the directory is not searched for digests again.
+    /// Returns what [`readable`] says now, if it has said `self` before. If the file is still missing, no compaction
+    /// has begun since, because each writes it first. So the directory is not searched for digests again.
     pub(crate) fn reread(self, storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
         let may_have_been_missing = self == Cleaned::default() || self == Cleaned::UNKNOWN;
         match FILE.read(storage, dir, Cleaned::of_lines) {

@@ -135,15 +135,6 @@ enum Reload {
     Cut,
 }
 
-impl Log {
-    /// Returns true if this log of a read-only store has all that its writer did before the last call of
-    /// [`Watcher::take_reports`](watcher::Watcher::take_reports), so that it needs no refresh. The reports belong to the
-    /// process that opened the store, so no log is quiet in a forked one.
-    pub(crate) fn is_quiet(&self) -> bool {
-        self.follow.as_ref().is_some_and(|follow| follow.quiet.is_quiet()) && self.env.check_process().is_ok()
-    }
-}
-
 /// Keeps a log up to date with the process that writes it.
 pub(crate) struct Follower<'l> {
     log: &'l Log,
@@ -210,6 +201,11 @@ impl<'l> Follower<'l> {
         drop(state);
         std::thread::sleep(PAUSE);
         Ok(true)
+    }
+
+    /// The reports belong to the process that opened the store, so no log is quiet in a forked one.
+    pub(super) fn is_quiet(&self) -> bool {
+        self.follow.quiet.is_quiet() && self.log.env.check_process().is_ok()
     }
 
     /// Catches up with the writer's changes since the last refresh.

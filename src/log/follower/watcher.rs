@@ -11,8 +11,8 @@
 //! [`UNREPORTED_INTERVAL`].
 //!
 //! With many logs on a file system that reports every change, a log becomes *quiet* when a check finds nothing left to
-//! read. Until its next report, readers and archivers skip it, and only a few quiet logs are checked each time. A reader
-//! first takes the pending reports itself, so it does not depend on how soon the thread runs.
+//! read. Until its next report, readers and archivers skip it, and only a few quiet logs are checked each time. A
+//! reader first takes the pending reports itself, so it does not depend on how soon the thread runs.
 //!
 //! Invariants:
 //! - A quiet log was checked after its watch began, and has had no report since.
@@ -251,8 +251,8 @@ impl Watcher {
         logs <= CHECKED_MAX || self.finds_quiet_logs(dir, logs)
     }
 
-    /// Ends the quiet of each log that its writer has changed before this call. A reader must call this before it relies
-    /// on [`Log::is_quiet`]. The logs stay watched as long as it does so regularly.
+    /// Ends the quiet of each log that its writer has changed before this call. A reader must call this before it
+    /// relies on [`Log::is_quiet`]. The logs stay watched as long as it does so regularly.
     pub(crate) fn take_reports(&self) {
         // A forked process shares the queue of reports with its parent, and must leave them there.
         if !self.may_have_quiet_logs.load(Ordering::SeqCst) || self.storage.check_process().is_err() {
