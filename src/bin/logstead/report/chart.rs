@@ -3,7 +3,7 @@
 use std::fmt::Write as _;
 
 use jiff::civil::{Date, DateTime};
-use jiff::{Span, Timestamp};
+use jiff::{SignedDuration, Span, Timestamp};
 use logstead::Partition;
 
 use crate::when::{Times, now_ms};
@@ -141,8 +141,12 @@ impl Axis {
         let years = [1, 2, 5, 10, 20].map(|n| (n * 365 * DAY, Span::new().years(n), round_year, "%Y"));
         let mut steps = [&seconds[..], &minutes, &hours, &days, &months, &years].concat().into_iter();
         // Take the shortest step for which four ticks cover 90% of the axis.
-        let (_, step, origin, format) = steps.find(|(ms, ..)| length_ms * 9 / 10 <= 4 * ms)?;
-        let ticks = origin.series(step).filter_map(|time| {
+        let (step_ms, step, origin, format) = steps.find(|(ms, ..)| length_ms * 9 / 10 <= 4 * ms)?;
+        // Thousands of short steps can lie between the start of the day and the axis, so skip them at once.
+        let before_axis_ms = i64::try_from(start.duration_since(origin).as_millis()).ok()?;
+        let skipped_ms = if step_ms < DAY { before_axis_ms - before_axis_ms % step_ms } else { 0 };
+        let first = origin.checked_add(SignedDuration::from_millis(skipped_ms)).ok()?;
+        let ticks = first.series(step).filter_map(|time| {
             let ms = times.zone().to_timestamp(time).ok()?.as_millisecond();
             Some(((ms - self.start) as f64 / length_ms as f64 * 100.0, time))
         });
