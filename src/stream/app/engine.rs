@@ -221,6 +221,9 @@ impl<'a> Engine<'a> {
             let message = taken.message;
             let offset = taken.origin.offset;
             self.origins.push(taken.origin);
+            if let Some(outbox) = &mut self.outbox {
+                outbox.count(message.key, message.value);
+            }
             if taken.is_too_new {
                 let why =
                     format!("the timestamp {} is further ahead than AppConfig::max_future_ms", message.time);

@@ -11,6 +11,25 @@ use crate::{
     header,
 };
 
+/// In a slow start, a commit covers this many bytes, or this share of those committed since if that is more.
+const SLOW_START_BYTES: u64 = 8 << 10;
+const SLOW_START_SHARE: u64 = 8;
+
+/// Keeps the first commits of a run small if space may be short. Work that was not committed is repeated, and its
+/// results stay in the logs. So large commits could spend all space that is freed in steps, and never advance.
+#[derive(Default)]
+struct SlowStart {
+    /// These count results and input records. The latter stand for changed rows and dead letters.
+    committed_bytes: u64,
+    pending_bytes: u64,
+}
+
+impl SlowStart {
+    fn needs_commit(&self) -> bool {
+        self.pending_bytes > SLOW_START_BYTES.max(self.committed_bytes / SLOW_START_SHARE)
+    }
+}
+
 pub(super) struct Outbox {
     producer: Producer,
     exactly_once: bool,
@@ -20,6 +39,7 @@ pub(super) struct Outbox {
     /// bytes so far.
     bytes_max: Option<u64>,
     bytes: u64,
+    slow_start: Option<SlowStart>,
 }
 
 impl Outbox {
@@ -29,12 +49,26 @@ impl Outbox {
         let smallest_queue = topics.filter_map(|topic| topic.settings().get_queue_max_bytes()).min();
         // With transactions, one commit may fill a quarter of the smallest queue.
         let bytes_max = if exactly_once { smallest_queue.map(|limit| limit / 4) } else { None };
-        Ok(Outbox { producer, exactly_once, transaction: None, bytes_max, bytes: 0 })
+        Ok(Outbox { producer, exactly_once, transaction: None, bytes_max, bytes: 0, slow_start: None })
     }
 
-    /// Returns true if the transaction has to be committed before it gets more results.
+    pub(super) fn start_slowly(&mut self) {
+        self.slow_start = Some(SlowStart::default());
+    }
+
+    /// Counts an input record or a result towards the commit of a slow start.
+    #[inline]
+    pub(super) fn count(&mut self, key: Option<&[u8]>, value: Option<&[u8]>) {
+        if let Some(slow_start) = &mut self.slow_start {
+            let bytes = key.map_or(0, <[u8]>::len) + value.map_or(0, <[u8]>::len) + RECORD_OVERHEAD;
+            slow_start.pending_bytes += bytes as u64;
+        }
+    }
+
+    /// Returns true if a commit is needed before there are more results.
     pub(super) fn is_full(&self) -> bool {
-        self.bytes_max.is_some_and(|max| self.bytes > max)
+        let fills_queue = self.bytes_max.is_some_and(|max| self.bytes > max);
+        fills_queue || self.slow_start.as_ref().is_some_and(SlowStart::needs_commit)
     }
 
     /// Returns the open transaction, and begins one if there is none.
@@ -51,6 +85,7 @@ impl Outbox {
     }
 
     pub(super) fn send_result(&mut self, record: Record<'_>) -> Result<()> {
+        self.count(record.key, record.value);
         if self.bytes_max.is_some() {
             self.bytes += BatchBuilder::size_bound(record.key, record.value, record.all_headers()) as u64;
         }
@@ -82,6 +117,9 @@ impl Outbox {
     ) -> Result<bool> {
         self.flush()?;
         self.bytes = 0;
+        if let Some(slow_start) = &mut self.slow_start {
+            slow_start.committed_bytes += std::mem::take(&mut slow_start.pending_bytes);
+        }
         match self.transaction.take() {
             None if offsets.is_empty() => return Ok(false),
             None => consumer.commit_offsets(offsets.iter().copied())?,

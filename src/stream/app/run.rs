@@ -161,7 +161,12 @@ fn is_transient(error: &Error) -> bool {
 /// Restores the states of the last commit, builds the tasks, and processes records until the application is stopped or
 /// needs a new plan.
 fn run_once(context: &AppContext, prepared: PreparedRun, carried: &mut CarriedOver) -> StepResult {
-    let PreparedRun { plan, resume, consumer, outbox, keys } = prepared;
+    let PreparedRun { plan, resume, consumer, mut outbox, keys } = prepared;
+    // The backlog of a queue may have filled the store, and only commits free its space.
+    let reads_queue = plan.inputs().any(|(_, topic)| topic.settings().get_queue_max_bytes().is_some());
+    if carried.shortage.is_some() || reads_queue {
+        outbox.start_slowly();
+    }
     // `split` lists the states in which two tasks had a row with the same key. A state that is built again loses these
     // duplicates, and leaves the list. A state that is restored from its changelog still has them, so the user is
     // warned.

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use logstead::stream::{AppConfig, RunningApp};
-use logstead::{Acks, ManualClock, Record, SimDisk, Store};
+use logstead::stream::{AppConfig, Builder, RunningApp};
+use logstead::{Acks, ManualClock, Record, SimDisk, Store, TopicConfig};
 
-use super::{DIR, PATIENCE, count, counter, next_failure, once, run, send, until, with_topics};
+use super::{DIR, PATIENCE, count, counter, next_failure, once, run, send, until, values, with_topics};
 use crate::common::manual;
 
 const KEYS: usize = 100;
@@ -89,4 +89,66 @@ fn a_read_and_a_stop_return_the_error_instead_of_waiting_for_space() {
     let Site { running, .. } = start(once(), Shortage::Disk(0));
     assert!(error_of_pause(&running).is_full());
     assert!(running.stop().unwrap_err().is_full());
+}
+
+#[test]
+fn an_application_advances_with_each_part_of_the_space_that_it_needs() {
+    const RECORDS: usize = 500;
+    const RECORDS_PER_STEP: usize = 100;
+    const SPARE_TOPICS: [&str; 3] = ["spare-0", "spare-1", "spare-2"];
+    for config in [once(), AppConfig::default()] {
+        let clock = ManualClock::new(1_700_000_000_000);
+        let store =
+            manual(&clock).disk(&SimDisk::in_memory()).max_store_bytes(STORE_BYTES).open(DIR).unwrap();
+        let store = with_topics(store, &[("in", 1), ("out", 1), ("other", 1)]);
+        let store = with_topics(store, &SPARE_TOPICS.map(|name| (name, 1)));
+        let copier = || {
+            let app = Builder::new("app");
+            app.stream::<String, String>("in").to("out");
+            app
+        };
+        run(copier(), &store, config.clone()).stop().unwrap();
+        let keys = Vec::from_iter((0..RECORDS).map(key));
+        send(&store, "in", &Vec::from_iter(keys.iter().map(|key| (key.as_str(), "v", 1))));
+        for name in SPARE_TOPICS {
+            send(&store, name, &[("key", &"v".repeat(150_000), 1)]);
+        }
+        let other = store.topic("other").unwrap().partition(0).unwrap();
+        while other.append([Record::to("other").value(&[0; 1_000])], None, Acks::Leader).is_ok() {}
+        store.sync().unwrap();
+
+        let running = copier().start_with(&store, config).unwrap();
+        assert!(next_failure(&store).is_full());
+        for (step, name) in SPARE_TOPICS.into_iter().enumerate() {
+            store.delete_records(name, 0, -1).unwrap();
+            until(|| {
+                clock.advance(Duration::from_millis(100));
+                (values(&store, "out").len() >= (step + 1) * RECORDS_PER_STEP).then_some(())
+            });
+        }
+        drop(running);
+    }
+}
+
+#[test]
+fn an_application_works_off_a_queue_that_has_filled_the_disk() {
+    for config in [once(), AppConfig::default()] {
+        let disk = SimDisk::in_memory();
+        disk.set_capacity(Some(8_000_000));
+        let store = with_topics(Store::options().disk(&disk).open(DIR).unwrap(), &[("out", 1)]);
+        let queue = store.create_topic("in", TopicConfig::queue_for("app", 3_000_000).partitions(2)).unwrap();
+        let job = "j".repeat(20_000);
+        let mut jobs = 0;
+        for number in 0..2 {
+            let partition = queue.partition(number).unwrap();
+            while partition.append([Record::to("in").key("k").value(&job)], None, Acks::Leader).is_ok() {
+                jobs += 1;
+            }
+        }
+        store.sync().unwrap();
+        let app = Builder::new("app");
+        app.stream::<String, String>("in").map_values(|_, job| job[..job.len() / 4].to_owned()).to("out");
+        run(app, &store, config).stop().unwrap();
+        assert!(values(&store, "out")["k"].len() >= jobs);
+    }
 }
