@@ -84,8 +84,8 @@ impl Restore {
     }
 
     /// Removes `retention.ms` and `retention.bytes` from the restored topics. Otherwise retention deletes the records
-    /// that have become too old since, as soon as a program opens the store. Queues and buffers keep their limits,
-    /// because they keep their unread records anyway.
+    /// that have become too old since, as soon as a program opens the store. Queues and buffers keep their sizes,
+    /// within which they keep their unread records anyway, and lose [`hold_max`](crate::TopicConfig::hold_max).
     #[must_use]
     pub fn keep_all(mut self, keep_all: bool) -> Restore {
         self.keep_all = keep_all;
@@ -319,9 +319,8 @@ impl Archive {
         state.partitions.retain(|id, _| is_wanted(id.topic.as_str()));
         catalog.topics.retain(|name, _| is_wanted(name.as_str()));
         if what.keep_all {
-            for entry in catalog.topics.values_mut().filter(|entry| !entry.config.deletes_read_records()) {
-                entry.config.retention.ms = None;
-                entry.config.retention.bytes = None;
+            for entry in catalog.topics.values_mut() {
+                entry.config.stop_expiry();
             }
         }
         Ok((state, catalog))

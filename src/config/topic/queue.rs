@@ -78,6 +78,17 @@ impl TopicConfig {
         self.cleanup.delete && self.retention.bytes == Some(0) && !self.retention.hold.groups.is_empty()
     }
 
+    /// Removes the limits by which records that nobody has read would be deleted in a store that gets no new ones.
+    pub(crate) fn stop_expiry(&mut self) {
+        let has_size = self.retention.queue_bytes.is_some() || self.retention.hold.max_bytes.is_some();
+        if self.deletes_read_records() && has_size {
+            self.retention.hold.max_ms = None;
+        } else {
+            self.retention.ms = None;
+            self.retention.bytes = None;
+        }
+    }
+
     /// Refuses settings with which a queue would drop unread records, or keep those that were read.
     pub(super) fn validate_queue(&self) -> Result<()> {
         let retention = &self.retention;

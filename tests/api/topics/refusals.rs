@@ -83,7 +83,10 @@ fn a_restore_that_keeps_all_records_leaves_queues_and_buffers_their_limits() {
     let home = tempfile::tempdir().unwrap();
     let place = Directory::new(home.path().join("archive"));
     let store = Store::open(home.path().join("old")).unwrap();
-    for (name, config) in [("queue", queue()), ("buffer", buffer()), ("week", TopicConfig::default())] {
+    let aging = buffer().hold_max_ms(1_000);
+    for (name, config) in
+        [("queue", queue()), ("buffer", buffer()), ("aging", aging), ("week", TopicConfig::default())]
+    {
         store.create_topic(name, config).unwrap();
         store.producer().unwrap().send_all([Record::to(name).value("v")]).unwrap();
     }
@@ -96,4 +99,6 @@ fn a_restore_that_keeps_all_records_leaves_queues_and_buffers_their_limits() {
         let partition = store.open_topic(name, config).unwrap().partition(0).unwrap();
         assert_eq!(partition.last(9).unwrap().len(), 1);
     }
+    let aging = store.topic("aging").unwrap().config();
+    assert_eq!((aging.get_hold_max(), aging.get_hold_max_bytes()), (None, buffer().get_hold_max_bytes()));
 }
