@@ -26,7 +26,7 @@ const BYTES_MAX: usize = 8 << 20;
 pub(super) const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// How long a caller waits for held timers while no timer fires.
+/// How long a caller waits for held timers while no timer of its goal fires.
 const HELD_WAIT: Duration = Duration::from_secs(1);
 
 /// Whether a call of [`SharedTimers::fire`] includes the timers that have failed before.
@@ -147,6 +147,9 @@ impl SharedTimers {
                 });
                 has_more |= !is_complete?;
                 fired += round.fired;
+            }
+            // Timers that were set during the call must not prolong it.
+            if due.entries.iter().any(|entry| entry.offset < goal.end) {
                 last_firing = Instant::now();
             }
             let has_reached_goal = self.state().index.has_fired(goal.now_ms, goal.end);

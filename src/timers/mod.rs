@@ -331,7 +331,7 @@ impl Timers {
     /// not wait.
     ///
     /// The call covers the timers that were set and due when it began. If other threads are changing timers that come
-    /// before one of these, it waits for them, for up to a second after the last timer has fired.
+    /// before one of these, it waits for these changes, for up to a second after its last timer has fired.
     ///
     /// ```rust
     /// use std::time::Duration;

@@ -69,7 +69,10 @@ impl Topic {
 
     /// Returns how many bytes the store can still take for the work on a backlog, if it has a limit.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
-        self.inner.env.space.quota.capacity_for_backlog()
+        let env = &self.inner.env;
+        // After a start, the limit of the disk is unknown until it is measured.
+        env.measure_if_due();
+        env.space.quota.capacity_for_backlog()
     }
 
     /// Returns an error unless the store can take these bytes and keep `1 / share` of its limit free. Retention may

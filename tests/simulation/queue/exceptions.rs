@@ -179,6 +179,20 @@ fn due_timers_fire_from_inside_the_headroom() {
     assert_eq!(site.store.timers("later").unwrap().fire_due().unwrap(), TIMERS);
 }
 
+#[test]
+fn timers_that_have_filled_the_disk_fire_as_the_first_write_after_a_restart() {
+    let mut site = site_with(3 * MIB, |options| options);
+    let timers = site.store.timers("later").unwrap();
+    let set = |id: &usize| {
+        timers.send_after(&id.to_string(), Duration::from_secs(1), Record::to("t").value(&[7; 4_000]))
+    };
+    let count = (0..).take_while(|id| set(id).is_ok()).count();
+    drop(timers);
+    site.restart(|options| options);
+    site.clock.advance(Duration::from_secs(2));
+    assert_eq!(site.store.timers("later").unwrap().fire_due().unwrap(), count);
+}
+
 // ───────── a table at the limit
 
 /// Deletes the oldest rows until a new one fits, again and again. Returns the bytes that were written meanwhile.
