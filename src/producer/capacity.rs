@@ -232,7 +232,7 @@ impl ProducerShared {
         // Unlike the list of lingering queues, this one has those whose batches another thread is appending.
         for queue in self.unflushed_queues() {
             // A batch that cannot be appended now stays in its queue.
-            let _ = queue.try_drain(queue.all_sent(None));
+            let _ = queue.try_drain_all(None);
         }
     }
 }

@@ -76,18 +76,23 @@ struct DrainState {
 impl PartitionQueue {
     /// Returns the goal of a call that needs everything that was sent so far, and waits for that until `deadline`.
     pub(super) fn all_sent(&self, deadline: Option<Instant>) -> Goal {
-        Goal { end: self.state.lock().opened_end, drainer: Drainer::Caller(deadline) }
+        self.state.lock().all_sent(deadline)
     }
 
     /// Appends everything that was sent before the call, like [`PartitionQueue::drain_to`].
     pub(super) fn drain_all(self: &Arc<Self>, deadline: Option<Instant>) -> Result<bool> {
-        self.drain_to(self.all_sent(deadline))
+        let (first_attempt, goal) = self.try_drain_all(deadline);
+        self.finish_and_bound(first_attempt, goal)
     }
 
     /// Appends the batches of `goal`, and waits for a sync or frees space if that is necessary. Then it enforces the
     /// store's limit on files with unsynced data. Returns `false` on timeout. The caller must not lead a sync.
     pub(super) fn drain_to(self: &Arc<Self>, goal: Goal) -> Result<bool> {
-        let done = self.finish_drain(self.try_drain(goal), goal)?;
+        self.finish_and_bound(self.try_drain(goal), goal)
+    }
+
+    fn finish_and_bound(self: &Arc<Self>, first_attempt: Result<Drained>, goal: Goal) -> Result<bool> {
+        let done = self.finish_drain(first_attempt, goal)?;
         if done {
             self.shared.env.bound_dirty();
         }
@@ -143,8 +148,22 @@ impl PartitionQueue {
     }
 
     /// Appends the batches of `goal`, as far as that is possible without a sync and without freeing space.
-    pub(super) fn try_drain(self: &Arc<Self>, mut goal: Goal) -> Result<Drained> {
-        let mut state = self.state.lock();
+    pub(super) fn try_drain(self: &Arc<Self>, goal: Goal) -> Result<Drained> {
+        self.try_drain_from(self.state.lock(), goal)
+    }
+
+    /// Like [`PartitionQueue::try_drain`], for everything that was sent so far. Also returns that goal.
+    pub(super) fn try_drain_all(self: &Arc<Self>, deadline: Option<Instant>) -> (Result<Drained>, Goal) {
+        let state = self.state.lock();
+        let goal = state.all_sent(deadline);
+        (self.try_drain_from(state, goal), goal)
+    }
+
+    fn try_drain_from<'s>(
+        self: &'s Arc<Self>,
+        mut state: MutexGuard<'s, QueueState>,
+        mut goal: Goal,
+    ) -> Result<Drained> {
         state.want(goal);
         while !state.has_reached(goal) {
             if !state.draining {
@@ -516,6 +535,10 @@ impl Task for PartitionQueue {
 }
 
 impl QueueState {
+    fn all_sent(&self, deadline: Option<Instant>) -> Goal {
+        Goal { end: self.opened_end, drainer: Drainer::Caller(deadline) }
+    }
+
     /// Makes the next round of a drain take the batches of `goal`.
     fn want(&mut self, goal: Goal) {
         self.wanted_end = self.wanted_end.max(goal.end);

@@ -467,7 +467,8 @@ impl Producer {
         Producer::commit(&shared.env, &queues, deadline);
     }
 
-    /// Rejects further records from all clones and from the delivery hook, and then flushes.
+    /// Rejects further records from all clones and from the delivery hook, and then flushes. It waits up to a second
+    /// for calls of the hook that other threads have yet to make.
     ///
     /// # Errors
     /// Returns the errors of [`Producer::flush`], and [`ErrorKind::WouldWaitForItself`] if a delivery hook
@@ -491,6 +492,7 @@ impl Producer {
         self.0.shared.env.check_process()?;
         self.0.shared.close();
         let flushed = self.flush_until(deadline);
+        self.0.wait_for_hook(deadline);
         self.0.shared.hook.forget();
         flushed
     }
@@ -622,23 +624,33 @@ impl ProducerInner {
     /// Waits until the last batches are committed and the delivery hook has run for them, and then drops the hook. The
     /// hook may own handles that would keep the store open.
     fn end_hook(&self) {
-        /// How long to wait for a hook that runs on another thread. It may need a lock that this thread holds.
-        const HOOK_WAIT: Duration = Duration::from_secs(1);
         let ProducerShared { config, env, hook, .. } = &*self.shared;
         if config.acks == Acks::All {
             let ends = Vec::from_iter(self.by_topic.queues().iter().filter_map(|queue| queue.appended()));
             let deadline = Instant::now().checked_add(Duration::from_millis(config.delivery_timeout_ms));
             // Errors of the sync are passed to the hook.
-            env.sync_together(&SyncRequest::committed(ends.iter().cloned()), deadline);
-            let hooks_deadline = Instant::now() + HOOK_WAIT;
-            for (log, end) in ends {
-                // Completions run in order, so when this one has run, the hooks of all earlier batches have too.
-                let after_hooks = Arc::new(crate::sync::Oneshot::<Result<()>>::default());
-                log.when_committed(end, Arc::clone(&after_hooks) as _);
-                after_hooks.receive_until(hooks_deadline);
-            }
+            env.sync_together(&SyncRequest::committed(ends), deadline);
         }
+        self.wait_for_hook(None);
         hook.forget();
+    }
+
+    /// Waits until the delivery hook has run for the appended batches, but not beyond `deadline`.
+    fn wait_for_hook(&self, deadline: Option<Instant>) {
+        /// How long to wait for a hook that runs on another thread. It may need a lock that this thread holds.
+        const HOOK_WAIT: Duration = Duration::from_secs(1);
+        // With fewer acks, the append itself calls the hook.
+        if self.shared.config.acks != Acks::All || !self.shared.hook.get().is_set() {
+            return;
+        }
+        let latest = Instant::now() + HOOK_WAIT;
+        let deadline = deadline.map_or(latest, |deadline| deadline.min(latest));
+        for (log, end) in self.by_topic.queues().iter().filter_map(|queue| queue.appended()) {
+            // Completions run in order, so when this one has run, the hooks of all earlier batches have too.
+            let after_hooks = Arc::new(crate::sync::Oneshot::<Result<()>>::default());
+            log.when_committed(end, Arc::clone(&after_hooks) as _);
+            after_hooks.receive_until(deadline);
+        }
     }
 }
 

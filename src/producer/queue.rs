@@ -594,8 +594,7 @@ impl BatchQueue for PartitionQueue {
         if let Some(lead) = log.try_lead() {
             // Give other threads a moment to append, so that this sync covers their records too.
             lead.gather();
-            let goal = self.all_sent(deadline);
-            let outcome = self.try_drain(goal);
+            let (outcome, goal) = self.try_drain_all(deadline);
             if matches!(outcome, Ok(Drained::NotBegun)) {
                 return Ok(false);
             }

@@ -323,6 +323,34 @@ fn the_hook_gets_every_batch_once_in_order_and_may_send_but_not_wait() {
 }
 
 #[test]
+fn a_close_waits_for_the_hook_that_another_thread_calls() {
+    let (_disk, _clock, store) = still();
+    let topic = store.create_topic("t", TopicConfig::default()).unwrap();
+    let producer = store.producer().unwrap();
+    let (entered, inside) = mpsc::channel();
+    let (closed, after_close) = mpsc::channel::<()>();
+    let after_close = Mutex::new(after_close);
+    let (report, reports) = mpsc::channel();
+    let hook = move |_: &_| {
+        entered.send(()).unwrap();
+        // A close that does not wait returns within this time. One that waits is not disturbed by it.
+        let _ = after_close.lock().unwrap().recv_timeout(Duration::from_millis(50));
+        report.send(()).unwrap();
+    };
+    producer.on_delivery(hook).unwrap();
+    producer.send(Record::to(&topic).value("v")).unwrap();
+    let other = producer.clone();
+    let flushing = std::thread::spawn(move || other.flush());
+    inside.recv().unwrap();
+    let began = std::time::Instant::now();
+    producer.close().unwrap();
+    let has_given_up = began.elapsed() >= Duration::from_secs(1);
+    assert!(reports.try_recv().is_ok() || has_given_up);
+    drop(closed);
+    flushing.join().unwrap().unwrap();
+}
+
+#[test]
 fn a_failed_write_is_reported_to_the_hook_and_all_deliveries_and_uses_no_offset() {
     let (disk, _clock, store) = still();
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
