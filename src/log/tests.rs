@@ -457,7 +457,7 @@ fn without_timestamps_a_new_segment_begins_by_the_time_since_the_first_write() {
 #[test]
 fn with_timestamps_a_new_segment_begins_by_the_age_of_the_records() {
     each(|bench| {
-        let (log, _) = bench.open(&page_cache().segment_ms(1_000));
+        let (log, _) = bench.open(&page_cache().segment_ms(1_000).retention(None));
         append(&log, 5_000);
         bench.clock.advance(Duration::from_secs(3_600));
         append(&log, 5_000);
@@ -500,7 +500,8 @@ fn an_offset_too_far_from_the_base_begins_a_new_segment() {
     each(|bench| {
         let far = Offset::from(i32::MAX);
         bench.plant(0, &[one(0), one(far - 1)]);
-        let (log, _) = bench.open_kafkas();
+        // Records that have expired on arrival would begin a segment by their age.
+        let (log, _) = bench.open_with(&page_cache().retention(None), OpenHints::default());
         assert_eq!(append(&log, 0), far);
         assert_eq!(segments(&log), [0]);
         assert_eq!(append(&log, 0), far + 1);
