@@ -310,7 +310,9 @@ fn a_member_that_has_dropped_its_future_must_poll_again_in_time() {
     let clock = ManualClock::new(0);
     let store = crate::common::manual(&clock).disk(&SimDisk::new(1)).open("/data").unwrap();
     store.create_topic("t", TopicConfig::keep_all()).unwrap();
-    let mut consumer = store.group("g").consumer().unwrap();
+    // The only member of a group expires only if the interval is set.
+    let config = ConsumerConfig::default().max_poll_interval(Duration::from_secs(300));
+    let mut consumer = store.group("g").consumer_with(config).unwrap();
     consumer.subscribe(["t"]).unwrap();
     let members_later = || {
         clock.advance(Duration::from_secs(3_600));
