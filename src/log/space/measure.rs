@@ -173,6 +173,8 @@ impl LogEnv {
         let quota = &self.space.quota;
         let whole_bytes = bytes * parts;
         self.measure_disk();
+        // The files that the caller creates make this measurement stale.
+        quota.measure_disk_soon();
         quota.disk_has_capacity(bytes)
             && quota.limit().is_none_or(|limit| limit >= whole_bytes)
             && self.has_space_for_copy(whole_bytes)
