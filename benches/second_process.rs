@@ -1,4 +1,4 @@
-//! What a read-only store pays in a large store, beside the same call in the writer and in a smaller store.
+//! Measures calls of a large read-only store, and compares them with the same calls in the writer and a smaller store.
 //!
 //! Both stores are in this process, and share nothing but their files. All rates are per second of its processor time,
 //! so waits for the disk and for other programs do not count. `LOGSTEAD_BENCH_DIR=/dev/shm` shortens the preparation.

@@ -222,8 +222,9 @@ impl ConsumerConfig {
     /// `max.poll.interval.ms`: a member that does not call `poll` for this long loses its partitions. Default
     /// 300,000, and no limit in a [`WorkerPool`](crate::WorkerPool).
     ///
-    /// Unlike in Kafka, the default does not apply while the group has no other member, because nobody waits for the
-    /// partitions then, and a slow program would repeat the same records for ever. A value that you set always applies.
+    /// Unlike in Kafka, the default does not apply while the group has no other member, because no consumer could take
+    /// over the partitions, and a slow program would repeat the same records for ever. A value that you set always
+    /// applies.
     ///
     /// Consumers send no heartbeats, because they end with their process. A consumer that is waiting in
     /// `poll` keeps its partitions.

@@ -18,7 +18,7 @@
 //!
 //! The design follows KIP-848 with two differences. A member learns what to do from its own next poll, not
 //! from the response to a heartbeat. And a member is alive as long as it polls (`max.poll.interval.ms`). By default
-//! that limit does not apply to the only member of a group, because nobody waits for its partitions.
+//! that limit does not apply to the only member of a group, because no other member could take over its partitions.
 
 use std::collections::HashMap;
 use std::time::Duration;

@@ -42,7 +42,7 @@ pub(super) struct MaintenanceState {
     discarded_surveys: u64,
 }
 
-/// What the groups in memory need from the maintenance.
+/// A summary of the maintenance work that is pending for the groups in memory.
 #[derive(Clone, Copy, Debug, Default)]
 struct Survey {
     /// No member expires before this time. Polls only move the deadlines of members to later times.

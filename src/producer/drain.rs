@@ -45,8 +45,8 @@ enum Drainer {
     Caller(Option<Instant>),
     /// A sender or the timer. If another thread drains, it leaves the batches to that one.
     Helper,
-    /// Like a helper, but nobody waits for this thread. So it goes on with later batches while the pool has no other
-    /// work.
+    /// A thread of the pool. It acts like a helper, but has no caller to return to, so it also drains later batches
+    /// while the pool has no other work.
     Pool,
 }
 

@@ -39,7 +39,7 @@ pub(crate) struct Ledger {
     last_read: LastRead,
 }
 
-/// What the last read has found.
+/// The result of the last read of the file.
 #[derive(Debug, Default)]
 enum LastRead {
     /// There was none, or it has failed.

@@ -25,7 +25,7 @@ pub(crate) const METADATA: &str = "partition.metadata";
 /// The partitions of topics whose directories were found.
 pub(super) type PartitionDirs = SortedMap<TopicName, SortedSet<u32>>;
 
-/// What a read-only store knows about the directories in its root.
+/// The cached listing of the partition directories in the root of a read-only store.
 #[derive(Default)]
 pub(super) struct KnownDirs {
     /// The partitions that had a directory when the topics were read. `None` in a checkpoint and in a writable store.

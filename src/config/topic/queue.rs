@@ -78,7 +78,7 @@ impl TopicConfig {
         self.cleanup.delete && self.retention.bytes == Some(0) && !self.retention.hold.groups.is_empty()
     }
 
-    /// Removes the limits by which records that nobody has read would be deleted in a store that gets no new ones.
+    /// Removes `retention.ms` and `retention.bytes`. A queue or a buffer keeps them, and loses only `hold.max_ms`.
     pub(crate) fn stop_expiry(&mut self) {
         let has_size = self.retention.queue_bytes.is_some() || self.retention.hold.max_bytes.is_some();
         if self.deletes_read_records() && has_size {

@@ -83,7 +83,7 @@ struct StatusInner {
     shortage: Option<Error>,
     /// The last point at which the application had written all results.
     point: Option<Point>,
-    /// What the current calls of `wait_caught_up` wait for.
+    /// The goal of each running call of `wait_caught_up`.
     goals: Vec<Arc<Goal>>,
     waker: Option<Waker>,
     /// Whether the main thread waits for records.

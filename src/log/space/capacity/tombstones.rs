@@ -6,7 +6,7 @@ use super::Space;
 use crate::log::{Cursor, CursorItem, ReadOptions};
 use crate::sync::{AtomicI64, Ordering};
 
-/// What is known about the tombstones of a log.
+/// The cached result of the search for the last tombstone of a log.
 #[derive(Debug, Default)]
 pub(super) struct Tombstones {
     /// The offset after the last known tombstone, or 0 if none is known.
