@@ -12,7 +12,8 @@
 //! - `--out DIR`: also writes `figures.tsv` to this directory.
 //!
 //! It prints all figures. A run without options and sides also replaces the figures in `docs/benchmarks/`. The command
-//! `page` writes the tables again from the saved figures, and `step WORKLOAD SIDE DIR` runs one step, for a profiler.
+//! `page` writes the tables and the chart again from the saved figures, and `step WORKLOAD SIDE DIR` runs one step, for
+//! a profiler.
 //!
 //! The files are written below `LOGSTEAD_BENCH_DIR`, or the directory for temporary files. They need about 8 GB.
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
@@ -22,6 +23,7 @@
     reason = "this program is not part of the library"
 )]
 
+mod chart;
 mod figures;
 mod logs;
 mod machine;

@@ -1,5 +1,5 @@
-//! Replaces the tables in `docs/benchmarks/`. Each is between two comments, such as `<!-- logs -->` and
-//! `<!-- end -->`. The text around them stays as it is.
+//! Replaces the chart and the tables in `docs/benchmarks/`. A table is between two comments, such as `<!-- logs -->`
+//! and `<!-- end -->`. The text around them stays as it is.
 
 use std::fmt::Write;
 use std::path::Path;
@@ -15,6 +15,7 @@ pub fn write(dir: &Path, figures: &Figures) {
         replace(&page, table.name, &markdown(table, figures));
     }
     replace(&dir.join("notes.md"), "guarantees", &guarantees());
+    crate::chart::draw(dir, figures);
     eprintln!("The tables in {} are new. Check the text beside them.", page.display());
 }
 

@@ -72,6 +72,12 @@ impl Row {
     }
 }
 
+/// Returns the first row that shows this figure.
+pub fn row_of(figure: &str) -> &'static Row {
+    let mut rows = TABLES.iter().flat_map(|table| table.rows);
+    rows.find(|row| row.figure == figure).unwrap_or_else(|| panic!("no table shows the figure {figure}"))
+}
+
 /// Returns the sides that the tables may need for a figure, given the figures of the first round.
 pub fn contenders<'f>(figure: &str, figures: &'f Figures) -> Vec<&'f str> {
     let mut sides = OURS.to_vec();

@@ -1,0 +1,107 @@
+//! Draws the README's bar chart of the four main workloads.
+//!
+//! The background is transparent, and all colours have a medium brightness, so one file serves light and dark pages.
+
+use std::path::Path;
+
+use plotters::coord::Shift;
+use plotters::prelude::*;
+use plotters::style::text_anchor::{HPos, Pos, VPos};
+
+use crate::figures::{Figures, median, short};
+use crate::tables::{self, Row};
+
+const FILE: &str = "chart.svg";
+const SIZE: (u32, u32) = (840, 500);
+
+/// The figure and the title of each panel.
+const WORKLOADS: [(&str, &str); 4] = [
+    ("append-100", "Appending in batches of 100, without a sync"),
+    ("scan-100", "Reading a log in order"),
+    ("durable-1", "Durable appends, 1 thread"),
+    ("durable-8", "Durable appends, 8 threads"),
+];
+/// A panel shows this many of the fastest peers, and the well-known ones wherever they rank.
+const FASTEST_PEERS: usize = 3;
+const WELL_KNOWN_PEERS: [&str; 3] = ["SQLite", "fjall", "redb"];
+const BARS_MAX: usize = 1 + FASTEST_PEERS + WELL_KNOWN_PEERS.len();
+const FOOTNOTE: &str =
+    "Records per second, each with 100 bytes. A bar is the median of five rounds, or with * a single round.";
+
+const TEXT: RGBColor = RGBColor(0x76, 0x7d, 0x86);
+const OUR_BAR: RGBColor = RGBColor(0x1f, 0x7a, 0xe0);
+const PEER_BAR: RGBColor = RGBColor(0x9a, 0xa2, 0xab);
+
+const FOOTNOTE_HEIGHT: u32 = 26;
+const TITLE_HEIGHT: u32 = 34;
+const NAME_WIDTH: u32 = 104;
+const VALUE_WIDTH: u32 = 72;
+const LABEL_GAP: i32 = 6;
+/// The part of its line that a bar fills.
+const BAR_THICKNESS: f64 = 0.7;
+
+type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
+
+struct Bar {
+    name: String,
+    rate: f64,
+    is_ours: bool,
+}
+
+pub fn draw(dir: &Path, figures: &Figures) {
+    let path = dir.join(FILE);
+    let page = SVGBackend::new(&path, SIZE).into_drawing_area();
+    let (panels, footer) = page.split_vertically(SIZE.1 - FOOTNOTE_HEIGHT);
+    for (panel, (figure, title)) in panels.split_evenly((2, 2)).iter().zip(WORKLOADS) {
+        draw_panel(panel, title, &bars(tables::row_of(figure), figures));
+    }
+    footer.draw_text(FOOTNOTE, &font(16, FontStyle::Normal, TEXT), (LABEL_GAP, LABEL_GAP)).unwrap();
+    page.present().unwrap();
+}
+
+/// Returns the bars of a workload, the longest first.
+fn bars(row: &Row, figures: &Figures) -> Vec<Bar> {
+    let ours = row.ours(figures).unwrap_or_else(|| panic!("the figure {} is missing", row.figure));
+    let mut bars = vec![Bar { name: "logstead".to_owned(), rate: median(ours), is_ours: true }];
+    for (rank, (peer, rounds)) in row.peers(figures).enumerate() {
+        if rank < FASTEST_PEERS || WELL_KNOWN_PEERS.contains(&peer) {
+            let star = if rounds.len() < ours.len() { "*" } else { "" };
+            bars.push(Bar { name: format!("{peer}{star}"), rate: median(rounds), is_ours: false });
+        }
+    }
+    bars.sort_by(|one, other| other.rate.total_cmp(&one.rate));
+    bars
+}
+
+fn draw_panel(panel: &Area<'_>, title: &str, bars: &[Bar]) {
+    panel.draw_text(title, &font(19, FontStyle::Bold, TEXT), (LABEL_GAP, LABEL_GAP)).unwrap();
+    let lines_downwards = BARS_MAX as f64..0.0;
+    let mut chart = ChartBuilder::on(panel)
+        .margin_top(TITLE_HEIGHT)
+        .margin_left(NAME_WIDTH)
+        .margin_right(VALUE_WIDTH)
+        .margin_bottom(2 * LABEL_GAP)
+        .build_cartesian_2d(0.0..bars[0].rate, lines_downwards)
+        .unwrap();
+    for (line, bar) in bars.iter().enumerate() {
+        let (fill, style) = match bar.is_ours {
+            true => (OUR_BAR, font(17, FontStyle::Bold, OUR_BAR)),
+            false => (PEER_BAR, font(17, FontStyle::Normal, TEXT)),
+        };
+        let middle = line as f64 + 0.5;
+        let corners = [(0.0, middle - BAR_THICKNESS / 2.0), (bar.rate, middle + BAR_THICKNESS / 2.0)];
+        chart.draw_series([Rectangle::new(corners, fill.filled())]).unwrap();
+
+        let label = |text: String, x: f64, gap: i32, anchor: HPos| {
+            let style = style.pos(Pos::new(anchor, VPos::Center));
+            EmptyElement::at((x, middle)) + Text::new(text, (gap, 0), style)
+        };
+        let name = label(bar.name.clone(), 0.0, -LABEL_GAP, HPos::Right);
+        let value = label(short(bar.rate), bar.rate, LABEL_GAP, HPos::Left);
+        chart.draw_series([name, value]).unwrap();
+    }
+}
+
+fn font(size: u32, style: FontStyle, colour: RGBColor) -> TextStyle<'static> {
+    ("sans-serif", size, style).into_font().color(&colour)
+}
