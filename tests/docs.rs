@@ -1,11 +1,14 @@
 //! Checks that the Markdown files read well in a Markdown viewer, and those that `src/lib.rs` includes also in
-//! rustdoc, and that they and the examples use the current names of the API. `CONTRIBUTING.md` has the rules. Each
-//! failure names the file, the line and the fault.
+//! rustdoc, and that they and the examples use the current names of the API and of the commands. `CONTRIBUTING.md` has
+//! the rules. Each failure names the file, the line and the fault.
 //!
 //! The reader below knows the part of Markdown that these files use: fenced code, code spans, headings, inline
 //! links, reference links and their definitions.
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "the test reads the source files")]
+
+#[path = "docs/commands.rs"]
+mod commands;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
