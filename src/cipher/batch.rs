@@ -207,8 +207,8 @@ impl LogCipher {
             delete_horizon: Some(header.base_timestamp),
             ..BatchFields::default()
         });
-        // `deletions` is a number that the keyring changes whenever it deletes a key. Read it before any key is looked
-        // up, so that a reader can tell from a changed number that a key it has used may be gone.
+        // The count of deletions is read before any key is looked up, so that a reader can tell from a changed count
+        // that a key it has used may be gone.
         let deletions = if needed.is_empty() { None } else { self.keyring.deletions()? };
         let mut keys = UsedKeys { deletions, ..UsedKeys::default() };
         let mut failed = None;
@@ -218,8 +218,7 @@ impl LogCipher {
             let timestamp = header.base_timestamp.wrapping_add(record.timestamp_delta).max(-1);
             let fields = (record.offset_delta, timestamp, record.key);
             if needed.contains(&offset) && failed.is_none() {
-                // On success `open` has added the record to the builder. `keys.ids` gets an entry only where the key
-                // changes.
+                // On success `open` has added the record to the builder.
                 match opener.open(header, offset, &record, (fields, &mut builder)) {
                     Ok(Some(KeyId(id))) => {
                         if keys.ids.last().is_none_or(|(_, last)| *last != id) {

@@ -109,13 +109,11 @@ impl<'a> Ages<'a> {
         let record_ms = record_ms.map(|ms| self.corrected(ms));
         let modified_ms = || Ok(self.corrected(modified_ms()?));
         let own_stamp = stamp(record_ms, modified_ms, self.env.opened_ms, self.now.now_ms)?;
-        // `Opened` means that neither time was usable, so that `stamp` has fallen back to the time when the store was
-        // opened.
         if own_stamp.by != AgeBasis::Opened {
             return Ok(own_stamp);
         }
         let files = self.files()?;
-        // `files` has pairs of base offset and modification time. Take the first one after this segment.
+        // Take the first file after this segment.
         let later = files.get(files.partition_point(|(file_base, _)| *file_base <= base));
         Ok(match later {
             Some((_, modified_ms)) => Stamp { ms: *modified_ms, by: AgeBasis::LaterFile },

@@ -382,8 +382,7 @@ impl Log {
                 // `stamp_and_append` withdraws the promise, which needs a sync, and tries again.
                 FirstBatch::Append if breaks_promise => return Ok(0),
                 FirstBatch::Append if !tail.is_full_for(&[], batch, limits, now_ms) => {
-                    // The first batch fits into the active segment (`&[]` says that no batches are pending before it).
-                    // `group` is all batches that are written with it.
+                    // The first batch fits into the active segment. Find the batches that are written with it.
                     let allowed_count = self.count_within_buffer(&tail, batches);
                     let batches = batches.get_mut(..allowed_count).unwrap_or_default();
                     let count = self.assign_offsets(&tail, batches, limits, now_ms);
@@ -496,8 +495,6 @@ impl Log {
     /// Gives offsets to the batches that can be written together: they fit into the active segment, and not
     /// too many bytes become unsynced. Returns their number, which is 0 if a sync must come first.
     fn assign_offsets(&self, tail: &Tail, batches: &mut [Sealed], limits: RollLimits, now_ms: i64) -> usize {
-        // A `Disk` topic limits its unsynced bytes. That limit is the window, and `window_left` is the unused part of
-        // it.
         let window_left = self.flush.unsynced.window_left(&tail.config);
         let mut next = tail.next_offset;
         let mut bytes = 0;
@@ -505,7 +502,6 @@ impl Log {
         while let Some((pending, [batch, ..])) = batches.split_at_mut_checked(count) {
             bytes += batch.bytes().len() as u64;
             let is_first = count == 0;
-            // `may_follow` accepts a batch that needs no check of its own against the state of its producer.
             let can_share_write =
                 is_first || may_follow(pending, batch) && !tail.is_full_for(pending, batch, limits, now_ms);
             // A batch that was accepted before `max.message.bytes` was lowered can be larger than the whole window. It
@@ -696,8 +692,6 @@ impl Log {
             let sync = false;
             let _ = self.producers.take_snapshot(sync);
             old.write_aborted_hint()?;
-            // List the old segment as sealed and not yet durable. The result says whether a recovery point at its end
-            // was already handed out for the checkpoint file.
             let is_checkpointed =
                 self.flush.unsynced.add_unfinished(old.base()..base, &self.env.flush.unsynced);
             // The checkpoint file may already cover the old segment: from this run, or from an earlier one if the

@@ -40,8 +40,8 @@ impl Cursor {
     pub(crate) fn replay(&mut self, log: &Log, options: ReadOptions) -> Result<Option<CursorItem>> {
         let from = self.next;
         let item = self.advance(log, options)?;
-        // `cleaned.exchanges` counts the exchanges of segments. It is loaded after the read, because the read may
-        // already have seen the compacted segments.
+        // The count of exchanges is loaded after the read, because the read may already have seen the compacted
+        // segments.
         let cleaned = log.compaction.cleaned();
         let was_compacted = std::mem::replace(&mut self.exchanges, cleaned.exchanges) != cleaned.exchanges;
         // A read from offset 0 is the first one, so the reader has no values that could be stale.

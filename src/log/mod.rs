@@ -222,7 +222,7 @@ impl Log {
     /// Commits everything, completes the indexes, and accepts no more appends. Reads still work.
     pub(crate) fn close(self: &Arc<Self>) -> Result<()> {
         self.key_index().save();
-        // A read-only log has nothing to write. `health.close` returns false if the log was closed before.
+        // A read-only log has nothing to write.
         if self.env.is_read_only() || !self.health.close() {
             return Ok(());
         }

@@ -82,8 +82,6 @@ impl Log {
         let (pins, instance) = env.pins.add();
         let mut opening = Opening::new(env, topic, partition, config, hints, &pins)?;
         let (segments, next_offset) = opening.segments()?;
-        // `in_flux` names a file which shows that the directory is being changed, for example by an exchange of
-        // segments.
         if let Some(name) = &opening.in_flux {
             return Err(opening.in_flux_error(name));
         }
@@ -95,7 +93,6 @@ impl Log {
         let active =
             segments.last().cloned().ok_or_else(|| opening.damaged("it has no segment file".to_owned()))?;
         let Opening { dir, hints, mut events, marks, proven, has_markers, .. } = opening;
-        // `stop` is the record of the last close in `logstead-committed`.
         let Marks { committed: committed_end, cleaned, stop, .. } = marks;
         let compaction = compact::CompactionState::new(cleaned, hints.cleaned_to);
         let segments = Arc::new(Segments::new(segments));
@@ -146,8 +143,7 @@ impl Log {
         if hints.clean && ends_as_closed && events.is_empty() {
             log.flush.committed_file.set_untouched(committed_end);
         }
-        // `has_markers` is true if recovery has seen a transaction marker or a `.txnindex`. After a crash, such an
-        // index may lack aborted transactions.
+        // After a crash, an index of aborted transactions may lack entries.
         let may_lack_aborts = has_markers && !hints.clean;
         match log.follower() {
             Some(follower) => follower.begin()?,

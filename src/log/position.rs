@@ -53,17 +53,15 @@ pub(crate) fn deleted_records_end(log: &Log, start: Offset) -> Offset {
 
 /// Returns the size of the batches that a reader at `position` has not read to their end.
 pub(crate) fn bytes_from(log: &Log, position: Offset) -> u64 {
-    // `from` is the offset of the reader's next record, after any transaction markers and aborted records.
-    let from = read_up_to(log, position.max(log.log_start()), IsolationLevel::ReadCommitted);
+    let next_record = read_up_to(log, position.max(log.log_start()), IsolationLevel::ReadCommitted);
     let unread_bytes = |segment: &Segment| {
-        if segment.base() >= from {
+        if segment.base() >= next_record {
             return segment.written();
         }
-        // `written_position` is the byte position of the first batch that reaches `from`. If it cannot be found, the
-        // whole segment counts as unread.
-        segment.written().saturating_sub(segment.written_position(from).unwrap_or(0))
+        // If the first unread batch cannot be found, the whole segment counts as unread.
+        segment.written().saturating_sub(segment.written_position(next_record).unwrap_or(0))
     };
-    let segments = log.segments.overlapping(from..Offset::MAX);
+    let segments = log.segments.overlapping(next_record..Offset::MAX);
     segments.iter().map(|located| unread_bytes(&located.segment)).sum()
 }
 

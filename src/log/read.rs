@@ -21,6 +21,9 @@ use crate::storage::{Open, Region, prefetch};
 use crate::sync::{Arc, Weak};
 use crate::types::{Offset, TopicPartition};
 
+/// The byte position of the first batch of a segment.
+const SEGMENT_START: u64 = 0;
+
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadOptions {
     /// The approximate size. At least one batch is read.
@@ -139,10 +142,14 @@ impl Log {
                     None => return Err(self.out_of_range(from, self.log_start()..high_watermark)),
                 }
             }
-            // In a log that this crate has created, no offsets are left out before the base of a segment. If some
-            // are, a segment file is missing. 0 is the byte position to report.
+            // In a log that this crate has created, no offsets are left out before the base of a segment. If some are,
+            // a segment file is missing.
             if self.is_created_here && next_offset < located.segment.base() {
-                return Err(self.missing(&located, 0, next_offset..located.segment.base().min(end)));
+                return Err(self.missing(
+                    &located,
+                    SEGMENT_START,
+                    next_offset..located.segment.base().min(end),
+                ));
             }
             let max_bytes = options.max_bytes.saturating_sub(records.stored_bytes());
             if max_bytes >= LARGE_READ_BYTES {
@@ -329,10 +336,14 @@ impl Log {
                 search_from = self.log_start();
                 continue;
             }
-            // In a log that this crate has created, no offsets are left out before the base of a segment. If some
-            // are, a segment file is missing. 0 is the byte position to report.
+            // In a log that this crate has created, no offsets are left out before the base of a segment. If some are,
+            // a segment file is missing.
             if self.is_created_here && search_from < located.segment.base() {
-                return Err(self.missing(&located, 0, search_from..located.segment.base().min(end)));
+                return Err(self.missing(
+                    &located,
+                    SEGMENT_START,
+                    search_from..located.segment.base().min(end),
+                ));
             }
             match self.search_time(&located, search_from, end, timestamp, level) {
                 Ok(Some(found)) => return Ok(Some(found)),
@@ -915,8 +926,7 @@ impl BatchWalk<'_> {
         {
             return Ok(false);
         }
-        // `txn_ends` caches the outcomes of the transactions in the offsets `txn_offsets`. If the batch lies outside of
-        // these, look up a new range that begins with it.
+        // If the outcomes for this batch are not cached, look up a new range that begins with it.
         if !self.txn_offsets.contains(&header.base_offset) {
             // Each range is several times as long as the one before, so the cost follows the size of the read and not
             // that of the log.

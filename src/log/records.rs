@@ -125,11 +125,10 @@ impl BatchSlice {
     /// Splits the records in two, before the first one that does not satisfy `in_front`.
     fn split(self, mut in_front: impl FnMut(&RecordRef<'_>) -> bool) -> (BatchSlice, BatchSlice) {
         let mut records = RecordIter::new(self.bytes());
-        let mut count = 0;
-        // `count` records are in the front half so far.
+        let mut front_count = 0;
         let mut back_bytes = records.rest().len();
         let mut offset_after_front = self.next;
-        while count < self.len
+        while front_count < self.len
             && let Some(raw) = records.next()
         {
             let record = RecordRef { part: &self, raw };
@@ -137,14 +136,14 @@ impl BatchSlice {
                 offset_after_front = record.offset();
                 break;
             }
-            count += 1;
+            front_count += 1;
             back_bytes = records.rest().len();
         }
         // Positions in a section fit in 32 bits.
         let back_start = self.section.len() - back_bytes;
         let start = u32::try_from(back_start).unwrap_or(u32::MAX);
-        let back = BatchSlice { start, len: self.len - count, ..self.clone() };
-        (BatchSlice { len: count, next: offset_after_front, ..self }, back)
+        let back = BatchSlice { start, len: self.len - front_count, ..self.clone() };
+        (BatchSlice { len: front_count, next: offset_after_front, ..self }, back)
     }
 
     /// Splits the records in two, after the first `count`.
@@ -664,7 +663,7 @@ impl SharedRecord {
         }
         let delta = self.record().raw.offset_delta;
         let ids = self.part.keys.as_ref().map_or(&[][..], |keys| &keys.ids);
-        // `ids` has each offset delta at which the key changes. The last entry at or before the record names its key.
+        // The last entry at or before the record names its key.
         let Some((_, id)) = ids[..ids.partition_point(|(from, _)| *from <= delta)].last() else {
             return Ok(None);
         };

@@ -155,7 +155,6 @@ pub(super) fn retention_span_ms(config: &TopicConfig) -> Option<u64> {
 /// set `segment.ms`, and the topic is neither compacted nor deletes records by age.
 pub(super) fn span_ms(config: &TopicConfig) -> Option<u64> {
     // A week is the default of `segment.ms`, and stands for "not set", so any other value is the program's choice.
-    // `roll_ms` is `segment.ms`, limited by `max.compaction.lag.ms` in a compacted topic.
     if config.segment_ms != TopicConfig::WEEK_MS {
         return Some(config.roll_ms());
     }

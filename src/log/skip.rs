@@ -58,8 +58,6 @@ impl Skip<'_> {
         // A deletion of records stops at the high watermark, so it can leave a transaction marker above it. Wait until
         // the whole log is committed, because only a read can tell such a marker from a record.
         log.wait_committed(end, None)?;
-        // Search from the log start. The result is the offset of the first record, or the high watermark if no
-        // committed record is left.
         let first_record = read_up_to(log, log.log_start(), IsolationLevel::ReadUncommitted);
         let why = if first_record < committed {
             "only a partition without records can skip offsets; call Store::delete_records first"

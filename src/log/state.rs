@@ -47,7 +47,6 @@ impl StoreState {
         if is_in_use(storage, root) {
             return Ok(StoreState::InUse);
         }
-        // `origin::FILE_NAME` is `meta.properties`.
         if !has(storage, root, origin::FILE_NAME)? && is_empty(storage, root)? {
             return Ok(StoreState::NoStore);
         }

@@ -21,7 +21,6 @@ pub(crate) struct UnopenedStats {
 impl UnopenedStats {
     /// Reads the statistics from the directory listing and the marks.
     pub(crate) fn read(env: &LogEnv, dir: &Path, hints: &OpenHints) -> Result<UnopenedStats> {
-        // `now` brings `hints.clean` up to date, which a read-only store must check each time.
         let hints = hints.now(env)?;
         // Unreadable files are not reported here, but when the partition is opened.
         let marks = Marks::read(env.storage.as_ref(), dir, &hints, Listing::Once)?;

@@ -103,8 +103,8 @@ pub(crate) fn decompress(header: &BatchHeader, batch: &[u8]) -> Result<Vec<u8>, 
 pub(crate) fn find_batch(bytes: &[u8], from: usize) -> Option<usize> {
     let mut from = from;
     loop {
-        // With `true`, messages of the legacy formats 0 and 1 are found too.
-        let (position, header) = find_header(bytes, from, true)?;
+        let include_legacy = true;
+        let (position, header) = find_header(bytes, from, include_legacy)?;
         if verify_crc(&bytes[position..], &header).is_ok() {
             return Some(position);
         }

@@ -13,6 +13,12 @@ use super::varint::{self, Writer, len_size, nullable_size, write_nullable};
 use super::{Compression, Header, Headers, Invalid, TimestampType, compression, layout as at, unpacked};
 use crate::limits::{BATCH_BYTES_MAX, BATCH_HEADER_BYTES, HEADERS_MAX};
 
+/// The size of the header count of a record with few headers.
+pub(super) const HEADER_COUNT_BYTES: usize = 1;
+
+/// The size of a null key or value, which is only a length field.
+const NULL_BYTES: usize = 1;
+
 /// The largest size of a record's length, attributes and deltas.
 const RECORD_OVERHEAD: usize = 2 * varint::MAX_32 + varint::MAX_64 + 1;
 
@@ -196,8 +202,7 @@ impl BatchBuilder {
             writer = write_headers(writer, headers);
         }
         let len = writer.len();
-        // `chosen_keys` counts keyed records that were not placed by the hash of their key. Every key counts at first;
-        // `mark_last_as_hashed` takes that back.
+        // Every key counts as chosen until `mark_last_as_hashed` takes that back.
         self.chosen_keys += u32::from(key.is_some());
         Ok(self.finish_record(len, offset_delta, timestamp))
     }
@@ -221,8 +226,7 @@ impl BatchBuilder {
         let offset_delta = self.last_offset_delta.wrapping_add(1);
         let spare = self.buffer.get_mut(self.end..)?;
         let len = small::write_record(spare, timestamp_delta, offset_delta.cast_unsigned(), key, value)?;
-        // `chosen_keys` counts keyed records that were not placed by the hash of their key. Every key counts until
-        // `mark_last_as_hashed` takes that back.
+        // Every key counts as chosen until `mark_last_as_hashed` takes that back.
         self.chosen_keys += u32::from(key.is_some());
         Some(self.finish_record(len, offset_delta, timestamp))
     }
@@ -292,7 +296,6 @@ impl BatchBuilder {
         writer.varint(count as i32);
         writer.bytes(headers);
         let len = writer.len();
-        // `chosen_keys` counts keyed records that are not known to have been placed by the hash of their key.
         self.chosen_keys += u32::from(record.key.is_some());
         Ok(self.finish_record(len, record.offset_delta, timestamp))
     }
@@ -310,12 +313,11 @@ impl BatchBuilder {
     ) -> Result<(), E> {
         // The framing is what surrounds the filled bytes: length fields, the header count, and header names.
         let (framing_bytes, extra_header) = match target {
-            // The 1 is the byte of the header count.
-            Fill::Value(extra_header) => (len_size(len) + 1, extra_header),
-            // The 2 is one byte for the null value and one for the header count.
-            Fill::Header(name, extra_header) => {
-                (2 + nullable_size(Some(name.as_bytes())) + len_size(len), extra_header)
-            }
+            Fill::Value(extra_header) => (len_size(len) + HEADER_COUNT_BYTES, extra_header),
+            Fill::Header(name, extra_header) => (
+                NULL_BYTES + HEADER_COUNT_BYTES + nullable_size(Some(name.as_bytes())) + len_size(len),
+                extra_header,
+            ),
             Fill::ValueAndHeaders => (0, None),
         };
         let extra_header = extra_header.map(|(name, value)| [Some(name.as_bytes()), Some(value)]);
@@ -465,8 +467,7 @@ impl BatchBuilder {
         header.attributes |= i16::from(compression.id());
         header.batch_length = (len - at::UNCOUNTED) as i32;
         header.finish(&mut bytes[..len]);
-        // `has_chosen_keys` says that a keyed record was not placed by the hash of its key. A transaction marker does
-        // not count, because its key only says how the transaction has ended.
+        // A transaction marker has no chosen key, because its key only says how the transaction has ended.
         let has_chosen_keys = self.chosen_keys > 0 && !self.fields.control;
         self.clear();
         Ok(Sealed::new(bytes, header, has_chosen_keys))

@@ -17,6 +17,7 @@
 
 use std::ops::Range;
 
+use super::builder::HEADER_COUNT_BYTES;
 use super::checksum::crc32;
 use super::header::{BatchHeader, whole};
 use super::layout as at;
@@ -328,8 +329,7 @@ fn write_record(
     let stored_len = |field: &Option<Range<usize>>| field.as_ref().map_or(-1, |f| f.len() as i32);
     let key_len = stored_len(&key);
     let value_len = stored_len(&value);
-    // The 1 is the byte of the header count.
-    let data_bytes = key_len.max(0) as usize + value_len.max(0) as usize + 1;
+    let data_bytes = key_len.max(0) as usize + value_len.max(0) as usize + HEADER_COUNT_BYTES;
     let payload_bytes = varint::len_32(key_len) + varint::len_32(value_len) + data_bytes;
     // The fields before the key, then the key.
     let mut scratch = [0; 2 * varint::WINDOW];

@@ -12,6 +12,9 @@ const TIMESTAMP_DELTA_END: u64 = 64;
 /// An offset delta below this has at most two bytes.
 const OFFSET_DELTA_END: u32 = 8_192;
 
+/// The attributes and a small timestamp delta have one byte each.
+const ATTRIBUTES_AND_TIMESTAMP_BYTES: u32 = 2;
+
 /// The fields before the key fit into one word: length, attributes, both deltas, and the length of the key.
 const PREFIX_BYTES_MAX: usize = 8;
 
@@ -53,10 +56,11 @@ pub(super) fn write_record(
     let prefix = length_field | after_attributes << (8 * length_field_bytes + 8);
     *into.first_chunk_mut()? = prefix.to_le_bytes();
 
-    // The word can be longer than these fields, so the key starts where they really end. The 2 is the attributes and
-    // the timestamp delta.
-    let mut rest =
-        into.get_mut((length_field_bytes + 2 + offset_field_bytes + key_field_bytes) as usize..)?;
+    // The word can be longer than these fields, so the key starts where they really end.
+    let mut rest = into.get_mut(
+        (length_field_bytes + ATTRIBUTES_AND_TIMESTAMP_BYTES + offset_field_bytes + key_field_bytes)
+            as usize..,
+    )?;
     if !key_bytes.is_empty() {
         rest.split_off_mut(..key_bytes.len())?.copy_from_slice(key_bytes);
     }

@@ -61,7 +61,7 @@ struct Layout {
     /// The bits of the first 8 bytes that must be equal: the record length, the key length, the continuation bits of
     /// the timestamp delta and the offset delta, and the sign of the offset delta.
     start: Masked<u64>,
-    /// The length of the value, and where it is stored.
+    /// The length of the value, in the 4 bytes at its length field, and where that field is.
     value: Masked<u32>,
     value_at: usize,
     /// The bit position of the offset delta in the first 8 bytes.
@@ -103,11 +103,10 @@ impl Layout {
             | byte_mask(timestamp_at, key_len_at) & CONTINUATION_BITS
             | sign
             | byte_mask(key_len_at, key_at);
-        // `value_word` is the 4 bytes at the length field of the value, and `value_len` is the size of that field.
         let value_at = key_at + decoded.key.map_or(0, <[u8]>::len);
         let value_word = u32::from_le_bytes(*record.get(value_at..)?.first_chunk()?);
-        let (_, value_len) = varint::medium_in(value_word.into())?;
-        let value_mask = u32::MAX >> (32 - 8 * value_len);
+        let (_, value_field_bytes) = varint::medium_in(value_word.into())?;
+        let value_mask = u32::MAX >> (32 - 8 * value_field_bytes);
         Some(Layout {
             size: record.len(),
             start: Masked { bits: first_word & mask, mask },
@@ -127,8 +126,6 @@ impl Layout {
         let mut count = 0;
         let mut last = last as u32 * 2;
         for record in section.chunks_exact(self.size).take(max as usize) {
-            // `start` is the first 8 bytes of the record, with the fields before the key. `value` is the 4 bytes at the
-            // length field of the value. The masks below select the bits of each that the layout fixes.
             let (Some(start), Some(value)) =
                 (record.first_chunk(), record.get(self.value_at..).and_then(<[u8]>::first_chunk))
             else {

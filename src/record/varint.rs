@@ -84,13 +84,12 @@ pub(super) fn short_in(word: u64) -> Option<(u64, usize)> {
 #[inline(always)]
 pub(super) fn medium_in(word: u64) -> Option<(u64, usize)> {
     short_in(word).or_else(|| {
-        // `high` has the 7-bit groups of the third and fourth byte, and `low` those of the first two.
-        let high = word >> 2 & 0x1f_c000 | word >> 3 & 0xfe0_0000;
-        let low = word & 0x7f | word >> 1 & 0x3f80;
+        let high_groups = word >> 2 & 0x1f_c000 | word >> 3 & 0xfe0_0000;
+        let low_groups = word & 0x7f | word >> 1 & 0x3f80;
         // The continuation bits of the third and fourth byte give the size.
         match word & 0x8080_0000 {
-            0x8000_0000 | 0 => Some((low | high & 0x1f_c000, 3)),
-            0x80_0000 => Some((low | high, 4)),
+            0x8000_0000 | 0 => Some((low_groups | high_groups & 0x1f_c000, 3)),
+            0x80_0000 => Some((low_groups | high_groups, 4)),
             _ => None,
         }
     })

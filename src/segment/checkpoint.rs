@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 
-use super::index::{Index, IndexBytes};
+use super::index::{Index, IndexBytes, NO_TIMESTAMP};
 use super::offset_index::OffsetIndex;
 use super::scan::ScanStep;
 use super::time_index::TimeIndex;
@@ -38,7 +38,7 @@ impl Segment {
         let mut has_markers = false;
         if !bytes.is_empty() {
             let file = self.file(Open::Read)?.as_ref();
-            // `evictor` keeps this scan from filling the page cache. `reach` reports the progress to it.
+            // Keep this scan from filling the page cache.
             let mut evictor = ReadOnce::begin(file, bytes.clone());
             if bytes.start > 0 && self.is_contiguous() {
                 // The range starts inside the segment, so the expected first offset is not known. Trust the base offset
@@ -47,8 +47,9 @@ impl Segment {
                 let first = self.scan(file, bytes.start, bytes.end).header_at(bytes.start)?;
                 next = first.map_or(next, |first| first.base_offset);
             }
-            // `true`: the first batch must have exactly the base offset `next`, unless offsets may have gaps.
-            let mut batches = self.batches(file, bytes, next, true)?.below(Some(end)).reading_ahead();
+            let is_next_offset_exact = true;
+            let mut batches =
+                self.batches(file, bytes, next, is_next_offset_exact)?.below(Some(end)).reading_ahead();
             loop {
                 match batches.next()? {
                     BatchOrDamage::Batch { position, header } => {
@@ -115,8 +116,7 @@ impl Segment {
         // are read.
         let from = offsets.last().map_or(0, |last| u64::from(last.position));
         let mut scan = self.scan(self.file(Open::Read)?.as_ref(), from, position);
-        // -1 stands for "no timestamp".
-        let mut max_timestamp = -1;
+        let mut max_timestamp = NO_TIMESTAMP;
         let mut max_timestamp_offset = self.base;
         while let ScanStep::Batch { header, .. } = scan.next_header()? {
             if header.max_timestamp > max_timestamp {

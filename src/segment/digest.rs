@@ -216,7 +216,8 @@ pub(crate) fn reader(
     base: Offset,
     log_bytes: u64,
 ) -> Result<Option<impl Fn(u64, &[u8]) -> bool + use<>>> {
-    let digest = load(storage, &dir.join(name::digest(base)), base, log_bytes, false)?;
+    let may_map = false;
+    let digest = load(storage, &dir.join(name::digest(base)), base, log_bytes, may_map)?;
     Ok(digest.map(|digest| move |position, batch: &[u8]| digest.contains(position, batch)))
 }
 
@@ -228,8 +229,8 @@ pub(crate) fn entries(
     base: Offset,
     log_bytes: u64,
 ) -> Result<Vec<(u32, Range<u64>)>> {
-    // `false`: read the file instead of mapping it.
-    let digest = load(storage, &dir.join(name::digest(base)), base, log_bytes, false)?;
+    let may_map = false;
+    let digest = load(storage, &dir.join(name::digest(base)), base, log_bytes, may_map)?;
     let entries = digest.as_ref().map(Digest::entries).unwrap_or_default();
     // An entry has the position in its high 32 bits and the checksum in its low 32 bits. A batch ends where the next
     // one begins.

@@ -19,6 +19,9 @@ use crate::storage::{self, File, Open, Region};
 use crate::sync::{Arc, Ordering};
 use crate::types::Offset;
 
+/// The largest timestamp of records of which none has one.
+pub(super) const NO_TIMESTAMP: i64 = -1;
+
 /// Writing the index takes a sync. So a bulk load, whose syncs cover many bytes each, writes the index only once in
 /// this many syncs.
 const SYNCS_PER_INDEX_WRITE: u64 = 3;
@@ -43,6 +46,7 @@ pub(super) struct GrowingIndex {
     pub(super) bytes_since_entry: u64,
     pub(super) max_timestamp: i64,
     pub(super) max_timestamp_offset: Offset,
+    /// The largest timestamp of the first batch.
     pub(super) first_timestamp: Option<i64>,
     /// The number of bytes of each index that are already in the files.
     pub(super) flushed: PerFile<usize>,
@@ -67,7 +71,7 @@ impl GrowingIndex {
             times: TimeIndex::new(base, config.segment_index_bytes),
             interval_bytes: config.index_interval_bytes,
             bytes_since_entry: 0,
-            max_timestamp: -1,
+            max_timestamp: NO_TIMESTAMP,
             max_timestamp_offset: base,
             first_timestamp: None,
             flushed: PerFile::default(),
@@ -163,7 +167,7 @@ impl Index {
             },
             _ => Fill {
                 first_timestamp: None,
-                max_timestamp: -1,
+                max_timestamp: NO_TIMESTAMP,
                 offset_slots: usize::MAX,
                 time_slots: usize::MAX,
             },
@@ -291,8 +295,7 @@ impl Segment {
         let tolerated_bytes = interval_bytes.max(bulk_bytes);
         let written = self.written();
         let is_too_far = |position: u64| written.saturating_sub(position) >= tolerated_bytes;
-        // `flushed_to` is the position in the `.log` up to which the index files cover it. Check its cached value
-        // first, which needs no lock.
+        // Check the cached position first, which needs no lock.
         if self.is_sealed() || !is_too_far(self.index.flushed_to.load(Ordering::Relaxed)) {
             return false;
         }
@@ -315,8 +318,7 @@ impl Segment {
     /// is written, so that after a crash the offset index never covers more than the time index. The offset index is
     /// not synced.
     pub(crate) fn flush_index(&self) -> Result<()> {
-        // Copy the unwritten tail of each index, so that the lock is not held during the writes. `flushed` has the
-        // positions at which these tails belong.
+        // Copy the unwritten tail of each index, so that the lock is not held during the writes.
         let (new_offsets, new_times, flushed, is_synced) = match &*self.index.entries.read() {
             Index::Growing(growing) => (
                 growing.offsets.bytes().get(growing.flushed.offsets..).unwrap_or_default().to_vec(),
@@ -337,8 +339,7 @@ impl Segment {
             growing.flushed.offsets = flushed.offsets + new_offsets.len();
             growing.flushed.times = flushed.times + new_times.len();
             growing.synced.times = Some(growing.flushed.times);
-            // `closing_entry` is a time entry that a clean stop left in the file but not in the index in memory. The
-            // file now matches that index, so there is no such entry any more.
+            // The file now matches the index in memory, so it has no closing entry any more.
             growing.closing_entry = None;
         }
         Ok(())
@@ -358,8 +359,7 @@ impl Segment {
             growing.flushed.times = position + new_times.len();
             // The file has unsynced bytes now, so the next `flush_index` syncs it.
             growing.synced.times = None;
-            // `closing_entry` is a time entry that a clean stop left in the file but not in the index in memory. The
-            // file now matches that index, so there is no such entry any more.
+            // The file now matches the index in memory, so it has no closing entry any more.
             growing.closing_entry = None;
         }
         Ok(())
@@ -427,14 +427,14 @@ impl Segment {
         let last = self.with_index(|_, times| time_index::last(times, self.base))?;
         match last {
             Some(last) if self.time_entry_matches_log(last)? => Ok(last.timestamp),
-            None if self.visible() == 0 => Ok(-1),
+            None if self.visible() == 0 => Ok(NO_TIMESTAMP),
             _ => {
                 self.rebuild_index()?;
                 if self.index.damaged.load(Ordering::Acquire) {
                     return Ok(i64::MAX);
                 }
                 let rebuilt_last = self.with_index(|_, times| time_index::last(times, self.base))?;
-                Ok(rebuilt_last.map_or(-1, |entry| entry.timestamp))
+                Ok(rebuilt_last.map_or(NO_TIMESTAMP, |entry| entry.timestamp))
             }
         }
     }
@@ -626,9 +626,9 @@ impl Segment {
     pub(super) fn build_index_from_log(&self) -> Result<GrowingIndex> {
         let file = self.file(Open::Read)?;
         let mut growing = GrowingIndex::new(self.base, &self.config);
-        // `batches` verifies checksums, because a wrong length would hide batches from all later searches. `true` says
-        // that `self.base` is the exact offset to expect first, and not only a lower bound.
-        let mut batches = self.batches(file.as_ref(), 0..self.visible(), self.base, true)?;
+        let is_next_offset_exact = true;
+        // `batches` verifies checksums, because a wrong length would hide batches from all later searches.
+        let mut batches = self.batches(file.as_ref(), 0..self.visible(), self.base, is_next_offset_exact)?;
         loop {
             match batches.next()? {
                 BatchOrDamage::Batch { position, header } => growing.note(position, &header),
@@ -644,7 +644,8 @@ impl Segment {
     /// batch means that the time index was truncated, and a search by time would miss it. Also returns false if the
     /// scan finds invalid bytes.
     pub(super) fn time_index_covers_tail(&self, offsets: &[u8], times: &[u8]) -> Result<bool> {
-        let last_indexed_timestamp = time_index::last(times, self.base).map_or(-1, |last| last.timestamp);
+        let last_indexed_timestamp =
+            time_index::last(times, self.base).map_or(NO_TIMESTAMP, |last| last.timestamp);
         let from = offset_index::last(offsets, self.base).map_or(0, |last| u64::from(last.position));
         let mut scan = self.scan(self.file(Open::Read)?.as_ref(), from, self.visible());
         loop {
@@ -766,7 +767,6 @@ impl Segment {
         // dropped.
         times.truncate_to(if is_clean_stop { proven } else { last.offset + 1 });
         let mut growing = GrowingIndex::new(self.base, &self.config);
-        // `first_timestamp` is the largest timestamp of the segment's first batch, which is at position 0.
         growing.first_timestamp = self.valid_header_at(0, len)?.map(|first| first.max_timestamp);
         if let Some(last_time) = times.last() {
             if !self.log_confirms_time_entry(last_time, offsets.bytes(), len)? {
@@ -812,8 +812,8 @@ impl Segment {
         if position >= len {
             return Ok(None);
         }
-        // `None`: read from the file, and not from a map.
-        match self.header_at(None, position, len) {
+        let no_map = None;
+        match self.header_at(no_map, position, len) {
             Ok(header) => Ok(Some(header)),
             Err(Fault::Bytes { .. }) => Ok(None),
             Err(Fault::Disk(error)) => Err(error),

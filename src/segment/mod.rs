@@ -549,8 +549,7 @@ impl Segment {
             flushed => flushed?,
         }
         let unsynced_bytes = written.saturating_sub(self.ends.synced.load(Ordering::Acquire));
-        // `ahead` tracks the zeros that are preallocated after the data, and counts the truncations ("cuts") of the
-        // file. A truncation during the sync must still count as unsynced.
+        // A truncation during the sync must still count as unsynced.
         let truncations_before_sync = self.ahead.cuts();
         if unsynced_bytes > 0 || self.ahead.has_unsynced_cut() {
             self.file(Open::Write)?.sync_data()?;
@@ -635,14 +634,14 @@ impl Segment {
         if visible >= written {
             return Ok(written);
         }
-        // No visible batch reaches `offset`, so search the bytes between `visible` and `written`. `None` reads them
-        // from the file instead of the map.
-        let mut position = match self.hint(None, offset, written)? {
+        // No visible batch reaches `offset`, so search the bytes between `visible` and `written`.
+        let no_map = None;
+        let mut position = match self.hint(no_map, offset, written)? {
             IndexHint::Batch { position, .. } => position.max(visible),
             IndexHint::Nothing | IndexHint::Wrong => visible,
         };
         while position < written {
-            let header = self.header_at(None, position, written)?;
+            let header = self.header_at(no_map, position, written)?;
             if header.last_offset() >= offset {
                 break;
             }
@@ -816,8 +815,6 @@ impl Segment {
         next_offset: Offset,
         is_next_offset_exact: bool,
     ) -> Result<Batches<'s>> {
-        // `range` says which offsets are plausible. `end` is the segment's next offset, which is negative while it is
-        // unknown.
         let end = Some(self.ends.next_offset.load(Ordering::Acquire)).filter(|end| *end >= 0);
         let range = OffsetRange { base: self.base, contiguous: self.is_contiguous(), next_base: None, end };
         // If the segment has a digest, each batch must be listed in it.
@@ -837,8 +834,10 @@ impl Segment {
     /// Returns the position and the first offset of the next batch after the damaged bytes at `position`.
     pub(crate) fn resync(&self, position: u64) -> Result<Option<(u64, Offset)>> {
         let file = self.file(Open::Read)?;
-        // `false`: the offset at `position` is unknown, so the segment's base is only a lower bound.
-        let mut batches = self.batches(file.as_ref(), position..self.visible(), self.base, false)?;
+        // The offset at `position` is unknown, so the base of the segment is only a lower bound.
+        let is_next_offset_exact = false;
+        let mut batches =
+            self.batches(file.as_ref(), position..self.visible(), self.base, is_next_offset_exact)?;
         loop {
             match batches.next()? {
                 // The scan accepts this batch, but the caller has found it to be damaged, so skip it.
@@ -857,5 +856,6 @@ impl Segment {
 #[derive(Debug)]
 pub(crate) struct WriteFailed {
     pub(crate) error: Error,
+    /// Whether the file has its old length.
     pub(crate) cut_back: bool,
 }

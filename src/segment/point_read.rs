@@ -45,8 +45,6 @@ impl Segment {
             return;
         }
         let end = self.visible();
-        // The positions of the first index entry at or after `offset` (`here`), and of its two neighbours. `here` is
-        // `end` if there is no such entry.
         let around = |offsets: &[u8], _: &[u8]| offset_index::lookup_around(offsets, self.base, offset, end);
         let Ok([before, here, after]) = self.with_index(around) else { return };
         // If batches are small, the record can be anywhere between the neighbouring index entries. If they are large,
@@ -56,8 +54,6 @@ impl Segment {
             self.request_once(before..after);
             return;
         }
-        // `request_once` returns false if the bytes are probably cached or the read is part of a scan. No further
-        // request is needed then.
         let is_requested = self.request_once(here..after);
         if !is_requested {
             return;
@@ -97,7 +93,7 @@ impl Segment {
             return false;
         }
         word.fetch_or(bit, Ordering::Relaxed);
-        // A scan is left to the system's own read-ahead. 0 means that there was no request before.
+        // A scan is left to the system's own read-ahead.
         let previous_start = requests.last.swap(bytes.start, Ordering::Relaxed);
         let is_random_read = previous_start == 0 || previous_start.abs_diff(bytes.start) > NEAR_BYTES;
         if is_random_read {

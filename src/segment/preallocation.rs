@@ -81,7 +81,7 @@ impl Preallocation {
         if !is_wanted || end <= self.file_end.load(Ordering::Relaxed) {
             return &[];
         }
-        // `margin` is the distance that the zeros keep from `roll_bytes`: at least the size of this append.
+        // The zeros keep a distance from `roll_bytes` of at least the size of this append.
         let margin = (roll_bytes / 64).min(SMALL_SYNC_BYTES).max(end - start);
         let wanted_end = (end + (end / 4).min(AHEAD_BYTES_MAX)).next_multiple_of(BLOCK_BYTES);
         let allowed_end = roll_bytes.min(SEGMENT_BYTES_MAX).saturating_sub(margin);
@@ -96,7 +96,7 @@ impl Segment {
     /// old length. If that fails too, the caller must stop using the segment.
     pub(crate) fn write(&self, parts: &[&[u8]], roll_bytes: u64) -> Result<u64, WriteFailed> {
         let position = self.written();
-        // `cut_back: true` reports that the file has its old length. Here nothing was written yet.
+        // Nothing was written yet, so the file has its old length.
         let file = self.file(Open::Write).map_err(|error| WriteFailed { error, cut_back: true })?;
         let end = position + parts.iter().map(|part| part.len() as u64).sum::<u64>();
         let zeros = self.ahead.zeros(position..end, roll_bytes);

@@ -211,8 +211,6 @@ impl Segment {
             return None;
         }
         let header = BatchHeader::parse(bytes).ok()?;
-        // `is_full` means that the batch has a record for each of its offsets. `matches_digest` compares the header
-        // with the checksum that a compaction has stored for it, if there is one.
         let is_plain = !header.is_legacy()
             && !header.is_control()
             && header.is_full()
@@ -342,7 +340,6 @@ fn record_before(
     count: u32,
     number: u32,
 ) -> RecordStart {
-    // `first_kib..end_kib` are the numbers of the KiB that have entries for this batch.
     let (first_kib, end_kib) = kibs_inside(position, section);
     let entry = |kib: usize| starts.get(kib).map_or(0, |start| start.load(Ordering::Relaxed));
     // Decodes the entry of a KiB, which is `1 + 1024 * record number + position in the KiB`, and may have the flag
@@ -407,8 +404,7 @@ fn kibs_inside(position: u64, section: &[u8]) -> (usize, usize) {
 /// that KiB.
 #[cold]
 fn index_record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
-    // `next_kib` is the first KiB that no record has reached yet.
-    let (mut next_kib, end_kib) = kibs_inside(position, section);
+    let (mut first_unreached_kib, end_kib) = kibs_inside(position, section);
     let set = |kib, start| {
         if let Some(value) = starts.get_or_create(kib) {
             value.store(start, Ordering::Relaxed);
@@ -417,20 +413,19 @@ fn index_record_starts(starts: &RecordStarts, position: u64, section: &[u8]) {
     let mut records = RecordIter::new(section);
     let mut number = 0;
     // The entry of a KiB gets the flag `UNIFORM_SIZE` if all records that start in it have the same size, so it is
-    // stored only when the next KiB begins. `uniform_size` is the size of these records as long as it is the same for
-    // all.
+    // stored only when the next KiB begins.
     let mut pending_entry: Option<(usize, u32)> = None;
     let mut uniform_size = None;
     let uniform_flag = |uniform_size: Option<usize>| if uniform_size.is_some() { UNIFORM_SIZE } else { 0 };
     while !records.rest().is_empty() && number < NUMBER_MAX {
         let record_position = position + (section.len() - records.rest().len()) as u64;
-        let is_first_in_kib = next_kib < end_kib && kib(record_position) >= next_kib;
+        let is_first_in_kib = first_unreached_kib < end_kib && kib(record_position) >= first_unreached_kib;
         if is_first_in_kib {
             // A large record has covered these KiB.
-            for kib in next_kib..kib(record_position).min(end_kib) {
+            for kib in first_unreached_kib..kib(record_position).min(end_kib) {
                 set(kib, NO_RECORD_START);
             }
-            next_kib = kib(record_position) + 1;
+            first_unreached_kib = kib(record_position) + 1;
         }
         let bytes_left = records.rest().len();
         records.step_over(1);

@@ -111,7 +111,6 @@ impl<'f> Scan<'f> {
         if header.size() > bytes_to_end {
             return bad(Invalid::Short { have: bytes_to_end, need: header.size() });
         }
-        // `self.legacy` says whether this file may have batches of the formats 0 and 1.
         if header.is_legacy() && !self.legacy {
             return bad(Invalid::Magic(header.magic));
         }

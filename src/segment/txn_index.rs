@@ -142,6 +142,7 @@ impl Segment {
     }
 
     /// Records that the entries for the markers from the offset `from` on were compared with the log and agree.
+    /// `findings` has what a scan has found besides, such as transactions in doubt.
     pub(crate) fn set_compared(&self, from: Offset, findings: Option<Findings>) {
         *self.aborted.findings.write() = findings.map(Arc::new);
         self.aborted.compared_from.fetch_min(from, Ordering::AcqRel);
@@ -176,7 +177,7 @@ impl Segment {
         upper: Offset,
         into: &mut Vec<AbortedTxn>,
     ) -> Result<Option<bool>> {
-        // `usize::MAX`: a reader searches these entries, so they are cached whatever their size.
+        // A reader searches these entries, so they are cached whatever their size.
         self.with_entries(usize::MAX, |bytes, is_sane| {
             if !is_sane {
                 return None;
@@ -223,8 +224,7 @@ impl Segment {
         let is_sane = is_sane(&bytes, self.base);
         let answer = query(&bytes, is_sane);
         if !self.is_sealed() || bytes.len() <= cached_bytes_max {
-            // `in_file` is how many bytes of the entries the file holds. It is `None` if the file ends in a partial
-            // entry and must be rewritten, and `is_due` then asks the next sync to do that.
+            // A file that ends in a partial entry must be rewritten, which is left to the next sync.
             let in_file = bytes.len().is_multiple_of(ENTRY_BYTES).then_some(bytes.len());
             self.aborted.is_due.store(in_file.is_none(), Ordering::Release);
             *aborted = Aborted::Known { bytes, in_file, is_sane };
@@ -236,7 +236,7 @@ impl Segment {
     pub(super) fn hold_aborted(&self) -> Result<()> {
         let bytes = self.with_aborted(<[u8]>::to_vec)?;
         match &mut *self.aborted.entries.write() {
-            // `None`: the file no longer counts as holding the entries, so `forget_aborted` does not evict them.
+            // The file no longer counts as holding the entries, so `forget_aborted` does not evict them.
             Aborted::Known { in_file, .. } => *in_file = None,
             aborted => *aborted = Aborted::known(bytes, None, self.base),
         }
@@ -307,8 +307,6 @@ impl Segment {
     pub(crate) fn rewrite_aborted(&self) -> Result<()> {
         let bytes = self.with_aborted(<[u8]>::to_vec)?;
         if !bytes.is_empty() {
-            // `in_file` is how many bytes of the entries the file holds afterwards, or `None` if it must still be
-            // rewritten.
             let in_file =
                 match replace(self.storage.as_ref(), &self.dir.join(name::txn_index(self.base)), &bytes) {
                     Ok(()) => Some(bytes.len()),
@@ -342,7 +340,7 @@ impl Segment {
     /// stay due for [`Segment::sync_aborted`].
     pub(crate) fn write_aborted_hint(&self) -> Result<()> {
         let Some((unwritten, flushed_len)) = self.unflushed_aborted() else { return Ok(()) };
-        // `flushed_len` is `None` if the whole file must be rewritten. That is left to `sync_aborted`.
+        // A rewrite of the whole file is left to `sync_aborted`.
         let Some(position) = flushed_len else { return Ok(()) };
         let path = self.dir.join(name::txn_index(self.base));
         // Never truncate here, because another thread may be syncing the same entries.

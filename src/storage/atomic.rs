@@ -95,7 +95,6 @@ pub(crate) fn copy_range(from: &dyn File, to: &dyn File, range: Range<u64>, path
         0,
         usize::try_from(CHUNK_BYTES.min(range.end.saturating_sub(position))).unwrap_or(0),
     );
-    // `evictor` evicts the pages that the copy has brought into the cache, up to the position given to `reach`.
     let mut evictor = super::ReadOnce::begin(from, range.clone());
     while position < range.end {
         evictor.reach(position);

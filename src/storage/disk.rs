@@ -222,8 +222,7 @@ impl Storage for RawDisk {
         self.check_locks(&absolute(to)?)?;
         match uninterrupted(|| std::fs::hard_link(from, to)) {
             Ok(()) => Ok(true),
-            // No link is possible here, for example because the paths are on different file systems. `false` tells the
-            // caller so.
+            // No link is possible here, for example because the paths are on different file systems.
             Err(error) if error.raw_os_error().is_some_and(|code| sys::code::NO_LINK.contains(&code)) => {
                 Ok(false)
             }
@@ -264,8 +263,8 @@ impl Storage for RawDisk {
         let is_unsupported = |error: &io::Error| {
             error.raw_os_error().is_some_and(|code| sys::code::NO_DIRECTORY_SYNC.contains(&code))
         };
-        // `true` makes it a full `fsync`.
-        match sys::fs::sync_once(&handle, true) {
+        let with_metadata = true;
+        match sys::fs::sync_once(&handle, with_metadata) {
             // The file system cannot sync directories. That is tolerated inside or above the target directory of a
             // backup or a restore (`copies`), which may be on a file server.
             Err(error) if is_unsupported(&error) && self.pool.access.copies.is_near(dir) => Ok(()),
@@ -495,8 +494,9 @@ impl File for DiskFile {
             } else {
                 patiently(open_sync_handle)?
             };
-            // `false`: data and length are enough, as with `fdatasync`.
-            sys::fs::sync_once(sync_handle.as_ref().unwrap_or(file), false)
+            // The data and the length are enough, as with `fdatasync`.
+            let with_metadata = false;
+            sys::fs::sync_once(sync_handle.as_ref().unwrap_or(file), with_metadata)
                 .map_err(|error| sync_error(&slot.path(), "sync", &error))?;
             slot.record_sync(writes_before_sync);
             // If the number of links cannot be read, assume that the file still has its name.
@@ -592,18 +592,17 @@ fn write_parts(
     mut position: u64,
     mut write: impl FnMut(&[IoSlice<'_>], u64) -> io::Result<usize>,
 ) -> io::Result<()> {
-    // The number of bytes of the first part that are already written.
-    let mut skip = 0;
+    let mut written_of_first = 0;
     loop {
         // Drop the parts that are empty or complete.
-        while parts.first().is_some_and(|part| part.len() == skip) {
+        while parts.first().is_some_and(|part| part.len() == written_of_first) {
             parts = &parts[1..];
-            skip = 0;
+            written_of_first = 0;
         }
         let Some(first) = parts.first() else { return Ok(()) };
         let mut iov = [IoSlice::new(&[]); PARTS_PER_CALL];
         let count = parts.len().min(PARTS_PER_CALL);
-        iov[0] = IoSlice::new(&first[skip..]);
+        iov[0] = IoSlice::new(&first[written_of_first..]);
         for (slice, part) in iov[1..count].iter_mut().zip(&parts[1..]) {
             *slice = IoSlice::new(part);
         }
@@ -614,15 +613,15 @@ fn write_parts(
             Err(error) => return Err(error),
         };
         position += bytes_to_advance as u64;
-        // Advance `parts` and `skip` by the bytes that were written.
+        // Advance `parts` and `written_of_first` by the bytes that were written.
         while let Some(part) = parts.first() {
-            let unwritten_in_part = part.len() - skip;
+            let unwritten_in_part = part.len() - written_of_first;
             if bytes_to_advance < unwritten_in_part {
-                skip += bytes_to_advance;
+                written_of_first += bytes_to_advance;
                 break;
             }
             bytes_to_advance -= unwritten_in_part;
-            skip = 0;
+            written_of_first = 0;
             parts = &parts[1..];
         }
     }

@@ -58,7 +58,6 @@ impl Storage for DryRun {
     }
 
     fn open(&self, path: &Path, how: Open) -> Result<Arc<dyn File>> {
-        // `None` if the overlay has not changed this name, and `Some(None)` if it has removed it.
         let changed = self.changed.lock().get(path).cloned();
         match (how, changed) {
             (Open::Read, None) => self.disk.open(path, how),

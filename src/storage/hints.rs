@@ -56,7 +56,6 @@ impl HintWriter {
         let Some(scatter) = self.scatter.take().or_else(|| Scatter::new(root)) else { return false };
         // A failed write consumes the `Scatter`, because its pipe may still hold bytes.
         self.scatter = scatter.write(&maps, &bytes);
-        // `is_watched`: a reader in another process has asked for ordinary writes.
         self.scatter.as_ref().is_some_and(|scatter| !scatter.is_watched())
     }
 }

@@ -146,8 +146,7 @@ impl Ledger {
 
     /// Appends a line durably. Returns `false`, without changing the file, if the caller must replace it instead.
     pub(crate) fn add(&mut self, storage: &dyn Storage, path: &Path, mut line: String) -> Result<bool> {
-        // `end` has the length and the checksum of the file as this ledger has left it. It is put back only on success,
-        // so after any other outcome the next change replaces the file.
+        // The end is put back only on success, so after any other outcome the next change replaces the file.
         let Some(end) = self.end.take() else { return Ok(false) };
         let sum = end_with_sum(&mut line, end.sum);
         let len = end.len + line.len() as u64;

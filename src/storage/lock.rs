@@ -175,9 +175,9 @@ impl DirLock {
     /// the old one.
     fn switch_to(&self, new: LockFile, held: &mut Held) {
         // The lock works without the owner, the mode and the holder's name, so errors in setting them are ignored.
-        // `false` asks `give` to tolerate a missing permission too.
         if let Some(access) = self.access.get() {
-            let _ = access.give(&self.path, &new.file, false);
+            let strict = false;
+            let _ = access.give(&self.path, &new.file, strict);
         }
         // The note is a text that follows the holder's name in the file. The registry keeps it in the entry of the
         // directory, so the entry of the file has an empty one.
@@ -195,7 +195,7 @@ impl DirLock {
 
 /// Locks the lock file `path` and its directory, without waiting. If either is taken, the error names the holder.
 pub(super) fn lock(path: &Path) -> Result<DirLock> {
-    // `held` lists what this process has locked. Its mutex stays locked during the whole call.
+    // The mutex stays locked during the whole call.
     let mut held = held().lock();
     let root = parent(path);
     let root = info_of_target(root).map_err(|error| Error::io(root, "stat", &error))?.id;

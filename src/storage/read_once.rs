@@ -13,7 +13,7 @@ const STEP_BYTES: u64 = 2 << 20;
 /// behind, or when it is dropped. Pages that a reader has mapped meanwhile stay.
 pub(crate) struct ReadOnce<'f> {
     file: &'f dyn File,
-    /// The parts that were not in the cache and are not released yet.
+    /// The parts that were not in the cache and are not released yet, in ascending order.
     uncached: VecDeque<Range<u64>>,
 }
 
@@ -31,8 +31,6 @@ impl<'f> ReadOnce<'f> {
     /// has brought into the page cache.
     pub(crate) fn reach(&mut self, position: u64) {
         let end = position - position % STEP_BYTES;
-        // `uncached` has the ranges that were not cached when the read began and are not evicted yet, in ascending
-        // order.
         while let Some(first) = self.uncached.front_mut().filter(|first| first.start < end) {
             self.file.release(first.start..first.end.min(end));
             // If the part ends at or before `end`, this makes it empty.

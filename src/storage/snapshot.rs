@@ -98,8 +98,7 @@ impl Storage for SnapshotStorage {
             Kept::Named | Kept::Spare => match self.disk.open(&self.dir.join(&listed.name), Open::Read) {
                 Ok(file) if file.id() == listed.entry.file => file,
                 Err(error) if !error.is_not_found() => return Err(error),
-                // The file was replaced or removed. A file of the kind `Spare` is one that the snapshot can do without,
-                // so it counts as missing. For the kind `Named` it is an error.
+                // The file was replaced or removed.
                 _ if matches!(listed.kept, Kept::Spare) => return Err(gone(path)),
                 _ => return Err(Error::bad_file(path, "another process has replaced it")),
             },

@@ -182,9 +182,9 @@ mod tests {
                     // Polls without sleeping, so that the report can be read, and the directory watched again, before
                     // the system has removed the old watch.
                     let asked = Instant::now();
-                    // `false` in a report means that only the content of a file has changed, and no directory entry.
+                    let only_content = (number, false);
                     let reported =
-                        |changes| matches!(changes, Changes::In(all) if all.contains(&(number, false)));
+                        |changes| matches!(changes, Changes::In(all) if all.contains(&only_content));
                     while !reported(watch.wait(NOW)) {
                         assert!(Some(asked.elapsed()) < LONG, "the change to {len} bytes was not reported");
                     }

@@ -66,7 +66,7 @@ struct QueueState {
     last_taken: Option<Instant>,
     /// When the timer last started a worker.
     last_start: Option<Instant>,
-    /// No worker is started before this time.
+    /// No worker is started before this time. It is set after each attempt to start one.
     next_start: Option<Instant>,
     /// When the timer wakes up by itself.
     timer_wakes: Option<Instant>,
@@ -126,12 +126,10 @@ impl QueueState {
     /// Wakes an idle worker for each ready task. If a task is left without one, returns the time at which the timer
     /// should start another worker.
     fn dispatch(&mut self) -> Option<Instant> {
-        // `waking` counts the workers that were woken or started, and have not looked at the queue yet. Each of them
-        // will take one task.
+        // Each waking worker will take one task.
         while self.ready.len() > self.waking && self.wake_worker() {}
         // The oldest task that no waking worker will take.
         let (ready_since, _) = self.ready.get(self.waking)?;
-        // `next_start` is set after each attempt to start a worker, and no other worker is started before it.
         let earliest = self.next_start.unwrap_or(*ready_since);
         // The wait counts from when the task became ready or the last worker was started, whichever is later. It grows
         // with the number of workers, but ends when the task has been ready for `WAIT_OF_BLOCKED`.
@@ -215,8 +213,6 @@ impl TaskQueue {
                 let task = due.remove();
                 state.ready.push_back((now, task));
             }
-            // `dispatch` wakes idle workers. If a task is left without one, it returns when another worker should be
-            // started.
             if state.dispatch().is_some_and(|start| start <= now) {
                 // Near the memory limit, leave the tasks to the existing workers, unless those are blocked and might
                 // never get to them.

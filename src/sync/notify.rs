@@ -149,8 +149,7 @@ impl Waiters {
     /// Wakes the readers after the high watermark was stored. Costs nothing if no reader sleeps.
     pub(crate) fn notify(&self) {
         self.set_flags();
-        // `must_wake` is true if flags of readers were set, here or earlier, and these readers were not woken yet. It
-        // is read before the swap, so that the usual case writes nothing.
+        // The flag is read before the swap, so that the usual case writes nothing.
         let must_wake = self.must_wake.load(Ordering::SeqCst) && self.must_wake.swap(false, Ordering::SeqCst);
         if must_wake || self.are_waiting() {
             let readers: Vec<Arc<Notify>> = self.waiters.lock().iter().filter_map(Weak::upgrade).collect();

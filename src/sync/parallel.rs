@@ -101,7 +101,7 @@ impl<T, F: Fn(&T) -> Result<()>> ParallelFor<T, F> {
         // Work with the frozen clock and the lock ranks of the thread that created this.
         let _for_caller = self.caller.begin_work();
         loop {
-            // `item_number` is the place of the item in the list, so that the error of the earliest item wins.
+            // The items are numbered so that the error of the earliest one wins.
             let (item_number, item) = {
                 let mut state = self.state.lock();
                 let Some(item) = state.items.pop_front() else { return };

@@ -50,8 +50,7 @@ impl OpenStore {
     pub(crate) fn count(dir: &Path) -> Result<OpenStore> {
         let process = Process::current();
         let owner_of = |packed: u64| Process((packed >> 32) as u32);
-        // `OPEN_STORES` packs a process id and a count. A count of 0 is taken over by this process. Any other count
-        // must already be its own.
+        // A count of 0 is taken over by this process. Any other count must already be its own.
         let open_stores = |packed: u64| packed as u32;
         let increment = |packed: u64| match open_stores(packed) {
             0 => Some(u64::from(process.0) << 32 | 1),

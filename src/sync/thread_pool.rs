@@ -142,8 +142,7 @@ impl ThreadPool {
             return ThreadPool::new(self.name, 0).call(function);
         }
         let mut threads = lock(&self.threads);
-        // Each running call needs a thread of its own, and so does this one. `ask_for` returns `true` if the pool has
-        // fewer threads than that.
+        // Each running call needs a thread of its own, and so does this one.
         if threads.ask_for(self.calls.load(Ordering::SeqCst) + 1) {
             self.add_thread(&mut threads.count)?;
         }
@@ -159,7 +158,6 @@ impl ThreadPool {
     /// the pool has no thread.
     fn send(&self, work: Arc<dyn Task>, wanted: usize) -> bool {
         let mut threads = lock(&self.threads);
-        // `ask_for` records the demand, and returns `true` if the pool has fewer threads than `wanted`.
         if threads.ask_for(wanted) && has_memory_for_thread() {
             // If this fails, the existing threads and the caller do the work.
             let _ = self.add_thread(&mut threads.count);

@@ -15,6 +15,9 @@ const AFTER_PANIC: Duration = Duration::from_secs(1);
 /// How long a new task sleeps, unless it is woken. A program that exits earlier never runs the task.
 const FIRST_SLEEP: Duration = Duration::from_millis(50);
 
+/// The value of `next_sleep_max` that does not limit the next sleep.
+const NO_BOUND: u64 = 0;
+
 /// How many threads run the work that was handed over to one task. Further work waits for its turn.
 const THREADS_BESIDE_MAX: usize = 8;
 
@@ -126,10 +129,8 @@ impl TaskWaker {
     /// when the task began to check for due work, so work that came up since is late by at most the duration of that
     /// check.
     pub(crate) fn sleep_time(&self, now: Duration, time: Duration) -> Duration {
-        // A thread that has woken the task for work that is due later has left an upper bound for this sleep in
-        // `next_sleep_max`. 0 means that there is no bound.
-        let time = match self.next_sleep_max.swap(0, Ordering::SeqCst) {
-            0 => time,
+        let time = match self.next_sleep_max.swap(NO_BOUND, Ordering::SeqCst) {
+            NO_BOUND => time,
             next_sleep_max => time.min(Duration::from_micros(next_sleep_max)),
         };
         let wakes_at = micros(now.saturating_add(time));

@@ -87,9 +87,12 @@ mod linux {
             if unsafe { libc::mincore(map.as_mut_ptr().cast(), map.len(), page_flags.as_mut_ptr()) } != 0 {
                 return Err(io::Error::last_os_error());
             }
-            // Bit 0 says that the page is cached. Merge adjacent uncached pages into ranges.
-            for (page_start, _) in
-                (start..).step_by(page_bytes as usize).zip(&page_flags).filter(|(_, flag)| **flag & 1 == 0)
+            const IS_CACHED: u8 = 1;
+            // Merge adjacent uncached pages into ranges.
+            for (page_start, _) in (start..)
+                .step_by(page_bytes as usize)
+                .zip(&page_flags)
+                .filter(|(_, flag)| **flag & IS_CACHED == 0)
             {
                 match uncached.last_mut() {
                     Some(last) if last.end == page_start => last.end += page_bytes,

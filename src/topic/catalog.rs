@@ -248,8 +248,7 @@ impl Catalog {
             return Ok(catalog);
         };
         catalog.copy.ids = Some(ids(&copy));
-        // Use the first file if it is sound and current. In the other cases `why` says what is wrong with it, and the
-        // copy is used.
+        // Use the first file if it is sound and current, and otherwise the copy.
         let why = match first {
             Ok(Some(first)) if !is_older(storage, root, &first, &copy)? => {
                 catalog.copy.is_behind = first != copy;
@@ -283,7 +282,6 @@ impl Catalog {
     /// `logstead-settings`, which only a store with an encrypted or append-only topic has.
     pub(crate) fn write(&mut self, storage: &dyn Storage) -> Result<()> {
         self.topics.values().try_for_each(CatalogEntry::check_readable)?;
-        // `copy.ids` lists the topics that the copy has on disk.
         let is_removed = |(name, id)| self.topics.get(name).map(|entry| &entry.id) != Some(id);
         if self.copy.ids.iter().flatten().any(is_removed) {
             // A topic was removed, so write the copy first. After a crash, a topic that only the copy has would make
@@ -304,7 +302,6 @@ impl Catalog {
         self.topics.get(name).map_or(Ok(()), CatalogEntry::check_readable)?;
         let mut line = String::new();
         write_line(&mut line, name, self.topics.get(name));
-        // `add` returns `false` if the file has to be replaced instead.
         let is_appended = self.file.add(storage, &self.root.join(FILE_NAME), line.clone())?;
         if !is_appended {
             self.write_first(storage)?;
@@ -385,8 +382,7 @@ impl Catalog {
         let path = self.root.join(COPY_NAME);
         self.copy.is_behind = true;
         if self.needs_copy() {
-            // `ids` lists the topics in the copy, and is `Some` if the file exists. Set it before the write, because
-            // even a failed write can leave a file.
+            // Record that the file exists before the write, because even a failed write can leave a file.
             self.copy.ids.get_or_insert_default();
             let text = self.text();
             self.copy.file.replace(storage, &path, text)?;

@@ -66,7 +66,7 @@ impl TopicInner {
 
     #[inline]
     pub(super) fn check_key(&self, key: Option<&[u8]>) -> Result<()> {
-        if key.is_none() && self.hot_config.needs_keys.load(Ordering::Relaxed) {
+        if key.is_none() && self.hot_config.is_compacted.load(Ordering::Relaxed) {
             let why = "its topic is compacted (cleanup.policy), so the record needs a key";
             return Err(ErrorKind::InvalidRecord { why }.into());
         }
@@ -77,8 +77,7 @@ impl TopicInner {
     /// may exceed the limits by a margin, because it leads to free space.
     #[inline]
     pub(crate) fn purpose_of<'r>(&self, record: &Record<'r>) -> Purpose<'r> {
-        // `needs_keys` is set if the topic is compacted.
-        let is_tombstone = record.value.is_none() && self.hot_config.needs_keys.load(Ordering::Relaxed);
+        let is_tombstone = record.value.is_none() && self.hot_config.is_compacted.load(Ordering::Relaxed);
         if !is_tombstone {
             return record.purpose;
         }

@@ -138,9 +138,8 @@ impl Topic {
     /// # Errors
     /// Returns the errors of [`Partition::last_of`].
     pub fn last_of<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> Result<Option<SharedRecord>> {
-        // In a topic that has got more partitions, the key can be in several of them. `ranges_of` returns the offset
-        // ranges that can have the key, each with its partition, in groups. All records of a group were written before
-        // those of the next group, so the last record is in the last group that has any.
+        // In a topic that has got more partitions, the key can be in several of them. The last record is in the last
+        // group that has any.
         for group in self.ranges_of(key.as_ref())?.iter().rev() {
             // A single range that covers a whole partition needs only one lookup in its index.
             let last = match group[..] {
@@ -172,8 +171,7 @@ impl Topic {
     ) -> Result<KeyRecords> {
         let offsets = offset_range(&offsets);
         let mut records = KeyRecords::none();
-        // `ranges_of` returns the offset ranges that can have the key, each with its partition, in groups. All records
-        // of a group were written before those of the next group, and `search` merges those of one group by their
+        // The groups are in the order of their writes, and `search` merges the records of one group by their
         // timestamps.
         for group in &self.ranges_of(key.as_ref())? {
             records = records.and(self.search(key.as_ref(), group, &offsets)?);
@@ -221,6 +219,8 @@ impl Topic {
         })
     }
 
+    /// Returns the offset ranges that can have the key, each with its partition, in groups. All records of a group were
+    /// written before those of the next group.
     fn ranges_of(&self, key: &[u8]) -> Result<Vec<Vec<KeyRange>>> {
         self.inner.follow_growth()?;
         Ok(self.inner.history()?.ranges_of(key))

@@ -72,7 +72,7 @@ struct PartitionSlot {
 #[derive(Debug, Default)]
 struct HotConfig {
     limits_timestamps: AtomicBool,
-    needs_keys: AtomicBool,
+    is_compacted: AtomicBool,
     /// Kafka's number of the codec, or `u32::MAX` if producers choose it.
     compression: AtomicU32,
     largest_batch: AtomicUsize,
@@ -82,7 +82,7 @@ struct HotConfig {
 impl HotConfig {
     fn set(&self, config: &TopicConfig) {
         self.limits_timestamps.store(config.limits_timestamps(), Ordering::Relaxed);
-        self.needs_keys.store(config.cleanup.compact, Ordering::Relaxed);
+        self.is_compacted.store(config.cleanup.compact, Ordering::Relaxed);
         self.compression
             .store(config.compression.map_or(u32::MAX, |codec| codec.id().into()), Ordering::Relaxed);
         self.batch_limit.store(config.batch_limit(), Ordering::Relaxed);
@@ -493,7 +493,6 @@ impl TopicInner {
         partition: i32,
         is_worth_it: impl FnOnce(&Path) -> bool,
     ) -> Option<Arc<Log>> {
-        // `try_read` returns `None` while another thread opens or replaces the log.
         match &*self.slot(partition).ok()?.state.try_read()? {
             PartitionState::Open(log) => return Some(Arc::clone(log)),
             PartitionState::NotOpened(_) => {}

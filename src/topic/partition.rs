@@ -350,7 +350,7 @@ impl Partition {
         loop {
             let start = self.try_log_start_offset()?;
             let from = end.saturating_sub(offsets_back).max(start);
-            // `None`: a deletion has passed `from`, so try again with the new log start.
+            // If a deletion has passed `from`, try again with the new log start.
             let Some(mut records) = self.read_to_end(from)? else { continue };
             if records.len() >= count || from == start {
                 let surplus = records.len().saturating_sub(count);

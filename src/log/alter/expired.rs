@@ -113,8 +113,7 @@ impl Log {
         let decision = decisions.get(kept_index)?;
         let segment = input.segments.get(kept_index)?;
         let view = input.views.get(kept_index)?;
-        // `stamp` is the time by which the segment ages. It must be the newest timestamp of its records, and not the
-        // time of its file.
+        // The segment must age by the newest timestamp of its records, and not by the time of its file.
         let stamp = decision.stamp.filter(|stamp| stamp.by == AgeBasis::Records)?;
         let first_ms =
             segment.first_timestamp().ok()?.filter(|first_ms| is_plausible(*first_ms, rules.now_ms))?;
@@ -122,12 +121,10 @@ impl Log {
         if self.env.restored_time(first_ms) != first_ms {
             return None;
         }
-        // `began_ms` is when the first batch was written. It is used only if the segment began in this run, because for
-        // an older segment it is an estimate that assumes the current settings.
+        // The time of the first write is used only if the segment began in this run, because for an older segment it is
+        // an estimate that assumes the current settings.
         let began = segment.began_ms().filter(|began| *began >= self.env.opened_ms);
         let first_ms = began.map_or(first_ms, |began| began.max(first_ms));
-        // `slack_ms` is how long records may stay after they have expired. It is `None` if the segment spans no more
-        // time than allowed, or if its records were already old when they were written.
         let slack_ms = Log::expiry_slack_ms(&self.config(), first_ms..stamp.ms, segment.modified_ms().ok()?)?;
         // Give up unless the segment stays because its newest record has not expired.
         if decision.fate != RetentionDecision::Young {

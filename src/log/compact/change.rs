@@ -139,8 +139,8 @@ impl Compactor<'_> {
         let aborted = self.log.producers.aborted_in(self.log.log_start()..closed.active_base)?;
         let producers = self.log.producers.last_of_each(closed.active_base)?;
         let mut pass = CompactionPass::new(self.log, options, config, closed, now.now_ms);
-        // `bytes_max` limits the size of a group. Each erasure can roll the active segment while that is still tiny, so
-        // small neighbours are merged, up to `WORTH_CLOSING` bytes. A re-encryption has no such limit of its own.
+        // Each erasure can roll the active segment while that is still tiny, so small neighbours are merged, up to
+        // `WORTH_CLOSING` bytes. A re-encryption has no such limit of its own.
         let bytes_max = match change {
             #[cfg(feature = "encryption")]
             Change::Encrypt(_) => u64::MAX,
@@ -241,7 +241,6 @@ impl CompactionPass<'_> {
             let Some(segment) = self.closed.segments.get(index).cloned() else { break };
             let mut source = BatchReader::open(&segment, self.closed.next_base(index), segment.base())?;
             while let Some(batch) = source.next()? {
-                // `renew` returns a re-encrypted batch only if one of its records has an outdated key.
                 if cipher.renew(&batch.header, &batch.section)?.is_some() {
                     return Ok(true);
                 }

@@ -180,7 +180,7 @@ impl<'r> Filter<'r> {
             }
             None => {}
         }
-        // From here on the batch is compacted. `marker` is the type of a control batch, if it still has its record.
+        // From here on the batch is compacted.
         let marker = if header.is_control() {
             RecordIter::new(section).next().map(|record| marker_of(&record))
         } else {
@@ -333,8 +333,8 @@ impl<'r> Filter<'r> {
                 return Err(why);
             }
         }
-        // `None` selects the codec's default compression level.
-        let mut sealed = match self.builder.seal(header.compression(), None, &mut self.scratch) {
+        let default_level = None;
+        let mut sealed = match self.builder.seal(header.compression(), default_level, &mut self.scratch) {
             // The records are larger than readers are willing to decompress, so they are stored uncompressed.
             Err(Invalid::Oversize { .. }) => self.builder.seal(Compression::None, None, &mut self.scratch),
             sealed => sealed,

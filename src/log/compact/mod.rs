@@ -324,7 +324,7 @@ impl<'l> Compactor<'l> {
         let first_dirty = log.compaction.cleaned_to().unwrap_or(0).min(log.compaction.progress().cleaned_to);
         let next_bases = segments.iter().skip(1).chain([&active]).map(|next| next.base());
         // Timestamps can cost I/O, so those for the lag settings are read only for dirty segments, and only if the
-        // setting is in use. `span_ms` is how long after its first write a segment is closed.
+        // setting is in use.
         let mut infos = Vec::with_capacity(segments.len());
         for (segment, next_base) in segments.iter().zip(next_bases) {
             let mut info =
@@ -382,8 +382,6 @@ impl<'l> Compactor<'l> {
         let Some(_running) = running else { return Ok(None) };
         match self.compact_once(options) {
             Ok(report) => Ok(report),
-            // `Cancelled`: the pass was asked to stop. `Overtaken`: retention has removed segments, or the settings
-            // have changed.
             Err(Stopped::Cancelled | Stopped::Overtaken) => Ok(None),
             Err(Stopped::Failed(error)) => {
                 let cannot_decompress = matches!(

@@ -107,6 +107,7 @@ pub(super) struct CompactionPass<'p> {
 
 /// Why a pass has ended early: it was cancelled, its segments are no longer available, or it failed.
 pub(super) enum Stopped {
+    /// The pass was asked to stop.
     Cancelled,
     /// Some of its segments were removed or replaced, or the settings have changed.
     Overtaken,
@@ -130,8 +131,6 @@ impl<'p> CompactionPass<'p> {
         let throttle = Throttle::new(options.bytes_per_second);
         // No segment is chosen for replacement yet, so `check_progress` cannot find the pass overtaken by retention.
         let next_base_to_replace = Offset::MAX;
-        // `is_needed` says whether a tombstone must stay because it can hide a value in another partition. The caller
-        // can set it later.
         CompactionPass {
             log,
             options,
@@ -656,7 +655,6 @@ impl<'p> CompactionPass<'p> {
             Segment::existing(&log.env.storage, &log.dir, swap.base, self.segment_config(), &log.source.pins);
         new.set_end(rewritten.bytes);
         // The pass has written the index of aborted transactions itself, so mark it as agreeing with the batches.
-        // `None` means that there are no findings of a scan, such as transactions in doubt.
         new.set_compared(swap.base, None);
         new.seal();
         let new = Arc::new(new);

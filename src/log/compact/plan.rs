@@ -40,7 +40,9 @@ pub(super) struct CleanerView<'v> {
     pub(crate) log_end: Offset,
     /// Below this offset all records are committed and all transactions have ended.
     pub(crate) stable_end: Offset,
+    /// Where the last compaction ended, according to `cleaner-offset-checkpoint`.
     pub(crate) cleaned_to: Option<Offset>,
+    /// The content of `logstead-progress`.
     pub(super) progress: Progress,
 }
 
@@ -108,36 +110,35 @@ fn from_segment(closed: &[SegmentInfo], offset: Offset) -> &[SegmentInfo] {
 /// `min.compaction.lag.ms`.
 pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i64) -> Cleanable {
     // Find the range. It begins where the last compaction ended, or at the log start if that offset is outside of the
-    // log. Two files have that end, and the lower value counts: `view.cleaned_to` is from `cleaner-offset-checkpoint`,
-    // and `view.progress` from `logstead-progress`.
+    // log. Two files have that end, and the lower value counts.
     let valid_cleaned_to = view.cleaned_to.filter(|offset| (view.log_start..=view.log_end).contains(offset));
     let first_dirty = match valid_cleaned_to {
         Some(cleaned_to) => cleaned_to.min(view.progress.cleaned_to).max(view.log_start),
         None => view.log_start,
     };
-    // `dirty` has the closed segments from the one with `first_dirty` on. It is empty if `first_dirty` is in the active
-    // segment.
-    let dirty = if first_dirty >= view.active_base { &[] } else { from_segment(view.closed, first_dirty) };
+    let dirty_segments =
+        if first_dirty >= view.active_base { &[] } else { from_segment(view.closed, first_dirty) };
     let min_lag = i64::try_from(config.min_compaction_lag_ms).unwrap_or(i64::MAX);
     let too_young = match min_lag {
         0 => None,
-        lag => dirty.iter().find(|segment| segment.largest_timestamp > now_ms.saturating_sub(lag)),
+        lag => dirty_segments.iter().find(|segment| segment.largest_timestamp > now_ms.saturating_sub(lag)),
     };
     let first_uncleanable = first_uncleanable(view, first_dirty, too_young);
     // Measure the compacted part and the range.
     let sum = |segments: &[SegmentInfo]| segments.iter().map(|segment| segment.bytes).sum();
     let clean_count = view.closed.partition_point(|segment| segment.base < first_dirty);
-    let cleanable_count = dirty.partition_point(|segment| segment.base < first_uncleanable.max(first_dirty));
+    let cleanable_count =
+        dirty_segments.partition_point(|segment| segment.base < first_uncleanable.max(first_dirty));
     let clean_bytes: u64 = sum(view.closed.get(..clean_count).unwrap_or_default());
-    let cleanable_bytes = sum(dirty.get(..cleanable_count).unwrap_or_default());
+    let cleanable_bytes = sum(dirty_segments.get(..cleanable_count).unwrap_or_default());
     // Compute the deadlines, in milliseconds since 1970.
     let max_lag_ms = i64::try_from(config.max_compaction_lag_ms).unwrap_or(i64::MAX);
     let oldest_dirty_ms =
-        dirty.iter().filter_map(|segment| segment.first_timestamp).filter(|ms| *ms > 0).min();
+        dirty_segments.iter().filter_map(|segment| segment.first_timestamp).filter(|ms| *ms > 0).min();
     let max_lag_ends_ms =
         oldest_dirty_ms.map(|oldest_ms| oldest_ms.saturating_add(max_lag_ms).saturating_add(1));
-    // `first_horizon` is the time from which the first tombstone can be removed. A compaction is due only a fraction of
-    // `delete.retention.ms` later, so that one pass removes many tombstones.
+    // A compaction is due only a fraction of `delete.retention.ms` after the first tombstone can be removed, so that
+    // one pass removes many tombstones.
     let tombstones_due_ms =
         view.progress.first_horizon.saturating_add_unsigned(config.delete_retention_ms / TOMBSTONE_PARTS);
     let min_lag_ends_ms = too_young.map(|segment| segment.largest_timestamp.saturating_add(min_lag));

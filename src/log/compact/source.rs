@@ -45,7 +45,7 @@ pub(super) struct BatchReader<'s> {
 impl<'s> BatchReader<'s> {
     /// Starts with the batch that contains `from`, or the first one after it.
     pub(super) fn open(segment: &'s Segment, next_base: Offset, from: Offset) -> Result<BatchReader<'s>> {
-        // `expected` is the lowest offset that the next batch may have. If no batch reaches `from`, start at the end.
+        // If no batch reaches `from`, start at the end.
         let (position, expected) = if from <= segment.base() {
             (0, segment.base())
         } else {

@@ -280,8 +280,7 @@ pub(crate) fn exchange_for(storage: &dyn Storage, dir: &Path, bases: Range<Offse
     let file = storage.open(&path, Open::Read)?;
     let bytes = file.len()?;
     let mut swap = Swap { base: bases.start, end: bases.end, bytes, sum: 0 };
-    // `sum_of` returns `None` if the file is shorter than `bytes`. `exchange` reads the file back and checks it in any
-    // case.
+    // A file that is too short gets no valid sum. `exchange` reads the file back and checks it in any case.
     swap.sum = sum_of(file.as_ref(), bytes)?.unwrap_or(0);
     let mut cleaned = Cleaned::read(storage, dir)?;
     // Unlike a compaction, this exchange leaves `needed_to` as it is.
@@ -502,7 +501,6 @@ struct ScannedSpans {
 fn scan_spans(storage: &dyn Storage, path: &Path, base: Offset) -> Result<ScannedSpans> {
     let file = storage.open(path, Open::Read)?;
     file.drop_cache()?;
-    // `of_broker` also accepts the legacy formats that a broker may have written.
     let mut scan = Scan::new(file.as_ref(), 0, file.len()?).of_broker(base).reading_ahead();
     let mut spans: Vec<Span> = Vec::new();
     loop {

@@ -49,9 +49,8 @@ impl TransactionTracker {
         if !header.is_control() {
             return self.is_aborted_data(header);
         }
-        // `self.ended` is `Some` only if the pass began in the middle of the log, and has the producers of which a
-        // marker was read. So `insert` returns true for a producer's first marker in the pass. The data of that
-        // transaction may lie before the start of the pass, so the marker stays.
+        // If the pass began in the middle of the log, the data of a producer's first marker in the pass may lie before
+        // the start of the pass. So that marker stays.
         let may_have_unseen_data = match &mut self.ended {
             Some(producers_with_marker) if marker.is_some() => {
                 producers_with_marker.insert(header.producer_id)

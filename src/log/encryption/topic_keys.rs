@@ -32,6 +32,7 @@ const UNKNOWN_MAX: usize = 1_024;
 #[derive(Debug, Default)]
 pub(super) struct KeyringCheck {
     is_accepted: AtomicBool,
+    /// Whether this partition has recorded a key. The keyring knows that for the whole topic.
     has_recorded_key: AtomicBool,
     /// The topic's keys, if the keyring was refused. It may get one of them later.
     unknown: Mutex<SortedSet<KeyId>>,
@@ -73,7 +74,6 @@ impl Encryption {
             return;
         }
         self.checked.has_recorded_key.store(true, Ordering::Relaxed);
-        // `has_recorded_key` covers only this partition. `is_first_use` is true only once for the whole topic.
         if log.env.keyring.is_first_use(log.topic()) {
             // Errors are ignored, because the records name their keys too.
             let _ = write(&log.env, &log.topic, self.cipher.key_for(None).map_or(id, |key| key.id()));

@@ -267,7 +267,6 @@ impl Stop {
                 if is_proven && (base, len) == (self.end.segment_base, self.end.position.into()) =>
             {
                 let file = storage.open(&dir.join(name::log(base)), Open::Read)?;
-                // `compare` returns `None` if it finds no difference.
                 Ok(self.compare(base, len, file.as_ref())?.is_none())
             }
             _ => Ok(false),

@@ -391,7 +391,6 @@ impl Log {
     /// Errors are ignored, because without these hints a recovery only reads more.
     pub(in crate::log) fn write_recovery_hints(&self, active: &Segment, synced_bytes: u64) {
         let is_index_due = || active.is_index_due(self.env.producers.restart_interval_bytes, synced_bytes);
-        // `has_restart_point` is true while a restart point is in memory and waits to be written.
         if !is_index_due() && !self.producers.has_restart_point() {
             return;
         }

@@ -31,7 +31,7 @@ pub(in crate::log) struct Unsynced {
     /// The bytes that the current sync covers.
     in_sync_bytes: AtomicU64,
     /// The time of the oldest write that must be synced even if no caller waits for it, in milliseconds of the
-    /// monotonic clock, plus one. 0 if there is none, [`AT_ONCE`] if the sync is due now.
+    /// monotonic clock, plus one. [`NO_WRITE`] if there is none, [`AT_ONCE`] if the sync is due now.
     since_ms: AtomicU64,
     /// Sealed segments that are not known to be synced, oldest first, and their number.
     sealed: Mutex<Vec<Arc<Segment>>>,
@@ -52,6 +52,9 @@ const SEALED_MAX: usize = 32;
 /// their syncs, and the list is not searched for each one.
 const SYNCED_PART: usize = 16;
 
+/// The value of `since_ms` while no write waits for a background sync.
+const NO_WRITE: u64 = 0;
+
 /// The value of `since_ms` that makes a sync due immediately.
 const AT_ONCE: u64 = 1;
 
@@ -67,7 +70,8 @@ impl Unsynced {
         self.bytes.load(Ordering::Relaxed)
     }
 
-    /// Returns how many bytes may be written before the next sync. The tail must be locked.
+    /// Returns how many bytes may be written before the next sync. Only a `Disk` topic has such a limit. The tail
+    /// must be locked.
     pub(in crate::log) fn window_left(&self, config: &TopicConfig) -> u64 {
         let Some(window) = config.unsynced_window() else { return u64::MAX };
         let in_sync = self.in_sync_bytes.load(Ordering::Acquire);
@@ -121,9 +125,8 @@ impl Unsynced {
     /// leader calls this. `read_end` must lock the tail, read the end of the log, and call [`Unsynced::cover_bytes`],
     /// which assigns the unsynced bytes to this sync.
     pub(super) fn begin<T>(&self, read_end: impl FnOnce() -> T) -> (T, Covered) {
-        // `since_ms` is the time of the oldest write that needs a background sync, or 0 for none. It is reset before
-        // the end of the log is read, so that later writes make another sync due.
-        let since_ms = self.since_ms.swap(0, Ordering::SeqCst);
+        // The timer is reset before the end of the log is read, so that later writes make another sync due.
+        let since_ms = self.since_ms.swap(NO_WRITE, Ordering::SeqCst);
         let end = read_end();
         // The sealed segments are taken after the end of the log was read. A roll adds the old segment to `self.sealed`
         // before the next one becomes active, so no segment below that end is missed.
@@ -146,7 +149,7 @@ impl Unsynced {
     /// Like [`Unsynced::begin`], for a frame of the journal. The tail must be locked, and no sealed segment may wait.
     pub(in crate::log) fn cover_active(&self) -> Covered {
         self.cover_bytes();
-        Covered { since_ms: self.since_ms.swap(0, Ordering::SeqCst), sealed: Vec::new() }
+        Covered { since_ms: self.since_ms.swap(NO_WRITE, Ordering::SeqCst), sealed: Vec::new() }
     }
 
     /// Undoes [`Unsynced::begin`] if the sync was not possible, so that the next one covers the same data.
@@ -160,7 +163,8 @@ impl Unsynced {
         self.bytes.fetch_add(self.in_sync_bytes.load(Ordering::Relaxed), Ordering::Relaxed);
         self.in_sync_bytes.store(0, Ordering::Relaxed);
         // Restore the flush deadline, unless a write has set a new one meanwhile.
-        let _ = self.since_ms.compare_exchange(0, covered.since_ms, Ordering::SeqCst, Ordering::SeqCst);
+        let _ =
+            self.since_ms.compare_exchange(NO_WRITE, covered.since_ms, Ordering::SeqCst, Ordering::SeqCst);
     }
 
     /// Ends the sync, after `logstead-committed` was updated, so that its bytes no longer count as unsynced. Returns
@@ -188,10 +192,8 @@ impl Log {
     /// Returns true if the log must be synced before it begins a new segment, because each unsynced sealed segment
     /// keeps a file open, and this log or the whole store has too many of them.
     pub(in crate::log) fn must_sync_before_roll(&self) -> bool {
-        // The store's `unfinished` is an `Arc` that serves as a counter: each sealed segment of any log holds a clone
-        // until its sync has ended. The store's own reference is subtracted.
+        // The store's own reference is subtracted.
         let unsynced_in_store = Arc::strong_count(&self.env.flush.unsynced.unfinished) - 1;
-        // The log's `unfinished` lists such segments of this log only.
         let log_has_too_many = self.flush.unsynced.unfinished.lock().len() >= SEALED_MAX;
         let are_too_many =
             log_has_too_many || unsynced_in_store >= self.env.max_open_files() / 4 && self.has_unsynced();
@@ -214,11 +216,11 @@ impl Log {
         }
         let now = self.env.clock.monotonic();
         let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX - 1);
-        // Start the `flush.ms` timer if this is the first write since a sync began. 0 means "no write", so the time is
-        // stored plus one. Maintenance is woken only if it may not know the deadline yet.
+        // Start the `flush.ms` timer if this is the first write since a sync began. Maintenance is woken only if it may
+        // not know the deadline yet.
         let since_ms = &self.flush.unsynced.since_ms;
-        let has_started_timer = since_ms.load(Ordering::SeqCst) == 0
-            && since_ms.compare_exchange(0, now_ms + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok();
+        let has_started_timer = since_ms.load(Ordering::SeqCst) == NO_WRITE
+            && since_ms.compare_exchange(NO_WRITE, now_ms + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok();
         if (is_newly_listed || has_started_timer)
             && let Some(due) = self.sync_due_at()
         {
@@ -247,11 +249,11 @@ impl Log {
         }
         let now = self.env.clock.monotonic();
         let due_ms = u64::try_from((now + wait).as_millis()).unwrap_or(u64::MAX - 1);
-        // A sync is due `flush.ms` after `since_ms`, so `since_ms` is backdated to give the wanted deadline. The time
-        // is stored plus one, because 0 means that no sync is pending. An earlier deadline is kept.
+        // A sync is due `flush.ms` after `since_ms`, so `since_ms` is backdated to give the wanted deadline. An earlier
+        // deadline is kept.
         let since_ms = due_ms.saturating_sub(self.settings.flush_ms()) + 1;
         let move_earlier =
-            |old_since_ms: u64| (old_since_ms == 0 || old_since_ms > since_ms).then_some(since_ms);
+            |old_since_ms: u64| (old_since_ms == NO_WRITE || old_since_ms > since_ms).then_some(since_ms);
         if self.flush.unsynced.since_ms.fetch_update(Ordering::SeqCst, Ordering::SeqCst, move_earlier).is_ok()
         {
             self.env.flush.timer.wake_by(now, now + wait);
@@ -266,8 +268,8 @@ impl Log {
     /// Returns the time of the monotonic clock at which a sync is due even if no caller waits for it.
     fn sync_due_at(&self) -> Option<Duration> {
         let due = match self.flush.unsynced.since_ms.load(Ordering::SeqCst) {
-            0 => return None,
-            // Time 0 has always passed. Other values are stored plus one.
+            NO_WRITE => return None,
+            // Time 0 has always passed.
             AT_ONCE => 0,
             since => (since - 1).saturating_add(self.settings.flush_ms()),
         };

@@ -317,8 +317,7 @@ impl<'l> Follower<'l> {
 
     /// Publishes the batches after the known end, or returns why the files must be opened again.
     fn take_new_batches(&self, state: &mut FollowerProgress) -> Result<Option<Reload>> {
-        // Both flags are determined anew below. `has_committed_end`: `logstead-committed` has a valid end.
-        // `lacks_committed_end`: there are new bytes but no such file, although the settings require one.
+        // Both flags are determined anew below.
         state.has_committed_end = false;
         state.lacks_committed_end = false;
         // A broker publishes no committed end, and `ReadVisibility::Written` ignores it. So take all complete batches
@@ -605,7 +604,6 @@ impl<'l> Follower<'l> {
         // it, so it is ignored here.
         let has_later_segment =
             !state.has_committed_end && listed.last().is_some_and(|(base, _)| *base > last_base);
-        // `written` is the number of bytes of a segment that this reader knows.
         for segment in &segments {
             let index = listed.binary_search_by_key(&segment.base(), |(base, _)| *base).ok();
             let is_as_known = match index.and_then(|index| listed.get(index)) {
@@ -687,8 +685,6 @@ impl<'l> Follower<'l> {
             return true;
         }
         let may_lose_records = !reads_only_durable || state.is_checkpoint;
-        // `identity_file` is the file id and the modification time of `partition.metadata`, which differ in a copy of
-        // the directory.
         may_lose_records && state.identity_file == self.identity_file()
     }
 
@@ -762,8 +758,8 @@ impl<'l> Follower<'l> {
             if state.is_replaced {
                 return Err(self.replaced());
             }
-            // `is_limited` means that the log was opened only up to the end that the writer has published. If that is
-            // before the known end, keep the known segments, because the high watermark must not move back.
+            // If the end that the writer has published is before the known end, keep the known segments, because the
+            // high watermark must not move back.
             if opening.is_limited() && is_shorter {
                 return Ok(());
             }

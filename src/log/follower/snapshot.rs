@@ -144,7 +144,6 @@ impl DirectorySnapshot<'_> {
     /// Makes one attempt to capture the files: opens the segments and reads the small files into memory. Returns `None`
     /// if the directory has changed meanwhile.
     fn take(&mut self) -> Result<Option<Vec<SnapshotFile>>> {
-        // `cleaned` is the content of `logstead-cleaned`, which names an exchange of segments that is under way.
         let cleaned = compact::readable(self.storage.as_ref(), self.dir)?;
         // Read before the files are listed, so that these contain everything below the committed end.
         let committed = committed_file::read_consistent(self.storage.as_ref(), self.dir)?;
@@ -153,9 +152,6 @@ impl DirectorySnapshot<'_> {
         // The newest segments come first, because the oldest ones are opened only if the budget of open files allows
         // it.
         while let Some((final_name, entry)) = listed.pop_last() {
-            // `Kept` says how the snapshot gets at a file later. A `Named` file is opened by its name on demand, and it
-            // is an error if it was replaced by then. A `Spare` file is opened on demand too, but counts as
-            // missing if it was replaced.
             let kept = match SegmentFile::parse(&final_name) {
                 _ if entry.kind != EntryKind::File => Kept::Named,
                 // The key index is optional: it can be rebuilt from the records.

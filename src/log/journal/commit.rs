@@ -29,6 +29,7 @@ struct Commit<'c> {
     env: &'c LogEnv,
     frame: MutexGuard<'c, FrameState>,
     place: FrameSpace,
+    /// The logs that were added.
     members: Vec<FrameLog<'c>>,
 }
 
@@ -87,13 +88,11 @@ impl LogEnv {
         let Some(mut commit) = Commit::begin(self, logs.len()) else { return };
         for log in logs {
             if let Some(lead) = log.try_lead() {
-                // The empty slice means that no further batches are to be appended. `add` leaves out a log that the
-                // frame cannot take.
+                // `add` leaves out a log that the frame cannot take.
                 commit.add(log, Lead::Own { _guard: lead }, &mut []);
             }
         }
-        // `members` are the logs that were added. Write the frame only for two or more, because for one log the sync of
-        // its own file is as fast. If `write` has made the frame durable, it returns the time at which it began.
+        // Write the frame only for two or more logs, because for one log the sync of its own file is as fast.
         if commit.members.len() >= 2
             && let Some(began) = commit.write()
         {
@@ -144,7 +143,6 @@ impl LogEnv {
                 commit.add(other, Lead::Own { _guard: other.try_lead()? }, &mut [])?;
             }
         }
-        // `added` is the segment and the position of the zeros, or `None` if `log` cannot take part.
         let added = commit.add(log, Lead::Own { _guard: lead }, final_batches);
         // Wake the threads that wait for `log`, if the zeros were appended or the log has failed.
         log.notify_appended(added.is_some());
@@ -193,7 +191,6 @@ impl<'c> Commit<'c> {
         let entry = Entry { tag, topic, partition, base: segment.base(), position, next_offset, bytes };
         let final_len: usize =
             final_batches.iter().map(|batch| Entry { bytes: batch.bytes(), ..entry }.encoded_len()).sum();
-        // `self.place` has the device of the journal, and the size limit of this frame.
         if !can_be_journaled(log, &segment, self.place.device)
             || self.frame.builder.len_with(entry.encoded_len() + final_len) > self.place.max_bytes
         {
@@ -221,12 +218,12 @@ impl<'c> Commit<'c> {
         }
         let end =
             Journaled { segment: Arc::clone(&segment), position: entry.end(), offset: entry.next_offset };
-        // From here on the frame, and no sync of the file, is responsible for the log's unsynced bytes. `covered`
-        // stands for these bytes. If the frame is not written, it is put back, so that they wait for a sync again.
+        // From here on the frame, and no sync of the file, is responsible for the log's unsynced bytes. If the frame is
+        // not written, they are put back, so that they wait for a sync again.
         let covered = log.flush.unsynced.cover_active();
         // In a `Disk` topic the frame commits the batches. In a `PageCache` topic it only makes them durable.
         let commits = log.settings.on_disk();
-        // `map`, a memory map of `logstead-committed`, is looked up later if needed.
+        // The map of `logstead-committed` is looked up later if needed.
         self.members.push(FrameLog { log, end, covered, commits, map: None, lead });
         Some((segment, final_position))
     }
@@ -321,13 +318,10 @@ impl Journal {
         ends: impl Iterator<Item = (&'l Arc<Log>, &'l Journaled)>,
     ) -> bool {
         let now = env.clock.monotonic();
-        // The journal has two files. `files[0]` takes the new frames, at the byte position `end` and up to
-        // `frames_end`. `mark` is the random number with which all frames of that file begin. `len_with(0)` is the size
-        // of the frame with nothing more added.
         let (file, mark, frame_position, has_switched) = {
             let files = &mut self.state.lock().files;
             let is_full =
-                self.options.is_some_and(|options| files[0].end + frame.len_with(0) > options.frames_end);
+                self.options.is_some_and(|options| files[0].end + frame.padded_len() > options.frames_end);
             if is_full {
                 files.swap(0, 1);
             }

@@ -247,8 +247,6 @@ impl Content {
             content.modified_ms = content.modified_ms.max(file.modified_ms()?);
             let (mut bytes, mut is_whole) = read_all(file.as_ref(), &path)?;
             match Header::decode(&bytes) {
-                // `len` is the length that the file should have, which a header in version 1 of the format does not
-                // state.
                 Header::Valid { mark, len } => {
                     content.marks[number] = Some(mark);
                     is_whole &= bytes.len() >= len.unwrap_or(FIRST_FRAME);
@@ -352,9 +350,10 @@ fn read_all(file: &dyn File, path: &Path) -> Result<(Vec<u8>, bool)> {
     let mut bytes = vec![0; len];
     let is_whole = try_read(&mut bytes, 0)?;
     if !is_whole {
-        // Read again block by block, to save all that is readable. `FIRST_FRAME` is also the size of a block.
-        for (number, block) in bytes.chunks_mut(FIRST_FRAME).enumerate() {
-            try_read(block, number * FIRST_FRAME)?;
+        // Read again block by block, to save all that is readable.
+        const BLOCK_BYTES: usize = FIRST_FRAME;
+        for (number, block) in bytes.chunks_mut(BLOCK_BYTES).enumerate() {
+            try_read(block, number * BLOCK_BYTES)?;
         }
     }
     Ok((bytes, is_whole))

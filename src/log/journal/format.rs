@@ -53,7 +53,7 @@ pub(super) type FrameHeader = [u8; FRAME_HEADER_BYTES];
 pub(super) enum Header {
     Valid {
         mark: Mark,
-        /// Version 1 does not have it.
+        /// The length that the file should have. Version 1 does not state it.
         len: Option<usize>,
     },
     Damaged,
@@ -158,9 +158,15 @@ impl<'b> Entry<'b> {
 pub(super) struct FrameBuilder(Vec<u8>);
 
 impl FrameBuilder {
+    /// Removes all entries, and reserves the space for the header of the frame.
     pub(super) fn clear(&mut self) {
         self.0.clear();
         self.0.resize(FRAME_HEADER_BYTES, 0);
+    }
+
+    /// Returns how many bytes the frame needs in a file.
+    pub(super) fn padded_len(&self) -> usize {
+        self.len_with(0)
     }
 
     /// Returns how many bytes the frame needs in a file, if entries of this size are added.
@@ -203,8 +209,7 @@ impl FrameBuilder {
         header[12..16].copy_from_slice(&crc32fast::hash(entries).to_be_bytes());
         let sum = crc32fast::hash(&header[..16]);
         header[16..].copy_from_slice(&sum.to_be_bytes());
-        // `len_with(0)` is the padded length of the frame without further entries.
-        self.0.resize(self.len_with(0), 0);
+        self.0.resize(self.padded_len(), 0);
         &self.0
     }
 }

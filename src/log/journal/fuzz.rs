@@ -17,7 +17,6 @@ pub(crate) fn journal(data: &[u8]) {
     let _ = Header::decode(data);
     check(&file(data));
     let mut frame = FrameBuilder::default();
-    // `clear` also reserves the space for the header of the frame.
     frame.clear();
     frame.push_encoded(data);
     check(&file(frame.finish(MARK)));
@@ -26,8 +25,8 @@ pub(crate) fn journal(data: &[u8]) {
 /// Puts a segment and a journal file with the content `journal` on a simulated disk. Checks that `JournalView`, through
 /// which read-only stores read, shows the segment as a replay leaves it.
 fn check(journal: &[u8]) {
-    // 1 is the seed of the simulation.
-    let disk = SimDisk::new(1);
+    let seed = 1;
+    let disk = SimDisk::new(seed);
     let root = Path::new("/s");
     let segment = root.join("t-0").join(name::log(0));
     disk.write_file(&segment, b"what the segment has").expect("planted");

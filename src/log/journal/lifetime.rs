@@ -29,7 +29,6 @@ impl Journal {
         let Phase::Absent { saved, since } = state.phase else { return };
         // One commit counts for at most a tenth of the threshold, so a few commits over many partitions are not enough.
         let syncs = syncs.min(SYNCS_TO_SAVE / 10);
-        // `is_eager` is an option for tests, which want a journal at once.
         state.phase = match saved + syncs {
             _ if options.is_eager => Phase::Wanted,
             _ if now.saturating_sub(since) > COUNTING_TIME => Phase::Absent { saved: syncs, since: now },
@@ -50,8 +49,7 @@ impl Journal {
         let now = env.clock.monotonic();
         let has_space = env.can_spare(2 * options.file_bytes() as u64, SPACE_SHARE);
         let create = || {
-            // `mark` is the number with which each frame begins. It is random, except in tests (`is_eager`), which
-            // compare the files of two runs.
+            // Tests get a fixed mark, because they compare the files of two runs.
             let mark = if options.is_eager { *b"for test" } else { files::new_mark()? };
             let files = files::create(env.storage.as_ref(), &env.root, options.file_bytes(), mark)?;
             announce().map(|()| (files, mark))

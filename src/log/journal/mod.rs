@@ -156,6 +156,7 @@ struct JournalFile {
     /// The number in the file's name: 0 or 1.
     number: usize,
     file: Arc<dyn File>,
+    /// The random number with which each frame of the file begins.
     mark: Mark,
     /// The end of the last durable frame.
     end: usize,

@@ -25,7 +25,6 @@ pub(crate) struct Replayed {
 pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> Result<Replayed> {
     // A frame must not be used before it is durable, because a later replay has to find it again.
     let content = Content::read(storage, root, |file| file.sync_data().and_then(|()| file.drop_cache()))?;
-    // `judge` returns the files of the journal that may have lost a frame.
     let damaged = content.judge(storage, root)?;
     let entries = content.entries();
     // Refuse the store if the directory of a partition now belongs to another topic than its entries do. If the topic
@@ -144,7 +143,6 @@ pub(super) fn write_partition(
     }
     for entries in format::by_segment(entries) {
         let path = dir.join(name::log(entries[0].base));
-        // `target` returns the `.log` that the entries belong to, or `None` if it is missing or was compacted.
         match target(&listed, &entries[0]) {
             // The file is hard-linked. Replace it by a copy, so that the write does not change the other link.
             Some(log_file) if log_file.links > 1 => detach(storage, &path, log_file.len)?,

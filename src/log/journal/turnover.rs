@@ -202,8 +202,7 @@ impl Turnover<'_> {
     /// no entries, the two files change roles first. If the clearing fails, or a sync fails with an error that is not
     /// transient, the journal is stopped.
     fn empty_older(&self) -> Result<()> {
-        // `files[0]` takes the new frames, and `files[1]` is the older file. No frame is in progress while they are
-        // switched.
+        // No frame is in progress while the files are switched.
         let older = {
             let _no_frame = self.journal.frame.lock();
             let mut state = self.journal.state.lock();
@@ -214,7 +213,6 @@ impl Turnover<'_> {
             let older = if is_open { state.files.get(1) } else { None };
             older.map(|older| {
                 let members = Vec::from_iter(older.logs.values().cloned());
-                // `mark` is the random number with which the file's frames begin, and `end` is where they end.
                 (Arc::clone(&older.file), older.mark, older.end, members)
             })
         };
@@ -227,7 +225,6 @@ impl Turnover<'_> {
             // frames to an empty file at any time.
             return Ok(());
         }
-        // `sync` returns the logs that could not be synced.
         let is_all_synced = self.sync(members)?.is_empty();
         let mut is_cleared = false;
         if is_all_synced {
@@ -273,7 +270,7 @@ impl Turnover<'_> {
         }
         // Wake maintenance, which removes a journal that is closing.
         self.env.flush.timer.wake();
-        // `sync` returns the logs that could not be synced. Their entries are kept.
+        // The entries of the logs that cannot be synced are kept.
         let mut kept = Vec::<KeptPartition>::new();
         for log in self.sync(members)? {
             if !kept.iter().any(|kept| kept.is(log.topic(), log.partition())) {

@@ -50,7 +50,7 @@ struct Patch {
 
 #[derive(Debug)]
 enum PatchContent {
-    /// Bytes of a segment, by position.
+    /// Bytes of a segment, each piece with its position in the file, in order.
     Batches(Vec<(u64, Vec<u8>)>),
     /// The end for `logstead-committed`.
     End(Committed),
@@ -148,7 +148,6 @@ impl JournalView {
             patches.insert(dir.join(name), Arc::new(Patch { file, witness, content }));
         };
         for entries in format::by_segment(entries) {
-            // `target` returns `None` if retention has removed the segment or it was compacted.
             let Some(log_file) = target(&listed, &entries[0]) else { continue };
             let file = self.disk.open(&dir.join(&log_file.name), Open::Read)?;
             // After a failed write-back, the cache can have pages that the device lacks.
@@ -165,7 +164,6 @@ impl JournalView {
             }
         }
         let committed_file = listed.iter().find(|file| file.name == committed_file::FILE_NAME);
-        // `later_end` is the end of the last entry, if `logstead-committed` is behind it.
         let later_end = later_end(self.disk.as_ref(), &dir, entries);
         if let (Some(file), Some(end)) = (committed_file, later_end) {
             add_patch(&file.name, file.file, &entries[entries.len() - 1], PatchContent::End(end));
@@ -335,11 +333,11 @@ impl File for ViewedFile {
         let read_len = self.file.read_at(into, position)?;
         match &patch.content {
             PatchContent::Batches(pieces) => {
-                // `pieces` are byte strings with their positions in the file, in order. They can extend the file, and
-                // `patch.len(0)` is where the last piece ends. The part of the read beyond the real file is zeroed, and
-                // then the pieces that overlap the read are copied in.
+                // The pieces can extend the file. The part of the read beyond the real file is zeroed, and then the
+                // pieces that overlap the read are copied in.
                 let wanted = position..position.saturating_add(into.len() as u64);
-                let end = patch.len(0).clamp(position + read_len as u64, wanted.end);
+                let pieces_end = patch.len(0);
+                let end = pieces_end.clamp(position + read_len as u64, wanted.end);
                 let into = &mut into[..(end - position) as usize];
                 into[read_len..].fill(0);
                 let first = pieces.partition_point(|(start, bytes)| start + bytes.len() as u64 <= position);

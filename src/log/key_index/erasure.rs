@@ -14,7 +14,6 @@ impl KeyIndex<'_> {
     /// Durably creates the file `ERASURE_MARK`, which says that the files of the index can have entries of erased
     /// records. An index that is loaded while this file exists is rebuilt. Called before an erasure replaces a segment.
     pub(in crate::log) fn begin_erasure(&self) -> Result<()> {
-        // `load` returns false if the log has no index that this store writes.
         if !self.load()? {
             return Ok(());
         }
@@ -33,7 +32,6 @@ impl KeyIndex<'_> {
     /// removes `ERASURE_MARK`, the file that says that such entries can exist. It also completes an earlier erasure
     /// that has failed.
     pub(in crate::log) fn end_erasure(&self) -> Result<()> {
-        // `load` returns false if the log has no index that this store writes.
         if !self.load()? || !self.index().is_erasing.load(Ordering::Relaxed) {
             return Ok(());
         }

@@ -21,13 +21,11 @@ pub(super) fn may_write_index(log: &Log) -> bool {
 pub(super) fn matches_log(log: &Log, run: &Run) -> Result<bool> {
     let Head { to, last, .. } = run.head;
     // A run that reaches beyond the part that was durable when the log was opened is not trusted: a crash can lose the
-    // last records of a `PageCache` topic, and other records can get their offsets. `Mark::NONE` means that the run has
-    // no batch to compare.
+    // last records of a `PageCache` topic, and other records can get their offsets.
     if to > log.high_watermark().min(log.key_index.durable_when_opened) || last == Mark::NONE {
         return Ok(false);
     }
     let at = last.base_offset.max(log.log_start());
-    // Read the one batch at `at`. `unless_lost` gives `None` if its file is missing, damaged or inaccessible.
     let found = unless_lost(log.read(at, ReadOptions::max_bytes(1)))?;
     let is_same = |batch: BatchRef<'_>| (batch.base_offset(), batch.crc()) == (last.base_offset, last.crc);
     Ok(found.is_some_and(|records| records.batches().next().is_some_and(is_same)))
@@ -44,7 +42,7 @@ pub(super) fn write_entries(
     head: Head,
     entries: impl ExactSizeIterator<Item = Entry> + Clone,
 ) -> Result<Run> {
-    // `Mark::NONE` means that the range has no batch, so a later open could not compare the file with the log.
+    // A range without a batch gets no file, because a later open could not compare that file with the log.
     let goes_to_file = may_write_index(log) && head.last != Mark::NONE;
     let target = if goes_to_file { Some((log.env.storage.as_ref(), &*log.dir)) } else { None };
     let run = Run::write(target, head, entries)?;

@@ -57,8 +57,7 @@ impl Visible {
         }
         let offset = record.offset();
         // The undecided transactions are fetched before the outcome is looked up. If the record's transaction is not
-        // among them, its outcome is published already, and the lookup below finds it. `end` is the high watermark, and
-        // each entry of `undecided` is the first offset and the producer of a transaction.
+        // among them, its outcome is published already, and the lookup below finds it.
         let (end, undecided) = log.undecided()?;
         if offset >= end
             || undecided.iter().any(|(first, producer)| *producer == producer_id && *first <= offset)
@@ -224,9 +223,8 @@ impl KeyIndex<'_> {
 
     /// Returns the last record that has the key or header `wanted` and is `visible`.
     fn last_visible(&self, wanted: SearchTerm, visible: Visible) -> Result<Option<SharedRecord>> {
-        // `latest` is the newest in-memory entry of the index with the hash of `wanted`. It is `None` if the index
-        // lacks later records because it could not read them (`spec.unread`), since one of those could be the last
-        // match.
+        // The newest in-memory entry with the hash of `wanted` is of no use if the index lacks later records because it
+        // could not read them. One of those could be the last match.
         let latest = {
             let state = self.up_to_date()?;
             state.spec.as_ref().and_then(|spec| {
@@ -365,8 +363,7 @@ impl IndexState {
     /// runs and from the recent entries in memory.
     fn locations(&self, wanted: &SearchTerm, offsets: Range<Offset>) -> Locations {
         let hash = self.spec.as_ref().map_or(0, |spec| wanted.hash(spec));
-        // `linked_to` is the offset up to which the index can be searched now. Records that are indexed later do not
-        // belong to this search.
+        // Records that are indexed later do not belong to this search.
         let offsets = offsets.start..offsets.end.min(self.tail.recent.linked_to());
         let recent = RecentMatches::new(&self.tail.recent, hash, &offsets);
         let runs = Arc::clone(&self.runs);
@@ -408,9 +405,8 @@ impl Search {
     fn take(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
         self.log.refresh()?;
         let mark = ReadMark::of(&self.log);
-        // A `ReadMark` changes when segments of the log are replaced, which makes the cached batch stale. `self.mark`
-        // is renewed only if `scanned`, the buffer of results that were read ahead, is empty, because these results
-        // have to be checked against the mark from before their read.
+        // Replaced segments make the cached batch stale. The mark is renewed only if no results were read ahead,
+        // because such results have to be checked against the mark from before their read.
         if mark != self.mark && self.scanned.is_empty() {
             self.batch = None;
             self.mark = mark;
@@ -426,8 +422,7 @@ impl Search {
 
     /// Returns the next matching record, without checking its transaction. Repairs damaged runs on the way.
     fn take_next(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
-        // `unread` are offsets that the index lacks. They are scanned in the log once, and the matches are buffered in
-        // `scanned`.
+        // The offsets that the index lacks are scanned in the log once, and their matches are buffered.
         if !self.unread.is_empty() {
             let unread = std::mem::take(&mut self.unread);
             self.scanned = search_unread(&self.log, &self.wanted, unread, self.visible.level());

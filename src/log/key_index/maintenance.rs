@@ -263,8 +263,6 @@ impl LoadedIndex {
 
     /// Removes the whole index, because it was switched off.
     fn discard(&self, log: &Log) {
-        // `merging` excludes the thread that replaces index files, and `work` the one that indexes new records. `work`
-        // holds the position up to which that thread has read the log.
         let _merging = self.merging.lock();
         let mut cursor = self.work.lock();
         if log.config().index.is_on() || !may_write_index(log) || self.is_discarded.load(Ordering::Relaxed) {

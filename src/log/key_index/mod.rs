@@ -377,10 +377,8 @@ impl LoadedIndex {
     fn build(&self, log: &Arc<Log>, spec: &IndexSpec, offsets: Range<Offset>) -> Result<Vec<Arc<Run>>> {
         let mut tail = RecentEntries::new(offsets.start, self.memory.backlog_entries);
         let mut runs = Vec::new();
-        // `&mut None` means that there is no cursor of an earlier read. The closure gets the entries of the records
-        // below `to`, and in `mark` the batch by which a later open checks that the run still matches the log.
-        index_records(log, spec, &mut None, offsets.clone(), offsets.end, &mut |entries, to, mark| {
-            // `add` returns true when a run is full, and leaves in `entries` what it could not take.
+        let mut cursor = None;
+        index_records(log, spec, &mut cursor, offsets.clone(), offsets.end, &mut |entries, to, mark| {
             while tail.add(entries, to, mark) {
                 runs.push(Arc::new(write_run(log, spec, &tail)?));
                 tail.restart();
@@ -403,12 +401,9 @@ impl LoadedIndex {
             *cursor = None;
         }
         let from = self.state.read().tail.recent.to().max(log.log_start());
-        // Add the rest to the recent entries in memory. `Offset::MAX` sets no limit for the records beyond `end`. The
-        // closure gets the entries of the records below `to`, and in `mark` the batch by which a later open checks that
-        // the index still matches the log.
-        index_records(log, &spec, cursor, from..end, Offset::MAX, &mut |entries, to, mark| {
-            // `add` returns true when the recent entries must be written to an index file, and leaves in `entries` what
-            // it could not take.
+        // Add the rest to the recent entries in memory.
+        let no_limit = Offset::MAX;
+        index_records(log, &spec, cursor, from..end, no_limit, &mut |entries, to, mark| {
             while self.state.write().tail.add(entries, to, mark) {
                 self.write_tail(log, &spec)?;
             }
@@ -429,7 +424,6 @@ impl LoadedIndex {
     fn catch_up(&self, log: &Arc<Log>, spec: &IndexSpec, end: Offset) -> Result<bool> {
         let run_len = self.memory.backlog_entries as Offset;
         let from = self.state.read().tail.recent.to().max(log.log_start());
-        // The number of offsets that are not indexed.
         let backlog = end.saturating_sub(from);
         // Do nothing if the backlog is less than half a run. Also do nothing if the log has too few bytes for that many
         // records: a compacted log can have far more offsets than records, so the real backlog is unknown then.
@@ -557,9 +551,8 @@ impl LoadedIndex {
         };
         self.entries.store(stats.entries, Ordering::Relaxed);
         self.file_bytes.store(stats.bytes, Ordering::Relaxed);
-        // `counted` is the size that was reported last, which the new size replaces in the total.
-        let before = self.counted.swap(bytes, Ordering::Relaxed);
-        self.memory.count(before, bytes);
+        let counted_before = self.counted.swap(bytes, Ordering::Relaxed);
+        self.memory.count(counted_before, bytes);
     }
 }
 
@@ -667,9 +660,9 @@ impl<'l> KeyIndex<'l> {
         let state = index.state.read();
         let recent = &state.tail.recent;
         let parts = state.runs.iter().map(|run| (run.head.from..run.head.to, u64::from(run.head.count)));
-        // `parts` are the offset ranges and entry counts of the runs. The recent entries in memory are one more part.
-        // Count the entries from the log start on, assuming that they are spread evenly within each part. The records
-        // that are not indexed yet are estimated at the rate of the last part.
+        // Each run is a part, and so are the recent entries in memory. Count the entries from the log start on,
+        // assuming that they are spread evenly within each part. The records that are not indexed yet are estimated at
+        // the rate of the last part.
         let mut entries = 0.0;
         let mut per_record = (usize::from(by.keys) + by.headers.len()) as f64;
         for (offsets, count) in parts.chain([(recent.from()..recent.to(), recent.len() as u64)]) {

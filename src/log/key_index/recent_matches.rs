@@ -60,7 +60,6 @@ impl RecentMatches {
     /// `from_back`, and else from its start. Each call takes twice as large a step as the last, up to `PART_MAX`.
     /// Returns `false` if the in-memory index `recent` cannot answer for that range any more.
     pub(super) fn list_more(&mut self, recent: &Recent, hash: u64, from_back: bool) -> bool {
-        // `recent` can be searched by hash only for the offsets from `from()` to `linked_to()`.
         if self.unlisted.start < recent.from() || recent.linked_to() < self.unlisted.end {
             return false;
         }

@@ -126,9 +126,12 @@ impl SegmentTransactions {
             if marker.is_abort {
                 // The stored index entry can be older than a compaction that removed the transaction's first records.
                 // It then begins earlier than the entry that was just computed. The stored entry is preferred if both
-                // hide the same records. The 0 is passed as the log start, so that no open transaction is left out.
-                let last_stable_offset =
-                    state.open_transactions(0).next().map_or(marker_offset + 1, |(first, _)| first);
+                // hide the same records. No open transaction is left out, even below the log start.
+                let lowest_log_start = 0;
+                let last_stable_offset = state
+                    .open_transactions(lowest_log_start)
+                    .next()
+                    .map_or(marker_offset + 1, |(first, _)| first);
                 let first_remaining = index_entry.map_or(marker_offset, |entry| entry.first_offset);
                 let listed = self.listed(segment)?;
                 if let Some(stored) =
@@ -215,8 +218,6 @@ impl Producers {
         for located in &self.segments.overlapping_where(offsets.start..Offset::MAX, must_be_visited) {
             let segment = &located.segment;
             let mut collect = || segment.collect_aborted(offsets.start, offsets.end, &mut aborted);
-            // `is_compared_from` says whether the index is verified from this offset on. `None` means that it has to be
-            // verified first. `Some(true)` means that later segments can add nothing.
             let mut is_complete = if segment.is_compared_from(offsets.start) { collect()? } else { None };
             if is_complete.is_none() {
                 self.verify_index(located, is_read_once)?;
@@ -307,7 +308,6 @@ impl Producers {
             self.store_aborted(located);
         }
         // Mark the index of aborted transactions as verified from `from` on, and store the doubts with the segment.
-        // `open: None` says that the transactions that are open at the end of the segment are not known.
         let findings = if transactions.doubts.is_empty() {
             None
         } else {

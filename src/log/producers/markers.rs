@@ -71,8 +71,9 @@ pub(crate) fn marker(
         ..BatchFields::default()
     });
     builder.push_end_marker(now_ms, kind, coordinator_epoch).map_err(Error::from)?;
-    // `None` is the compression level, and the vector is a scratch buffer that is not used again.
-    Ok(builder.seal(Compression::None, None, &mut Vec::new())?)
+    let level = None;
+    let mut scratch = Vec::new();
+    Ok(builder.seal(Compression::None, level, &mut scratch)?)
 }
 
 /// Publishes the outcomes of the transactions to which these markers belong, atomically in all partitions. The outcomes
@@ -101,7 +102,7 @@ pub(crate) fn publish_commits(
         env.producers.outcomes.publish(producers, publish_markers);
     }
     for markers in markers {
-        // The argument says whether any marker was appended to this log.
-        markers.log.notify_appended(!markers.offsets.is_empty());
+        let has_appended = !markers.offsets.is_empty();
+        markers.log.notify_appended(has_appended);
     }
 }

@@ -157,7 +157,6 @@ impl Producers {
     /// recovered end is checkpointed, because the next recovery trusts the indexes below that end.
     pub(super) fn recover_aborted(&self) -> Result<()> {
         self.prepare()?;
-        // `unproven` is the offset from which a crash may have lost entries of these indexes.
         let unproven = self.cache.lock().unproven;
         for segment in self.segments.all().iter().filter(|segment| segment.base() >= unproven) {
             if segment.written() == 0 {

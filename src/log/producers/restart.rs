@@ -84,6 +84,7 @@ impl Producers {
         }
     }
 
+    /// Returns true while a restart point is in memory and waits to be written.
     pub(in crate::log) fn has_restart_point(&self) -> bool {
         self.has_restart_point.load(Ordering::Acquire)
     }
@@ -149,8 +150,7 @@ impl Producers {
             return Ok(None);
         }
         segment.set_aborted(&fingerprint.aborted)?;
-        // From `compared_from` on, the aborted transactions are known to agree with the markers in the log. `None` says
-        // that there are no findings of a scan.
+        // From `compared_from` on, the aborted transactions are known to agree with the markers in the log.
         segment.set_compared(compared_from, None);
         cache.restart.last_base = segment.base();
         cache.restart.last_position = fingerprint.position;

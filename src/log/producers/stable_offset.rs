@@ -124,8 +124,8 @@ impl Log {
             window.map_or(Outcome::Unknown, |window| window.outcome(self, id, epoch, Some(first)))
         };
         if window.is_some_and(|window| window.before.is_final) {
-            // `is_final` means that the writer had exited before the refresh. So its undecided transactions count as
-            // aborted, and reads must skip their records.
+            // The writer had exited before the refresh. So its undecided transactions count as aborted, and reads must
+            // skip their records.
             self.producers
                 .presume_aborted(end, |id, epoch, first| outcome(id, epoch, first) == Outcome::Aborted)?;
         }

@@ -300,8 +300,7 @@ impl ProducerState {
         entry.set_epoch(header.producer_epoch);
         entry.coordinator_epoch = marker.coordinator_epoch;
         entry.last_timestamp = marker.timestamp;
-        // `txn_first` is the first offset of the producer's open transaction. If it has none, the marker only updates
-        // the fields above.
+        // If the producer has no open transaction, the marker only updates the fields above.
         let first_offset = entry.txn_first.take()?;
         self.open.remove(&first_offset);
         if !is_published {

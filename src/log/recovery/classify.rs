@@ -330,7 +330,6 @@ pub(in crate::log) fn last_valid(
             }
             ScanStep::Batch { .. } => {}
             ScanStep::End => return Ok(last_valid_batch),
-            // `resync` moves the scan to the next valid batch, and returns `None` if there is none.
             ScanStep::Bad { .. } if scan.resync()?.is_none() => return Ok(last_valid_batch),
             ScanStep::Bad { .. } => {}
         }

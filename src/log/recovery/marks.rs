@@ -290,9 +290,8 @@ impl Marks {
             }
             first_listing = std::mem::replace(&mut self.entries, storage.list(&self.dir)?);
         }
-        // `is_moving` is set if an exchange of segments may have made the listing incomplete, because files that are
-        // renamed during a listing may appear twice or not at all. One sign is that the two listings differ during an
-        // exchange.
+        // Files that are renamed during a listing may appear twice or not at all. One sign of that is that the two
+        // listings differ during an exchange.
         let names = |entries: &[Entry]| -> SortedSet<_> {
             entries.iter().map(|entry| (entry.name.clone(), entry.file)).collect()
         };

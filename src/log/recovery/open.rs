@@ -84,7 +84,8 @@ pub(in crate::log) struct Opening<'c> {
     pub(in crate::log) proven: Offset,
     /// Where readers of committed records must stop, if a writer has published that.
     pub(in crate::log) limit: Option<Offset>,
-    /// See [`may_be_stale`].
+    /// Whether this is a read-only store, and `logstead-committed` may have lacked the last commits when the open
+    /// began. See [`may_be_stale`].
     may_be_stale: bool,
     /// A file name that shows that segments are being exchanged.
     pub(in crate::log) in_flux: Option<String>,
@@ -128,8 +129,7 @@ fn read_marks(
         // not have synced the directory entry of that mark, so sync the directory first.
         storage.sync_dir(dir)?;
     }
-    // `compact::FILE_NAME` is `logstead-cleaned`, which records the exchange. If that file is damaged, `recover_swaps`
-    // reports it.
+    // If `logstead-cleaned`, which records the exchange, is damaged, `recover_swaps` reports it.
     if marks.has_exchange() || marks.error_of(compact::FILE_NAME).is_some() {
         compact::recover_swaps(storage, dir, hints.is_created_here, events)?;
         marks = Marks::read(storage, dir, hints, Listing::Once)?;
@@ -175,7 +175,6 @@ impl<'c> Opening<'c> {
             }
         })?;
         let proven = match marks.proven_end {
-            // No mark has the end, but a clean close has synced everything. `Offset::MAX` stands for that.
             None if hints.clean => Offset::MAX,
             // Everything before the start was synced before the start moved.
             end if hints.is_created_here => end.max(marks.start).unwrap_or(0),
@@ -229,9 +228,8 @@ impl<'c> Opening<'c> {
     pub(in crate::log) fn segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
         let (segments, next_offset) = self.find_segments()?;
         self.record_losses(&segments)?;
-        // `self.may_be_stale` is set in a read-only store if `logstead-committed` may have lacked the last commits when
-        // the open began. The scan may then have read beyond the committed end, so those records are synced before a
-        // power cut can remove them.
+        // If `logstead-committed` was stale, the scan may have read beyond the committed end. So those records are
+        // synced before a power cut can remove them.
         if self.may_be_stale {
             sync_unproven(self.env.storage.as_ref(), &self.dir, (&segments, next_offset), self.proven)?;
         }
@@ -247,7 +245,6 @@ impl<'c> Opening<'c> {
     /// others are scanned in order, up to the first one in which the log ends; later ones are quarantined.
     fn find_segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
         self.survey()?;
-        // Each element of `log_files` is the base and the length of a `.log` file.
         let log_files = self.without_deleted()?;
         let Some(last_index) = log_files.len().checked_sub(1) else {
             // There is no segment. If the marks are missing too although the log has had records, the whole directory
@@ -416,7 +413,6 @@ impl<'c> Opening<'c> {
             // Kafka's files, which have no checksum, is ignored. One in `logstead-start` still counts.
             self.hints.log_start = None;
         }
-        // A `proven` of `Offset::MAX` stands for a clean stop whose end is unknown.
         let lacks_committed_records =
             self.hints.is_created_here && next_offset < self.proven && self.proven != Offset::MAX;
         if lacks_committed_records {
@@ -610,7 +606,6 @@ impl<'c> Opening<'c> {
     fn open_for_scan<'s>(&mut self, segment: &'s Segment, len: u64) -> Result<&'s Arc<dyn File>> {
         let how = if self.env.is_read_only() { Open::Read } else { Open::Write };
         let is_recovering = self.is_recovering();
-        // `shared` has the segments that are hard-linked with a checkpoint or its source.
         if how == Open::Write
             && (self.shared.remove(&segment.base()) || is_recovering && self.is_mapped(segment)?)
         {
@@ -701,13 +696,13 @@ impl<'c> Opening<'c> {
         later: &[(Offset, u64)],
     ) -> Result<bool> {
         let next_offset = scanned.next_offset;
-        // The distance in bytes from the start of the next segment to the end of the log's last valid batch. `0..0` and
-        // `None` say that no bytes and no batches of this segment count.
+        // The distance in bytes from the start of the next segment to the end of the log's last valid batch.
+        let no_bytes = 0..0;
+        let no_batches = None;
         let distance_to_valid =
-            distance_to_last_valid(0..0, None, later, |base, len| self.last_valid_in(base, len))?;
-        // `window` is how many bytes of valid batches a crash can leave after a gap, or `None` for any number.
-        let window = self.window(segment, scanned.bad_end.clone(), next_offset)?;
-        match classify(next_offset, self.proven, distance_to_valid, window) {
+            distance_to_last_valid(no_bytes, no_batches, later, |base, len| self.last_valid_in(base, len))?;
+        let crash_window = self.window(segment, scanned.bad_end.clone(), next_offset)?;
+        match classify(next_offset, self.proven, distance_to_valid, crash_window) {
             Verdict::Residue => Ok(true),
             Verdict::Rot => {
                 let why = format!("the records from offset {next_offset} up to the next segment are missing");
@@ -745,8 +740,7 @@ impl<'c> Opening<'c> {
         mut segments: Vec<Arc<Segment>>,
         next_offset: Offset,
     ) -> Result<(Vec<Arc<Segment>>, Offset)> {
-        // The committed end is `proven`, but only in a log of this crate. A `proven` of `Offset::MAX` stands for a
-        // clean stop whose end is unknown.
+        // Only in a log of this crate is the proven end also the committed end.
         let committed =
             if self.hints.is_created_here && self.proven != Offset::MAX { self.proven } else { 0 };
         // Never the base of the damaged segment, because creating that again would empty it.

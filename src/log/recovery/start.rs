@@ -181,8 +181,8 @@ impl Opening<'_> {
         }
         let stored_start = self.marks.own_start;
         // In a log that this crate has created, recovery has already cleared `hints.log_start` if it was after the
-        // log's end, because Kafka's files may be wrong. `stored_start` is from `logstead-start`, which has a checksum,
-        // so it counts even after the log's end: all remaining records were deleted then.
+        // log's end, because Kafka's files may be wrong. `logstead-start` has a checksum, so it counts even after the
+        // log's end: all remaining records were deleted then.
         let start = self.hints.log_start.max(stored_start).unwrap_or(0).max(first);
         if !self.env.is_read_only() {
             self.repair_starts(segments, stored_start, start);
@@ -201,10 +201,10 @@ impl Opening<'_> {
     fn repair_starts(&mut self, segments: &[Arc<Segment>], stored_start: Option<Offset>, start: Offset) {
         let is_segment_base = |offset| segments.iter().any(|segment| segment.base() == offset);
         let storage = self.env.storage.as_ref();
-        // `stored_start` is the start in `logstead-start`. Only a start inside a segment needs that file. The file can
-        // also name a range of offsets before the start that had no records, and `start..start` names none.
+        // Only a start inside a segment needs `logstead-start`.
         if !is_segment_base(start) && stored_start != Some(start) {
-            let _ = write_start(storage, &self.dir, start..start);
+            let without_records = start..start;
+            let _ = write_start(storage, &self.dir, without_records);
         }
         if !self.hints.is_created_here {
             return;

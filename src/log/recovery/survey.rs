@@ -24,7 +24,6 @@ impl Opening<'_> {
     /// to the name of the file that shows it, and no segment is opened.
     pub(in crate::log) fn survey(&mut self) -> Result<()> {
         let storage = Arc::clone(&self.env.storage);
-        // `is_moving` means that a writer exchanged segments while the directory was being listed.
         if self.marks.is_moving {
             self.in_flux = Some(compact::FILE_NAME.to_owned());
         }

@@ -10,7 +10,7 @@
 use std::path::Path;
 
 use crate::error::Result;
-use crate::log::flush::committed_file::{FILE_NAME, LISTING_AT};
+use crate::log::flush::committed_file::{self, LISTING_AT};
 use crate::log::{LogCore, OpenHints, first_segment_files};
 use crate::sorted::sort_by;
 use crate::storage::{Entry, Open, Storage};
@@ -30,8 +30,8 @@ fn listing_sum(mut files: Vec<Entry>, offsets: [Option<Offset>; 2]) -> [u8; 4] {
     sort_by(&mut files, |one, other| one.name.cmp(&other.name));
     let mut sum = crc32fast::Hasher::new();
     sum.update(offsets.map(|offset| offset.unwrap_or(-1).to_be_bytes()).as_flattened());
-    // `FILE_NAME` is `logstead-committed`. It is left out, because the checksum itself is written to it.
-    for file in files.iter().filter(|file| file.name != FILE_NAME) {
+    // `logstead-committed` is left out, because the checksum itself is written to it.
+    for file in files.iter().filter(|file| file.name != committed_file::FILE_NAME) {
         sum.update(file.name.as_bytes());
         let (_device, inode) = file.file;
         sum.update([file.len, inode, file.modified_ms.cast_unsigned()].map(u64::to_be_bytes).as_flattened());
@@ -43,7 +43,7 @@ fn listing_sum(mut files: Vec<Entry>, offsets: [Option<Offset>; 2]) -> [u8; 4] {
 pub(in crate::log) fn note_listing(log: &LogCore) -> Result<()> {
     let sum =
         listing_sum(log.env.storage.list(&log.dir)?, [Some(log.log_end()), log.log_start_to_remember()]);
-    let file = log.env.storage.open(&log.dir.join(FILE_NAME), Open::Write)?;
+    let file = log.env.storage.open(&log.dir.join(committed_file::FILE_NAME), Open::Write)?;
     let mut stored = [0; 4];
     file.read_at(&mut stored, LISTING_AT)?;
     if stored == sum { Ok(()) } else { file.write_hint(&sum, LISTING_AT) }
@@ -53,14 +53,15 @@ pub(in crate::log) fn note_listing(log: &LogCore) -> Result<()> {
 pub(crate) fn is_unchanged(storage: &dyn Storage, dir: &Path, hints: &OpenHints) -> Result<bool> {
     let files = storage.list(dir)?;
     let is_empty = |name: &String| files.iter().any(|file| file.name == *name && file.len == 0);
-    // No records are known to have been synced, so the directory must look as it did when it was created. `FILE_NAME`
-    // is `logstead-committed`, which a new partition may or may not have.
+    // No records are known to have been synced, so the directory must look as it did when it was created. A new
+    // partition may or may not have `logstead-committed`.
     if hints.recovery_point.is_none_or(|end| end == 0) {
-        let count = files.iter().filter(|file| file.name != FILE_NAME).count();
+        let count = files.iter().filter(|file| file.name != committed_file::FILE_NAME).count();
         return Ok(count == NEW_PARTITION_FILES && first_segment_files().iter().all(is_empty));
     }
     // The last close has stored the checksum in `logstead-committed`, at the byte position `LISTING_AT`.
     let mut stored = [0; 4];
-    let read = storage.open(&dir.join(FILE_NAME), Open::Read)?.read_at(&mut stored, LISTING_AT)?;
+    let read =
+        storage.open(&dir.join(committed_file::FILE_NAME), Open::Read)?.read_at(&mut stored, LISTING_AT)?;
     Ok(read == stored.len() && stored == listing_sum(files, [hints.recovery_point, hints.log_start]))
 }

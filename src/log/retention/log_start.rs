@@ -57,7 +57,8 @@ pub(crate) struct LogStartMove {
     records_end: Offset,
     /// Segments that begin below this offset are closed and synced, and no sync uses them any more.
     synced_below: Offset,
-    /// The new start is inside the first segment of a log of this crate, so Kafka's files are written later.
+    /// The new start is inside the first segment of a log of this crate, so no segment is removed, and Kafka's
+    /// files are written later.
     pub(crate) is_inside: bool,
     /// No record was left after the new start.
     is_at_end: bool,
@@ -153,8 +154,6 @@ impl<'l> Retention<'l> {
     /// segment that is kept, unless `all` is set.
     fn decide(&self, input: &RetentionInput, all: bool) -> Result<Vec<SegmentDecision>> {
         let ages = Ages::new(&self.log.env, &self.log.dir, input.now);
-        // The closure returns the time from which the age of segment `i` counts, which is normally that of its youngest
-        // record.
         retention::decide(&input.rules, &input.views, all, |i| {
             let segment = input.segments.get(i).ok_or(ErrorKind::Closed)?;
             let stamp = ages.youngest(segment)?;
@@ -211,15 +210,14 @@ impl<'l> Retention<'l> {
             // After a power cut, the log must not end before its start.
             self.log.sync_all()?;
         }
-        // `records_end` is the offset after the last record below `to`, so a reader from there on misses nothing.
         let records_end = records_end(self.log, to, IsolationLevel::ReadCommitted);
         let is_at_end = to == self.log.log_end();
         let synced_below = self.sync_closed()?;
-        // `base` is the base of the segment that contains `to`, or `None` if `to` is that base itself.
-        let base = self.log.segments.of(to).map(|located| located.segment.base()).filter(|base| *base < to);
-        // `is_inside`: the new start lies inside the first segment of a log of this crate. No segment is removed then,
-        // and Kafka's files get the new start later.
-        let is_inside = self.log.is_created_here && base.is_some() && base == self.log.segments.first_base();
+        let base_before_start =
+            self.log.segments.of(to).map(|located| located.segment.base()).filter(|base| *base < to);
+        let is_inside = self.log.is_created_here
+            && base_before_start.is_some()
+            && base_before_start == self.log.segments.first_base();
         Ok(LogStartMove { to, records_end, synced_below, is_inside, is_at_end, held_at: None })
     }
 

@@ -272,7 +272,6 @@ fn decide_one(
     // Keep the hold only if it is within its size limit, which means that less than `max_bytes` would remain without
     // this segment.
     let held = held.filter(|held| !held.max_bytes.is_some_and(leaves_at_least));
-    // `None` if there is no hold, or it has no time limit.
     let hold_ends_at = held.and_then(|held| held.max_ms).and_then(time_at_age);
     // The segment is younger than `retention.ms`, and neither `retention.bytes` nor a release deletes it. It stays
     // until it has expired and its hold, if it has one, has ended.

@@ -432,7 +432,6 @@ impl Space<'_> {
         if let Some(claim) = try_claim() {
             return Ok(claim);
         }
-        // `job` is set if the sender is a handler of a worker pool, which writes the results of a job.
         let job = Handling::of(purpose);
         let readers_can_free_space =
             self.log.queue_bytes().is_some() && !self.lacks_only_disk_space(bytes, wait);

@@ -13,6 +13,7 @@ const COMMIT_INTERVAL: Duration = Duration::from_millis(10);
 pub(crate) struct Queues {
     /// The logs that are or were queues of each group.
     by_group: Mutex<SortedMap<String, Arc<Vec<Weak<Log>>>>>,
+    /// Whether the store has had a queue. It is read without the lock.
     any: AtomicBool,
 }
 
@@ -31,7 +32,6 @@ impl Queues {
             logs.retain(|listed| listed.strong_count() > 0 && !listed.ptr_eq(&new));
             logs.push(Weak::clone(&new));
         }
-        // `any` says, without the lock, that the store has had a queue.
         self.any.store(true, Ordering::Relaxed);
     }
 

@@ -181,7 +181,7 @@ pub(crate) struct Quota {
     other_files: AtomicU64,
     files_due: MeasurementDue,
     disk_due: MeasurementDue,
-    /// What uses most of the space, according to the last check.
+    /// The partitions that use the most space at the last check, each with the reason why its records are kept.
     held: Mutex<Arc<[HeldSpace]>>,
     /// The number of archivers that keep segments open, and the bytes of records that were deleted meanwhile and still
     /// take disk space.
@@ -378,7 +378,6 @@ impl Quota {
     /// Returns the error for `bytes` that were refused. It names the disk or `max_store_bytes`, whichever is the cause.
     #[cold]
     pub(in crate::log) fn full(&self, bytes: u64) -> Error {
-        // `held` lists the partitions that use the most space, each with the reason why its records are kept.
         let held = Arc::clone(&self.held.lock());
         // The disk is the cause if `max_store_bytes` is not set, or if the bytes fit within it but not on the disk.
         let is_disk =
@@ -546,8 +545,6 @@ impl Quota {
             self.set_records(counted);
             record_bytes = counted;
         }
-        // `step` is a share of the space that remains. The next measurement is due after that many more bytes of
-        // records, but after `DISK_STEP_BYTES_MAX` at the latest.
         let step = headroom.set_free(free, record_bytes).step();
         self.disk_due.set(self.added() + step.min(DISK_STEP_BYTES_MAX));
     }

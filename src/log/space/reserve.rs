@@ -167,8 +167,7 @@ impl Reserve {
         let Some(files) = &self.files else { return false };
         let _users = self.users.lock();
         let Some(part) = files.give_up_part(usable_parts) else { return false };
-        // A small store needs no reserve (`is_wanted` is false), so a missing part is not counted there and refuses no
-        // write.
+        // A small store needs no reserve, so a missing part is not counted there and refuses no write.
         if self.is_wanted() {
             // Parts are given up from the highest number down, so this one and all above it are missing now.
             self.missing_parts.fetch_max(PARTS - part, Ordering::SeqCst);

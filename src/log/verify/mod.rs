@@ -106,9 +106,8 @@ pub(crate) fn verify(
 ) -> Result<()> {
     let storage = disk.as_ref();
     let mut marks = Marks::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
-    // `claims.tail` is set if the store is a checkpoint (a backup copy), and has the base and the length that were
-    // recorded for its last segment. If the last segment differs, a refresh of the checkpoint is running or was
-    // interrupted, so the files are treated as after a crash.
+    // If the last segment of a checkpoint differs from the recorded one, a refresh of the checkpoint is running or was
+    // interrupted. So the files are treated as after a crash.
     if claims.hints.clean && claims.tail.is_some_and(|tail| marks.logs.last() != Some(&tail)) {
         claims.hints.clean = false;
         marks = Marks::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
@@ -223,9 +222,8 @@ impl Verifying<'_> {
         }
         let mut missing = missing_start(self.dir, &self.marks);
         let mut is_moving = self.marks.is_moving;
-        // `is_moving` says that a writer has exchanged segments during the listing, which can then have missed a
-        // segment that was being renamed. So while the start seems to be missing in such a listing, the directory is
-        // listed again.
+        // A listing during an exchange can miss a segment that was being renamed. So while the start seems to be
+        // missing in such a listing, the directory is listed again.
         for _ in 0..LISTINGS_MAX {
             if missing.is_none() || !is_moving {
                 break;
@@ -622,13 +620,11 @@ impl Verifying<'_> {
         let digest_check =
             self.digest(segment)?.map(|digest_check| -> BatchCheck<'f> { Box::new(digest_check) });
         let scan = self.scan(segment.base, file, 0..end).reading_ahead();
-        // `floor` is the lowest offset that the first batch may have.
         let floor = self.floor.max(segment.base);
-        // `first_expected` is the offset that the first batch is expected to have. If that is unknown, the scan gets
-        // `floor` in its place, and `false` to say that it is only a lower bound.
         let first_expected =
             self.expected.filter(|expected| !segment.contiguous || *expected >= segment.base);
-        Ok(Batches::new(scan, range, digest_check, first_expected.unwrap_or(floor), first_expected.is_some()))
+        let is_next_offset_exact = first_expected.is_some();
+        Ok(Batches::new(scan, range, digest_check, first_expected.unwrap_or(floor), is_next_offset_exact))
     }
 
     /// Returns a function that compares a batch header with the digest of the segment. Returns `None` if there is no

@@ -71,7 +71,7 @@ pub(super) fn decompress(packed: &[u8], header_checked: bool, out: &mut Output) 
     loop {
         let (block_header, after) = rest.split_first_chunk::<4>().ok_or(INVALID)?;
         let block_header = u32::from_le_bytes(*block_header);
-        if block_header == 0 {
+        if block_header == u32::from_le_bytes(END_MARK) {
             // A checksum of the content may follow. Kafka ignores it too, because the checksum of the batch covers
             // these bytes.
             return Ok(());
@@ -145,8 +145,7 @@ pub(super) fn size_at_most(packed: &[u8]) -> Option<u64> {
     loop {
         let (block_header, after) = rest.split_first_chunk::<4>()?;
         let block_header = u32::from_le_bytes(*block_header);
-        // A block header of 0 is the end mark of the frame.
-        if block_header == 0 {
+        if block_header == u32::from_le_bytes(END_MARK) {
             return Some(sum);
         }
         let len = (block_header & !STORED) as usize;

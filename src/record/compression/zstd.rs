@@ -15,6 +15,8 @@ use crate::record::Invalid;
 const LEVEL: i32 = 3;
 /// At this level and above, windows can be larger than 8 MiB, the size that every decoder should support (RFC 8878).
 const LEVEL_OF_LARGE_WINDOWS: i32 = 20;
+/// Selects the default window of the level.
+const WINDOW_LOG_OF_LEVEL: u32 = 0;
 const WINDOW_LOG_MAX: u32 = 23;
 /// The largest decompressed size of one block.
 const BLOCK: usize = 128 * 1024;
@@ -44,8 +46,7 @@ pub(super) fn compress(level: Option<i32>, plain: &[u8], out: &mut Vec<u8>) -> R
         None => Compressor::new(level).map_err(failed)?,
     };
     compressor.set_compression_level(level).map_err(failed)?;
-    // 0 selects the default window of the level.
-    let window = if level < LEVEL_OF_LARGE_WINDOWS { 0 } else { WINDOW_LOG_MAX };
+    let window = if level < LEVEL_OF_LARGE_WINDOWS { WINDOW_LOG_OF_LEVEL } else { WINDOW_LOG_MAX };
     compressor.set_parameter(CParameter::WindowLog(window)).map_err(failed)?;
     compressor.set_parameter(CParameter::ContentSizeFlag(false)).map_err(failed)?;
     compressor.set_parameter(CParameter::ChecksumFlag(false)).map_err(failed)?;

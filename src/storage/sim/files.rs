@@ -15,6 +15,9 @@ use crate::storage::tolerant::RawStorage;
 use crate::storage::{Entry, EntryKind, File, LockGuard, Map, Open, Storage, name_lost, sync_error};
 use crate::sync::{Arc, Mutex};
 
+/// The device number of all simulated files.
+const DEVICE: u64 = 0;
+
 const FILE_BYTES_MAX: u64 = 1 << 36;
 
 impl RawStorage for SimDisk {
@@ -42,13 +45,12 @@ impl Storage for SimDisk {
                 Child::File(id) => inner.state.files.get(id).map(|file| (*id, file)),
                 Child::Dir(_) => None,
             };
-            // The field `file` is the device and the inode number. The simulated device is 0.
             match file {
                 Some((id, file)) => Entry {
                     name,
                     kind: EntryKind::File,
                     len: file.now.len(),
-                    file: (0, id),
+                    file: (DEVICE, id),
                     links: file.links,
                     modified_ms: file.modified_ms,
                 },
@@ -151,7 +153,6 @@ impl Storage for SimDisk {
     fn lock(&self, path: &Path) -> Result<Box<dyn LockGuard>> {
         let mut inner = self.0.lock();
         let key: Vec<String> = parts(path, "lock")?.into_iter().map(str::to_owned).collect();
-        // The key is the path split into names. The value is the note that follows the holder's name.
         if let Some(note) = inner.locks.get(&key) {
             let kind = ErrorKind::Locked { path: path.to_owned(), holder: format!("this process{note}") };
             return Err(kind.into());
@@ -172,7 +173,6 @@ impl Storage for SimDisk {
 
 /// Runs the checks and the injected faults for opening the existing file `id`, and empties it for `Open::Truncate`.
 fn open_existing(inner: &mut SimInner, id: u64, path: &Path, how: Open) -> Result<()> {
-    // `uses` simulates what Windows refuses while a file is in use.
     match how {
         Open::Read => inner.uses.check_open(id, path, "open")?,
         _ => inner.uses.check_change(id, path, "open")?,
@@ -245,7 +245,7 @@ impl File for SimFile {
     }
 
     fn id(&self) -> (u64, u64) {
-        (0, self.id)
+        (DEVICE, self.id)
     }
 
     fn check_name(&self) -> Result<()> {
@@ -270,7 +270,6 @@ impl File for SimFile {
 
     fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()> {
         let total_bytes: usize = parts.iter().map(|part| part.len()).sum();
-        // `check` refuses a read-only handle and a file that would become too large, and returns the end of the write.
         let end = self.check("write", position.checked_add(total_bytes as u64))?;
         let mut inner = lock_for(&self.disk, FaultOp::Write);
         let fault = inner.begin(FaultOp::Write);

@@ -29,10 +29,12 @@ pub(super) struct SimInner {
     /// The files that another program has deleted.
     pub(super) lost_files: Vec<u64>,
     pub(super) limits: Limits,
+    /// The locked paths, split into names, each with the note that follows the holder's name.
     pub(super) locks: HashMap<Vec<String>, &'static str>,
     pub(super) time_ms: Option<i64>,
     pub(super) sync_time: Duration,
     pub(super) hard_links: bool,
+    /// Simulates what Windows refuses while a file is in use.
     pub(super) uses: Uses,
     pub(super) observer: Option<Observer>,
 }
@@ -255,7 +257,6 @@ impl SimInner {
     pub(super) fn remove(&mut self, path: &Path, expected: EntryKind) -> Result<()> {
         const OP: &str = "remove";
         if let Ok(Some(Child::File(id))) = self.state.find(path, OP) {
-            // `uses` simulates what Windows refuses while a file is in use.
             self.uses.check_change(id, path, OP)?;
             self.uses.check_unmapped(id, path, OP)?;
         }

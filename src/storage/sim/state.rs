@@ -83,8 +83,7 @@ impl FileNode {
                 self.now.set_len(len);
                 // Truncating the file to 0 bytes ends a simulated read failure.
                 self.unreadable &= len > 0;
-                // `lost` has the pages that a failed sync has lost, each with its first lost byte. Forget those whose
-                // lost bytes are cut off.
+                // Forget the lost pages whose lost bytes are cut off.
                 self.lost.retain(|page, first| page * PAGE as u64 + *first < len);
             }
         }

@@ -60,8 +60,8 @@ impl AccessRules {
         if let Some(access) = registered {
             return access;
         }
-        // `copies` are the target directories of backups and restores. Inside them and in their ancestors (`is_near`),
-        // a process that runs as root gives a new file to the owner of its directory.
+        // Inside the target directories of backups and restores, and in their ancestors, a process that runs as root
+        // gives a new file to the owner of its directory.
         let owner = match path.parent() {
             Some(dir) if self.copies.is_near(path) => owner_for_root(dir),
             _ => None,
@@ -192,8 +192,8 @@ impl Access {
             for (path, _) in files_of(&dir)? {
                 mode_only.give_path(&path)?;
             }
-            // `true`: a missing permission to set the mode is an error.
-            mode_only.give(&dir, &open_dir(&dir)?, true)?;
+            let strict = true;
+            mode_only.give(&dir, &open_dir(&dir)?, strict)?;
         }
         for (path, _) in files {
             mode_only.give_path(path)?;

@@ -72,7 +72,8 @@ impl Scatter {
         Some(self)
     }
 
-    /// Returns false only if it is certain that no reader relies on inotify.
+    /// Returns false only if it is certain that no reader relies on inotify. Such a reader is in another process, and
+    /// has asked for ordinary writes.
     pub(crate) fn is_watched(&self) -> bool {
         std::sync::atomic::fence(std::sync::atomic::Ordering::SeqCst);
         record_lock::is_locked(&self.root, WATCHED_BYTE).unwrap_or(true)

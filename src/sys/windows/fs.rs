@@ -152,7 +152,6 @@ pub(crate) fn open(path: &Path, mode: OpenMode) -> io::Result<File> {
     let mut options = File::options();
     options.read(true).write(mode != OpenMode::Read);
     options.create(mode == OpenMode::Create).create_new(mode == OpenMode::CreateNew);
-    // `ANY_KIND` lets a directory be opened too, and `NO_FOLLOW` opens a reparse point, such as a link, itself.
     let file = options.custom_flags(ANY_KIND | NO_FOLLOW).open(path)?;
     let basic_info = times_and_attributes(&file)?;
     // Files that the system has compressed, deduplicated or moved to a server are reparse points too, but unlike links

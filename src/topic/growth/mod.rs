@@ -218,7 +218,6 @@ impl History {
         // The rank of a partition is the latest number of partitions that the topic has certainly had and that maps the
         // key to this partition. It is 0 if only numbers do that the topic may or may not have had.
         let mut ranks = SortedMap::<i32, u32>::new();
-        // `counts` has the numbers of partitions that the topic may have had in a period.
         for period in &self.periods {
             for (count, is_certain) in &period.counts {
                 let rank = ranks.entry(partition_of_hash(hash, *count)).or_insert(0);

@@ -144,7 +144,6 @@ impl<'k> NewerKeys<'k> {
         if !was_in_other_partition || !can_matter {
             return true;
         }
-        // `has_moved`: with the current number of partitions, the key belongs to another partition than this one.
         self.has_moved_keys |= position.has_moved;
         let newer =
             NewerRecord { position, offset: record.offset(), is_tombstone, has_value_that_stays: false };
@@ -230,8 +229,6 @@ impl<'k> NewerKeys<'k> {
         older: &mut ReplacedRecords,
     ) {
         let Some(key) = record.key() else { return };
-        // `position` says where the record stands among the records of its key in all partitions. A record that the
-        // hash has not placed has none.
         let Some(position) = self.history.position_of(key, record) else { return };
         if position.has_moved {
             survey.include(record.offset()..record.offset() + 1);
@@ -239,7 +236,6 @@ impl<'k> NewerKeys<'k> {
         if record.partition() == self.partition {
             return;
         }
-        // `is_hashed` is the promise that the hash has placed all keys since the first growth.
         let is_hashed = self.history.is_hashed;
         let Some(newer) = self.get(key) else { return };
         // The *rank* of a record is the latest number of partitions that the topic has certainly had and that maps the

@@ -83,7 +83,6 @@ impl PlacementWatch for Promise {
     fn before_append(&self, partition: i32, log_end: Offset, has_chosen_keys: bool) -> Result<()> {
         let mut known = self.known.lock();
         let breaks_promise = has_chosen_keys || self.reuses_offsets(&mut known, partition, log_end)?;
-        // `is_armed` says that the growth file may have the promise, or that a running growth may give it.
         if !breaks_promise || !self.is_armed() {
             return Ok(());
         }

@@ -201,8 +201,7 @@ impl TopicInner {
                 Err(Interrupted::Stopped) => return Ok(false),
                 Err(Interrupted::Failed(error)) => return Err(error),
             };
-            // `tombstones` lists the needed tombstones below `all_from`, and treats all from there on as needed. The
-            // list must have no holes, so it is extended only if this search was complete (`needed` is `Some`), and
+            // The list of needed tombstones must have no holes, so it is extended only if this search was complete and
             // begins where the list ends.
             if let Some(needed) = searched.needed
                 && tombstones.all_from == from

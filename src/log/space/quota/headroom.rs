@@ -27,6 +27,7 @@ pub(super) struct Headroom {
     chosen_bytes: Option<u64>,
     /// Whether the next three fields are valid. They are those of a [`Limit`].
     is_near: AtomicBool,
+    /// The size that the records can reach before they would take a part of the headroom.
     end: AtomicU64,
     margin_start: AtomicU64,
     scale: AtomicU64,
@@ -107,7 +108,6 @@ impl Headroom {
 
     /// Updates the limit from a new measurement of the free space, and returns it.
     pub(super) fn set_free(&self, free_bytes: u64, record_bytes: u64) -> Limit {
-        // `end` is the size that the records can reach before they would take a part of the headroom.
         let all_bytes = record_bytes.saturating_add(free_bytes);
         let headroom_bytes = self.chosen_bytes.unwrap_or((all_bytes / PARTS).min(BYTES_MAX));
         let end = all_bytes.saturating_sub(headroom_bytes);
