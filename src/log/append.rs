@@ -759,7 +759,7 @@ impl Tail {
             segment_bytes_max: limits.bytes,
             segment_ms: if follows_segment_ms { self.segment_ms } else { u64::MAX },
             span_ms: limits.span_ms,
-            retention_ms: self.config.retention.ms.filter(|_| self.config.cleanup.delete),
+            retention_ms: if self.config.cleanup.delete { self.config.retention.ms } else { None },
             began_ms: self.active.began_ms().unwrap_or(now_ms),
             max_timestamp: self.fill.max_timestamp,
             first_timestamp,

@@ -297,11 +297,7 @@ impl LogCore {
     /// Locks `file_names`, so that no segment file is renamed or removed. In a writable store, returns an error if the
     /// log has failed or was closed, because another log may use its files then.
     pub(super) fn keep_file_names(&self) -> Result<MutexGuard<'_, ()>> {
-        let names = self.file_names.lock();
-        if !self.env.is_read_only() {
-            self.check_writable()?;
-        }
-        Ok(names)
+        if self.env.is_read_only() { Ok(self.file_names.lock()) } else { self.lock_file_names() }
     }
 
     /// Returns true if everything below `end` is on the device: in the files of the log, or in the journal.

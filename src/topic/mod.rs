@@ -209,14 +209,21 @@ impl TopicInner {
     /// Returns each log that can have been appended to, including those that were closed since. Unlike
     /// [`TopicInner::opened_logs`], it waits for a partition that is being closed or replaced.
     fn logs_with_appends(&self) -> Vec<Arc<Log>> {
-        let mut logs = Vec::new();
-        // A partition that was never open has no appends, so the loop does not wait for a first recovery.
-        for slot in self.slots().filter(|slot| slot.first_log.get().is_some()) {
-            if let PartitionState::Open(log) | PartitionState::Closed(Some(log)) = &*slot.state.read() {
-                logs.push(Arc::clone(log));
-            }
-        }
-        logs
+        // A partition that was never open has no appends, so the walk does not wait for a first recovery.
+        let once_open = self.slots().filter(|slot| slot.first_log.get().is_some());
+        let logs = Self::select_logs(once_open, |state| match state {
+            PartitionState::Open(log) | PartitionState::Closed(Some(log)) => Some(log),
+            _ => None,
+        });
+        logs.collect()
+    }
+
+    /// Returns the logs that `select` finds in the states of these slots. Waits for a slot whose state is changing.
+    fn select_logs<'s>(
+        slots: impl Iterator<Item = &'s PartitionSlot>,
+        select: impl Fn(&PartitionState) -> Option<&Arc<Log>>,
+    ) -> impl Iterator<Item = Arc<Log>> {
+        slots.filter_map(move |slot| select(&slot.state.read()).cloned())
     }
 
     /// Returns the topic id. For a broker's topic it is read from the first partition that has one.
@@ -523,13 +530,11 @@ impl TopicInner {
 
     /// Adds the logs that have unsynced records or have failed. Waits for a log that is being opened.
     fn add_logs_to_sync(&self, logs: &mut Vec<Arc<Log>>) {
-        for slot in self.slots() {
-            if let PartitionState::Open(log) = &*slot.state.read()
-                && (!log.is_durable(log.log_end()) || log.failure().is_some())
-            {
-                logs.push(Arc::clone(log));
-            }
-        }
+        let needs_sync = |log: &Log| !log.is_durable(log.log_end()) || log.failure().is_some();
+        logs.extend(Self::select_logs(self.slots(), |state| match state {
+            PartitionState::Open(log) if needs_sync(log) => Some(log),
+            _ => None,
+        }));
     }
 
     pub(crate) fn opened_log(&self, partition: i32) -> Option<Arc<Log>> {

@@ -296,7 +296,8 @@ impl Space<'_> {
         self.store_admits(bytes, StoreAllowance::Limit, Exceptions::default())
     }
 
-    /// Returns the exceptions that apply to a write which the limits of the store would refuse. No lock may be held.
+    /// Returns the exceptions that apply to a write which the limits of the store would refuse. The exemption is left
+    /// to [`Space::store_admits`]. No lock may be held.
     fn exceptions_for(&self, bytes: u64, purpose: Purpose<'_>) -> Exceptions {
         let env = &self.log.env;
         let is_admitted = || self.store_admits(bytes, Allowance::of(purpose).in_store, Exceptions::default());
@@ -304,7 +305,10 @@ impl Space<'_> {
             return Exceptions::default();
         }
         self.review_exemption();
-        let Some(store) = env.hooks().filter(|_| !is_admitted()) else { return Exceptions::default() };
+        let Some(store) = env.hooks() else { return Exceptions::default() };
+        if is_admitted() {
+            return Exceptions::default();
+        }
         // New jobs would take the space that the results of the old ones need.
         let may_be_result = || {
             self.log.queue_bytes().is_none()
@@ -312,10 +316,10 @@ impl Space<'_> {
                 && store.has_backlog()
         };
         Exceptions {
-            is_exempt: self.is_exempt(),
             has_backlog: matches!(purpose, Purpose::FiredTimer) || may_be_result(),
             has_tombstones: self.log.config().cleanup.compact
                 && store.has_uncompacted_tombstones(self.log.topic()),
+            ..Exceptions::default()
         }
     }
 

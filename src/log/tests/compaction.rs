@@ -701,7 +701,9 @@ fn a_segment_that_is_closed_after_the_sync_waits_for_the_next_pass() {
     let hook = {
         let (rolling, once) = (Arc::clone(&rolling), AtomicBool::new(false));
         Box::new(move || {
-            if let Some(log) = rolling.get().filter(|_| !once.swap(true, Ordering::SeqCst)) {
+            if let Some(log) = rolling.get()
+                && !once.swap(true, Ordering::SeqCst)
+            {
                 puts(log, &["0"]);
                 log.roll_active().unwrap();
             }
@@ -744,7 +746,7 @@ fn remaining_records_are_unchanged() {
                     let names: Vec<String> = (0..random.below(3)).map(|i| format!("n{i}")).collect();
                     let headers: Vec<_> = names.iter().map(|name| header(name, &value)).collect();
                     let timestamp = random.below(1_000) as i64 - 1;
-                    let value = Some(&*value).filter(|_| random.below(5) > 0);
+                    let value = if random.below(5) > 0 { Some(&*value) } else { None };
                     builder.push(timestamp, Some(&key), value, &headers).unwrap();
                 }
                 put(&log, builder.seal(codec, None, &mut Vec::new()).unwrap());

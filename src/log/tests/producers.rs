@@ -748,7 +748,10 @@ fn a_roll_during_the_sync_of_the_first_aborted_transaction_leaves_it_durable() {
         let once = AtomicBool::new(false);
         Box::new(move || {
             let is_synced = disk.read_file(&index).is_ok_and(|bytes| !bytes.is_empty());
-            if let Some(log) = rolling.get().filter(|_| is_synced && !once.swap(true, Ordering::SeqCst)) {
+            if let Some(log) = rolling.get()
+                && is_synced
+                && !once.swap(true, Ordering::SeqCst)
+            {
                 log.roll_active().unwrap();
             }
         })
