@@ -3,7 +3,6 @@
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
-use super::in_flight::AppendsInFlight;
 use super::journal::Copies;
 use super::producers::state::continues_sequence;
 use super::producers::{FirstBatch, refusal};
@@ -18,6 +17,7 @@ use crate::metrics::span;
 use crate::record::{BatchHeader, Sealed};
 use crate::segment::{Fill, Segment, WriteFailed};
 use crate::storage::Open;
+use crate::sync::in_flight::CallsInFlight;
 use crate::sync::{Arc, AtomicI64, ChangeFlag, Condvar, Mutex, MutexGuard, Ordering, Rank, callback};
 use crate::types::Offset;
 
@@ -29,7 +29,9 @@ const NAME_CHECK_INTERVAL_MS: u64 = 1_000;
 pub(super) struct LogWriter {
     tail: Mutex<Tail>,
     rolled: Condvar,
-    pub(super) in_flight: AppendsInFlight,
+    /// The appends for which a close waits. The lock of the tail is not enough for that: before it locks the tail, an
+    /// append can remove the mark of a clean stop, and write the committed file, the growth file and the reserve.
+    pub(super) in_flight: CallsInFlight,
     /// The wall-clock time of the last successful [`Log::check_not_moved`].
     name_checked_at_ms: AtomicI64,
 }
@@ -70,7 +72,7 @@ impl LogWriter {
         LogWriter {
             tail: Mutex::ranked(Rank::LogEnd, tail),
             rolled: Condvar::new(),
-            in_flight: AppendsInFlight::default(),
+            in_flight: CallsInFlight::default(),
             name_checked_at_ms: AtomicI64::new(i64::MIN),
         }
     }

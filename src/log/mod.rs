@@ -28,7 +28,6 @@ mod ends;
 pub(crate) mod env;
 pub(crate) mod flush;
 mod follower;
-mod in_flight;
 pub(crate) mod journal;
 pub(crate) mod key_index;
 mod maxima;

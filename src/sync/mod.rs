@@ -8,6 +8,7 @@ pub(crate) mod atomic64;
 mod background;
 pub(crate) mod callback;
 mod changes;
+pub(crate) mod in_flight;
 mod locks;
 mod notify;
 mod oneshot;
