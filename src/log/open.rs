@@ -128,7 +128,7 @@ impl Log {
             compaction,
             // Index files are trusted only for the offsets that no crash can have replaced. A read-only store cannot
             // know whether its writer has crashed, and sets no such bound.
-            key_index: LazyKeyIndex::new(if env.is_read_only() { Offset::MAX } else { proven }),
+            key_index: LazyKeyIndex::new(if env.is_read_only() { Offset::MAX } else { proven.bound() }),
             follow: if env.is_read_only() { Some(Box::default()) } else { None },
             encryption: if config.encrypted {
                 Some(Box::new(Encryption::new(&env.keyring, topic, partition)))

@@ -1,5 +1,6 @@
 //! Recovery of a partition: determines where its log starts and ends, and cleans up after a crash.
 
+mod apply_start;
 pub(super) mod classify;
 mod compacted;
 pub(crate) mod marks;

@@ -70,6 +70,35 @@ pub(in crate::log) struct CompactedPart {
     pub(super) has_last: bool,
 }
 
+/// The part of a log that is proven to be synced.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::log) enum Proven {
+    Below(Offset),
+    /// A clean stop has synced everything, but no mark has the end.
+    All,
+}
+
+impl Proven {
+    /// Returns the part below `end`. Kafka's offset files can name the largest offset, which no log reaches, so that
+    /// one is not taken for the end of the log.
+    fn below(end: Offset) -> Proven {
+        if end == Offset::MAX { Proven::All } else { Proven::Below(end) }
+    }
+
+    /// Returns the offset that the log must reach, if it is known.
+    fn end(self) -> Option<Offset> {
+        match self {
+            Proven::Below(end) => Some(end),
+            Proven::All => None,
+        }
+    }
+
+    /// Returns an offset below which every record of the log was synced.
+    pub(in crate::log) fn bound(self) -> Offset {
+        self.end().unwrap_or(Offset::MAX)
+    }
+}
+
 /// The state of the recovery of one partition.
 pub(in crate::log) struct Opening<'c> {
     pub(in crate::log) env: &'c LogEnv,
@@ -80,8 +109,7 @@ pub(in crate::log) struct Opening<'c> {
     pub(in crate::log) hints: OpenHints,
     pub(in crate::log) pins: Arc<Pins>,
     pub(in crate::log) marks: Marks,
-    /// Everything below this offset was synced.
-    pub(in crate::log) proven: Offset,
+    pub(in crate::log) proven: Proven,
     /// Where readers of committed records must stop, if a writer has published that.
     pub(in crate::log) limit: Option<Offset>,
     /// Whether this is a read-only store, and `logstead-committed` may have lacked the last commits when the open
@@ -175,10 +203,10 @@ impl<'c> Opening<'c> {
             }
         })?;
         let proven = match marks.proven_end {
-            None if hints.clean => Offset::MAX,
+            None if hints.clean => Proven::All,
             // Everything before the start was synced before the start moved.
-            end if hints.is_created_here => end.max(marks.start).unwrap_or(0),
-            end => end.unwrap_or(0),
+            end if hints.is_created_here => Proven::below(end.max(marks.start).unwrap_or(0)),
+            end => Proven::below(end.unwrap_or(0)),
         };
         // Only a read-only store of committed records stops at the end in `logstead-committed`, and only if that file
         // is current. If it may be stale, `limit` stays `None`, and the log ends where a recovery would end it.
@@ -189,7 +217,7 @@ impl<'c> Opening<'c> {
             // The end in `logstead-committed` may be from before a crash, and so older than the last compaction. The
             // limit is therefore at least `needed_to`: the end of the records that replace those which compactions have
             // removed.
-            limit = Some(proven.max(marks.cleaned.needed_to));
+            limit = Some(proven.bound().max(marks.cleaned.needed_to));
         }
         Ok(Opening {
             env,
@@ -231,7 +259,12 @@ impl<'c> Opening<'c> {
         // If `logstead-committed` was stale, the scan may have read beyond the committed end. So those records are
         // synced before a power cut can remove them.
         if self.may_be_stale {
-            sync_unproven(self.env.storage.as_ref(), &self.dir, (&segments, next_offset), self.proven)?;
+            sync_unproven(
+                self.env.storage.as_ref(),
+                &self.dir,
+                (&segments, next_offset),
+                self.proven.bound(),
+            )?;
         }
         if self.may_be_stale && !may_be_stale(self.env.storage.as_ref(), &self.dir)? {
             // The file has become current, so another process has opened the store for writing meanwhile, and may have
@@ -331,7 +364,10 @@ impl<'c> Opening<'c> {
             log_files.partition_point(|(base, _)| self.may_have_gaps(*base)).min(last_index);
         // A segment that ends exactly at `proven` is scanned too: it may still have preallocated zeros after its data
         // (`segment::preallocation`).
-        log_files.partition_point(|(base, _)| *base < self.proven).saturating_sub(1).max(compacted_count)
+        log_files
+            .partition_point(|(base, _)| *base < self.proven.bound())
+            .saturating_sub(1)
+            .max(compacted_count)
     }
 
     /// Seals a closed segment of `len` bytes that is known to be synced, without a scan. Repairs its indexes if a crash
@@ -413,12 +449,12 @@ impl<'c> Opening<'c> {
             // Kafka's files, which have no checksum, is ignored. One in `logstead-start` still counts.
             self.hints.log_start = None;
         }
-        let lacks_committed_records =
-            self.hints.is_created_here && next_offset < self.proven && self.proven != Offset::MAX;
-        if lacks_committed_records {
+        if let Some(committed_end) = self.committed_end()
+            && next_offset < committed_end
+        {
             let (file, position) =
                 segments.last().map_or((self.dir.to_path_buf(), 0), |last| (last.path(), last.written()));
-            let why = format!("the committed offsets {next_offset}..{} are missing", self.proven);
+            let why = format!("the committed offsets {next_offset}..{committed_end} are missing");
             self.events.push(RecoveryEvent::Rot { file, position, why });
             if let Some(last) = segments.last() {
                 last.seal();
@@ -460,6 +496,11 @@ impl<'c> Opening<'c> {
             }
         }
         Ok((segments, next_offset))
+    }
+
+    /// Returns the end of the committed records, if it is known. Only in a log of this crate is that the proven end.
+    fn committed_end(&self) -> Option<Offset> {
+        if self.hints.is_created_here { self.proven.end() } else { None }
     }
 
     fn segment(&self, base: Offset) -> Arc<Segment> {
@@ -520,13 +561,13 @@ impl<'c> Opening<'c> {
         }
         // Find the byte position at which the scan begins, and the offset that is expected there.
         let (position, mut expected) =
-            if is_recovering && next_base.is_some() && self.proven <= segment.base() {
+            if is_recovering && next_base.is_some() && self.proven.bound() <= segment.base() {
                 // The index files of a segment that is not proven are not trusted. Those of a closed segment are
                 // compared with the new index when it is written.
                 segment.begin_index();
                 (0, segment.base())
             } else {
-                segment.resume_index(self.proven, len, self.hints.clean, self.env.is_read_only())?
+                segment.resume_index(self.proven.bound(), len, self.hints.clean, self.env.is_read_only())?
             };
         let is_next_offset_exact = true;
         let batches =
@@ -641,7 +682,7 @@ impl<'c> Opening<'c> {
         let from_committed = self.marks.committed.filter(|committed| {
             committed.segment_base == segment.base() && u64::from(committed.position) <= len
         });
-        let at_stop = Some(self.proven).filter(|end| self.hints.clean && *end != Offset::MAX);
+        let at_stop = if self.hints.clean { self.proven.end() } else { None };
         from_committed.map(|committed| committed.end_offset).or(at_stop)
     }
 
@@ -660,8 +701,12 @@ impl<'c> Opening<'c> {
         // The distance in bytes from the damage to the end of the last valid batch, if one follows.
         let distance_to_valid =
             distance_to_last_valid(bad.clone(), whole, later, |base, len| self.last_valid_in(base, len))?;
-        let mut verdict =
-            classify(expected, self.proven, distance_to_valid, self.window(segment, bad.clone(), expected)?);
+        let mut verdict = classify(
+            expected,
+            self.proven.bound(),
+            distance_to_valid,
+            self.window(segment, bad.clone(), expected)?,
+        );
         if self.env.is_read_only() && is_whole(segment, bad.clone(), expected)? {
             // The writer was still writing this batch when it was read before.
             verdict = Verdict::Residue;
@@ -702,7 +747,7 @@ impl<'c> Opening<'c> {
         let distance_to_valid =
             distance_to_last_valid(no_bytes, no_batches, later, |base, len| self.last_valid_in(base, len))?;
         let crash_window = self.window(segment, scanned.bad_end.clone(), next_offset)?;
-        match classify(next_offset, self.proven, distance_to_valid, crash_window) {
+        match classify(next_offset, self.proven.bound(), distance_to_valid, crash_window) {
             Verdict::Residue => Ok(true),
             Verdict::Rot => {
                 let why = format!("the records from offset {next_offset} up to the next segment are missing");
@@ -740,9 +785,7 @@ impl<'c> Opening<'c> {
         mut segments: Vec<Arc<Segment>>,
         next_offset: Offset,
     ) -> Result<(Vec<Arc<Segment>>, Offset)> {
-        // Only in a log of this crate is the proven end also the committed end.
-        let committed =
-            if self.hints.is_created_here && self.proven != Offset::MAX { self.proven } else { 0 };
+        let committed = self.committed_end().unwrap_or(0);
         // Never the base of the damaged segment, because creating that again would empty it.
         let base = next_offset.max(committed).max(segments.last().map_or(0, |last| last.base() + 1));
         let (empty, next_offset) = self.new_empty_segment(base)?;

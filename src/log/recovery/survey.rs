@@ -146,7 +146,7 @@ impl Opening<'_> {
         let unproven = if self.hints.clean {
             end
         } else {
-            bases.range(..=self.proven).next_back().copied().unwrap_or(0)
+            bases.range(..=self.proven.bound()).next_back().copied().unwrap_or(0)
         };
         Ok(ProducerCache::new(snapshots, unproven, self.hints.clean))
     }
