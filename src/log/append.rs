@@ -179,7 +179,7 @@ impl Log {
         }
     }
 
-    /// Before the first change of a run, removes the clean-shutdown marker and records in `logstead-committed` that the
+    /// Before the first change of a run, removes the mark of a clean stop and records in `logstead-committed` that the
     /// log changes. Called early, so that this I/O does not happen with the tail locked.
     #[inline]
     fn prepare_change(&self) -> Result<()> {

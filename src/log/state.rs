@@ -9,7 +9,7 @@ use super::origin;
 use crate::error::Result;
 use crate::storage::{LOCK_FILE, Open, Storage, remove_if_exists};
 
-/// The file in the root of a store that marks a clean shutdown. The next writer removes it before its first change.
+/// The mark of a clean stop, a file in the root of a store. The next writer removes it before its first change.
 pub(crate) const CLEAN_MARK: &str = ".kafka_cleanshutdown";
 
 /// The file in the root of a store that marks it as a checkpoint of another one.

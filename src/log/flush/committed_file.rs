@@ -5,7 +5,7 @@
 //! watermark.
 //!
 //! A clean shutdown adds a [`Stop`] of 36 bytes, whatever the topic's durability: where the log ended, and a checksum
-//! of the header of its last batch. It counts only while the store has the clean-shutdown mark.
+//! of the header of its last batch. It counts only while the store has the mark of a clean stop.
 //!
 //! A checkpoint has the 24 bytes for topics of every durability. In a `PageCache` topic, the first open for
 //! writing clears them.

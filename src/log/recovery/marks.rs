@@ -38,8 +38,8 @@ pub(crate) struct OpenHints {
 }
 
 impl OpenHints {
-    /// Returns the hints with an up-to-date `clean`. A read-only store holds no lock, so it must check the
-    /// clean-shutdown mark each time.
+    /// Returns the hints with an up-to-date `clean`. A read-only store holds no lock, so it must check the mark of a
+    /// clean stop each time.
     pub(in crate::log) fn now(&self, env: &LogEnv) -> Result<OpenHints> {
         let clean = self.clean || env.is_read_only() && is_marked_clean(env.storage.as_ref(), &env.root)?;
         Ok(OpenHints { clean, ..self.clone() })
