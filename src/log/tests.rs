@@ -824,7 +824,10 @@ fn missing_index_files_are_rebuilt() {
 fn a_missing_index_is_rebuilt_and_other_segments_are_left_alone() {
     each(|bench| {
         let bases = thirty(bench, &rolling());
-        bench.storage.remove_file(&bench.path(&format!("{:020}.index", bases[1]))).unwrap();
+        let index_name = format!("{:020}.index", bases[1]);
+        let index = bench.read(&index_name).unwrap();
+        assert!(!index.is_empty());
+        bench.storage.remove_file(&bench.path(&index_name)).unwrap();
         let others: Vec<_> = bench
             .names()
             .into_iter()
@@ -837,12 +840,18 @@ fn a_missing_index_is_rebuilt_and_other_segments_are_left_alone() {
             is_created_here: true,
             ..OpenHints::default()
         };
-        let (log, _) = bench.open_with(&rolling(), hints);
+        // After a clean stop, the index is rebuilt in memory when a search needs it.
+        let (log, _) = bench.open_with(&rolling(), hints.clone());
         assert_thirty(&log);
+        assert_eq!(log.segments.all()[1].offset_index_bytes().unwrap(), index);
         log.close().unwrap();
         for (bytes, name) in others {
             assert_eq!(bench.read(&name), bytes, "{name}");
         }
+        // After a crash, recovery writes the file again.
+        let (log, _) = bench.open_with(&rolling(), OpenHints { clean: false, ..hints });
+        assert_eq!(bench.read(&index_name), Some(index));
+        log.close().unwrap();
     });
 }
 

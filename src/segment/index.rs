@@ -520,6 +520,12 @@ impl Segment {
         Ok(self.with_loaded_index(&query).unwrap_or_else(|| query(&[], &[])))
     }
 
+    /// Returns the entries of the offset index that searches use.
+    #[cfg(test)]
+    pub(crate) fn offset_index_bytes(&self) -> Result<Vec<u8>, Fault> {
+        self.with_index(|offsets, _| offsets.to_vec())
+    }
+
     /// Like [`Segment::with_index`], but returns `None` if the index is not in memory.
     pub(super) fn with_loaded_index<T>(&self, query: impl Fn(&[u8], &[u8]) -> T) -> Option<T> {
         match &*self.index.entries.read() {

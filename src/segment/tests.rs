@@ -293,12 +293,20 @@ fn a_search_by_time_finds_the_batch_of_the_first_record_not_older() {
 
 #[test]
 fn the_next_offset_follows_the_last_batch() {
-    each(40, 4_096, |bench| {
+    each(40, 0, |bench| {
         assert_eq!(bench.segment.resume_index(0, 0, true, false).unwrap(), (0, 40));
         bench.append(&run(50..53));
         let mut scan =
             Scan::new(bench.segment.file(Open::Read).unwrap().as_ref(), 0, bench.segment.written());
         assert!(matches!(scan.next().unwrap(), ScanStep::Batch { header, .. } if header.next_offset() == 53));
+        assert_eq!([bench.find(52), bench.find(53)], [Some(50), None]);
+
+        // The second batch gets an index entry, from which the segment resumes after a restart.
+        bench.append(&run(60..62));
+        bench.segment.sync_index().unwrap();
+        let len = bench.segment.written();
+        let restarted = Segment::existing(&bench.storage, &bench.dir, 40, bench.config, &Arc::default());
+        assert_eq!(restarted.resume_index(Offset::MAX, len, true, false).unwrap(), (len, 62));
     });
 }
 
