@@ -278,7 +278,7 @@ fn capture_small_files(
     for base in [first_base, snapshot.last.base()].into_iter().filter(|base| *base > 0) {
         let name = name::snapshot(base);
         let archived = archived_files.and_then(|archived_files| archived_files.get(&name));
-        let kept = snapshot.first_producers.as_ref().filter(|_| base == first_base);
+        let kept = if base == first_base { snapshot.first_producers.as_ref() } else { None };
         let bytes = match (archived, kept) {
             (Some(bytes), _) => Some(Arc::clone(bytes)),
             (None, Some(FirstProducers::File(bytes))) => Some(Arc::from(bytes.as_slice())),

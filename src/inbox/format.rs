@@ -351,7 +351,7 @@ impl Wire for Error {
     fn put(&self, out: &mut Writer) {
         // The figures of a full disk are in its advice. Earlier versions would take that for a kind, unless one is
         // there.
-        let advice = self.advice().filter(|_| matches!(self.kind(), ErrorKind::Full { .. }));
+        let advice = if matches!(self.kind(), ErrorKind::Full { .. }) { self.advice() } else { None };
         if !put_compatible_kind(self, out) || advice.is_some() {
             self.kind().put(out);
             self.resume_at().map(|(partition, _)| partition).put(out);

@@ -2,7 +2,7 @@
 
 use super::TopicConfig;
 use super::retention::{HOLD_MAX_BYTES, HOLD_MAX_MS, within_range};
-use crate::config::{CleanupPolicy, check};
+use crate::config::check;
 use crate::error::Result;
 
 impl TopicConfig {
@@ -101,9 +101,8 @@ impl TopicConfig {
             hold.max_bytes.is_none() && hold.max_ms.is_none(),
             "a queue drops no unread records, so logstead.hold.max.bytes and logstead.hold.max.ms must be -1",
         )?;
-        let deletes_read_records_at_once = self.cleanup == CleanupPolicy::DELETE
-            && retention.bytes == Some(0)
-            && retention.file_delete_delay_ms == 0;
+        let deletes_read_records_at_once =
+            self.deletes_read_records() && !self.cleanup.compact && retention.file_delete_delay_ms == 0;
         require(
             deletes_read_records_at_once,
             "a queue needs cleanup.policy=delete, retention.bytes=0 and file.delete.delay.ms=0; set these, or set \
