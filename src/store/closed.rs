@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 use super::checkpoint::marker::{self, Marker};
 use super::checkpoint::renames;
 use super::dirs::{is_neutral, list_root, parse_dir, partition_dirs, remove_partition_dir};
-use super::open::{CLEAN_SHUTDOWN, LOCK, check_ours};
+use super::open::{LOCK, check_ours};
 use super::stop_mark;
 use super::verify::verify_store;
 use super::{Maintenance, Store, StoreOptions};
 use crate::error::{ErrorKind, Result};
 use crate::log::journal::{self, JournalView};
-use crate::log::state::{RecoveryMark, is_marked_clean};
+use crate::log::state::{CLEAN_MARK, RecoveryMark, is_marked_clean};
 use crate::log::{LockHolder, VerifyReport};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{DryRun, Entry, EntryKind, LockGuard, Storage, write_new};
@@ -101,7 +101,7 @@ impl ClosedStore {
         verify_store(&self.storage, &self.root, LockHolder::Repair, progress)
     }
 
-    /// Returns true if the store has the marker of a clean shutdown.
+    /// Returns true if the store has the mark of a clean stop.
     pub(crate) fn is_clean(&self) -> Result<bool> {
         is_marked_clean(self.storage.as_ref(), &self.root)
     }
@@ -176,7 +176,7 @@ impl ClosedStore {
         let mut entries = list_root(storage, &self.root)?;
         // Ignore the *neutral* entries: hidden, temporary and system files. The mark of a clean stop is hidden too, but
         // belongs to a store, so it counts.
-        entries.retain(|entry| !is_neutral(&entry.name) || entry.name == CLEAN_SHUTDOWN);
+        entries.retain(|entry| !is_neutral(&entry.name) || entry.name == CLEAN_MARK);
         let Some(first) = entries.first() else { return Ok(entries) };
         let stored_marker = Marker::read(storage, &self.root).ok().flatten();
         if stored_marker.as_ref() != Some(restoring) {
@@ -190,7 +190,7 @@ impl ClosedStore {
     /// length of each partition's last segment, by the name of its directory.
     pub(crate) fn finish_restore(&self, tails: SortedMap<String, (Offset, u64)>) -> Result<()> {
         let storage = self.storage.as_ref();
-        write_new(storage, &self.root.join(CLEAN_SHUTDOWN), stop_mark::PLAIN)?;
+        write_new(storage, &self.root.join(CLEAN_MARK), stop_mark::PLAIN)?;
         storage.sync_dir(&self.root)?;
         Marker { complete: true, tails, ..Marker::default() }.write(storage, &self.root)
     }

@@ -4,7 +4,7 @@
 //! - The lock is taken before anything is written, and released after everything else is closed.
 //! - A close refuses new work, then finishes or aborts the running work, then closes the logs. Only then does it check
 //!   whether a transaction is still open.
-//! - The marker of a clean shutdown is written last, and only if every partition was closed without an error and every
+//! - The mark of a clean stop is written last, and only if every partition was closed without an error and every
 //!   transaction has ended. It is not synced: if a power cut takes it or its content, the next open only checks more.
 
 mod archivers;
@@ -54,6 +54,7 @@ use crate::failures::{Failures, Work};
 use crate::group::Groups;
 use crate::log::env::hooks::StoreHooks;
 use crate::log::journal::JournalView;
+use crate::log::state::CLEAN_MARK;
 use crate::log::{EnvOptions, IndexMemory, LogEnv, Mode, PartitionReport, Purpose, RecoveryEvent, Watcher};
 use crate::metrics::span;
 use crate::producer::{Lingering, Producer, ProducerShared};
@@ -805,7 +806,7 @@ impl StoreInner {
         }
     }
 
-    /// Closes all logs, removes the journal, and writes the offset files and the clean-shutdown marker.
+    /// Closes all logs, removes the journal, and writes the offset files and the mark of a clean stop.
     fn close_partitions(&self) -> Result<()> {
         // Changes of the catalog and of the names of producers are appended to their files as lines that older versions
         // cannot read. So rewrite both files with these changes merged in. Once the catalog is locked, a topic that was
@@ -824,7 +825,7 @@ impl StoreInner {
         );
         let closed = self.topics.close();
         self.env.flush.unsynced.clear();
-        // Remove the journal and write the marker. On a full disk these writes may use the reserve.
+        // Remove the journal and write the mark of a clean stop. On a full disk these writes may use the reserve.
         let is_complete = closed.is_ok() && self.coordinator.is_settled();
         let mark = || self.close_journal().and_then(|()| self.mark_as_clean(is_complete));
         let marked = self.env.space.reserve.write(Purpose::Commit, mark);
@@ -839,8 +840,8 @@ impl StoreInner {
         }
     }
 
-    /// Writes the offset files. Then writes the clean-shutdown marker if the next open may skip recovery, and removes
-    /// it if not. `is_complete` says that all logs were closed without an error and all transactions have ended.
+    /// Writes the offset files. Then writes the mark of a clean stop if the next open may skip recovery, and removes it
+    /// if not. `is_complete` says that all logs were closed without an error and all transactions have ended.
     fn mark_as_clean(&self, is_complete: bool) -> Result<()> {
         self.offset_files.write_last()?;
         let are_topics_sound = self.topics.sorted().iter().all(|topic| topic.is_sound());
@@ -857,14 +858,14 @@ impl StoreInner {
         if self.has_unsaved_report && !kept_report::keep(&self.env, &self.report) {
             return self.env.clean_mark.remove();
         }
-        // The marker of the last clean shutdown is still there, because this run has changed nothing.
+        // The mark of the last clean stop is still there, because this run has changed nothing.
         if self.env.clean_mark.is_kept() {
             return Ok(());
         }
-        // In a store with transactions, the marker also vouches that all of them have ended.
+        // In a store with transactions, the mark also vouches that all of them have ended.
         let content =
             if self.topics.contains(STATE_TOPIC) { stop_mark::TRANSACTIONS_ENDED } else { stop_mark::PLAIN };
-        let mark = self.env.storage.open(&self.env.root.join(open::CLEAN_SHUTDOWN), Open::Truncate)?;
+        let mark = self.env.storage.open(&self.env.root.join(CLEAN_MARK), Open::Truncate)?;
         mark.write_hint(content, 0)
     }
 

@@ -1,9 +1,9 @@
 //! Opening a store: check whose directory it is, take the lock, find out how it was closed, and find the
 //! topics.
 //!
-//! The order matters. Only the [`RecoveryMark`] is written before the lock is held. The marker of a clean shutdown is
-//! durably removed before anything else is changed, so that a crash from then on is detected. What a killed writer has
-//! left in the root is synced before it is read, so that a power cut takes back nothing that this run relies on.
+//! The order matters. Only the [`RecoveryMark`] is written before the lock is held. The mark of a clean stop is durably
+//! removed before anything else is changed, so that a crash from then on is detected. What a killed writer has left in
+//! the root is synced before it is read, so that a power cut takes back nothing that this run relies on.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ use crate::log::offset_files::{
 };
 use crate::log::producers::names;
 use crate::log::recovery::unchanged::{CHECKED_PARTITIONS_MAX, is_unchanged};
-use crate::log::state::RecoveryMark;
+use crate::log::state::{CLEAN_MARK, RecoveryMark};
 use crate::log::{LogEnv, OpenHints, PartitionReport, RecoveryEvent};
 use crate::segment::name::SegmentFile;
 use crate::sorted::{SortedMap, SortedSet};
@@ -36,7 +36,6 @@ use crate::txn::STATE_TOPIC;
 use crate::types::TopicName;
 
 pub(super) const LOCK: &str = crate::storage::LOCK_FILE;
-pub(super) const CLEAN_SHUTDOWN: &str = crate::log::state::CLEAN_MARK;
 
 pub(super) struct OpenedStore {
     pub(super) lock: Option<Box<dyn LockGuard>>,
@@ -123,7 +122,7 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     // only if the directory is a checkpoint, and `stop_mark` is the content of the mark of a clean stop.
     let mut report = new_report(&entries);
     let marker = read_marker(env, &mut report, |marker| renames::complete(storage, root, marker))?;
-    let is_clean = has(&entries, CLEAN_SHUTDOWN);
+    let is_clean = has(&entries, CLEAN_MARK);
     let stop_mark = if is_clean { StopMark::read(storage, root)? } else { None };
     // `Foreign` means that a broker may have written the mark. Its producers may have left open transactions, which
     // only a recovery can end.
@@ -184,10 +183,10 @@ fn has(entries: &[Entry], name: &str) -> bool {
     entries.iter().any(|entry| entry.name == name)
 }
 
-/// Returns an empty report. The store counts as clean if it has the marker of a clean shutdown, or no partitions.
+/// Returns an empty report. The store counts as clean if it has the mark of a clean stop, or no partitions.
 fn new_report(entries: &[Entry]) -> RecoveryReport {
     let is_partition = |entry: &Entry| parse_dir(entry).is_some() && !dirs::is_neutral(&entry.name);
-    let clean = has(entries, CLEAN_SHUTDOWN) || !entries.iter().any(is_partition);
+    let clean = has(entries, CLEAN_MARK) || !entries.iter().any(is_partition);
     RecoveryReport { clean, ..RecoveryReport::default() }
 }
 
@@ -223,7 +222,7 @@ fn sync_root(env: &LogEnv, entries: &[Entry]) -> Result<()> {
     let storage = env.storage.as_ref();
     // The root needs no sync after a clean stop. In a checkpoint the mark of a clean stop does not prove that, because
     // it stays in place while a refresh changes the files.
-    let was_closed = has(entries, CLEAN_SHUTDOWN) && !has(entries, marker::FILE_NAME);
+    let was_closed = has(entries, CLEAN_MARK) && !has(entries, marker::FILE_NAME);
     let is_empty = entries.iter().all(|entry| dirs::is_neutral(&entry.name));
     if !was_closed && !is_empty {
         storage.sync_dir(&env.root)?;
@@ -287,7 +286,7 @@ pub(super) fn check_ours(entries: &[Entry], storage: &dyn Storage, root: &Path) 
 /// Returns an error if a journal with entries lies among the files of a checkpoint or of a closed store. These have
 /// none, so they were copied over another store, and the entries would damage them.
 fn check_journal_belongs(storage: &dyn Storage, root: &Path, entries: &[Entry]) -> Result<()> {
-    let is_complete = has(entries, CLEAN_SHUTDOWN) || has(entries, marker::FILE_NAME);
+    let is_complete = has(entries, CLEAN_MARK) || has(entries, marker::FILE_NAME);
     if is_complete && has(entries, JOURNAL_DIR) && has_entries(storage, root)? {
         let why = format!(
             "it has the files of a backup or of a closed store, and the {JOURNAL_DIR} of another store; copy the backup \
@@ -546,7 +545,7 @@ impl OpenedStore {
         self.unchanged = unchanged.map(|(name, p)| (name.to_string(), p.cast_signed())).collect();
     }
 
-    /// Returns what the offset files and the clean-shutdown marker say about a partition.
+    /// Returns what the offset files and the mark of a clean stop say about a partition.
     fn hints(&self, topic: &TopicName, partition: u32, creator: Creator) -> OpenHints {
         let key = (topic.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
         OpenHints {

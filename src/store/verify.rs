@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::checkpoint::marker::{self, Marker};
 use super::dirs::{METADATA, PartitionDirs, list_root, parse_dir, partition_dirs};
-use super::open::{CLEAN_SHUTDOWN, check_not_empty, lacks_catalog, list_existing_root};
+use super::open::{check_not_empty, lacks_catalog, list_existing_root};
 use super::stop_mark::{StopMark, report_open_transactions};
 use super::{SMALL_FILES, Store, StoreOptions, meta};
 use crate::error::Result;
@@ -13,7 +13,7 @@ use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets,
 };
 use crate::log::producers::names::{self, ProducerNames};
-use crate::log::state::is_in_use;
+use crate::log::state::{CLEAN_MARK, is_in_use};
 use crate::log::{Claims, LockHolder, OpenHints, VerifyReport, readable, verify};
 use crate::storage::{File, Open, Storage, read_small};
 use crate::sync::Arc;
@@ -100,11 +100,10 @@ struct RootFiles {
 }
 
 impl RootFiles {
-    /// Returns true if the store has not changed since a clean shutdown. A writer removes the mark before its first
-    /// change, and creates a new file when it closes. The new file has another id, because `clean_mark` keeps the old
-    /// one open.
+    /// Returns true if the store has not changed since a clean stop. A writer removes the mark before its first change,
+    /// and creates a new file when it closes. The new file has another id, because `clean_mark` keeps the old one open.
     fn is_clean(&self, storage: &dyn Storage, root: &Path) -> bool {
-        let now = || storage.open(&root.join(CLEAN_SHUTDOWN), Open::Read);
+        let now = || storage.open(&root.join(CLEAN_MARK), Open::Read);
         self.clean_mark.as_ref().is_some_and(|mark| now().is_ok_and(|now| now.id() == mark.id()))
     }
 }
@@ -187,7 +186,7 @@ impl StoreVerifier<'_> {
         let root = self.root;
         // Open the mark of a clean stop first and keep it open, so that `is_clean` notices any later writer. `is_moved`
         // means that the file is missing or was just replaced, so the store does not count as clean.
-        let opened = storage.open(&root.join(CLEAN_SHUTDOWN), Open::Read);
+        let opened = storage.open(&root.join(CLEAN_MARK), Open::Read);
         let clean_mark = match opened.and_then(|mark| mark.stay_open().map(|()| mark)) {
             Err(error) if error.is_moved() => None,
             mark => Some(mark?),

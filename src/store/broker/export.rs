@@ -17,6 +17,7 @@ use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, Offsets, RECOVERY_POINTS, epochs_text,
     read_offsets, write_offsets,
 };
+use crate::log::state::CLEAN_MARK;
 use crate::log::{Log, LogSnapshot};
 use crate::segment::Segment;
 use crate::segment::name::{self, SegmentFile};
@@ -25,7 +26,6 @@ use crate::store::METADATA;
 use crate::store::Store;
 use crate::store::broker::{Broker, BrokerTopic, SegmentCopier, SegmentSource, TransferReport};
 use crate::store::dirs::{list_root, parse_dir};
-use crate::store::open::CLEAN_SHUTDOWN;
 use crate::sync::{Arc, callback};
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, TopicState};
@@ -258,8 +258,8 @@ impl Broker<'_> {
 
     /// Replaces the broker's empty partitions by the prepared copies.
     fn exchange(&self, prepared: &[Prepared]) -> Result<()> {
-        // Without the marker of a clean shutdown, the broker checks all files when it starts.
-        remove_if_exists(self.storage, &self.root.join(CLEAN_SHUTDOWN))?;
+        // Without the mark of a clean stop, the broker checks all files when it starts.
+        remove_if_exists(self.storage, &self.root.join(CLEAN_MARK))?;
         self.storage.sync_dir(&self.root)?;
         // Collect the log starts that lie inside a segment. Only these need an entry in the broker's offset file,
         // because without one a broker takes the base offset of the first segment.

@@ -13,6 +13,7 @@ use crate::error::Result;
 use crate::log::offset_files::{
     LEADER_EPOCHS, LOG_STARTS, Offsets, RECOVERY_POINTS, epochs_text, read_offsets,
 };
+use crate::log::state::CLEAN_MARK;
 use crate::log::{LogEnv, OpenHints};
 use crate::segment::name::{self, SegmentFile};
 use crate::sorted::sort_by_key;
@@ -21,7 +22,6 @@ use crate::store::broker::{
     Broker, BrokerTopic, OpenTransaction, SegmentCopier, SegmentSource, TransferReport,
 };
 use crate::store::dirs::remove_partition_dir;
-use crate::store::open::CLEAN_SHUTDOWN;
 use crate::store::partitions::{check_empty, partition_dir};
 use crate::store::{METADATA, SmallFile};
 use crate::store::{Store, StoreInner};
@@ -215,7 +215,7 @@ impl Broker<'_> {
             return self.refuse("the broker does not have the topic");
         };
         let entries = self.storage.list(&self.root)?;
-        if !entries.iter().any(|entry| entry.name == CLEAN_SHUTDOWN) {
+        if !entries.iter().any(|entry| entry.name == CLEAN_MARK) {
             return self.refuse(
                 "the broker was not shut down cleanly; start and stop it, or open its directory with \
                  Store::open, which recovers it",

@@ -30,7 +30,7 @@ pub(crate) struct Cut {
     /// Each topic with its partitions, or the reasons why they cannot be read.
     pub(crate) topics: Vec<(Arc<TopicInner>, Vec<Result<LogSnapshot>>)>,
     pub(crate) catalog: SortedMap<TopicName, CatalogEntry>,
-    /// Whether a copy may get the marker of a clean shutdown.
+    /// Whether a copy may get the mark of a clean stop.
     pub(super) clean: bool,
 }
 

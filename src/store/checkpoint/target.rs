@@ -7,11 +7,11 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::log::offset_files::{
     HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
 };
+use crate::log::state::CLEAN_MARK;
 use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{Storage, read_small, remove_if_exists, replace};
 use crate::store::dirs::{is_neutral, partition_dirs, remove_partition_dir};
 use crate::store::meta;
-use crate::store::open::CLEAN_SHUTDOWN;
 use crate::store::stop_mark;
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicState};
@@ -114,8 +114,8 @@ impl<'s> Target<'s> {
             replace(storage, &root.join(meta::FILE_NAME), meta)?;
             return meta::sync_above(storage, root);
         }
-        if !clean && storage.list(root)?.iter().any(|entry| entry.name == CLEAN_SHUTDOWN) {
-            storage.remove_file(&root.join(CLEAN_SHUTDOWN))?;
+        if !clean && storage.list(root)?.iter().any(|entry| entry.name == CLEAN_MARK) {
+            storage.remove_file(&root.join(CLEAN_MARK))?;
             storage.sync_dir(root)?;
         }
         self.forget_deleted_topics(source)
@@ -196,8 +196,8 @@ impl<'s> Target<'s> {
             self.catalog.topics.clone_from(source);
             self.catalog.write(storage)?;
         }
-        if clean && !storage.list(root)?.iter().any(|entry| entry.name == CLEAN_SHUTDOWN) {
-            replace(storage, &root.join(CLEAN_SHUTDOWN), stop_mark::PLAIN)?;
+        if clean && !storage.list(root)?.iter().any(|entry| entry.name == CLEAN_MARK) {
+            replace(storage, &root.join(CLEAN_MARK), stop_mark::PLAIN)?;
         }
         if self.marker != marker {
             marker.write(storage, root)?;
@@ -229,7 +229,7 @@ impl<'s> Target<'s> {
                 }
             }
         }
-        let kafka_files = [meta::FILE_NAME, CLEAN_SHUTDOWN, LOG_STARTS, RECOVERY_POINTS, HIGH_WATERMARKS];
+        let kafka_files = [meta::FILE_NAME, CLEAN_MARK, LOG_STARTS, RECOVERY_POINTS, HIGH_WATERMARKS];
         let is_ours = |name: &str| name.starts_with("logstead-") || kafka_files.contains(&name);
         for entry in entries.iter().filter(|entry| entry.name.strip_suffix(".tmp").is_some_and(is_ours)) {
             self.storage.remove_file(&self.root.join(&entry.name))?;
