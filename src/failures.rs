@@ -280,12 +280,11 @@ impl Failures {
             return;
         }
         self.end_where(|current| {
-            // `resume_at` is the offset after the damaged records.
-            let Some((damaged, resume_at)) = current.failure.error.resume_at() else { return false };
+            let Some((damaged, damage_end)) = current.failure.error.resume_at() else { return false };
             current.is_damage
                 && &*damaged.topic == topic
                 && damaged.partition == partition
-                && resume_at <= start
+                && damage_end <= start
         });
     }
 
@@ -359,8 +358,7 @@ impl Failures {
     pub(crate) fn flush(&self) {
         let Some(mut state) = self.lock() else { return };
         self.start_thread(&mut state);
-        // `can_log` is true if messages are queued and no thread is logging them, because the store has no threads or
-        // none could be started. The caller then logs them itself.
+        // If the store has no threads, or none could be started, the caller logs the messages itself.
         if state.can_log() {
             self.log_all(state);
         } else {
@@ -396,6 +394,7 @@ impl FailureState {
         }
     }
 
+    /// Returns true if messages are queued, no thread is logging them, and the logger takes warnings.
     fn can_log(&self) -> bool {
         !self.is_logging && !self.messages.is_empty() && ::log::max_level() >= Level::Warn
     }

@@ -297,6 +297,7 @@ pub(crate) struct CheckedClock(Mutex<Readings>);
 
 #[derive(Debug, Default)]
 struct Readings {
+    /// The last reading at which the wall clock and the steady clock agreed.
     agreed: Option<ClockReading>,
     /// The steady clock at the last reading.
     last: Duration,
@@ -318,7 +319,6 @@ impl Readings {
     /// Tracks setbacks, the periods in which the wall clock is far behind the time that the steady clock predicts.
     /// Starts one if `reading` is far behind, and ends the current one if it no longer is.
     fn note_setback(&mut self, reading: ClockReading) {
-        // `agreed` is the last reading at which the wall clock and the steady clock agreed.
         let Some(agreed) = self.agreed else { return };
         let expected_ms = agreed.expected_at(reading.steady);
         let behind_ms = expected_ms.saturating_sub(reading.wall_ms);

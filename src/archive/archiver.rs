@@ -431,8 +431,6 @@ impl Shared {
             return Err(ErrorKind::Closed.into());
         }
         let waiting = &mut control.waiting;
-        // Any round satisfies an `ordinary` waiter. The waiters in `for_full` may need a full round, which builds on no
-        // other, and `waiting.wanted` is the strongest kind that one of them has requested.
         let waiters = if wanted == RoundKind::Any { &mut waiting.ordinary } else { &mut waiting.for_full };
         waiters.push(Arc::clone(&outcome));
         waiting.wanted = waiting.wanted.max(wanted);
@@ -479,8 +477,7 @@ impl Shared {
     /// resumed in the next iteration.
     fn serve(&self, store: &ArchivedStore, writer: &mut Writer) {
         let interval = self.context.config.interval;
-        // When the next periodic round is due. `None` if there are no periodic rounds.
-        let mut next_due = interval.is_some().then(Instant::now);
+        let mut periodic_due = interval.is_some().then(Instant::now);
         // The waiters that have asked for a full round, either in any case or if the daily one is due, and the
         // strongest kind that they have requested.
         let mut for_full = Vec::new();
@@ -492,12 +489,12 @@ impl Shared {
             while for_full.is_empty()
                 && control.waiting.for_full.is_empty()
                 && !control.is_ordinary_round_wanted()
-                && !is_due(next_due)
+                && !is_due(periodic_due)
             {
                 if control.final_outcome.is_some() && !control.is_pruning {
                     return;
                 }
-                self.changed.wait_until(&mut control, next_due);
+                self.changed.wait_until(&mut control, periodic_due);
             }
             let mut waiting = std::mem::take(&mut control.waiting);
             let is_final = control.needs_final_round();
@@ -507,9 +504,11 @@ impl Shared {
                 writer.request_audit();
             }
             // First the ordinary round.
-            if is_final || is_due(next_due) || !waiting.ordinary.is_empty() {
-                next_due = match interval {
-                    Some(interval) if next_due.is_some() && !is_final => Instant::now().checked_add(interval),
+            if is_final || is_due(periodic_due) || !waiting.ordinary.is_empty() {
+                periodic_due = match interval {
+                    Some(interval) if periodic_due.is_some() && !is_final => {
+                        Instant::now().checked_add(interval)
+                    }
                     _ => None,
                 };
                 // If no caller waits for the round, the writer may skip its requests to the archive while the store is
@@ -533,7 +532,7 @@ impl Shared {
             let pace = || {
                 let control = self.control.lock();
                 match control.stopping {
-                    _ if control.is_ordinary_round_wanted() || is_due(next_due) => Pace::Interrupt,
+                    _ if control.is_ordinary_round_wanted() || is_due(periodic_due) => Pace::Interrupt,
                     Some(since) if since.elapsed() >= self.context.config.close_timeout / 4 => Pace::Hurry,
                     _ => Pace::Steady,
                 }
@@ -583,7 +582,6 @@ impl Shared {
         if let Some(loss) = writer.loss.take() {
             control.loss = Some((loss, began));
         }
-        // `Ok(None)` means that the round was interrupted.
         let outcome = outcome.transpose()?;
         // The basis is the last round of the archive that is known to be an earlier state of this store. Pruning starts
         // from it.

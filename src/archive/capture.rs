@@ -43,7 +43,7 @@ pub(super) struct CapturedPartition {
 pub(super) struct CapturedSegment {
     pub(super) segment: Weak<Segment>,
     pub(super) base: Offset,
-    /// Whether its batches must reach `end`.
+    /// Whether its batches must reach `end`. If not, a gap there is normal, as after a compaction.
     reaches_end: bool,
     pub(super) version: Version,
     pub(super) len: u64,
@@ -107,20 +107,19 @@ impl Capture {
             held: Vec::new(),
         };
         for (topic, snapshots) in topics {
-            // The topic's entry in the catalog. `None` for a topic that a broker has created.
-            let entry = catalog.get(&topic.name).filter(|entry| entry.state == TopicState::Ready);
+            let own_entry = catalog.get(&topic.name).filter(|entry| entry.state == TopicState::Ready);
             for (number, snapshot) in (0..).zip(snapshots) {
                 let id = PartitionId { topic: topic.name.clone(), number };
                 // The partition's small files in the last round. They are reused only if the topic has not changed
                 // between being a broker's and being ours.
                 let archived_files = match archived.partitions.get(&id) {
-                    Some(archived) if archived.summary.is_ours == entry.is_some() => {
+                    Some(archived) if archived.summary.is_ours == own_entry.is_some() => {
                         Some(&archived.summary.files)
                     }
                     _ => None,
                 };
                 let has_settings = catalog.contains_key(&topic.name);
-                let topic_id = entry.map(|entry| entry.id);
+                let topic_id = own_entry.map(|entry| entry.id);
                 let captured = snapshot.and_then(|snapshot| {
                     capture_partition(&snapshot, topic_id, archived_files, &mut capture.held)
                 });
@@ -219,9 +218,7 @@ fn capture_segments(
         };
         let len = if Arc::ptr_eq(segment, &snapshot.last) { snapshot.position } else { segment.written() };
         let base = segment.base();
-        // `reaches_end` is true if records would be missing should the batches stop before `end`, and false if a gap
-        // there is normal, as after a compaction. `lacks_end` answers that when it is told that the batches stop at the
-        // segment's base.
+        // The batches must reach `end` if records would be missing from a segment without any batch.
         let reaches_end = segment.lacks_end(segment.base(), end);
         held.push(Arc::clone(segment));
         let segment = Arc::downgrade(segment);

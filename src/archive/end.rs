@@ -77,8 +77,6 @@ impl ArchiveHead {
                 }
             };
             let mut lists = Vec::new();
-            // The closure is called for each round of the chain, oldest first, with its list of changes and its
-            // resulting state.
             let replayed = archive.replay(&header, cache, |header, list, state| {
                 head.add(*header, state.clone());
                 lists.push((*header, list));

@@ -102,7 +102,7 @@ impl Indexer<'_> {
         }
         let mut index = IndexDraft::new(base, self.segment_config(log));
         let mut aborted = Vec::new();
-        // `of_broker` also accepts legacy batches, which a broker may have written.
+        // A broker may have written legacy batches.
         let mut scan = Scan::new(file.as_ref(), 0, len).of_broker(base);
         loop {
             let (position, header) = match scan.next_header()? {

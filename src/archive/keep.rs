@@ -41,10 +41,9 @@ impl Keep {
     /// by. If another archiver has stored a different value since, the longer one applies.
     pub(super) fn store_and_resolve(&self, archive: &Archive) -> Result<Duration> {
         let numbers = archive.numbered_objects(ObjectKind::Keep)?;
-        // The newest stored setting: `None` if there is none, and `Some(Err(_))` if it is damaged.
-        let stored = numbers.last().map(|number| catch_damage(read(archive, *number))).transpose()?;
-        let configured = match (self.configured, stored) {
-            (None, stored) => return stored.unwrap_or(Ok(DEFAULT)),
+        let newest = numbers.last().map(|number| catch_damage(read(archive, *number))).transpose()?;
+        let configured = match (self.configured, newest) {
+            (None, newest) => return newest.unwrap_or(Ok(DEFAULT)),
             // Nothing to write: the archive has this value, or another archiver has replaced it after it was stored.
             (Some(configured), Some(Ok(stored))) if configured == stored || !self.needs_storing() => {
                 self.is_stored.store(true, Ordering::Release);
@@ -57,8 +56,8 @@ impl Keep {
         match archive.put(name(next_number), &text) {
             // The archive is full. A later call stores the setting, after pruning has freed space.
             Err(error) if is_full(&error) => return Ok(configured),
-            // `put` is `false` if another archiver has taken this number. A later call then tries again.
-            put => self.is_stored.store(put?, Ordering::Release),
+            // If another archiver has taken this number, a later call tries again.
+            is_created => self.is_stored.store(is_created?, Ordering::Release),
         }
         // Delete the old settings but keep the previous one, so that a concurrent listing finds at least one.
         for number in numbers.iter().rev().skip(1) {

@@ -156,8 +156,7 @@ impl Planner<'_> {
         // piece.
         let packed = if_prefix(captured, self.sent.packed.get(&id), Provenance::Unverified)?;
         let packed = packed.filter(|packed| !fills_piece(captured, packed));
-        // `kept` is the number of leading extents of `reusable` that stay. The bytes after them are uploaded.
-        let (reusable, kept) = if let Some(packed) = packed {
+        let (reusable, kept_extents) = if let Some(packed) = packed {
             (Some(packed), packed.extents.len())
         } else if let Some(reusable) = sent.or(archived) {
             (Some(reusable), extents_to_keep(captured, reusable, parent))
@@ -165,8 +164,16 @@ impl Planner<'_> {
             (None, 0)
         };
         // Pieces must come first in the list, so the tail can become a piece only if all kept extents are pieces.
-        let ends_in_piece = ends_in_piece && reusable.is_none_or(|reusable| kept == reusable.pieces());
-        Ok(UploadJob { id, captured, reusable: reusable.cloned(), kept, are_new, ends_in_piece })
+        let ends_in_piece =
+            ends_in_piece && reusable.is_none_or(|reusable| kept_extents == reusable.pieces());
+        Ok(UploadJob {
+            id,
+            captured,
+            reusable: reusable.cloned(),
+            kept: kept_extents,
+            are_new,
+            ends_in_piece,
+        })
     }
 }
 

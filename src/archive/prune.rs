@@ -208,10 +208,9 @@ impl Pruner {
     pub(super) fn strip(&mut self, now: CheckedTime, basis: &Basis, drops_history: bool) -> Result<bool> {
         let archive = &self.archive;
         let last_header = basis.last.header;
-        // `keep` is how long the history is kept. The call also stores this archiver's setting in the archive.
-        let keep = self.context.keep.store_and_resolve(archive)?;
+        let retention = self.context.keep.store_and_resolve(archive)?;
         let has_expired = |header: &Header| {
-            now.age_ms(header.time_ms).and_then(|age| u128::try_from(age).ok()) >= Some(keep.as_millis())
+            now.age_ms(header.time_ms).and_then(|age| u128::try_from(age).ok()) >= Some(retention.as_millis())
         };
         let headers = archive.headers(&archive.numbers()?, &self.context.cache)?;
         let is_writer_at_end = headers.keys().next_back() == Some(&last_header.number);
@@ -251,14 +250,13 @@ impl Pruner {
         let last = rounds.keys().next_back().copied().unwrap_or(0);
         let ages = clamped_ages(rounds, now);
         let mut expired = Vec::new();
-        // Walk from the newest round to the oldest. `needed` has the parents of the kept rounds. `next_age` and
-        // `next_ms` are the age and the time of the nearest later round that has a plausible time.
-        let mut needed = SortedSet::new();
+        // Walk from the newest round to the oldest. Only a round with a plausible time counts as the next one.
+        let mut parents_of_kept = SortedSet::new();
         let mut next_age = None;
         let mut next_ms = None;
         for ((&number, header), own_age) in rounds.iter().zip(ages).rev() {
-            // `span` is the time from this round to the next. It is computed from their times, because the clamped ages
-            // hide a pause if an earlier round has a later time.
+            // The time to the next round is computed from the times of both, because the clamped ages hide a pause if
+            // an earlier round has a later time.
             let span = match (header, next_ms) {
                 (Some(header), Some(next_ms)) if own_age.is_some() => {
                     Duration::from_millis(i64::abs_diff(next_ms, header.time_ms))
@@ -268,10 +266,10 @@ impl Pruner {
             let is_merged =
                 |age| header.is_some_and(|header| self.is_merged(header.level, age, span, last - number));
             let is_old = number < drop_before || next_age.is_some_and(|age| age >= keep || is_merged(age));
-            if is_old && number != last && !needed.contains(&number) {
+            if is_old && number != last && !parents_of_kept.contains(&number) {
                 expired.push(number);
             } else {
-                needed.extend(header.and_then(|header| header.parent).map(|parent| parent.number));
+                parents_of_kept.extend(header.and_then(|header| header.parent).map(|parent| parent.number));
             }
             if let (Some(header), Some(_)) = (header, own_age) {
                 next_age = own_age;

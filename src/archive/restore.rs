@@ -248,8 +248,6 @@ impl Archive {
                 // The round is after the requested time. So the unreadable rounds in `skipped`, which are later still,
                 // were not wanted either.
                 Ok(header) if latest_ms.is_some_and(|latest| header.time_ms > latest) => skipped.clear(),
-                // `replay` computes the state of the round from the rounds that it builds on. Its callback gets the
-                // intermediate states, which are not needed.
                 Ok(header) => match catch_damage(self.replay(&header, &cache, |_, _, _| ()))? {
                     Ok(state) => return Ok((header, state, skipped)),
                     Err(_) => skipped.insert(0, number),
@@ -555,7 +553,7 @@ impl Restorer<'_> {
         if version != Version::Contiguous {
             // The offsets of this segment may have gaps. If all batches are valid although the extent's checksum is
             // wrong, a base offset may be damaged, because Kafka's checksum does not cover it. With gaps there is no
-            // telling which one, so the whole extent is given up. `of_broker` makes the scan accept legacy batches too.
+            // telling which one, so the whole extent is given up.
             let mut scan = Scan::new(file.as_ref(), position, position + len).of_broker(base);
             loop {
                 match scan.next()? {

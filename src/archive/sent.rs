@@ -86,11 +86,10 @@ impl SentObjects {
         // Forget an earlier upload of the segment that ended in an object shared with other segments.
         self.packed.remove(&id);
         match self.pieces.get(&id) {
-            // While the whole store is being sent again, keep the recorded pieces if they are all newly uploaded
-            // (`are_new`) and `pieces` are not. An ordinary round would otherwise undo that progress.
+            // While the whole store is being sent again, keep the recorded pieces if they are all newly uploaded and
+            // `pieces` are not. An ordinary round would otherwise undo that progress.
             Some(before) if self.is_resending && before.are_new && !pieces.are_new => {}
             before => {
-                // `has_end` says that a full round has already uploaded the last bytes of the segment as a short piece.
                 pieces.has_end |= before.is_some_and(|before| before.has_end);
                 self.pieces.insert(id, pieces);
             }

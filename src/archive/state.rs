@@ -296,8 +296,6 @@ impl RoundState {
                 Change::Segment(base, added) => {
                     let segments = &mut partition.as_mut().ok_or(PARENT_MISMATCH)?.segments;
                     let before = segments.remove(&base);
-                    // With `None`, the segment stays removed. Any other change rebuilds its list of extents: the first
-                    // `kept_extents` of the parent's list, and then those of the change.
                     let Some((kept_extents, added)) = added else { continue };
                     let mut extents =
                         before.map(|before| Arc::unwrap_or_clone(before).extents).unwrap_or_default();

@@ -210,7 +210,6 @@ impl Writer {
             Ok(Some(header)) => {
                 self.last_returned = Some(*header);
                 self.has_succeeded = true;
-                // `keep` is the setting for how long history is kept, which is stored in the archive too.
                 if self.context.keep.needs_storing() {
                     // Ignore an error: the next round retries, and pruning reports it.
                     let _ = self.context.keep.store_and_resolve(&self.archive);
@@ -256,9 +255,8 @@ impl Writer {
         &mut self,
         attempt: impl Fn(&mut Writer, &mut ArchiveHead) -> Result<RoundAttempt<T>>,
     ) -> Result<T> {
-        let mut failure = None;
+        let mut last_error = None;
         for _ in 0..ATTEMPTS {
-            // `None` means that this writer was fenced, and must register again.
             let Some(mut head) = self.confirmed_head()? else { continue };
             let outcome = attempt(self, &mut head);
             // Unpin the segments that the attempt has read.
@@ -272,13 +270,13 @@ impl Writer {
             self.head = if is_head_valid && self.registration_error.is_none() { Some(head) } else { None };
             match outcome {
                 Ok(RoundAttempt::Done(done)) => return Ok(done),
-                Ok(RoundAttempt::Retry) => failure = None,
-                Err(error) if self.is_temporary(&error) => failure = Some(error),
+                Ok(RoundAttempt::Retry) => last_error = None,
+                Err(error) if self.is_temporary(&error) => last_error = Some(error),
                 Err(error) => return Err(error),
             }
         }
-        // All attempts are used up. `failure` is the error of the last one, or `None` if the archive had changed.
-        match (failure, &self.head) {
+        // All attempts are used up. If the last one has no error, the archive had changed.
+        match (last_error, &self.head) {
             (Some(error), Some(head)) if error.is_not_found() => {
                 self.remove_leftovers(head.number, Leftovers::ExtrasAndPieces)?;
                 Err(self
@@ -438,14 +436,14 @@ impl Writer {
     /// If an audit is due, checks that all objects of the last round exist, and puts the missing ones into `head.lost`.
     /// Returns an error to report if some are missing.
     fn audit(&mut self, head: &mut ArchiveHead, numbers: &[u64]) -> Result<Option<Error>> {
-        // `audited_at` is cleared whenever an audit becomes due.
-        if self.audited_at.is_some() {
+        let is_audit_due = self.audited_at.is_none();
+        if !is_audit_due {
             return Ok(None);
         }
         let now = self.now();
         let listed = self.archive.listing(numbers)?;
-        // `sent` has the uploads that a later attempt may reuse. Remove those that the archive no longer lists, and add
-        // the listed objects that earlier attempts have uploaded for rounds that are not committed yet.
+        // A later attempt may reuse uploads. Forget those that the archive no longer lists, and add the listed objects
+        // that earlier attempts have uploaded for rounds that are not committed yet.
         self.sent.forget(|name| !listed.contains(name));
         self.sent.uploaded.extend(listed.iter().filter(|name| name.round > head.number));
         head.lost = match head.last() {
@@ -528,7 +526,6 @@ impl Writer {
         let last = head.last()?.header;
         // The last entry is that of the highest level: the last full round.
         let last_full = head.last_by_level.last()?.header;
-        // `period(level)` is the number of rounds after which one of this level is due.
         let is_daily_full_due = compared.capture.time_ms.abs_diff(last_full.time_ms) >= FULL_AFTER_MS
             || number - last_full.number >= config.period(FULL);
         let wants_full = match wanted {
@@ -618,8 +615,7 @@ impl Writer {
             let partition = Arc::make_mut(state.partitions.entry(partition_id.clone()).or_default());
             partition.segments.insert(*base, segment);
         }
-        // Commit the round. Its `list` has the changes since the parent, and `finish` fills in the `list_` fields of
-        // the header.
+        // Commit the round. `finish` fills in the `list_` fields of the header.
         let mut header = Header {
             level,
             number,
@@ -714,9 +710,8 @@ impl Writer {
         // only if the registration still exists after it. Until then the round is in doubt, and
         // `roll_back_in_doubt_round` resolves it later if this call does not.
         self.in_doubt = Some(*header);
-        // `put` returns false if the object exists already. If that object has this header, it is from an earlier
-        // attempt of this put. If not, another writer has taken the number. Then delete this writer's extra objects for
-        // the round.
+        // If the object exists already and has this header, it is from an earlier attempt of this put. If not, another
+        // writer has taken the number. Then delete this writer's extra objects for the round.
         if !archive.put(ObjectName::round(header.number), round)? && !archive.has_round(header)? {
             self.remove_extra_of_loser(header.number)?;
             return Ok(false);

@@ -53,8 +53,9 @@ pub fn keys(data: &[u8]) {
             }
         }
         let runs = [Arc::new(run)];
-        // Merge without a sync (`false`), and never ask the merge to stop.
-        if let Ok(merged) = Run::merge(&disk, dir, &runs, false, &|| false) {
+        let sync = false;
+        let never_stop = || false;
+        if let Ok(merged) = Run::merge(&disk, dir, &runs, sync, &never_stop) {
             assert_eq!(merged.head.count, head.count);
         }
     }

@@ -283,8 +283,8 @@ fn check_store_with_offset_records(data: &[u8]) {
         builder.push(0, Some(&key), value, &[]).expect("pushed");
         let batch = builder.seal(Compression::None, None, &mut Vec::new()).expect("sealed");
         let log = topic.inner.log(0).expect("opened");
-        // `None`: the append does not depend on where the log ends.
-        log.append_blocking(&mut [batch], None, crate::log::Purpose::Records)
+        let expected_end = None;
+        log.append_blocking(&mut [batch], expected_end, crate::log::Purpose::Records)
             .and_then(|_| log.sync_all())
             .expect("appended");
     }

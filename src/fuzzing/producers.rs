@@ -61,11 +61,13 @@ fn read_snapshot(content: &[u8]) {
     if let Ok(mut state) = snapshot::decode(&file, offset) {
         let again = snapshot::encode(&state);
         assert_eq!(snapshot::decode(&again, offset).as_ref(), Ok(&state));
-        // Queries and expiry must not panic, even with extreme times and expiration periods. The 0 is the log start,
-        // and the closures say that no transaction is decided and that no producer must be kept.
-        let _ = state.first_unstable(0, |_, _, _| false);
-        state.expire(i64::MAX, 1, |_| false);
-        state.expire(i64::MIN, u64::MAX, |_| false);
+        // Queries and expiry must not panic, even with extreme times and expiration periods.
+        let log_start = 0;
+        let is_decided = |_, _, _| false;
+        let must_keep = |_| false;
+        let _ = state.first_unstable(log_start, is_decided);
+        state.expire(i64::MAX, 1, must_keep);
+        state.expire(i64::MIN, u64::MAX, must_keep);
     }
 }
 
@@ -106,14 +108,14 @@ fn batches(content: &[u8]) {
         // Batches that a client may not send can still be in a log.
         let is_forced = flags & 0x80 != 0;
         if checked == Ok(SequenceCheck::Append) || is_forced {
-            // The last argument, taken from a bit of the input, says whether a marker takes effect for readers at once.
-            let aborted = state.apply(&header, Some(&marker), flags >> 6 & 1 == 0);
+            let is_published_at_once = flags >> 6 & 1 == 0;
+            let aborted = state.apply(&header, Some(&marker), is_published_at_once);
             assert!(aborted.is_none_or(|txn| txn.first_offset < txn.last_offset));
             next = header.next_offset();
             if header.producer_id >= 0 && !header.is_control() {
-                // A repetition of the batch must now be recognized as a duplicate. As a data batch, it has no marker
-                // (`None`).
-                let again = state.check(&BatchHeader { base_offset: next, ..header }, None);
+                // A repetition of the batch must now be recognized as a duplicate.
+                let no_marker = None;
+                let again = state.check(&BatchHeader { base_offset: next, ..header }, no_marker);
                 assert!(matches!(again, Ok(SequenceCheck::Duplicate(_))), "{again:?}");
             }
         }

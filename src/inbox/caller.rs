@@ -309,8 +309,7 @@ impl Caller {
     /// Waits for the answer to the request `id`, with a watch on the inbox if one is available, and otherwise by
     /// polling.
     fn wait(&self, id: u128, deadline: &Deadline) -> AttemptResult {
-        // `watches` is a pool of limited size, whose entries are `None` until their watch is first needed. Take an
-        // entry, and create its watch if necessary. If the pool is empty, this call has no watch.
+        // The pool has a limited size. If it is empty, this call has no watch.
         let idle = self.watches.lock().pop();
         let watch = idle.map(|idle| idle.unwrap_or_else(|| self.dir.storage.watch()));
         let began = Instant::now();
@@ -325,7 +324,7 @@ impl Caller {
                     self.root.display()
                 ));
             }
-            // A watch reports only the next rename, so it is renewed each time. `None` if that fails.
+            // A watch reports only the next rename, so it is renewed each time.
             let watching = watch.as_ref().filter(|watch| watch.watch_renames(&self.dir.path).is_some());
             // Every `PAUSE_MAX`, check the writer and the stage of the request. In between, only try to take the
             // answer.

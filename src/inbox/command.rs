@@ -96,7 +96,6 @@ impl Inbox {
         };
         let timeout = TIMEOUT.saturating_add(caller.lock_timeout);
         let may_ask_to_close = !matches!(stay, Stay::UntilWantedIfFree | Stay::Long);
-        // `None` if a program serves the inbox.
         let store = caller.reach(&options, &Deadline::after(timeout), may_ask_to_close)?;
         Ok(Inbox::new(caller, dir, store)?.timeout(timeout))
     }
@@ -134,15 +133,15 @@ impl Inbox {
                 Answer::Producer { id: new.id, epoch: new.epoch, among: topic.partitions(), last: Vec::new() }
             }
         };
-        // `among` is the number of partitions over which keys are distributed.
-        let Answer::Producer { id, epoch, among, last } = answer else { return Err(unexpected()) };
-        // `turn` chooses the partition for records without a key, and begins at a random one.
+        let Answer::Producer { id, epoch, among: partitions_for_keys, last } = answer else {
+            return Err(unexpected());
+        };
         Ok(Feed {
             inbox: self.clone(),
             topic: topic.clone(),
             id,
             epoch,
-            among,
+            partitions_for_keys,
             is_named: name.is_some(),
             last,
             compression,
@@ -162,7 +161,7 @@ pub struct Feed {
     id: i64,
     epoch: i16,
     /// The number of partitions over which keys are distributed.
-    among: u32,
+    partitions_for_keys: u32,
     /// Only a producer with a name keeps its number of partitions when the topic grows.
     is_named: bool,
     /// For each partition, the offset and the sequence number of the last record of this name.
@@ -187,7 +186,7 @@ impl std::fmt::Debug for Feed {
 impl Feed {
     /// See [`Producer::partition_for_key`](crate::Producer::partition_for_key).
     pub fn partition_for_key(&self, key: &[u8]) -> i32 {
-        partition_of(key, self.among) as i32
+        partition_of(key, self.partitions_for_keys) as i32
     }
 
     /// Returns the offset and the sequence number of the last record that this name has stored in a partition.
@@ -242,7 +241,6 @@ impl Feed {
         // For each partition of the topic in this request, the sequence number after its records.
         let mut next_sequences = Vec::new();
         let sequences = &mut self.sequences;
-        // The closure returns the first sequence number of a batch with `count` records, and advances the counter.
         let parts = std::mem::take(&mut self.outgoing).into_parts(
             self.inbox.store(),
             |topic, partition, count| {

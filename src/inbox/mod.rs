@@ -164,8 +164,8 @@ impl Inbox {
         // `expires_ms` is only a placeholder: `Caller::call` sets it for each attempt.
         let request = Request { is_repeat: false, begun_ms: now_ms(), expires_ms: 0, op, seen };
         if self.shared.store.is_read_only() {
-            // `None` says that there is no earlier attempt to wait for.
-            return self.shared.caller.call(request, None, self.timeout);
+            let earlier_attempt = None;
+            return self.shared.caller.call(request, earlier_attempt, self.timeout);
         }
         match apply::carry_out(&self.shared.store, &request) {
             Outcome::Done { answer } => Ok(answer),

@@ -113,8 +113,8 @@ impl Outgoing {
             self.keyless.insert(name.to_owned(), partition);
             partition
         };
-        // `0` is the initial capacity of the builder.
-        let batch = batches.entry(partition).or_insert_with(|| BatchBuilder::new(0));
+        let initial_capacity = 0;
+        let batch = batches.entry(partition).or_insert_with(|| BatchBuilder::new(initial_capacity));
         // The offset of a record is its index in the request, by which the writer orders the receipts.
         batch.push_at(self.count as i32, record.timestamp_ms.unwrap_or(now_ms), key, value, headers)?;
         self.count += 1;
@@ -399,8 +399,8 @@ impl Incoming {
         };
         for (number, raw) in (0..).zip(RecordIter::new(section)) {
             let timestamp = header.timestamp(raw.timestamp_delta);
-            // `offset_delta` is the record's index in the request.
-            self.records.push((raw.offset_delta, timestamp));
+            let index_in_request = raw.offset_delta;
+            self.records.push((index_in_request, timestamp));
             if number < stored_count {
                 continue;
             }

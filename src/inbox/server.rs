@@ -116,8 +116,8 @@ impl Server {
                 .unwrap_or_else(|_| Err(ErrorKind::Panicked { work: "served the inbox" }.into()));
             // The name of the activity is empty, because this result concerns the inbox as a whole.
             self.report("", &served);
-            // `Ok(true)` means that a request was claimed.
-            if matches!(served, Ok(true)) {
+            let has_claimed_request = matches!(served, Ok(true));
+            if has_claimed_request {
                 last_work = Instant::now();
             }
             // When polling, the pause is a quarter of the time since the last request. With a watch, `IDLE_PAUSE` is
@@ -172,8 +172,7 @@ impl Server {
         let mut requests = Vec::new();
         let first_seen_times = std::mem::take(&mut state.waiting);
         let mut removal_result = Ok(true);
-        // `New` is a request that is being written. Such a file, or an answer that is not taken, is removed after
-        // `INBOX_KEEP_TIME`.
+        // A request that is still being written, or an answer that is not taken, is removed after `INBOX_KEEP_TIME`.
         for (id, stage) in listing.files {
             let key = (id, stage == Stage::New);
             let first_seen = first_seen_times.get(&key).copied().unwrap_or(now);

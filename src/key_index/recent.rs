@@ -131,7 +131,7 @@ impl Recent {
         for index in self.linked..self.links.len() {
             // Entry numbers in the table and in the links are 1-based, so that 0 means none.
             let number = index as u32 + 1;
-            // The hash table `last` has the newest entry of each hash. This entry takes that place.
+            // This entry becomes the newest one of its hash.
             let slot = self.slot(self.links[index].hash);
             let previous = std::mem::replace(&mut self.last[slot], number);
             // As in a skip list, each entry has a pseudo-random rank. Its skip link leads to the latest earlier entry

@@ -107,8 +107,8 @@ impl Head {
         };
         let sum = crc32c::crc32c(&bytes[..HEAD_BYTES - SUM_BYTES]);
         let is_range = 0 <= head.from && head.from < head.to;
-        // `rest` is now the stored checksum.
-        (magic == MAGIC && rest == sum.to_le_bytes() && is_range).then_some(head)
+        let stored_sum = rest;
+        (magic == MAGIC && stored_sum == sum.to_le_bytes() && is_range).then_some(head)
     }
 
     pub(crate) fn name(&self) -> String {
@@ -373,7 +373,6 @@ impl Run {
     #[inline]
     fn verify_blocks_once(&self, region: &Region, blocks: Range<usize>) -> Result<()> {
         for block in blocks {
-            // `checked` has one bit for each block.
             let word = self.checked.get(block / 64);
             let bit = 1 << (block % 64);
             let is_verified = word.is_some_and(|word| word.load(Ordering::Relaxed) & bit != 0);

@@ -175,8 +175,8 @@ impl Run {
                 head.last = part.head.last;
             }
         }
-        // `true`: sync the new file.
-        Run::of_inputs(storage, dir, head, inputs, true, stop)
+        let sync = true;
+        Run::of_inputs(storage, dir, head, inputs, sync, stop)
     }
 
     /// Merges `inputs` into a new file with this `head`, and opens it. After an error the file is removed.

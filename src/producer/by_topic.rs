@@ -107,8 +107,7 @@ impl TopicQueues {
         for step in 1..partitions {
             let partition = (refusing.unsigned_abs() + step) % partitions;
             let Some(queue) = self.queue(partition) else { continue };
-            // Without a `sticky` argument (`None`), the queue opens a new batch if necessary instead of moving on to
-            // another partition.
+            // Without `sticky`, the queue opens a new batch if necessary instead of moving on to another partition.
             match queue.send(record, None) {
                 Ok(Some(delivery)) => {
                     self.sticky.move_to(partition);
@@ -116,8 +115,8 @@ impl TopicQueues {
                     return Ok(delivery);
                 }
                 Err(error) if !is_queue_full(&error) => return Err(error),
-                // The partition is full too, or `Ok(None)` says that it has not taken the record because the topic is
-                // growing. Try the next one.
+                // The partition is full too, or has not taken the record because the topic is growing. Try the next
+                // one.
                 Ok(None) | Err(_) => {}
             }
         }

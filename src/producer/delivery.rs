@@ -83,7 +83,8 @@ pub(super) struct BatchCell {
     outcome: OnceLock<Result<AppendedBatch, Refused>>,
     pub(super) tasks: Tasks,
     base_timestamp: i64,
-    /// Timestamps that differ too much from the first one for the 32 bits in a delivery.
+    /// Timestamps that differ too much from the batch's first one for the 32 bits in a delivery, each with the index of
+    /// its record.
     far_timestamps: Mutex<Vec<(u32, i64)>>,
 }
 
@@ -279,8 +280,6 @@ impl Delivery {
 
     /// Builds the receipt of this record. `appended` is `None` with `acks=0`, where the offset is not known.
     fn receipt(&self, appended: Option<&AppendedBatch>, durability: Option<Durability>) -> Receipt {
-        // A delivery stores its timestamp as a 32-bit difference from the batch's first one. `FAR` means that the
-        // difference did not fit, and that `far_timestamps` has the timestamp under the record's index.
         let sent_timestamp = || match self.timestamp_delta {
             FAR => {
                 let far_timestamps = self.cell.far_timestamps.lock();

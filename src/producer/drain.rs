@@ -226,7 +226,7 @@ impl PartitionQueue {
             self.state.lock().give_up(goal, error);
         }
         // Only a producer outside of a transaction keeps the error. A transaction loses records only when it is aborted
-        // as a whole. `slot` is the producer's transactional id, if it has one.
+        // as a whole.
         let is_in_transaction = self.shared.slot.is_some();
         if let Some(failure) = self.state.lock().failure.unreported()
             && !is_in_transaction
@@ -257,8 +257,6 @@ impl PartitionQueue {
             if std::mem::take(&mut state.is_ahead) {
                 self.drained.notify_all();
             }
-            // `refused` is set if an earlier drain has given up on the sealed batches. `append` fails them with that
-            // error.
             let sealed_error = state.refused.take();
             let mut work = DrainState {
                 appender: std::mem::take(&mut state.appender),
@@ -349,7 +347,7 @@ impl PartitionQueue {
         work: &mut DrainState,
         last_log: Option<Arc<Log>>,
     ) -> Result<Drained> {
-        // `log` is a `Result`. Its error is handled in the loop, where it fails the sealed batches.
+        // An error is handled in the loop, where it fails the sealed batches.
         let log = self.log_to_append_to(work, last_log);
         // If an earlier drain has given up on the batches that it had sealed, fail those before the new ones are
         // sealed.
@@ -359,11 +357,11 @@ impl PartitionQueue {
         self.seal(batches, work);
         while !work.appender.is_empty() {
             let purpose = common_purpose(work.appender.owners());
-            // The argument `None` says that the append does not require the log to end at a certain offset.
+            let expected_end = None;
             let appended = match &log {
                 Ok(log) => work
                     .appender
-                    .append(|batches| Log::append(log, batches, None, purpose))
+                    .append(|batches| Log::append(log, batches, expected_end, purpose))
                     .map(|count| (log, count)),
                 Err(error) => Err(error.clone()),
             };
@@ -459,8 +457,7 @@ impl PartitionQueue {
             return Err(stopped.clone());
         }
         let log = last_log.map_or_else(|| self.log(), Ok)?;
-        // `work.appended_before` has the log and the end offset of the last batch that an earlier drain has appended.
-        // It is set only for a named producer, whose records must be stored without gaps.
+        // The records of a named producer must be stored without gaps.
         if let Some(appended_before) = &mut work.appended_before {
             // Fails if the partition was reopened since, and the old log has failed before it committed that batch. The
             // batch may be lost then, and the new ones would follow a gap.
@@ -487,24 +484,19 @@ impl PartitionQueue {
                 self.shared.release(batch.owner.claimed_bytes);
                 continue;
             }
-            // `unsealed` is `Some` if the batch is not sealed, because an earlier error has stopped the queue or
-            // sealing has failed. It then has the error and the batch's owner, which holds its deliveries and its
-            // claims.
-            let unsealed = match work.stopped.clone() {
+            let seal_failure = match work.stopped.clone() {
                 Some(stopped) => Some((batch.owner, stopped)),
                 None => {
                     let identity = self.shared.identity.as_ref();
-                    // Only the producer of a transaction has a `slot`.
-                    if self.shared.slot.is_some() {
+                    let is_in_transaction = self.shared.slot.is_some();
+                    if is_in_transaction {
                         batch.builder.transactional();
                     }
                     let sealed = work.appender.seal(&mut batch.builder, batch.codec, identity, batch.owner);
-                    // `accept_last` records in the sealed batch the size limit that applied when its records were
-                    // accepted.
                     sealed.map(|()| work.appender.accept_last(batch.limit)).err()
                 }
             };
-            if let Some((owner, error)) = unsealed {
+            if let Some((owner, error)) = seal_failure {
                 self.fail(&owner.cell, &error, work);
                 self.shared.release(owner.claimed_bytes);
             }

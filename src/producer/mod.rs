@@ -402,8 +402,6 @@ impl Producer {
     /// send the flushed records, because all clones fill the same batches.
     fn end_flush(&self, queues: &[Arc<PartitionQueue>], outcome: FlushOutcome, start: Instant) -> Result<()> {
         let FlushOutcome { drained_in_time, appended, request } = outcome;
-        // For each queue, `drained_in_time` says whether its batches were appended in time, and `appended` where they
-        // end.
         let flushed = each(queues.iter().zip(drained_in_time).zip(appended).map(
             |((queue, drained_in_time), appended)| {
                 if !drained_in_time? {

@@ -58,7 +58,7 @@ pub(super) struct QueueState {
     /// Sealed batches that wait for a sync or for free space. They come before those in `full`. The draining
     /// thread takes them out while it works.
     pub(super) appender: Appender<BatchOwner>,
-    /// Set if the batches in `appender` have to fail with this error.
+    /// Set if a drain has given up on the batches in `appender`, which have to fail with this error.
     pub(super) refused: Option<Error>,
     pub(super) draining: bool,
     /// How often the store had freed space when the last drain began.
@@ -80,6 +80,7 @@ pub(super) struct QueueState {
     is_unflushed: bool,
     pub(super) appended: Appended,
     pub(super) failure: Failure,
+    /// The threads that are registered for the errors of the queue.
     senders: Senders,
     /// Set if the producer has a name and one of its records could not be stored. Nothing more is stored
     /// then.
@@ -309,7 +310,6 @@ impl PartitionQueue {
             }
             (false, _) => self.open_batch(record)?,
         };
-        // `None` means that the topic has begun to grow, so the caller must choose the partition again.
         let Some(mut state) = state else { return Ok(None) };
         if self.shared.is_closed() {
             return Err(self.shared.closed_error());
@@ -373,8 +373,6 @@ impl PartitionQueue {
         {
             return Err(stopped.clone());
         }
-        // `limit` is the topic's size limit for a stored batch, and `safe_batch_bytes` the size before compression up
-        // to which the topic is sure to accept one. `single_record_bytes` is the size of a batch with only this record.
         let limit = self.topic.batch_limit();
         let (codec, safe_batch_bytes) = self.topic.codec_and_largest_batch(&self.shared.config);
         let batch_size = self.shared.config.batch_size.min(safe_batch_bytes);
@@ -536,8 +534,6 @@ impl PartitionQueue {
     pub(super) fn needs_flush(&self) -> bool {
         let mut state = self.state.lock();
         let is_needed = state.needs_flush();
-        // `is_unflushed` says that the queue is on that list. `senders` has the threads that are registered for its
-        // errors.
         if !is_needed && std::mem::take(&mut state.is_unflushed) {
             state.senders.clear();
             // Free the memory of the empty deque.

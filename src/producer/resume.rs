@@ -50,8 +50,8 @@ impl PartitionCounts {
             return Ok(for_keys);
         }
         let history = topic.history()?;
-        // `history.producers` has the number of partitions that each recorded producer id keeps. A named producer can
-        // have written under several ids, and the newest one that is recorded counts.
+        // A named producer can have written under several ids. It keeps the number of partitions of the newest one that
+        // is recorded.
         let for_keys = identity.ids().iter().find_map(|id| history.producers.get(id).copied());
         let for_keys = for_keys.map_or(partitions, |for_keys| for_keys.clamp(1, partitions.max(1)));
         *cached = Some((partitions, for_keys));

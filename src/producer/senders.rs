@@ -49,8 +49,7 @@ impl TakenErrors {
     pub(super) fn end_flush(&self, first: &FirstSend) -> Option<Error> {
         let count = self.count.load(Ordering::SeqCst);
         let first = first.0.swap(0, Ordering::Relaxed);
-        // `first` is the count of errors at the first send plus one, so it is at most `count` only if one was added
-        // since.
+        // `first` is at most `count` only if an error was added since the first send.
         if (1..=count).contains(&first) { self.last.lock().clone() } else { None }
     }
 }

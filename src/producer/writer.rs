@@ -156,8 +156,7 @@ impl Writer {
             self.note_flushed();
             return Err(error);
         }
-        // `limit` is the topic's limit for a stored batch. `largest` is that limit minus the maximum overhead of
-        // compression and encryption, and a batch is filled up to it.
+        // A batch is filled only so far that the overhead of compression and encryption still fits into the limit.
         self.limit = self.partition.topic().inner.batch_limit();
         let (codec, largest) = self.partition.topic().inner.codec_and_largest_batch(&self.config);
         self.codec = codec;
@@ -172,8 +171,8 @@ impl Writer {
         if log.space().is_limited() {
             // The stored size of a batch with this one record, including the overhead of encryption.
             let bytes = log.space().stored_bound(bytes + BATCH_HEADER_BYTES, 1);
-            // The first attempt does not wait, and `None` says that no wait for capacity is under way.
-            self.capacity_claim = log.space().try_claim(bytes, purpose, None);
+            let ongoing_wait = None;
+            self.capacity_claim = log.space().try_claim(bytes, purpose, ongoing_wait);
             if self.capacity_claim.is_none() {
                 // Consumers free space only by reading records, so append the sealed batches before waiting.
                 self.append()?;
@@ -266,9 +265,9 @@ impl Writer {
             self.appended.forget_if_reopened(&log)?;
             // Adjust the sequence numbers of the sealed batches to this log.
             self.appender.follow(&log, self.identity.as_ref())?;
-            // `None`: the append has no condition on the end of the log.
+            let expected_end = None;
             let appended =
-                self.appender.append(|batches| log.append_blocking(batches, None, Purpose::Records));
+                self.appender.append(|batches| log.append_blocking(batches, expected_end, Purpose::Records));
             let count = match appended {
                 Err(error) if concerns_one(&error) => {
                     // The first batch is too large. It will never be accepted, and would block all later ones, so it is

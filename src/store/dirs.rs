@@ -240,7 +240,6 @@ pub(super) fn remove_partition_dir(storage: &dyn Storage, dir: &Path) -> (u64, R
     };
     let mut freed_bytes = 0;
     let mut has_folders = false;
-    // `each` goes on after an error, and returns the first one.
     let removed = each(entries.iter().map(|entry| {
         match storage.remove_file(&dir.join(&entry.name)) {
             Err(_) if entry.kind == EntryKind::Directory => has_folders = true,

@@ -139,8 +139,6 @@ impl InboxRole {
             let Err(ErrorKind::Locked { path, holder }) = opened.as_ref().map_err(Error::kind) else {
                 return opened;
             };
-            // `holder` is the text of the lock file: the name of the process, followed by a note that says whether it
-            // is a visitor or a stand-in.
             let is_leaving = self.waits_for_release_by(holder);
             if !is_leaving {
                 // A server waits a little longer, because the holder may be a visitor that has not written its note
@@ -178,7 +176,8 @@ impl InboxRole {
         }
     }
 
-    /// Returns `true` if the text of the lock file names a holder that will release the lock soon for this role.
+    /// Returns `true` if the text of the lock file names a holder that will release the lock soon for this role. The
+    /// text is the name of the process, followed by a note that says whether it is a visitor or a stand-in.
     fn waits_for_release_by(self, holder: &str) -> bool {
         match self {
             InboxRole::None => InboxRole::is_visitor(holder),
@@ -286,8 +285,6 @@ impl InboxDir {
             .filter(|entry| entry.links <= 1)
             .filter_map(|entry| Self::parse_request_name(&entry.name));
         let has = |name| entries.iter().any(|entry| entry.name == name);
-        // `MARKER` exists while the writer takes requests, and `WANTED` while a process asks for the store to be
-        // closed. `EARLIER_SPARE` is the file in which earlier versions reserved space for a full disk.
         Ok(Listing {
             is_open: has(MARKER),
             is_wanted: has(WANTED),

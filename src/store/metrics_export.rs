@@ -160,7 +160,7 @@ impl MetricsExporter {
 /// Exports the metrics of the open partitions that have changed since `before`, the last export. `root` is the label of
 /// the store.
 fn export_changed_partitions(stats: &Stats, before: Option<&Stats>, root: &Label) {
-    // `changes` has the same topics and partitions as `stats`, with counters that cover the time since the last export.
+    // `changes` has the same topics and partitions as `stats`, so the two can be zipped.
     let changes = match before {
         Some(before) => stats.since(before),
         None => stats.clone(),

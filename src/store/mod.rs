@@ -845,8 +845,7 @@ impl StoreInner {
     fn mark_as_clean(&self, is_complete: bool) -> Result<()> {
         self.offset_files.write_last()?;
         let are_topics_sound = self.topics.sorted().iter().all(|topic| topic.is_sound());
-        // A damaged partition must be checked again, and a remaining journal must be replayed. `may_count_as_clean` is
-        // false if a broker would need a snapshot of producers that is still missing after a crash.
+        // A damaged partition must be checked again, and a remaining journal must be replayed.
         let may_skip_recovery =
             is_complete && are_topics_sound && !self.env.journal.exists() && self.may_count_as_clean();
         if !may_skip_recovery {
@@ -869,7 +868,8 @@ impl StoreInner {
         mark.write_hint(content, 0)
     }
 
-    /// Returns `true` if a broker may treat the current state as cleanly shut down.
+    /// Returns `true` if a broker may treat the current state as cleanly shut down. It may not if it would need a
+    /// snapshot of producers that is still missing after a crash.
     fn may_count_as_clean(&self) -> bool {
         // After a clean shutdown, a broker that finds no snapshot assumes that there are no producers. It
         // would then return the records of an open transaction as committed. After an unclean shutdown it

@@ -187,7 +187,6 @@ impl SavedOffsets {
         if let Some(cleaned_to) = log.compaction.cleaned_to() {
             self.cleaned.insert(log.key(), cleaned_to);
         }
-        // A log that starts at 0 returns `None`, and has no entry.
         match log.log_start_to_remember() {
             Some(start) => self.log_starts.insert(log.key(), start),
             None => self.log_starts.remove(&log.key()),

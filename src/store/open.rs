@@ -118,17 +118,15 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     let (lock, recovery_mark) = lock_within(storage, root, lock_timeout)?;
     let entries = list_root(storage, root)?;
     sync_root(env, &entries)?;
-    // Find out how the store was closed. Two different files are read: `marker` is `logstead-checkpoint`, which exists
-    // only if the directory is a checkpoint, and `stop_mark` is the content of the mark of a clean stop.
+    // Find out how the store was closed, and whether the directory is a checkpoint.
     let mut report = new_report(&entries);
-    let marker = read_marker(env, &mut report, |marker| renames::complete(storage, root, marker))?;
+    let checkpoint_marker = read_marker(env, &mut report, |marker| renames::complete(storage, root, marker))?;
     let is_clean = has(&entries, CLEAN_MARK);
     let stop_mark = if is_clean { StopMark::read(storage, root)? } else { None };
-    // `Foreign` means that a broker may have written the mark. Its producers may have left open transactions, which
-    // only a recovery can end.
+    // A foreign mark may be from a broker, whose producers may have left open transactions. Only a recovery ends them.
     let needs_recovery = !is_clean || stop_mark == Some(StopMark::Foreign);
-    // `keep` records that the mark of a clean stop exists, so that the first change removes it. If a recovery is needed
-    // nevertheless, the mark is removed at once.
+    // The mark of a clean stop stays until the first change. If a recovery is needed nevertheless, the mark is removed
+    // at once.
     if is_clean {
         env.clean_mark.keep();
     }
@@ -149,8 +147,8 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     let mut topic_dirs = partition_dirs(storage, root, &entries, &opened.catalog)?;
     opened.lock = Some(lock);
     opened.clean = is_clean;
-    let is_copy = marker.is_some();
-    if let Some(marker) = marker {
+    let is_copy = checkpoint_marker.is_some();
+    if let Some(marker) = checkpoint_marker {
         leave_checkpoint(env, &marker, &mut opened, &mut topic_dirs)?;
     } else if !is_clean {
         opened.find_unchanged(env);
@@ -458,11 +456,8 @@ fn leave_checkpoint(
     opened: &mut OpenedStore,
     topic_dirs: &mut PartitionDirs,
 ) -> Result<()> {
-    // `leftovers` are the partition directories that an interrupted refresh has left. `adopt` deletes them, gives the
-    // store a new directory id, and removes the checkpoint's marker.
     let leftovers = take_leftovers(env, marker, &opened.catalog, topic_dirs);
     marker::adopt(env.storage.as_ref(), &env.root, &leftovers)?;
-    // `is_mixed` means that a refresh has not finished, so some partitions may have a transaction that others lack.
     if marker.is_mixed {
         let events = vec![RecoveryEvent::RefreshUnfinished];
         // The event concerns transactions in any topic, so it is listed under `__transaction_state`.
@@ -674,8 +669,8 @@ fn add_foreign(
         if dirs.contains(&partition) { Some(opened.hints(&name, partition, Creator::Broker)) } else { None }
     };
     let hints = (0..=*last).map(hints_of).collect();
-    // `None`: the topic is registered without a topic id.
-    opened.insert(env, name, None, config, hints);
+    let topic_id = None;
+    opened.insert(env, name, topic_id, config, hints);
 }
 
 /// Completes the creation of a topic that was interrupted or failed. The caller writes the catalog afterwards.

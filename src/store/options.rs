@@ -467,8 +467,8 @@ impl StoreOptions {
                 ErrorKind::InvalidConfig { name: "file_mode", value: format!("{mode:#o}"), why }.into()
             );
         }
-        // The last argument is `read_only`.
-        Store::open_with(self, dir.as_ref(), false)
+        let read_only = false;
+        Store::open_with(self, dir.as_ref(), read_only)
     }
 
     /// Opens a store, or a directory that a broker created, for reading. This blocks no writer and changes no
@@ -521,7 +521,8 @@ impl StoreOptions {
     /// # Errors
     /// Returns the errors of [`Store::open`], except [`ErrorKind::Locked`].
     pub fn open_read_only(self, dir: impl AsRef<Path>) -> Result<Store> {
-        Store::open_with(self, dir.as_ref(), true)
+        let read_only = true;
+        Store::open_with(self, dir.as_ref(), read_only)
     }
 
     /// Creates the storage. The caller is about to read, so this also raises the process's limit for uncompressed

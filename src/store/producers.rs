@@ -89,10 +89,9 @@ impl Store {
         let env = &shared.env;
         let topics = &shared.topics;
         let lingering = &shared.lingering;
-        // The argument `None` says that the producer does not write under a transactional id. `producer_state` is the
-        // part that the store and its threads share.
+        let transaction_slot = None;
         let (producer, producer_state) =
-            Producer::new(config, env, topics, self.keep(), identity, None, lingering);
+            Producer::new(config, env, topics, self.keep(), identity, transaction_slot, lingering);
         shared.producers.lock().push(name.as_deref(), &producer_state);
         if let (Some(name), Some(identity)) = (name, own_identity) {
             let same_name = shared.producers.lock().of_name(&name);

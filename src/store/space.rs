@@ -56,8 +56,6 @@ pub(super) fn measure(env: &LogEnv, topics: &Topics) {
             derived_bytes += partition_derived_bytes;
         }
     }
-    // `SEGMENTS_BYTES` is an allowance for the small files of segments, such as their offset indexes. Only the excess
-    // counts for the limit.
     let beyond_allowance = small_file_bytes.saturating_sub(SEGMENTS_BYTES);
     env.space.quota.set_other_files(beyond_allowance + derived_bytes + env.space.reserve.wanted_bytes());
 }

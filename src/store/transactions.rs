@@ -68,6 +68,8 @@ pub struct Transaction {
     session: Option<Session>,
     producer: Producer,
     store: Arc<StoreInner>,
+    /// A logical time. When offsets are added, it tells whether their consumer has lost a partition during the
+    /// transaction.
     began: Moment,
     /// The offsets to commit, one element per membership.
     offsets: Mutex<Vec<TxnOffsets>>,
@@ -129,8 +131,6 @@ impl Producer {
         }
         let producer = self.clone();
         let store = Arc::clone(store.shared());
-        // `began` is a logical time. When offsets are added, it tells whether their consumer has lost a partition
-        // during the transaction.
         Ok(Transaction {
             session: Some(session),
             producer,
@@ -386,7 +386,7 @@ impl Transaction {
         session.write()?;
         let slot = &session.slot;
         for mut pending in offsets {
-            // `enlist` adds the partition of `__consumer_offsets` to the transaction.
+            // The partition of `__consumer_offsets` becomes part of the transaction.
             let enlist = |log: &_| slot.enlist(std::slice::from_ref(log));
             let has_written = pending.write(&InTransaction { identity: &slot.identity, enlist: &enlist })?;
             if has_written {
@@ -635,8 +635,8 @@ impl Store {
         let lingering = &shared.lingering;
         let (producer, producer_state) =
             Producer::new(config, env, topics, self.keep(), identity, in_slot, lingering);
-        // Register the internal producer with the store, without a name (`None`).
-        shared.producers.lock().push(None, &producer_state);
+        let producer_name = None;
+        shared.producers.lock().push(producer_name, &producer_state);
         Ok(Session::new(slot, producer))
     }
 }

@@ -145,14 +145,13 @@ impl StoreVerifier<'_> {
     /// is not finished.
     fn verify_checkpoint_marker(&mut self) -> Result<Option<Marker>> {
         let path = self.root.join(marker::FILE_NAME);
-        // `readable` adds a damaged file to the report, and returns `None` for it.
         let marker = readable(Marker::read(self.storage, self.root), &path, self.report)?.flatten();
         let Some(marker) = marker else { return Ok(None) };
         if !marker.complete {
             return Err(marker.unfinished(self.root));
         }
-        // `is_mixed` means that some partitions may have a transaction that others lack. It is also set while the
-        // checkpoint is being refreshed from its source. So it is damage only if no process has locked the checkpoint.
+        // A checkpoint is also mixed while it is being refreshed from its source. So that is damage only if no process
+        // has locked the checkpoint.
         if marker.is_mixed && !is_in_use(self.storage, self.root) {
             let why = "the last refresh did not finish, so a transaction can be here in part; refresh the checkpoint";
             self.report.damage(&path, 0, why);
@@ -171,8 +170,8 @@ impl StoreVerifier<'_> {
                     _ => false,
                 };
                 if !is_leftover {
-                    // `None`: the topic has no catalog entry that this crate created.
-                    self.partition(&name, partition, None, root_files)?;
+                    let own_entry = None;
+                    self.partition(&name, partition, own_entry, root_files)?;
                 }
             }
         }
@@ -184,14 +183,13 @@ impl StoreVerifier<'_> {
     fn read_root_files(&mut self, marker: Option<Marker>) -> Result<RootFiles> {
         let storage = self.storage;
         let root = self.root;
-        // Open the mark of a clean stop first and keep it open, so that `is_clean` notices any later writer. `is_moved`
-        // means that the file is missing or was just replaced, so the store does not count as clean.
+        // Open the mark of a clean stop first and keep it open, so that `is_clean` notices any later writer. If the
+        // file is missing or was just replaced, the store does not count as clean.
         let opened = storage.open(&root.join(CLEAN_MARK), Open::Read);
         let clean_mark = match opened.and_then(|mark| mark.stay_open().map(|()| mark)) {
             Err(error) if error.is_moved() => None,
             mark => Some(mark?),
         };
-        // `readable` adds a damaged file to the report, and returns `None` for it.
         let catalog = readable(Catalog::read(storage, root), &root.join(catalog::FILE_NAME), self.report)?;
         if let Some((file, why)) = catalog.as_ref().and_then(|catalog| catalog.damage.clone()) {
             self.report.damage(&root.join(file), 0, why);

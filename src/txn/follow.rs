@@ -79,8 +79,6 @@ impl Coordinator {
     pub(crate) fn decided_after(&self, before: &Decided) -> Result<Vec<Decision>> {
         let mut decisions = Vec::new();
         for log in &self.states.logs()? {
-            // `read_to` has, for each partition, the instance of its log and the offset up to which `before` has read
-            // it.
             let from = before.read_to.get(&log.partition()).map_or(0, |(_, next)| *next);
             read_states(log, &mut Cursor::at(from), |offset, _, state| {
                 // Tombstones, invalid records and all states other than a commit are skipped.
@@ -186,9 +184,6 @@ impl DecisionCache {
         let mut cursor = Cursor::at(self.next_offset_in(log).unwrap_or(0));
         // Work on a copy, because callers share the current value.
         let mut decided = Decided::clone(&self.decided);
-        // The closure gets each record's offset, transactional id and state, and skips tombstones and invalid states.
-        // `decision` yields an entry only if the state is a commit of this crate. `read_states` returns whether it has
-        // skipped damage.
         self.is_damaged |= read_states(log, &mut cursor, |at, _, state| {
             let Some(Ok(state)) = state else { return };
             decided.commits.remove(&state.producer_id);

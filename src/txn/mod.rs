@@ -155,6 +155,7 @@ impl Coordinator {
         Ok(Some(states))
     }
 
+    /// Returns true for the producer ids of the running process.
     fn is_own(&self, producer_id: i64) -> bool {
         self.ids.lock().is_own(producer_id)
     }
@@ -267,7 +268,6 @@ impl Coordinator {
         let slot = self.ids.lock().slot(id).cloned();
         let now = self.env.clock.monotonic();
         let now_ms = self.env.clock.now_ms();
-        // `describe` returns `None` unless the transaction has written something and is not complete.
         let Some(slot) = slot.filter(|slot| slot.describe(now, now_ms).is_some()) else { return Ok(false) };
         let why = "Store::abort_transaction was called".to_owned();
         slot.abort_if_open(&ErrorKind::TransactionAborted { transactional_id: id.to_owned(), why }.into())?;

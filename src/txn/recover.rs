@@ -169,7 +169,6 @@ impl Coordinator {
             Status::Ongoing => is_for_transactions(state.producer_id) && !latest.is_damaged,
             status => status.is_open(),
         };
-        // `is_own` is true for the producer ids of the running process.
         let unfinished = latest
             .by_id
             .iter()

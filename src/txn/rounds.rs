@@ -28,6 +28,9 @@ use crate::sorted::{SortedMap, sort_by_key};
 use crate::sync::{Arc, Condvar, Mutex};
 use crate::types::Offset;
 
+/// The end of a decision in doubt, if it is not known where the decision ends in its log.
+const UNKNOWN_END: Offset = Offset::MAX;
+
 #[derive(Default)]
 pub(super) struct CommitRounds {
     queue: Mutex<CommitQueue>,
@@ -127,8 +130,6 @@ impl Coordinator {
         let mut logs: Vec<Arc<Log>> = round.iter().flat_map(|commit| &commit.logs).cloned().collect();
         sort_by_key(&mut logs, |log| log.instance());
         logs.dedup_by_key(|log| log.instance());
-        // `Some` means that the journal has taken the round, and every transaction has its outcome. After `None`
-        // nothing is decided yet.
         if self.env.journal.takes_frames() && self.decide_in_journal(round, &logs, progress).is_some() {
             return;
         }
@@ -173,8 +174,7 @@ impl Coordinator {
                 // The next recovery of this log finds out which decisions it has.
                 let error = state_log.poison(&error);
                 for commit in without_outcome {
-                    // `Offset::MAX`: it is not known where the decision ends.
-                    commit.set_in_doubt(&state_log, Offset::MAX, &error);
+                    commit.set_in_doubt(&state_log, UNKNOWN_END, &error);
                 }
             }
         }
@@ -206,8 +206,7 @@ impl Coordinator {
             Ok(()) => write_commit_markers(&self.env, &commits),
             Err(error) => {
                 for commit in &commits {
-                    // `Offset::MAX`: it is not known where the decision ends.
-                    commit.set_in_doubt(&state_log, Offset::MAX, &error);
+                    commit.set_in_doubt(&state_log, UNKNOWN_END, &error);
                 }
                 self.states.retry_later();
             }
@@ -242,16 +241,15 @@ impl Coordinator {
         for commit in unwritten {
             let error = written.outcome.as_ref().err().cloned().unwrap_or_else(|| ErrorKind::Closed.into());
             match state_log.failure() {
-                // A part of the write may have reached the device. `Offset::MAX`: it is not known where the decision
-                // ends.
-                Some(failure) => commit.set_in_doubt(&state_log, Offset::MAX, failure),
+                // A part of the write may have reached the device.
+                Some(failure) => commit.set_in_doubt(&state_log, UNKNOWN_END, failure),
                 None => commit.fail(error),
             }
         }
         if decided.is_empty() {
             return;
         }
-        // Sync the decisions. `None` means no deadline, so `Ok` means that they are durable.
+        // Sync the decisions. Without a deadline, `Ok` means that they are durable.
         match state_log.wait_committed(written.end, None) {
             Ok(_) => write_commit_markers(&self.env, decided),
             Err(error) => {

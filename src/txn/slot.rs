@@ -299,9 +299,9 @@ impl TxnSlot {
     /// after all records of the transaction have been appended.
     pub(super) fn decision(&self, now_ms: i64) -> StateValue {
         let first_offset = |log: Arc<Log>| {
-            // -1 stands for a partition in which the transaction has no record.
+            const NO_RECORD: Offset = -1;
             let first = log.producers.first_of_transaction(self.identity.id).ok().flatten();
-            ((log.topic().to_owned(), log.partition()), first.unwrap_or(-1))
+            ((log.topic().to_owned(), log.partition()), first.unwrap_or(NO_RECORD))
         };
         // The sorted map gives the order in which the record lists the partitions.
         let first_offsets: SortedMap<(String, i32), Offset> =
@@ -658,8 +658,8 @@ impl TxnSlot {
         let result = work(&mut self.state.lock());
         drop(frozen);
         drop(delayed);
-        // `true`: assume that `work` has appended something.
-        log.notify_appended(true);
+        let may_have_appended = true;
+        log.notify_appended(may_have_appended);
         result
     }
 

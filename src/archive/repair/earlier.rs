@@ -110,7 +110,7 @@ pub(super) fn fill(
 /// Returns the checksum and the byte range of each batch in the holes of a compacted segment, from its digest. The
 /// result is empty if the segment has no digest, or if the backup has the same version of the segment.
 fn missing_batches(facts: &PartitionFacts<'_>, segment: &PlannedSegment<'_>) -> Result<MissingBatches> {
-    // `file.backup` is set only if the backup has the same version, whose bytes fill the holes directly.
+    // If the backup has the same version, its bytes fill the holes directly.
     let is_needed = !segment.holes.is_empty() && segment.file.backup.is_none();
     if !is_needed || !segment.has_digest {
         return Ok(MissingBatches::new());
@@ -270,8 +270,9 @@ fn rewritten(
     for (record, _) in RecordIter::new(section).zip(is_kept).filter(|(_, is_kept)| **is_kept) {
         builder.push_stored(header.timestamp(record.timestamp_delta), &record).ok()?;
     }
-    // `None` is the default compression level, and the empty `Vec` is a scratch buffer.
-    let mut sealed = builder.seal(header.compression(), None, &mut Vec::new()).ok()?;
+    let default_level = None;
+    let mut scratch = Vec::new();
+    let mut sealed = builder.seal(header.compression(), default_level, &mut scratch).ok()?;
     sealed.place(header.base_offset, header.leader_epoch);
     Some(sealed.bytes().to_vec())
 }

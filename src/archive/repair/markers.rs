@@ -178,9 +178,9 @@ fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<OpenTransaction>> {
                     }
                     producers.apply_published(header, marker.as_ref());
                     if producers.has_too_many() {
-                        // Limit the memory. The closure says that no producer can write any more, so old ones without
-                        // an open transaction are forgotten.
-                        producers.forget_closed(|_| false);
+                        // Limit the memory: forget the old producers without an open transaction.
+                        let may_write = |_| false;
+                        producers.forget_closed(may_write);
                     }
                 }
                 ScanItem::Hole(hole) if hole.offsets.is_empty() => {}

@@ -271,7 +271,6 @@ impl Repair {
         let mut root = RootRepair { store, backup: &backup, verified: &verified, writes, report };
         let catalog = root.repair_catalog()?;
         let names = root.repair_names()?;
-        // `is_same_store` is true if the backup has this store's id, and does not merely share topics with it.
         let is_same_store = root.repair_meta_properties()?;
         let storage = store.storage.as_ref();
         let mut report = root.finish(self.accept_loss);
@@ -308,8 +307,9 @@ impl Repair {
             };
             let findings =
                 Vec::from_iter(verified.damaged.iter().filter(|finding| finding.file.starts_with(&dir)));
-            // `damaged_more` counts the findings that the report has omitted. They can be in any partition.
-            if !findings.is_empty() || verified.damaged_more > 0 || facts.may_lack_end()? {
+            // The findings that the report has omitted can be in any partition.
+            let has_omitted_findings = verified.damaged_more > 0;
+            if !findings.is_empty() || has_omitted_findings || facts.may_lack_end()? {
                 let config = entry.map_or(&default_config, |entry| &entry.config);
                 let names = &names;
                 let accept_loss = self.accept_loss;
@@ -354,8 +354,7 @@ fn end_compactions(
         let dir = store.root.join(id.to_string());
         let is_ours = catalog.topics.get(&id.topic).is_some_and(|entry| entry.state == TopicState::Ready);
         let is_damaged = verified.damaged.iter().any(|finding| finding.file.starts_with(&dir));
-        // The empty `Vec` takes the events of the recovery, which are not needed. If `recover_swaps` fails, the damage
-        // is later reported as remaining.
+        // If `recover_swaps` fails, the damage is later reported as remaining.
         if is_damaged
             && is_exchanging(storage, &dir)
             && compact::recover_swaps(storage, &dir, is_ours, &mut Vec::new()).is_ok()
@@ -499,7 +498,6 @@ impl RootRepair<'_> {
             let from_backup = self.backup.files.get(origin::FILE_NAME);
             return Ok(from_backup.is_some_and(|from_backup| store_id(from_backup) == store_id(&own)));
         }
-        // The two arguments are the file's name in the backup and its name in the store.
         Ok(self.restore_file(origin::FILE_NAME, origin::FILE_NAME)?.is_some())
     }
 

@@ -82,10 +82,11 @@ impl PartitionRepair<'_> {
     /// interrupted compaction cannot be completed or rolled back.
     fn survey<'f>(&mut self, facts: PartitionFacts<'f>) -> Result<Option<Survey<'f>>> {
         let PartitionFacts { storage, dir, .. } = facts;
-        // Complete an interrupted exchange first. `topic_id` is `None` for a broker's topic, and the vector gets
-        // recovery events, which are not needed here.
+        // Complete an interrupted exchange first.
+        let is_created_here = facts.topic_id.is_some();
+        let mut ignored_events = Vec::new();
         if is_exchanging(storage, dir)
-            && compact::recover_swaps(storage, dir, facts.topic_id.is_some(), &mut Vec::new()).is_err()
+            && compact::recover_swaps(storage, dir, is_created_here, &mut ignored_events).is_err()
         {
             return Ok(None);
         }
@@ -168,9 +169,8 @@ impl PartitionRepair<'_> {
         if topic_id.is_some() || self.is_damaged(&dir.join(LEADER_EPOCHS)) {
             wanted.push((LEADER_EPOCHS, Some(epochs_text(&survey.epochs).into_bytes())));
         }
-        // `without_records` is the range of offsets just before the log start that have never had records.
-        // `logstead-start` records that range. If the store's file and the backup's file differ, the longer range is
-        // used.
+        // `logstead-start` records the offsets just before the log start that have never had records. If the store's
+        // file and the backup's file differ, the longer range is used.
         let backup_start =
             survey.facts.backup_of_store().and_then(|backup| backup.summary.files.get(start::FILE_NAME));
         let own_start = read_own(start::FILE_NAME);
@@ -231,7 +231,7 @@ impl PartitionRepair<'_> {
             self.report.note(path, 0, "it is written again without what no source has");
             if self.writes {
                 let next_base = if segment.is_last { end } else { segment.end };
-                // This segment gets the markers below `next_base`. `markers` keeps the later ones.
+                // This segment gets the markers below `next_base`.
                 let later_markers = markers.split_off(&next_base);
                 let own_markers = std::mem::replace(&mut markers, later_markers);
                 let len = rewrite_without_holes(&facts, segment, own_markers, next_base, &logs)?;
@@ -258,8 +258,6 @@ impl PartitionRepair<'_> {
         // An intact segment is cut after its last batch, at `data_len`. The last segment keeps the bytes after that,
         // because recovery decides about those.
         let len = if is_intact && !segment.is_last { segment.data_len } else { segment.file.len };
-        // `patches` are the byte ranges that come from the backup, and `fields` are corrected fields of batch headers.
-        // `own` is the store's existing file, and `own_len` its length.
         let is_patched = !segment.file.patches.is_empty() || !segment.file.fields.is_empty();
         let is_missing = segment.file.own.is_none();
         let has_trailing_garbage = len < segment.own_len && self.is_damaged(&path);
@@ -307,8 +305,8 @@ impl PartitionRepair<'_> {
     ) -> Result<()> {
         let storage = facts.storage;
         let path = facts.dir.join(name::log(segment.base));
-        // `report_patches` has reported the bytes from the backup (`patches`) and the corrected header fields
-        // (`fields`). Without these, report here why the file is written.
+        // `report_patches` has reported the bytes from the backup and the corrected header fields. Without these,
+        // report here why the file is written.
         if segment.file.patches.is_empty() && segment.file.fields.is_empty() {
             let how = if len < segment.own_len {
                 "what follows its last batch is cut off"
@@ -381,8 +379,8 @@ impl PartitionRepair<'_> {
         let has_given_up =
             self.accept_loss && survey.segments.iter().any(|segment| !segment.holes.is_empty());
         if has_given_up {
-            // `range_of` recognizes the names of key index files.
-            for entry in survey.entries.iter().filter(|entry| range_of(&entry.name).is_some()) {
+            let key_index_files = survey.entries.iter().filter(|entry| range_of(&entry.name).is_some());
+            for entry in key_index_files {
                 remove_if_exists(storage, &dir.join(&entry.name))?;
             }
         }
@@ -455,16 +453,14 @@ fn rewrite_without_holes(
     let create = |name: String| storage.open(&draft_of(&dir.join(name)), Open::Truncate);
     let file = create(name::log(base))?;
     let mut digest = DigestDraft::new(create(name::digest(base))?, base);
-    let mut written_bytes = 0;
+    let mut bytes_in_file = 0;
     let mut buffer = Vec::new();
-    // `push` appends a batch to the new file, and notes it in the digest. `written_bytes` counts the bytes in the file,
-    // without those in `buffer`.
     let mut push = |batch: &[u8]| {
-        digest.note(written_bytes + buffer.len() as u64, batch)?;
+        digest.note(bytes_in_file + buffer.len() as u64, batch)?;
         buffer.extend_from_slice(batch);
         if buffer.len() >= WRITE_BYTES {
-            file.write_at(&buffer, written_bytes)?;
-            written_bytes += buffer.len() as u64;
+            file.write_at(&buffer, bytes_in_file)?;
+            bytes_in_file += buffer.len() as u64;
             buffer.clear();
         }
         Ok(())
@@ -472,7 +468,7 @@ fn rewrite_without_holes(
     segment.scan(facts, |item| match item {
         ScanItem::Batch(_, _, batch) => push(batch),
         ScanItem::Hole(hole) => {
-            // Write the markers that belong into this hole. `markers` keeps the later ones.
+            // Write the markers that belong into this hole.
             let later = markers.split_off(&hole.offsets.end);
             let in_hole = std::mem::replace(&mut markers, later);
             for marker in in_hole.values() {
@@ -481,8 +477,8 @@ fn rewrite_without_holes(
             Ok(())
         }
     })?;
-    file.write_at(&buffer, written_bytes)?;
-    let len = written_bytes + buffer.len() as u64;
+    file.write_at(&buffer, bytes_in_file)?;
+    let len = bytes_in_file + buffer.len() as u64;
     digest.end(len)?;
     finish_draft(segment, file.as_ref())?;
     drop(file);

@@ -16,6 +16,7 @@ pub(super) struct PatchedSegment<'p> {
     /// `None` if the file is missing.
     pub(super) own: Option<Arc<dyn File>>,
     pub(super) len: u64,
+    /// The backup's segment, if it is the same version.
     pub(super) backup: Option<&'p BackupSegment>,
     /// The bytes that come from the backup.
     pub(super) patches: Vec<Range<u64>>,

@@ -30,6 +30,12 @@ pub(super) const OTHER_HISTORY: &str =
 /// The position of the leader epoch in a batch. The format follows it.
 const EPOCH_POSITION: u64 = 12;
 
+/// The current batch format (Kafka's magic byte).
+const BATCH_FORMAT: i8 = 2;
+
+/// The end of a hole that no batch follows in its segment.
+const SEGMENT_END: u64 = u64::MAX;
+
 /// What is known about a partition before its directory is read.
 #[derive(Clone, Copy)]
 pub(super) struct PartitionFacts<'f> {
@@ -49,7 +55,7 @@ pub(super) struct PartitionFacts<'f> {
 /// A range of bytes that are no valid batches, or of offsets that are missing.
 #[derive(Clone, Debug)]
 pub(super) struct Hole {
-    /// Ends at `u64::MAX` if no batch follows in the segment.
+    /// Ends at [`SEGMENT_END`] if no batch follows in the segment.
     pub(super) bytes: Range<u64>,
     pub(super) offsets: Range<Offset>,
     /// The position of the batch before it.
@@ -372,10 +378,11 @@ impl<'f> Survey<'f> {
         for (&base, &end) in backup.segments.keys().zip(ends) {
             // The store should still have a segment at this base if no compaction can have merged it into another one:
             // it is beyond the compacted range, nothing was compacted since the backup, or the store still has its
-            // digest. 0 stands for the length of the `.log`, which may be missing.
+            // digest. The `.log` itself may be missing.
+            let missing_log_len = 0;
             let is_same_version = base >= self.cleaned.sparse_below
                 || self.is_same_compaction
-                || self.digest(base, 0).is_some();
+                || self.digest(base, missing_log_len).is_some();
             let has_store_reached_it = self.facts.is_same_store || base < self.end;
             let supplies_log_start = lacks_log_start && end > self.start;
             if is_same_version && has_store_reached_it && (base >= self.start || supplies_log_start) {
@@ -405,11 +412,9 @@ impl<'f> Survey<'f> {
             // hole.
             let mut is_confirmed = true;
             for hole in segment.holes.clone().iter().rev() {
-                // Whether the backup has the batch that follows the hole; `None` if there is nothing to compare. A hole
-                // that ends at `u64::MAX` reaches the end of the segment.
                 let next_batch_matches = match (hole.bytes.end, next_segment) {
-                    (u64::MAX, Some(next)) => next.matches_backup()?,
-                    (u64::MAX, None) => None,
+                    (SEGMENT_END, Some(next)) => next.matches_backup()?,
+                    (SEGMENT_END, None) => None,
                     (position, _) => segment.matches_backup(position)?,
                 };
                 if next_batch_matches == Some(false) {
@@ -460,11 +465,10 @@ impl<'f> Survey<'f> {
                 if let ScanItem::Batch(position, header, _) = item
                     && is_ours
                     && let epoch = epoch_at(epochs, header.base_offset).unwrap_or(header.leader_epoch)
-                    && (header.leader_epoch, header.magic) != (epoch, 2)
+                    && (header.leader_epoch, header.magic) != (epoch, BATCH_FORMAT)
                 {
-                    // 2 is the current batch format (Kafka's magic byte).
                     let [e0, e1, e2, e3] = epoch.to_be_bytes();
-                    fields.push((position + EPOCH_POSITION, [e0, e1, e2, e3, 2]));
+                    fields.push((position + EPOCH_POSITION, [e0, e1, e2, e3, BATCH_FORMAT as u8]));
                 }
                 Ok(())
             })?;
@@ -485,6 +489,7 @@ enum NextSegment<'f> {
 }
 
 impl NextSegment<'_> {
+    /// Returns whether the backup has the first batch of this segment, or `None` if there is nothing to compare.
     fn matches_backup(self) -> Result<Option<bool>> {
         match self {
             NextSegment::Compare(header, in_backup) => backup_has_header(in_backup, 0, header),
@@ -527,8 +532,9 @@ fn parse_epochs(text: &[u8]) -> Vec<(i32, Offset)> {
 impl<'f> PlannedSegment<'f> {
     /// Wraps a segment of the backup, so that it can be scanned like a segment under repair.
     pub(super) fn of_backup(offsets: Range<Offset>, in_backup: &'f BackupSegment) -> Self {
-        // There is no file of the store (`None`). One patch from the backup covers the whole segment.
-        let mut file = PatchedSegment::new(None, in_backup.len);
+        // One patch from the backup covers the whole segment.
+        let own_file = None;
+        let mut file = PatchedSegment::new(own_file, in_backup.len);
         file.backup = Some(in_backup);
         file.patches.push(0..in_backup.len);
         PlannedSegment {
@@ -552,6 +558,7 @@ impl<'f> PlannedSegment<'f> {
         Ok(header)
     }
 
+    /// Returns whether the backup has the batch at `position`, or `None` if there is nothing to compare.
     fn matches_backup(&self, position: u64) -> Result<Option<bool>> {
         let Some(in_backup) = self.file.backup else { return Ok(None) };
         backup_has_header(in_backup, position, self.header(position)?)
@@ -583,15 +590,14 @@ impl<'f> PlannedSegment<'f> {
         let is_next_offset_exact = true;
         let mut batches = Batches::new(scan, range, check, base, is_next_offset_exact);
         let mut holes = Vec::new();
-        // The position of the last valid batch. `data_len` and `next` are the byte position and the offset after it.
-        let mut last_position = None;
+        let mut last_valid_position = None;
         let mut data_len = 0;
-        let mut next = base;
+        let mut next_offset = base;
         let mut is_damaged = false;
         loop {
             match batches.next()? {
                 // Invalid bytes after the known end are a torn write, which recovery handles.
-                BatchOrDamage::Damage { .. } if self.is_last && next >= end => break,
+                BatchOrDamage::Damage { .. } if self.is_last && next_offset >= end => break,
                 BatchOrDamage::Damage { .. } => is_damaged = true,
                 BatchOrDamage::Batch { position, header } => {
                     // A valid batch after damage ends a hole.
@@ -599,16 +605,16 @@ impl<'f> PlannedSegment<'f> {
                         is_damaged = false;
                         let hole = Hole {
                             bytes: data_len..position,
-                            offsets: next..header.base_offset,
-                            previous_batch: last_position,
+                            offsets: next_offset..header.base_offset,
+                            previous_batch: last_valid_position,
                         };
                         visit(ScanItem::Hole(&hole))?;
                         holes.push(hole);
                     }
                     visit(ScanItem::Batch(position, &header, batches.batch(position, &header)?))?;
-                    last_position = Some(position);
+                    last_valid_position = Some(position);
                     data_len = position + header.size() as u64;
-                    next = header.next_offset();
+                    next_offset = header.next_offset();
                 }
                 BatchOrDamage::End => break,
             }
@@ -619,21 +625,21 @@ impl<'f> PlannedSegment<'f> {
         // end is a hole only if damaged bytes follow or the file is missing.
         let has_trailing_hole = match self.compacted_len {
             Some(len) => data_len != len,
-            None if contiguous || self.is_last => next < end,
-            None => next < end && (is_damaged || self.file.own.is_none()),
+            None if contiguous || self.is_last => next_offset < end,
+            None => next_offset < end && (is_damaged || self.file.own.is_none()),
         };
         if has_trailing_hole {
             let hole = Hole {
-                bytes: data_len..u64::MAX,
-                offsets: next..end.max(next),
-                previous_batch: last_position,
+                bytes: data_len..SEGMENT_END,
+                offsets: next_offset..end.max(next_offset),
+                previous_batch: last_valid_position,
             };
             visit(ScanItem::Hole(&hole))?;
             holes.push(hole);
         }
         self.holes = holes;
         self.data_len = data_len;
-        self.next = next;
+        self.next = next_offset;
         self.file.forget_fetched();
         Ok(())
     }

@@ -107,7 +107,6 @@ impl DeadLetters {
             let Origin { topic, partition, offset, timestamp_ms, .. } = origin;
             let group = letter.group();
             let cause = letter.cause();
-            // `None` if it is not known whether the letter was sent back.
             let is_sent_back = letter.is_sent_back();
             if common.json {
                 objects.push(json!({

@@ -197,8 +197,7 @@ impl Common {
             )),
             _ => error.into(),
         })?;
-        // `is_beside` is true if another program has the store open. If it is false, this command has opened the store,
-        // and so has run its recovery.
+        // Unless another program has the store open, this command has opened it, and so has run its recovery.
         if !inbox.is_beside() {
             warn_of_recovery(inbox.store());
         }

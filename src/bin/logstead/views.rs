@@ -128,7 +128,7 @@ impl Views {
     fn row(&self, common: &Common, store: &Store, events: &Events, name: &str) -> Done {
         let status = events.view_status(name)?;
         let config = ViewConfig::<Vec<u8>, Vec<u8>>::with_keys(Plain, Plain).version(status.version);
-        // The last argument applies events to the view. A read-only store never calls it.
+        // A read-only store never calls the closure that applies events to the view.
         let view = events.view_with(name, Query::all(), config, |_, _| Ok(()))?;
         let Some(value) = view.get(self.key_bytes()?)? else {
             let key = self.key.join(" ");

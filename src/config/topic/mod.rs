@@ -231,7 +231,6 @@ impl TopicConfig {
             property.map_or_else(|| "none".to_owned(), |(_, value)| value.clone())
         };
         let mut differences = Vec::new();
-        // `named.compared` has the settings that the program has set or unset, or all if `self` comes from a topic.
         for setting in self.named.compared.iter() {
             let wanted = value_in(&wanted_properties, setting);
             let found = value_in(&topic_properties, setting);

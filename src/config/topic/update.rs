@@ -66,8 +66,6 @@ impl TopicConfig {
         changes.retention.validate_groups()?;
         changes.index.validate()?;
         let mut new = self.clone();
-        // `named.compared` has the settings that `changes` has set or unset, and `named.set` only those that it has
-        // set.
         for (name, value) in changes.every_property() {
             if changes.named.compared.contains(name) {
                 new.set(name, &value)?;
@@ -121,8 +119,6 @@ impl TopicConfig {
         self.index.validate()?;
         let defaults = TopicConfig::default().every_property();
         let mut properties = self.every_property();
-        // `named.compared` has the settings that the program has set or unset, and `named.set` only those that it has
-        // set.
         properties.retain(|property @ (name, _)| {
             self.named.compared.contains(name) || !defaults.contains(property)
         });

@@ -69,14 +69,11 @@ impl StoreInner {
     /// Returns a summary of the store's state to compare with `before`, the previous one. Returns `None` if a change
     /// could go unnoticed, or if taking a cut is as cheap as computing the summary.
     pub(super) fn revision(&self, before: Option<&Revision>) -> Option<Revision> {
-        // `writer` is what a read-only store can see of the writing process: its lock, and the stamps of the files with
-        // topics and producer names.
         let writer = if self.env.is_read_only() { Some(self.writer()) } else { None };
         // Only a read-only store has a watcher.
         if let Some(watcher) = self.env.watcher() {
             let has_writer_changed = before.is_none_or(|before| before.writer != writer);
-            // If the writer's lock or files have changed, read the topics again. With `None`, `follow_topics` compares
-            // both the catalog and the directories.
+            // If the writer's lock or files have changed, read the topics again.
             if has_writer_changed {
                 self.follow_topics(None).ok()?;
             }

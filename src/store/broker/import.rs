@@ -109,7 +109,6 @@ impl StoreInner {
             Some(id) => id,
             None => TopicId::random()?,
         };
-        // `Foreign` marks a topic that a broker has created.
         let entry = CatalogEntry { id, state: TopicState::Foreign, config };
         let copy = || broker.import_partitions(&self.env, partitions, &id, &mut report);
         let open_transaction = self.import(&mut catalog, name, entry, copy)?;
@@ -158,12 +157,13 @@ impl StoreInner {
         self.env.storage.sync_dir(&self.env.root)?;
         // Remove from the store's offset files what an earlier topic with this name has left there.
         self.offset_files.forget(name)?;
-        // The closure would apply the saved starts to the open logs. None is open yet, so it is empty.
-        self.offset_files.raise_log_starts(starts, || ())?;
+        // No log is open yet, so there is none to apply the starts to.
+        let publish = || ();
+        self.offset_files.raise_log_starts(starts, publish)?;
         let index = self.topics.next_index();
         let env = Arc::clone(&self.env);
-        // A topic that this crate has created (`Ready`) has its id in the catalog. For a broker's topic `id` is `None`,
-        // and the id is read from `partition.metadata`.
+        // A topic that this crate has created (`Ready`) has its id in the catalog. The id of a broker's topic is read
+        // from `partition.metadata`.
         let id = (entry.state == TopicState::Ready).then_some(entry.id);
         let hints = hints.into_iter().map(Some);
         let topic = TopicInner::new(index, name.clone(), id, entry.config.clone(), env, hints.collect());
@@ -294,14 +294,13 @@ impl Broker<'_> {
             let source = SegmentSource { file: file.as_ref(), path, base, len: entry.len, contiguous: false };
             copier.segment(&source, &to.join(name::log(base)))?;
         }
-        // `expected` is now the end of the copied log.
-        if let Some(end) = copier.expected
+        if let Some(copied_end) = copier.expected
             && let Some(synced_to) = synced_to
-            && end < synced_to
+            && copied_end < synced_to
         {
             return self.refuse(format!(
-                "{}-{partition} lacks the offsets {end}..{synced_to}, which the broker had synced; bring its last \
-                 segments back, or start and stop the broker to give them up",
+                "{}-{partition} lacks the offsets {copied_end}..{synced_to}, which the broker had synced; bring \
+                 its last segments back, or start and stop the broker to give them up",
                 self.topic
             ));
         }

@@ -63,7 +63,6 @@ impl Checkpointer<'_> {
             // This is the instant of the cut. The two `flatten` calls pass over the topics, and skip the partitions
             // with errors.
             PendingSnapshot::at_one_instant(pending.iter_mut().flatten().flatten().collect());
-            // `usable` leaves out the topics that are being created or deleted.
             (topics, usable(&catalog), pending)
         };
         // In a partition that has changed too quickly for an earlier attempt, nothing may be read after the syncs.

@@ -53,7 +53,8 @@ pub(in crate::store) struct Marker {
     pub(in crate::store) tails: SortedMap<String, Tail>,
     /// The directories of the partitions that were copied with damage.
     pub(in crate::store) damaged: SortedSet<String>,
-    /// The [renames](super::renames) of a refresh: `<partition>/<temporary name>`, and the end of what it replaces.
+    /// The [renames](super::renames) of a refresh: `<partition>/<temporary name>`, and the end of what it replaces. For
+    /// a `.log` that replaces older segments, that is the first offset after them. For any other file it is 0.
     pub(in crate::store) renames: SortedMap<String, Offset>,
     /// When the catalog of the store was written, in milliseconds since 1970.
     pub(in crate::store) catalog_ms: Option<i64>,
@@ -100,8 +101,8 @@ impl Marker {
 
     /// Returns the error for using the checkpoint in `root` while it is incomplete.
     pub(in crate::store) fn unfinished(&self, root: &Path) -> Error {
-        // `Some` means that a repeated checkpoint was interrupted while it renamed the new files of a partition. A
-        // repair can complete those renames without the source.
+        // If a repeated checkpoint was interrupted while it renamed the new files of a partition, a repair can complete
+        // those renames without the source.
         let advice = match self.renamed_partition() {
             Some(_) => {
                 "repeat the checkpoint, or complete it with Repair::execute or \"logstead repair --execute\""

@@ -211,8 +211,7 @@ impl CheckpointWriter<'_> {
         if previous_marker.damaged.contains(&dir) {
             self.marker.damaged.insert(dir.clone());
         }
-        // `is_mixed` says that some partitions may have a transaction that others lack. A partition that is not updated
-        // may still lack it, so the flag is carried over.
+        // A partition that is not updated may still lack a transaction that others have, so the flag is carried over.
         self.marker.is_mixed |= previous_marker.is_mixed;
         self.ends.keep(&self.target.ends, &(topic.name.to_string(), partition));
         self.not_updated.push(dir);
@@ -357,7 +356,6 @@ impl<'s> Checkpointer<'s> {
         renames::complete(target.storage, &target.root, &mut target.marker)?;
         let catalog_ms = self.catalog_ms()?;
         let deletions = Some(DeletedTopics::read(self.env)?.count);
-        // `clean` says whether the copy may get the mark of a clean stop.
         let Cut { mut topics, mut catalog, clean } = self.cut(changing)?;
         keep_lost_settings(&target, &topics, &mut catalog);
         // Refuse before the copy is changed, if the refresh would remove data that the source has lost.
@@ -391,7 +389,7 @@ impl<'s> Checkpointer<'s> {
             // If a partition keeps its previous state, so must the offsets: groups may have read beyond its end.
             let keeps_previous =
                 is_offsets(&topic) && !writer.not_updated.is_empty() && writer.target.holds(&topic);
-            // The id is `None` for a topic that a broker has created, whose state is `Foreign` and not `Ready`.
+            // Only a topic that this crate has created (`Ready`) has its id in the catalog.
             let id = catalog
                 .get(&topic.name)
                 .filter(|entry| entry.state == TopicState::Ready)

@@ -186,8 +186,7 @@ impl<'s> PartitionCopier<'s> {
         }
         copy.key_index(&in_source);
         copy.sync_dir_if_dirty()?;
-        // `kept_bases` has the base offsets whose files stay: those of the segments, and those from which records are
-        // known to be lost.
+        // The files of the segments stay, and so do those at the offsets from which records are known to be lost.
         let mut kept_bases: SortedSet<Offset> = parts.iter().map(|part| part.segment.base()).collect();
         kept_bases.extend(parts.iter().filter_map(|part| part.segment.lost_from()));
         let damage = damage.map(|why| snapshot.damaged(format!("{why}, in the checkpoint too")));
@@ -258,8 +257,6 @@ impl PartitionCopy<'_, '_> {
                 self.copier.done.segments_kept += 1;
             }
             SegmentAction::Put => {
-                // `tmp` is the new `.log` under a temporary name, or `None` if the copy's existing file was extended in
-                // place.
                 let tmp = self.write_log(part)?;
                 let log = name::log(base);
                 // If the copy has the segment, the log comes first, so that the indexes never refer to missing data.

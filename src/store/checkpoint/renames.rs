@@ -63,8 +63,6 @@ pub(in crate::store) fn complete(storage: &dyn Storage, root: &Path, marker: &mu
     for pass in [RenamePass::Exchanges, RenamePass::OtherFiles] {
         for file in storage.list(&dir)? {
             let Some(end) = marker.renames.get(&format!("{partition}/{}", file.name)) else { continue };
-            // For a `.log` that replaces older segments, `end` is the first offset after those segments. For any other
-            // file it is 0.
             if let Some((base, ..)) = name::split_suffix(&file.name)
                 && base < *end
             {
@@ -91,8 +89,10 @@ enum RenamePass {
 
 /// Completes an interrupted exchange of segments in `dir`, and returns the directory's compaction state.
 pub(super) fn finish_exchange(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {
-    // `false`: gaps in the log need not come from compactions. The recovery events are not needed.
-    compact::recover_swaps(storage, dir, false, &mut Vec::new()).map_err(|error| match error {
+    // Gaps in the log need not come from compactions.
+    let is_created_here = false;
+    let mut ignored_events = Vec::new();
+    compact::recover_swaps(storage, dir, is_created_here, &mut ignored_events).map_err(|error| match error {
         SwapRecoveryError::Disk(error) => error,
         SwapRecoveryError::Neither(why) => {
             ErrorKind::BadFile { file: dir.join(compact::FILE_NAME), why }.into()

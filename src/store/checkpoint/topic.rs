@@ -115,8 +115,16 @@ impl StoreInner {
             let _frozen = source.env.freeze_clock();
             let _file_names = snapshot.keep_file_names()?;
             let to = partition_dir(&self.env, name, partition);
-            // `None, false`: there is no previous copy, so it has neither a tail nor damage.
-            let copied = copier.copy_partition(snapshot.dir(), &to, Some(entry.id), snapshot, None, false)?;
+            let previous_tail = None;
+            let was_damaged = false;
+            let copied = copier.copy_partition(
+                snapshot.dir(),
+                &to,
+                Some(entry.id),
+                snapshot,
+                previous_tail,
+                was_damaged,
+            )?;
             if let Some(damage) = copied.damage {
                 return Err(damage);
             }

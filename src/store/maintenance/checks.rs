@@ -7,6 +7,7 @@
 
 use std::time::Duration;
 
+use super::IfBusy;
 use super::compaction::CompactionScheduler;
 use super::deadlines::{Check, Deadlines, Partitions};
 use super::retention::{Cleaner, PartitionToClean, SLICE};
@@ -145,7 +146,6 @@ impl Checker {
         let mut errors = Vec::new();
         for check in checks {
             let Some(partition) = self.roll_and_plan(check, time, cleaner, &mut plans) else { continue };
-            // `prepared` is the result of the roll and of the planning.
             if let Err(error) = &partition.prepared {
                 self.check_after(check, Some(CHECK_PAUSE));
                 // Keep the error for the caller, unless the log is no longer in use or the disk is full. A full disk
@@ -156,16 +156,15 @@ impl Checker {
             }
             checked.push(partition);
         }
-        // Phase 2: apply all plans. `false`: skip a log whose files another thread has locked.
-        let (_, mut deleted) = cleaner.apply(&plans, false);
+        // Phase 2: apply all plans.
+        let (_, mut deleted) = cleaner.apply(&plans, IfBusy::Skip);
         if is_disk_full(&deleted) || checked.iter().any(|partition| is_disk_full(&partition.prepared)) {
             deleted = Self::retry_with_reserve(&mut checked, time, cleaner);
         }
         // Phase 3: report the results, queue compactions, and set the next deadlines.
         for CheckedPartition { check, log, held, prepared } in checked {
             if check.may_delete {
-                // In a queue, `note_holder` records the slowest group (`held`), and returns a pause until the next
-                // check if a refused sender still finds no space.
+                // A queue is checked again while a refused sender still finds no space.
                 self.check_after(check, log.space().note_holder(held.as_ref()));
             }
             // `deleted` is one result for all plans. It is reported for this log if the log had a plan, and either its
@@ -214,9 +213,7 @@ impl Checker {
         if !check.may_delete {
             return Some(CheckedPartition { check, log, held: None, prepared: rolled });
         }
-        // If the topic keeps records until certain groups have read them, `held` is the slowest of these groups.
         let held = cleaner.held(&topic, check.partition, &topic.config());
-        // `keeping_new` gives a grace period to expired records that were only just written.
         let planned = log.plan_retention(&log.retention().input(time, held.clone()).keeping_new());
         // In a topic that has grown, a key can have older records in another partition. Shorten the plan, so that no
         // record is deleted before those.
@@ -235,13 +232,12 @@ impl Checker {
     ) -> Result<()> {
         let mut deleted = Ok(());
         for partition in checked.iter_mut().filter(|partition| partition.check.may_delete) {
-            // With `true`, a record is not deleted while its key has older records in other partitions of a topic that
-            // has grown.
-            let retained = cleaner.retain_on_full_disk(&partition.log, partition.held.as_ref(), time, true);
+            let keeps_key_order = true;
+            let retained =
+                cleaner.retain_on_full_disk(&partition.log, partition.held.as_ref(), time, keeps_key_order);
             deleted = deleted.and(retained.clone().map(drop));
-            // `prepared` has the error if the segment roll has failed on the full disk. Clear that error if something
-            // was deleted (`run.partitions > 0`): the deletion has freed space for the roll, or has rolled the segment
-            // itself.
+            // If the segment roll has failed on the full disk, a deletion clears that error: it has freed space for the
+            // roll, or has rolled the segment itself.
             if is_disk_full(&partition.prepared) && retained.is_ok_and(|run| run.partitions > 0) {
                 partition.prepared = Ok(());
             }
@@ -260,7 +256,6 @@ impl Checker {
         time: CheckedTime,
         deleted: &Result<()>,
     ) {
-        // `keeping_new` gives a grace period to expired records that were only just written.
         let input = log.retention().input(time, held).keeping_new();
         // A segment that spans much time is trimmed from the inside, and has a deadline of its own for that.
         if let Some((_, again_ms)) = log.expired_inside(&input) {
@@ -270,7 +265,7 @@ impl Checker {
         let Ok(decisions) = log.retention().decide_up_to_first_kept(&input) else { return };
         let Some(oldest) = decisions.into_iter().next() else { return };
         // A group holds deletions up if it has not read the oldest segment. It may also hold them up inside a segment
-        // that is so large that `retention.bytes` is applied within it, in which case `excess_inside` returns `Some`.
+        // that is so large that `retention.bytes` is applied within it.
         let is_held = matches!(oldest.fate, RetentionDecision::Held { .. })
             || (input.rules.held.is_some() && log.excess_inside(&input).is_some());
         if is_held {

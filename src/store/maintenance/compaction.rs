@@ -9,6 +9,7 @@
 
 use std::time::Duration;
 
+use super::IfBusy;
 use crate::error::{ErrorKind, Result};
 use crate::failures::Work;
 use crate::log::compact::{CompactOptions, CompactionReport};
@@ -77,10 +78,19 @@ const PASSES_ON_FULL_DISK: usize = 2;
 /// smaller active segment is left as it is.
 const WORTH_COMPACTING_BYTES: u64 = 32 * 1024;
 
+/// The stop condition of a pass that runs to its end.
+pub(super) fn never_stop() -> bool {
+    false
+}
+
 impl CompactorOptions {
-    pub(super) fn for_pass<'o>(&self, wait: bool, stop: &'o (dyn Fn() -> bool + Sync)) -> CompactOptions<'o> {
+    pub(super) fn for_pass<'o>(
+        &self,
+        if_busy: IfBusy,
+        stop: &'o (dyn Fn() -> bool + Sync),
+    ) -> CompactOptions<'o> {
         CompactOptions {
-            wait,
+            wait: if_busy == IfBusy::Wait,
             is_disk_full: false,
             map_bytes: self.dedupe_buffer_bytes,
             bytes_per_second: self.bytes_per_second,
@@ -203,8 +213,7 @@ impl CompactionScheduler {
         let goal = log.log_end();
         loop {
             let bytes_before = log.size_bytes();
-            // `true`: wait for other work on the log. The closure never stops the pass.
-            match self.compact(log, true, &|| false) {
+            match self.compact(log, IfBusy::Wait, &never_stop) {
                 // The space that was freed before the disk was full may be enough for the rest.
                 Err(error)
                     if matches!(error.kind(), ErrorKind::Full { .. }) && log.size_bytes() < bytes_before => {}
@@ -226,7 +235,6 @@ impl CompactionScheduler {
     pub(super) fn consider(&self, log: &Arc<Log>, time: CheckedTime) -> Option<Duration> {
         let cleanable = log.compactor().cleanable();
         // If the topic has grown, records of this log can replace older records with the same keys in other partitions.
-        // `is_replacing_due` says that such older records have to be searched for and removed.
         let is_replacing_due = self.is_replacing_due(log);
         // `cleanable` is `Ok(None)` if the log cannot be compacted now. With the policy `compact`, its work then counts
         // as still open, so that an earlier failure stays listed.
@@ -305,8 +313,7 @@ impl CompactionScheduler {
         let is_compaction_due =
             log.compactor().cleanable()?.is_some_and(|cleanable| cleanable.is_due(&log.config()));
         let compacted = if is_compaction_due {
-            // `false`: do not wait for other work on the log.
-            self.compact(log, false, stop)
+            self.compact(log, IfBusy::Skip, stop)
         } else if self.is_replacing_due(log) {
             self.remove_replaced(log, stop).map(|()| None)
         } else {
@@ -370,8 +377,8 @@ impl CompactionScheduler {
     fn shrink(&self, log: &Arc<Log>, need: Need) -> Result<bool> {
         let Some(cleanable) = log.compactor().cleanable()? else { return Ok(false) };
         let new_bytes = log.size_bytes().saturating_sub(cleanable.clean_bytes);
-        // `has_commits` is true for `__consumer_offsets` and `__transaction_state`. These logs need a minimum of new
-        // bytes, or else each refused append that follows a commit would compact them again.
+        // The logs with commits need a minimum of new bytes, or else each refused append that follows a commit would
+        // compact them again.
         let min_commit_bytes = if log.has_commits() { self.env.space.quota.few_commits_bytes() } else { 0 };
         // If the store is only nearly full, the new bytes must exceed a fixed fraction of the compacted bytes.
         let min_dirty_bytes = if need == Need::Soon { cleanable.clean_bytes / TIGHT_PARTS } else { 0 };
@@ -398,8 +405,7 @@ impl CompactionScheduler {
                 rolled => rolled?,
             }
         }
-        // `true`: wait for other work on the log. The closure never stops the pass.
-        let options = CompactOptions { is_disk_full, ..self.options.for_pass(true, &|| false) };
+        let options = CompactOptions { is_disk_full, ..self.options.for_pass(IfBusy::Wait, &never_stop) };
         let mut has_shrunk = false;
         let passes = if is_disk_full { PASSES_ON_FULL_DISK } else { 1 };
         for _ in 0..passes {
@@ -424,12 +430,11 @@ impl CompactionScheduler {
     /// In a topic that has grown: removes the older records of the keys of `log` from the other partitions, and reports
     /// the result to the store's list of failures.
     fn remove_replaced(&self, log: &Arc<Log>, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
-        // `false` is the option `wait`. The result is `Ok(true)` if the removal was completed, and `Ok(false)` if it
-        // was interrupted.
         let removed =
-            self.topics.known(log.topic())?.remove_replaced(log, &self.options.for_pass(false, stop));
+            self.topics.known(log.topic())?.remove_replaced(log, &self.options.for_pass(IfBusy::Skip, stop));
         log.report(Work::Compaction, &removed);
-        if matches!(removed, Ok(true)) {
+        let is_complete = matches!(removed, Ok(true));
+        if is_complete {
             // Retention of this log may have waited for the removal, so check the log again now.
             self.env.cleaner.request_check(log.key(), Duration::ZERO);
         }
@@ -467,18 +472,19 @@ impl CompactionScheduler {
     fn compact(
         &self,
         log: &Arc<Log>,
-        wait: bool,
+        if_busy: IfBusy,
         stop: &(dyn Fn() -> bool + Sync),
     ) -> Result<Option<CompactionReport>> {
-        self.compact_with(log, &self.options.for_pass(wait, stop))
+        self.compact_with(log, &self.options.for_pass(if_busy, stop))
     }
 
     /// Compacts a log, reports the result, and requests the work that follows: updating the key index and the next
     /// check.
     fn compact_with(&self, log: &Arc<Log>, options: &CompactOptions<'_>) -> Result<Option<CompactionReport>> {
         let compacted = self.compact_in_topic(log, options);
-        // `Ok(None)` means that the pass has changed nothing. It is not reported, so it clears no earlier failure.
-        if !matches!(compacted, Ok(None)) {
+        // A pass that has changed nothing is not reported, so it clears no earlier failure.
+        let is_unchanged = matches!(compacted, Ok(None));
+        if !is_unchanged {
             log.report(Work::Compaction, &compacted);
         }
         if log.key_index().exists() {

@@ -173,8 +173,8 @@ impl fmt::Display for RetentionReport {
             writeln!(f, "\n{}-{} starts at {}", self.topic, partition.partition, partition.log_start)?;
             let mut rows = vec![COLUMNS.map(str::to_owned)];
             rows.extend(partition.segments.iter().map(SegmentRetention::row));
-            // All columns but `bytes` are aligned to the left.
-            table(f, &rows, &[0, 1, 3, 4, 5])?;
+            let left_aligned_columns = [0, 1, 3, 4, 5];
+            table(f, &rows, &left_aligned_columns)?;
         }
         Ok(())
     }

@@ -81,8 +81,8 @@ impl Cleaner {
         }
 
         let has_shrunk = || quota.used() < attempt.used;
-        // `true`: also remove the files that wait for `file.delete.delay.ms`.
-        let run_retention = || self.clean_all(true).is_ok_and(|run| run.bytes > 0) || has_shrunk();
+        let needs_space = true;
+        let run_retention = || self.clean_all(needs_space).is_ok_and(|run| run.bytes > 0) || has_shrunk();
         let mut has_freed = run_retention();
         if !has_freed && self.commit_deletable() {
             has_freed = run_retention();
@@ -152,7 +152,7 @@ impl Cleaner {
                 // First sync the offsets of the groups for which the log keeps records.
                 has_committed |= self.commit_offsets_for(&topic, &log);
                 // Then sync the log itself, if it has uncommitted records and retention would delete a segment once
-                // they are committed. `held` returns the slowest of the groups for which the log keeps records.
+                // they are committed.
                 let end = log.log_end();
                 if log.high_watermark() < end
                     && self.would_delete(&log, end, self.held(&topic, partition, &topic.config()))
@@ -190,8 +190,9 @@ impl Cleaner {
         if !self.would_delete(log, log.high_watermark(), held) {
             return false;
         }
-        // `newest.log` is the partition of `__consumer_offsets` with the group's commit, which ends at `newest.end`.
-        unsynced.iter().all(|(_, newest)| newest.log.wait_committed(newest.end, None).is_ok())
+        unsynced
+            .iter()
+            .all(|(_, newest_commit)| newest_commit.log.wait_committed(newest_commit.end, None).is_ok())
     }
 
     /// Returns `true` if retention would delete a segment with this high watermark and this slowest group.
@@ -221,7 +222,6 @@ impl Cleaner {
     fn explain_held(&self, topic: &TopicInner, partition: i32, bytes: u64) -> HeldSpace {
         let name = topic.name.as_str();
         let config = topic.config();
-        // `held` is the slowest of the groups for which the topic keeps records, if it keeps records for groups.
         let held = self.held(topic, partition, &config);
         let allows_deleting =
             config.cleanup.delete && !config.append_only && config.check_has_no_keys(name).is_ok();

@@ -69,24 +69,23 @@ impl Indexer {
         let topics = self.topics.sorted();
         let logs = topics.iter().flat_map(|topic| topic.opened_logs()).map(|(_, log)| log);
         let logs: Vec<Arc<Log>> = logs.filter(|log| log.key_index().exists()).collect();
-        // `has_grown`: a log has new committed records. `has_more`: an index has work left after its slice.
-        let mut has_grown = false;
-        let mut has_more = false;
+        let mut has_new_records = false;
+        let mut has_work_left = false;
         let done = each(logs.iter().map(|log| {
             let result = log.key_index().maintain();
             log.report(Work::Indexing, &result);
             let result = result.map(|result| {
-                has_grown |= result.has_grown;
-                has_more |= result.has_more;
+                has_new_records |= result.has_grown;
+                has_work_left |= result.has_more;
             });
             // An error is ignored if another log has replaced this one, or its topic was deleted.
             log.unless_retired(result)
         }));
         let pause = if done.is_err() {
             PAUSE_AFTER_ERROR
-        } else if has_more {
+        } else if has_work_left {
             Duration::ZERO
-        } else if has_grown || was_requested {
+        } else if has_new_records || was_requested {
             // Records are arriving, so poll after a pause. If the indexer registered as a waiter instead, the very next
             // append would wake it again.
             PAUSE

@@ -45,6 +45,13 @@ pub struct MaintenanceReport {
     pub next_due: Option<Duration>,
 }
 
+/// What retention or compaction does if another thread is working on the segments of a log.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum IfBusy {
+    Wait,
+    Skip,
+}
+
 enum Job {
     Drain(Arc<ProducerShared>),
     Sync(Arc<Log>),

@@ -15,7 +15,8 @@ use std::fmt;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use super::compaction::CompactorOptions;
+use super::IfBusy;
+use super::compaction::{CompactorOptions, never_stop};
 use crate::config::TopicConfig;
 use crate::error::{Error, ErrorKind, Result, each};
 use crate::failures::{FailureSite, Work};
@@ -161,7 +162,6 @@ impl Cleaner {
     /// of its keys are removed from other partitions; this removes them and makes a second pass. With `needs_space`, it
     /// also removes the files that still wait for `file.delete.delay.ms`.
     pub(super) fn clean_all(&self, needs_space: bool) -> Result<RetentionRun> {
-        // The first pass collects in `held_back` the logs whose deletion has to wait.
         let mut held_back = Vec::new();
         let first_pass = self.clean_once(needs_space, Some(&mut held_back));
         if held_back.is_empty() {
@@ -173,11 +173,11 @@ impl Cleaner {
         let is_late = || needs_space && Instant::now() >= deadline;
         let replaced = each(held_back.iter().map(|log| self.remove_replaced(log, &is_late)));
         let second_pass = if needs_space {
-            // Freeing space must not depend on free space. So with `None`, this pass deletes records even if older ones
-            // of their keys remain.
-            self.clean_once(true, None)
+            // Freeing space must not depend on free space. So this pass deletes records even if older ones of their
+            // keys remain.
+            self.clean_once(needs_space, None)
         } else {
-            replaced.and(self.clean_once(false, Some(&mut held_back)))
+            replaced.and(self.clean_once(needs_space, Some(&mut held_back)))
         };
         let mut run = first_pass?;
         run.plus(second_pass?);
@@ -186,7 +186,8 @@ impl Cleaner {
 
     /// Removes the older records of the keys that are about to be deleted from a log of a topic that has grown.
     fn remove_replaced(&self, log: &Arc<Log>, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
-        let options = CompactOptions { bytes_per_second: None, ..self.compactor.for_pass(true, stop) };
+        let options =
+            CompactOptions { bytes_per_second: None, ..self.compactor.for_pass(IfBusy::Wait, stop) };
         let removed = self.topics.known(log.topic())?.remove_replaced(log, &options).map(drop);
         if removed.is_err() {
             log.report(Work::Compaction, &removed);
@@ -286,7 +287,6 @@ impl Cleaner {
         mut held_back: Option<&mut Vec<Arc<Log>>>,
     ) -> (RetentionRun, Result<()>) {
         let time = self.env.checked_now();
-        // Collect the logs to check, each with `held`: the slowest group of its hold, if the topic has one.
         let mut logs = Vec::new();
         for (topic, partition) in partitions {
             if let PartitionToClean::Open(log) = self.open_if_due(topic, *partition, time) {
@@ -316,8 +316,7 @@ impl Cleaner {
                 Err(error) => planned = planned.and(Err(error)),
             }
         }
-        // `false`: skip a log whose files another thread has locked.
-        let (mut run, applied) = self.apply(&plans, false);
+        let (mut run, applied) = self.apply(&plans, IfBusy::Skip);
         let mut done = planned.clone().and(applied.clone());
         if is_disk_full(&planned) || is_disk_full(&applied) {
             // Retry log by log with the reserve. The result of the retry replaces that of the first attempt.
@@ -353,23 +352,21 @@ impl Cleaner {
             let whole = plan(log, held, time)?;
             if keeps_order { Cleaner::in_order_of_keys(&topic, log, whole) } else { Ok(whole) }
         };
-        // `false`: skip the log instead of waiting, if another thread is replacing or copying its segments.
-        self.delete_with_reserve(log, &plan_in_order, false)
+        self.delete_with_reserve(log, &plan_in_order, IfBusy::Skip)
     }
 
-    /// Plans and applies a move of a log's start, also on a full disk. `plan` is called again for each attempt. With
-    /// `wait`, this waits for a thread that is replacing or copying segments of the log, instead of skipping the log.
+    /// Plans and applies a move of a log's start, also on a full disk. `plan` is called again for each attempt.
     fn delete_with_reserve(
         &self,
         log: &Arc<Log>,
         plan: &dyn Fn() -> Result<Option<LogStartMove>>,
-        wait: bool,
+        if_busy: IfBusy,
     ) -> Result<RetentionRun> {
         let new_start = Cell::new(log.log_start());
         let delete = || {
             let Some(plan) = plan()? else { return Ok(RetentionRun::default()) };
             new_start.set(plan.to);
-            let (run, done) = self.apply(&[(Arc::clone(log), plan)], wait);
+            let (run, done) = self.apply(&[(Arc::clone(log), plan)], if_busy);
             done.map(|()| run)
         };
         let deleted = self.env.space.reserve.write(Purpose::Deletion, delete);
@@ -491,10 +488,13 @@ impl Cleaner {
         time_index::last(entry.get(..read)?, base).map(|last| last.timestamp)
     }
 
-    /// Durably moves the starts of logs, and removes the segments before them. If another thread is replacing
-    /// or copying segments of a log, this waits for it if `wait` is set, and otherwise skips the log until
-    /// the next check.
-    pub(super) fn apply(&self, plans: &[(Arc<Log>, LogStartMove)], wait: bool) -> (RetentionRun, Result<()>) {
+    /// Durably moves the starts of logs, and removes the segments before them. If another thread is replacing or
+    /// copying segments of a log, this waits for it or skips the log until the next check, as `if_busy` says.
+    pub(super) fn apply(
+        &self,
+        plans: &[(Arc<Log>, LogStartMove)],
+        if_busy: IfBusy,
+    ) -> (RetentionRun, Result<()>) {
         let mut done = Ok(());
         let mut run = RetentionRun::default();
         let frozen = self.env.freeze_clock();
@@ -502,12 +502,15 @@ impl Cleaner {
         // is left out, and the first error is kept.
         let mut locked: Vec<(&Arc<Log>, LogStartMove, MutexGuard<'_, ()>)> = Vec::new();
         for (log, plan) in plans {
-            let names = if wait { log.lock_file_names().map(Some) } else { log.try_lock_file_names() };
+            let names = match if_busy {
+                IfBusy::Wait => log.lock_file_names().map(Some),
+                IfBusy::Skip => log.try_lock_file_names(),
+            };
             match names {
                 Ok(Some(names)) => locked.push((log, *plan, names)),
                 Ok(None) => {}
                 // The topic was deleted, or the partition was reopened and its new log gets its own check.
-                Err(_) if log.is_retired() && !wait => {}
+                Err(_) if log.is_retired() && if_busy == IfBusy::Skip => {}
                 Err(error) => done = done.and(Err(error)),
             }
         }
@@ -607,9 +610,8 @@ impl Store {
         shared.check_writable()?;
         let run = shared.env.retried_after_skip(|| {
             shared.check_open()?;
-            // `false`: the caller does not need space, so the files of deleted segments wait for
-            // `file.delete.delay.ms`.
-            shared.scheduler.cleaner.clean_all(false)
+            let needs_space = false;
+            shared.scheduler.cleaner.clean_all(needs_space)
         });
         // Write tombstones for the transactional ids that have expired. Retention has run first, because it may free
         // the space that these tombstones need.
@@ -669,13 +671,12 @@ impl Store {
         let _running = self.shared().begin_change()?;
         let inner = self.shared().topics.get(topic)?;
         let log = inner.log(partition)?;
-        // `check_before` resolves -1, and returns `None` if there is nothing to delete.
+        // `check_before` also resolves an offset of -1.
         if let Some(before) = log.retention().check_before(before)? {
             span!("delete_records", topic, partition, before);
             let has_older_records_elsewhere = inner.deletable_to(&log, before)? < before;
             if has_older_records_elsewhere {
-                // The closure says whether to stop early, which this call never does.
-                match self.shared().scheduler.cleaner.remove_replaced(&log, &|| false) {
+                match self.shared().scheduler.cleaner.remove_replaced(&log, &never_stop) {
                     // Deleting must work on a full disk.
                     Err(full) if full.is_full() => {}
                     removed => removed?,
@@ -685,8 +686,7 @@ impl Store {
             log.retention().close_before_deleting(before)?;
             let cleaner = &self.shared().scheduler.cleaner;
             let plan = || log.retention().plan_to(before).map(Some);
-            // `true`: wait for a thread that is replacing or copying segments.
-            cleaner.delete_with_reserve(&log, &plan, true)?;
+            cleaner.delete_with_reserve(&log, &plan, IfBusy::Wait)?;
             cleaner.restore_reserve();
             // Check the partition again: a segment that is now deleted may have held back expired ones after it.
             self.shared().env.cleaner.request_check(log.key(), Duration::ZERO);

@@ -91,7 +91,6 @@ impl Threads {
 
     /// Stops the tasks after they have finished their jobs. A compaction that has not ended by `end` is cancelled.
     pub(in crate::store) fn stop(self, store: &StoreInner, end: Instant) {
-        // Setting `stop` tells the tasks to end, and gives a running compaction its deadline.
         self.tasks.stop.get_or_init(|| end);
         store.env.flush.timer.stop();
         for work in SlowWork::ALL {

@@ -199,8 +199,6 @@ impl Report {
             topics.iter().map(|topic| facts.ok(store.explain_retention(topic.name()))).collect();
         let stats = store.stats();
         let view = |(topic, retention): (Topic, _)| {
-            // `content` has the number of records and the report on the segments, or is `None` if either is not
-            // available.
             let content = stats.topic(topic.name()).map(|topic| topic.total().records).zip(retention);
             TopicView {
                 owner: owners.owner(topic.name()),

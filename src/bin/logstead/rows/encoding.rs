@@ -2,7 +2,7 @@
 
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
-use super::{Refused, refused};
+use super::{Refused, WHOLE_INPUT, refused};
 
 /// Returns a reader that yields the input as UTF-8 with line feeds and without a byte-order mark. Input that needs no
 /// conversion is validated later, when its rows are read.
@@ -16,11 +16,10 @@ fn utf_8(input: impl Read + 'static) -> Result<Box<dyn BufRead>, Refused> {
     let mut input = BufReader::with_capacity(1 << 16, input);
     let little = u16::from_le_bytes as fn([u8; 2]) -> u16;
     let big = u16::from_be_bytes as fn([u8; 2]) -> u16;
-    // `decode_unit` decodes a UTF-16 code unit, and is `None` for UTF-8.
-    let (mark_bytes, decode_unit) = match *input.fill_buf()? {
+    let (mark_bytes, decode_utf_16_unit) = match *input.fill_buf()? {
         [0xef, 0xbb, 0xbf, ..] => (3, None),
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
-            return Err(refused(0, "it is UTF-32: save it as UTF-8"));
+            return Err(refused(WHOLE_INPUT, "it is UTF-32: save it as UTF-8"));
         }
         [0xff, 0xfe, ..] => (2, Some(little)),
         [0xfe, 0xff, ..] => (2, Some(big)),
@@ -30,7 +29,7 @@ fn utf_8(input: impl Read + 'static) -> Result<Box<dyn BufRead>, Refused> {
         _ => (0, None),
     };
     input.consume(mark_bytes);
-    Ok(match decode_unit {
+    Ok(match decode_utf_16_unit {
         None => Box::new(input),
         Some(decode_unit) => Box::new(BufReader::new(Utf16 {
             input,

@@ -73,8 +73,8 @@ impl Export {
         self.value = decode_base64("value", parse("value", Some(value), "base64 or null")?)?;
         self.headers = encoded(parse("headers", headers, "a list of up to 1,000 names and values")?)?;
         self.time_ms = parse("timestamp", time, "a number of milliseconds")?;
-        // -1 is valid: it means that the record has no timestamp.
-        if self.time_ms.is_some_and(|ms| ms < -1) {
+        const NO_TIMESTAMP: i64 = -1;
+        if self.time_ms.is_some_and(|ms| ms < NO_TIMESTAMP) {
             return Err("its timestamp is before 1970, and no record can have such a time".to_owned());
         }
         self.partition = partition_of(partition)?;

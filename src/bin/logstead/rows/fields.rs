@@ -9,6 +9,14 @@ const FIELDS_MAX: usize = 65_536;
 
 pub(super) const QUOTES_ARE_TEXT: &str = "if quotes are ordinary text in this input, add --no-quotes";
 
+/// Where a line ends within its row.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum LineEnd {
+    EndOfRow,
+    /// A quoted field continues in the next line.
+    InsideQuotes,
+}
+
 /// The fields of one row.
 pub(super) struct Fields {
     separator: u8,
@@ -39,9 +47,8 @@ impl Fields {
         self.is_in_quotes = false;
     }
 
-    /// Parses one line, including its line end, into fields of the current row. Returns `false` if a quoted field
-    /// continues in the next line.
-    pub(super) fn add_line(&mut self, mut rest: &[u8]) -> Result<bool, String> {
+    /// Parses one line, including its line end, into fields of the current row.
+    pub(super) fn add_line(&mut self, mut rest: &[u8]) -> Result<LineEnd, String> {
         if self.text.len() + rest.len() > ROW_BYTES_MAX {
             return Err(format!(
                 "a quote is not closed within 32 MiB, the limit of a row; {QUOTES_ARE_TEXT}"
@@ -61,7 +68,7 @@ impl Fields {
                 let (inside, after_quote) = split(rest, b'"');
                 self.text.extend_from_slice(inside);
                 match after_quote {
-                    None => return Ok(false),
+                    None => return Ok(LineEnd::InsideQuotes),
                     // A doubled quote stands for one quote.
                     Some([b'"', after_quote @ ..]) => {
                         self.text.push(b'"');
@@ -75,7 +82,7 @@ impl Fields {
             }
             let (field, after_separator) = split(rest, self.separator);
             self.end_field(field.trim_ascii_end(), is_quoted)?;
-            let Some(after_separator) = after_separator else { return Ok(true) };
+            let Some(after_separator) = after_separator else { return Ok(LineEnd::EndOfRow) };
             rest = after_separator;
         }
     }

@@ -3,9 +3,9 @@
 //! The header is the first row, unless there is evidence for a title above it. Ambiguous input is refused, and the
 //! error names the option that resolves it.
 
-use super::fields::Fields;
+use super::fields::{Fields, LineEnd};
 use super::lines::Lines;
-use super::{Layout, Notes, Reading, Refused, refused};
+use super::{Layout, Notes, Reading, Refused, WHOLE_INPUT, refused};
 use crate::output::short;
 
 /// This many lines are examined, or fewer if they have this many bytes.
@@ -84,12 +84,11 @@ impl Split {
         let mut open_row_line = None;
         let mut is_below_empty_row = false;
         for (number, text) in (lines.number() + 1..).zip(lines.ahead()).skip(from) {
-            // A row continues over several lines while a quote is open. `line` is its first one.
+            // A row continues over several lines while a quote is open.
             let line = *open_row_line.get_or_insert(number);
             let fault = match fields.add_line(text) {
-                // A quoted field continues in the next line.
-                Ok(false) => continue,
-                Ok(true) => None,
+                Ok(LineEnd::InsideQuotes) => continue,
+                Ok(LineEnd::EndOfRow) => None,
                 Err(why) => Some(why),
             };
             let name = |field: &[u8]| {
@@ -280,8 +279,7 @@ fn no_header_with(wanted: &[&str], splits: &[Split]) -> Refused {
 /// lines of the input, parsed once with each possible separator. The function prefers a top row with several fields,
 /// then a header below a title, and last a table with one column.
 fn by_shape<'s>(splits: &'s [Split], reading: &Reading) -> Result<Start<'s>, Refused> {
-    // The top row for each separator, unless it cannot be parsed. `Start::first` returns the first row that the closure
-    // accepts.
+    // The top row for each separator, unless it cannot be parsed.
     let firsts = splits.iter().filter_map(|split| Start::first(split, reading, |_| true));
     let firsts: Vec<Start<'_>> = firsts.filter(|start| start.row.fault.is_none()).collect();
     let wide: Vec<Start<'_>> = firsts.iter().copied().filter(|start| start.width > 1).collect();
@@ -299,9 +297,8 @@ fn by_shape<'s>(splits: &'s [Split], reading: &Reading) -> Result<Start<'s>, Ref
 fn header_below_title<'s>(splits: &'s [Split], reading: &Reading) -> Result<Option<Start<'s>>, Refused> {
     let wide = splits.iter().filter_map(|split| Start::first(split, reading, |row| row.filled() > 1));
     let candidates: Vec<Start<'_>> = wide.collect();
-    // `is_in_table` is true if the lines above `start` look like a table, and not like a title: the separator of
-    // `start` cannot parse one of them, and an earlier candidate is followed by a row that is at least as wide as that
-    // candidate.
+    // The lines above `start` look like a table, and not like a title, if the separator of `start` cannot parse one of
+    // them, and an earlier candidate is followed by a row that is at least as wide as that candidate.
     let is_in_table = |start: &Start<'_>| {
         let has_row =
             |other: &Start<'_>| other.below.first().is_some_and(|row| row.fields.len() >= other.width);
@@ -379,6 +376,6 @@ fn no_row(splits: &[Split]) -> Refused {
         (Some(row), _) => Some(refused(row.line, row.fault.clone()?)),
         (None, line) => Some(Refused::OpenQuote { line: line? }),
     };
-    let empty = || refused(0, "it is empty: a CSV file begins with the names of its columns");
+    let empty = || refused(WHOLE_INPUT, "it is empty: a CSV file begins with the names of its columns");
     splits.iter().find_map(fault).unwrap_or_else(empty)
 }

@@ -72,10 +72,13 @@ impl<'a> Row<'a> {
     }
 }
 
+/// The line number of a refusal that concerns the whole input.
+const WHOLE_INPUT: u64 = 0;
+
 /// The reason why the input cannot be read.
 #[derive(Debug)]
 pub(crate) enum Refused {
-    /// The content is invalid. `line` counts from 1, and is 0 if the whole input is concerned.
+    /// The content is invalid. `line` counts from 1, or is [`WHOLE_INPUT`].
     Text { line: u64, why: String },
     /// The input ends inside the quotes of a row that begins in this line.
     OpenQuote { line: u64 },
@@ -86,8 +89,7 @@ pub(crate) enum Refused {
 impl fmt::Display for Refused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            // Lines count from 1. Line 0 means that the reason concerns the whole input.
-            Refused::Text { line: 0, why } => f.write_str(why),
+            Refused::Text { line: WHOLE_INPUT, why } => f.write_str(why),
             Refused::Text { line, why } => write!(f, "line {line}: {why}"),
             Refused::OpenQuote { line } => {
                 write!(f, "line {line}: a quote is never closed; {}", fields::QUOTES_ARE_TEXT)

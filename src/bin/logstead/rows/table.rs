@@ -1,7 +1,7 @@
 //! The rows of a table, below its header. The value of a row is the row as standard CSV: with commas, and with quotes
 //! where they are needed.
 
-use super::fields::{Fields, write_row};
+use super::fields::{Fields, LineEnd, write_row};
 use super::lines::{Lines, not_utf_8};
 use super::times::TimeColumn;
 use super::{Layout, Notes, Reading, Refused, Row, refused};
@@ -34,8 +34,9 @@ impl Table {
                 return Ok(Some((line, self.standard_row(lines.text()?).map_err(|why| refused(line, why))?)));
             }
             self.fields.clear();
-            // `add_line` returns `false` while a quoted field continues in the next line.
-            while !self.fields.add_line(lines.raw()).map_err(|why| refused(line, why))? {
+            while self.fields.add_line(lines.raw()).map_err(|why| refused(line, why))?
+                == LineEnd::InsideQuotes
+            {
                 if !lines.advance()? {
                     return Err(Refused::OpenQuote { line });
                 }

@@ -67,7 +67,8 @@ struct Input<'a> {
     reading: &'a Reading,
     path: &'a Path,
     file: File,
-    /// The size at the start, so that both passes read the same bytes of a file that grows. `None` for a pipe.
+    /// The size at the start, so that both passes read the same bytes of a file that grows. `None` for a pipe. Reading
+    /// a pipe fails after [`PIPE_BYTES`].
     initial_len: Option<u64>,
 }
 
@@ -117,10 +118,9 @@ pub(super) fn write(
     // With `--create`, a new topic gets enough partitions for the exported records.
     let partitions = checked.last_partition.map_or(1, |last| last.unsigned_abs() + 1);
     let mut run = Run { can_hand_over: can_hand_over(&settings), ..Run::default() };
-    // Each iteration stores rows until all are stored or a handover interrupts it. `run.stop` is set only after a
-    // handover, and says where to continue.
+    // Each iteration stores rows until all are stored or a handover interrupts it.
     let stored = loop {
-        // The topic may be created only in the first iteration. `None` forbids the creation.
+        // The topic may be created only in the first iteration.
         let partitions = if run.stop.is_none() { Some(partitions) } else { None };
         command.with_topic(common, partitions, Stay::Short, |inbox, topic| {
             input.store(inbox, topic, &checked, &mut run)
@@ -143,9 +143,6 @@ impl Input<'_> {
         mut visit: impl FnMut(u64, &Row<'_>) -> Result<(), E>,
     ) -> Result<(u128, Notes, Doubts), E> {
         let mut file = self.file.try_clone().map_err(Refused::Io)?;
-        // `initial_len` is the size of a regular file when the command began, and `None` for a pipe. Only that many
-        // bytes are read, so that all passes see the same rows of a growing file. Reading a pipe fails after
-        // `PIPE_BYTES`.
         if self.initial_len.is_some() {
             file.rewind().map_err(Refused::Io)?;
         }
@@ -275,8 +272,7 @@ impl Input<'_> {
             Failure::Data(format!("{}: {failure}; {next}", self.path.display()))
         })?;
         run.stored += sender.sent;
-        // For each partition, compute the number of the first row that is not stored there. `sender.number` is the next
-        // row of this pass. `sender.done` has the progress that was found at its start, which can be further.
+        // The progress that was found at the start of this pass can be further than the pass has come.
         let done = sender.done.iter().map(|next| sender.number.max(*next));
         run.stop = if is_store_wanted {
             Some(Stop { topic_id: sender.topic.id(), done: done.collect() })

@@ -132,14 +132,12 @@ pub(super) fn write(command: &Write, common: &Common, path: &Path, reading: &Rea
 /// `is_first_open` is `false` if the command has closed the store for such a process before, and now opens it again.
 fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_first_open: bool) -> Done {
     let unusable = |why: &dyn std::fmt::Display| Failure::Usage(format!("{}: {why}", path.display()));
-    // Here `Log` is the followed text file with its rotated predecessors, and no partition.
     let log = Log::new(path).map_err(|error| unusable(&error))?;
     let metadata = fs::metadata(&log.path);
     if metadata.as_ref().is_ok_and(|metadata| !metadata.is_file()) {
         return Err(unusable(&"--follow needs a regular file; pass a pipe as standard input"));
     }
-    // `read_through_ns` is the modification time of the newest rotated file. A run without a saved position counts all
-    // files up to that time as read.
+    // A run without a saved position counts all files up to the last rotation as read.
     let read_through_ns = log.last_rotation().map_err(|error| unusable(&error))?;
     let has_rotated_files = read_through_ns != i64::MIN;
     // A missing file is normal during a rotation. If there are no rotated files either, the name is probably misspelt.
@@ -149,9 +147,8 @@ fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_f
         return Err(unusable(&error));
     }
     let (settings, _) = command.topic_rules(common)?;
-    // `stay` says how long the command keeps the store: until it ends, or until another process wants the store. At the
-    // first open it does not ask another command for the store, because two commands that never end would take it from
-    // each other for ever.
+    // At the first open the command does not ask another command for the store, because two commands that never end
+    // would take it from each other for ever.
     let stay = if !can_hand_over(&settings) {
         Stay::Long
     } else if is_first_open {
@@ -309,8 +306,8 @@ impl Follower<'_> {
         self.layout = None;
         self.state.is_rotated = false;
         self.state.is_skipping = false;
-        // `done` counts the rows that an interrupted run has stored and that must be skipped. They were those of the
-        // previous file, so no row of the new one is skipped.
+        // The rows that an interrupted run has stored were those of the previous file, so no row of the new one is
+        // skipped.
         self.position.sender.done.fill(0);
         self.position.save(self.state.json())
     }
@@ -396,7 +393,6 @@ impl Follower<'_> {
         // If a normal chunk has no complete row, retry with the size of the largest row.
         for size in [PART_BYTES, ROW_BYTES_MAX] {
             let Some(file) = &self.file else { break };
-            // `read` returns `None` if the file was truncated or overwritten since the position was taken.
             let Some(part) = place.read(file, size).map_err(unreadable)? else {
                 return Ok(ReadOutcome::Replaced);
             };

@@ -101,9 +101,7 @@ impl Position {
     pub(super) fn save(&mut self, place: Value) -> Done {
         let Sender { producer, topic, done, number, .. } = &self.sender;
         producer.flush()?;
-        // For each partition, `mark` returns the offset after the flushed rows and, if the rows go through an inbox,
-        // the producer's next sequence number. The next run counts from there how many rows were stored after this
-        // save. `done` has, for each partition, how many of the next rows an interrupted run has stored already.
+        // The next run counts from these marks how many rows were stored after this save.
         let marks = (0..).zip(done).map(|(partition, _)| producer.mark(topic, partition));
         let marks: Vec<_> = marks.collect::<logstead::Result<_>>()?;
         let partitions: Vec<(i64, u64)> =
@@ -237,12 +235,11 @@ impl Saved {
         let mut reaches_saved_offsets = true;
         let mut has_same_ends = true;
         for (number, (end, _)) in (0..).zip(&self.partitions) {
-            // `last` is the offset of the producer's last record in the partition. A partition that the topic lacks
-            // gets the end -1.
-            let (last, end_now) = if number < partitions(topic).end {
+            const NO_PARTITION: i64 = -1;
+            let (last_of_producer, end_now) = if number < partitions(topic).end {
                 (producer.last_offset(topic, number)?, topic.partition(number)?.try_log_end_offset()?)
             } else {
-                (None, -1)
+                (None, NO_PARTITION)
             };
             let saved_last = match self.last.as_ref().and_then(|last| last.get(number as usize)) {
                 Some(saved_last) => *saved_last,
@@ -250,11 +247,10 @@ impl Saved {
                 // saved end.
                 None => Some(end - 1).filter(|last| *last >= 0),
             };
-            has_producer_state |= last.is_some();
-            reaches_saved_offsets &= end_now >= 0 && last >= saved_last;
+            has_producer_state |= last_of_producer.is_some();
+            reaches_saved_offsets &= end_now >= 0 && last_of_producer >= saved_last;
             has_same_ends &= end_now == *end;
         }
-        // `restored_id` is the id that `restore-topic` has given the topic.
         let is_restored = self.restored_id == json!(topic.id());
         match (has_producer_state, is_restored) {
             // The topic was created again: it does not know the producer, and was not restored.
@@ -322,8 +318,8 @@ pub(crate) fn restore_positions(store: &Store, topic: &str, from: &Store) -> log
         match last_value(&saved_in) {
             Ok(Some(mut saved)) if was_saved_for(&saved, &old_id) => {
                 saved["restored_id"] = json!(new_id);
-                // `None`: the append expects no particular end offset.
-                saved_in.append([record(&saved_in, &saved.to_string())], None, Acks::All)?;
+                let expected_end = None;
+                saved_in.append([record(&saved_in, &saved.to_string())], expected_end, Acks::All)?;
             }
             Err(error) if lacks_key(&error) => warn(format_args!(
                 "warning: without --key-file, the position in {name} counts only in the store that has written it"

@@ -157,8 +157,7 @@ fn is_safe_to_read(rotated: &File, log_file: Option<&File>) -> io::Result<bool> 
     if !is_quiet(&info) {
         return Ok(false);
     }
-    // `continues` is true if the live file still has the last bytes of the copy at the same offset, so it is not
-    // truncated yet.
+    // If the live file continues the copy, it is not truncated yet.
     match log_file {
         Some(log_file) if is_recent => Ok(!continues(log_file, rotated)?),
         _ => Ok(true),
@@ -213,7 +212,8 @@ pub(super) enum Next {
     NotYet,
 }
 
-/// The name under which a program writes its log.
+/// The name under which a program writes its log. This log is no partition, but a text file with its rotated
+/// predecessors.
 pub(super) struct Log {
     dir: PathBuf,
     pub(super) path: PathBuf,
@@ -287,10 +287,11 @@ impl Log {
         // Whether the rotation puts its number before the extension, as in `app-1.log`.
         let is_inside =
             entries.iter().any(|e| Some(e.inode) == inode && e.rotation_suffix(self.stem()).is_some());
-        // `form` is the text before and the text after the number in the name of a rotated file.
-        let form = if is_inside { self.stem() } else { (self.name.as_str(), "") };
-        let mut rotated: Vec<_> =
-            entries.into_iter().filter_map(|entry| Some((entry.rotation_suffix(form)?, entry))).collect();
+        let text_around_number = if is_inside { self.stem() } else { (self.name.as_str(), "") };
+        let mut rotated: Vec<_> = entries
+            .into_iter()
+            .filter_map(|entry| Some((entry.rotation_suffix(text_around_number)?, entry)))
+            .collect();
         // If the times are equal, a higher counter is older, and a later date is newer.
         let counter = |number: &str| std::cmp::Reverse(number.parse::<u16>().ok());
         rotated.sort_by_key(|(number, entry)| (entry.modified, counter(number), number.clone()));
@@ -339,7 +340,7 @@ impl Log {
         Ok(None)
     }
 
-    /// Returns when the newest rotated file was changed.
+    /// Returns when the newest rotated file was changed, or `i64::MIN` if there is none.
     pub(super) fn last_rotation(&self) -> io::Result<i64> {
         Ok(self.rotated(None)?.last().map_or(i64::MIN, |entry| entry.modified))
     }

@@ -84,9 +84,8 @@ impl Sender {
             })
         };
         let done = partitions(topic).map(first_missing_row).collect::<Result<_, _>>()?;
-        // The numbering begins at row 0. `row_header` is the buffer for the header's value, and `Some` turns the header
-        // on.
-        Ok(Sender { row_header: Some(String::new()), ..Sender::new(producer, topic, done, 0) })
+        let first_row = 0;
+        Ok(Sender { row_header: Some(String::new()), ..Sender::new(producer, topic, done, first_row) })
     }
 
     /// If the input is a short file, chooses a random partition for its rows without a key. `send` chooses by the row
@@ -108,8 +107,6 @@ impl Sender {
     /// stored it there.
     pub(super) fn send(&mut self, row: &Row<'_>) -> logstead::Result<()> {
         let number = self.number;
-        // A `run` is a group of consecutive rows. Those of its rows that have no key go to the same partition, so that
-        // they fill a batch.
         let run = self.number / KEYLESS_RUN_ROWS;
         let partition_of = |key: &[u8]| self.producer.partition_for_key(&self.topic, key);
         let partition = match (row.partition, row.key, self.keyless_partition) {
@@ -130,8 +127,7 @@ impl Sender {
             }
         };
         self.number += 1;
-        // Skip a row that is stored already. If the records have a header with the row number, `done` has the number of
-        // the first row that the partition lacks. Without that header, `done` has a count of rows to skip.
+        // Skip a row that is stored already.
         match (partition.and_then(|partition| self.done.get_mut(partition as usize)), &self.row_header) {
             (Some(first_missing), Some(_)) if number < *first_missing => return Ok(()),
             (Some(rows_to_skip @ 1..), None) => {

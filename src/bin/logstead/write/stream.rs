@@ -124,12 +124,11 @@ impl Stream<'_> {
         if let Some(closed_at) = self.closed_at {
             std::thread::sleep(HANDOVER_TIME.saturating_sub(closed_at.elapsed()));
         }
-        // The default partition count for `--create`. After a handover it is `None`, so that no topic is created.
-        let partitions = if self.closed_at.is_none() { Some(1) } else { None };
-        let (inbox, topic) = self.command.open(self.common, partitions, self.stay)?;
-        // The outlet is a producer of this process (`Own`), or sends to the inbox of the process that has the store
-        // open. `None` means that the producer has no name.
-        let outlet = Outlet::open(&inbox, &topic, None, self.command.compression)?;
+        // After a handover no topic is created.
+        let default_partitions = if self.closed_at.is_none() { Some(1) } else { None };
+        let (inbox, topic) = self.command.open(self.common, default_partitions, self.stay)?;
+        let producer_name = None;
+        let outlet = Outlet::open(&inbox, &topic, producer_name, self.command.compression)?;
         if let Outlet::Own(producer) = &outlet {
             let delivered = Arc::clone(&self.delivered);
             producer.on_delivery(move |batch| match batch {

@@ -75,8 +75,6 @@ impl Checkpointer<'_> {
             let start = starts.entry(key).or_default();
             *start = saved_start.max(*start);
         }
-        // The ends of all partitions at a moment between two decisions of transactions, or `None` if the store has no
-        // transactions.
         let decided_ends = self.ends_between_decisions()?;
         // Take the snapshots of `__consumer_offsets` first. In `taken`, `Ok(None)` marks a partition that the writer
         // has changed, so that the attempt fails.

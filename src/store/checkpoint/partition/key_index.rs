@@ -12,11 +12,10 @@ impl PartitionCopy<'_, '_> {
     /// Copies those that cover only records of the checkpoint, and removes those that the store has replaced or no
     /// longer has. Errors are ignored, because opening the checkpoint indexes the missing records again.
     pub(super) fn key_index(&mut self, in_source: &Names) {
-        // `snapshot` is the log as it was at the cut. If retention or compaction has removed records since then, the
-        // store's index may lack them, and no index file is copied.
+        // If retention or compaction has removed records since the cut, the store's index may lack them, and no index
+        // file is copied.
         let is_index_usable = self.snapshot.is_still_in_log();
         let end = self.snapshot.end;
-        // `range_of` returns the offsets that an index file covers, or `None` for any other file.
         let is_wanted = |name: &str| is_index_usable && range_of(name).is_some_and(|range| range.end <= end);
         let indexes_in_copy = self.in_copy.values().filter(|file| range_of(&file.name).is_some());
         let (kept, stale): (Vec<&Entry>, Vec<&Entry>) = indexes_in_copy.partition(|in_copy| {

@@ -251,9 +251,8 @@ impl DirectoryPair<'_> {
             (Some(in_copy), Some(in_source)) => in_copy.file == in_source.file,
             _ => false,
         };
-        // `covered` is the number of the copy's segments that begin in the offsets of this one.
         let segments_below = |offset| logs.partition_point(|(log_base, _)| *log_base < offset);
-        let covered = segments_below(end) - segments_below(base);
+        let covered_segments = segments_below(end) - segments_below(base);
         // A closed segment that is no hard link is up to date only if it was modified strictly later than the source's
         // file. A different file with the same time is a former hard link, whose source the store has replaced.
         let is_newer =
@@ -266,13 +265,14 @@ impl DirectoryPair<'_> {
             } else {
                 SegmentAction::Put
             }
-        } else if is_shared && covered == 1 {
+        } else if is_shared && covered_segments == 1 {
             // The copy has a hard link of the source's file.
             if is_finished { SegmentAction::Keep } else { SegmentAction::Index }
-        } else if !segment.is_contiguous() && covered > 0 {
+        } else if !segment.is_contiguous() && covered_segments > 0 {
             // The source's segment may have been compacted, and the copy has segments with its offsets. The copy is up
             // to date if it has one such segment, which is newer and has the same digest.
-            let is_same = covered == 1 && in_copy.is_some_and(is_newer) && self.has_digest_of(segment)?;
+            let is_same =
+                covered_segments == 1 && in_copy.is_some_and(is_newer) && self.has_digest_of(segment)?;
             if is_same { SegmentAction::Keep } else { SegmentAction::Exchange }
         } else if is_finished && in_copy.is_some_and(is_newer) {
             SegmentAction::Keep
