@@ -85,7 +85,6 @@ impl Builder {
         read: impl Fn(&mut Task, Option<&[u8]>, Option<&[u8]>, i64) -> StepResult + Send + Sync + 'static,
     ) -> StepId {
         let mut graph = self.graph();
-        // A source has no parent steps, hence the empty slice.
         let step = graph.step("KSTREAM-SOURCE", &[], StepKind::Source(topic));
         graph.sources.push(Source { topic, step, read: Box::new(read) });
         step

@@ -67,8 +67,8 @@ impl Clock {
             let why = format!("windows and joins take timestamps from 0 to {TIME_MAX}, not {time}");
             return Err(Box::new(Fault::Record(why.into())));
         }
-        // `NOT_STORED` means that the state was stored without a clock, so `now` is the greatest timestamp of its rows.
-        // The windows that were closed at that time count as already emitted.
+        // In a state that was stored without a clock, `now` is the greatest timestamp of its rows. The windows that
+        // were closed at that time count as already emitted.
         if self.emitted_to == NOT_STORED {
             self.emitted_to = (self.now - wait).max(UNKNOWN);
         }

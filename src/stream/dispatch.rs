@@ -42,7 +42,6 @@ impl Graph {
     /// emitted.
     pub(super) fn catch_up(&self, task: &mut Task, state: StateId, now: i64) -> StepResult<bool> {
         let mut may_have_emitted = false;
-        // `closes_at` caches the stream time at which the next held result of each state is due.
         if let Some(close) = &self.states[state.0].close
             && now >= task.closes_at[state.0]
         {
@@ -119,7 +118,6 @@ impl TimerSpec {
         // Intervals are counted from `due`, so a late call does not shift the later ones.
         let into_interval = now.saturating_sub(due) % self.every;
         clock.due = Some((now - into_interval).saturating_add(self.every));
-        // `detached`: the results of the timer do not get the headers of the current record.
         task.detached(|task| (self.fire)(task, now))
     }
 }

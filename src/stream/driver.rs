@@ -123,7 +123,6 @@ impl TestDriver {
         let mut value_bytes = Vec::new();
         let unencodable =
             |why: Refusal| ErrorKind::Unencodable { topic: topic.to_owned(), why: why.to_string() };
-        // `publish` only encodes, as for a topic of the user. It returns `false` for a missing key or value.
         let has_key = publish(&key, &mut key_bytes).map_err(unencodable)?;
         let has_value = publish(&value, &mut value_bytes).map_err(unencodable)?;
         let key = has_key.then_some(&key_bytes[..]);
@@ -193,8 +192,8 @@ impl TestDriver {
         };
         // Tell the steps that no message is in flight any more.
         self.task.all_delivered();
-        // `faults` has the failures of results that come from timers or closed windows, and not from the record. They
-        // cause no rollback. The first of them is reported if nothing else has failed, and the rest are dropped.
+        // The failures of results that come from timers or closed windows cause no rollback. The first of them is
+        // reported if nothing else has failed, and the rest are dropped.
         let detached_fault = self.task.faults.drain(..).next();
         if let Err(fault) = rollback.and(outcome) {
             return Err(self.error(*fault));

@@ -17,14 +17,16 @@ use std::sync::{Arc, OnceLock};
 
 use siphasher::sip::SipHasher13;
 
+use super::builder::Builder;
 use super::fault::{Refusal, StepResult, stored};
 use super::graph::StepKind;
 use super::ids::TopicId;
-use super::pair::Pair;
+use super::join::JoinKind;
+use super::pair::{self, Pair};
 use super::serde::{Data, Stored, bytes_of, copied, store_some};
 use super::state::{Layout, Rows, StateLookup};
-use super::table::{Table, TableNode};
-use super::task::{Task, TaskLocal};
+use super::table::{Getter, Table, TableNode};
+use super::task::{MemorySlot, Task, TaskLocal};
 use crate::HandlerError;
 use crate::types::TopicRole;
 
@@ -75,6 +77,17 @@ impl TaskLocal for RequestHashes {
     }
 }
 
+/// The data that the two stages on the left side of a join share.
+struct ForeignJoin<F> {
+    /// `Inner` or `Left`.
+    kind: JoinKind,
+    requests: TopicId,
+    answers: TopicId,
+    /// Returns the foreign key of a left row.
+    foreign_key: F,
+    request_hashes: MemorySlot<RequestHashes>,
+}
+
 impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     /// Joins each row with the row of another table whose key `select` returns. Rows for which it returns
     /// `None`, or a key that the other table does not have, are left out.
@@ -93,8 +106,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         select: impl Fn(&V) -> K2 + Send + Sync + 'static,
         join: impl Fn(&V, &T) -> R + Send + Sync + 'static,
     ) -> Table<'b, K, R::Inner> {
-        // `false` is `is_left`: this is an inner join.
-        self.foreign::<K2, T, R::Inner>(false, other, select, move |left, right| {
+        self.foreign::<K2, T, R::Inner>(JoinKind::Inner, other, select, move |left, right| {
             join(left, right?).into_inner()
         })
     }
@@ -106,19 +118,16 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         select: impl Fn(&V) -> K2 + Send + Sync + 'static,
         join: impl Fn(&V, Option<&T>) -> R + Send + Sync + 'static,
     ) -> Table<'b, K, R::Inner> {
-        // `true` is `is_left`: this is a left join.
-        self.foreign::<K2, T, R::Inner>(true, other, select, move |left, right| {
+        self.foreign::<K2, T, R::Inner>(JoinKind::Left, other, select, move |left, right| {
             join(left, right).into_inner()
         })
     }
 
-    /// Builds a foreign key join of this (left) table with `other` (right), a left join if `is_left`. The two rows can
-    /// be in different tasks, so they exchange messages through two internal topics, in three stages. A changed left
-    /// row sends a request to subscribe to its foreign key. The right side stores the subscription and answers with its
-    /// row. The left side joins the answer with its current row.
+    /// Builds a foreign key join of this (left) table with `other` (right). The two rows can be in different tasks, so
+    /// they exchange messages through two internal topics, in three stages.
     fn foreign<K2: Data, T: Stored, R: Stored>(
         &self,
-        is_left: bool,
+        kind: JoinKind,
         other: &Table<'b, K2::Inner, T>,
         select: impl Fn(&V) -> K2 + Send + Sync + 'static,
         join: impl Fn(&V, Option<&T>) -> Option<R> + Send + Sync + 'static,
@@ -140,34 +149,44 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             graph.step("KTABLE-SINK", &[self.step], StepKind::Sink(requests));
             (requests, answers)
         };
+        let foreign_key = move |value: &Option<V>| select(value.as_ref()?).into_inner();
+        let request_hashes = app.memory();
+        let foreign_join = Arc::new(ForeignJoin { kind, requests, answers, foreign_key, request_hashes });
+        // The stages are added in this order, because the names of stored states contain the numbers of their steps.
+        self.add_request_stage(Arc::clone(&foreign_join));
+        other.add_subscription_stage::<K>(app, right_row, requests, answers);
+        self.add_result_stage(foreign_join, left_row, join)
+    }
 
-        // Stage 1: a changed left row unsubscribes from its old foreign key and subscribes to the new one.
-        let foreign_key = Arc::new(move |value: &Option<V>| select(value.as_ref()?).into_inner());
-        let foreign = Arc::clone(&foreign_key);
-        // A request carries a hash of the left value, and its answers repeat that hash, by which stage 3 recognizes
-        // outdated answers. `request_hashes` has the hash of each left row's last request while messages are in flight.
-        let request_hashes = Arc::new(app.memory::<RequestHashes>());
-        let sent_hashes = Arc::clone(&request_hashes);
+    /// Adds the first stage to the left table: a changed row unsubscribes from its old foreign key and subscribes to
+    /// the new one.
+    fn add_request_stage<K2, F>(&self, foreign_join: Arc<ForeignJoin<F>>)
+    where
+        K2: Stored,
+        F: Fn(&Option<V>) -> Option<K2> + Send + Sync + 'static,
+    {
+        let ForeignJoin { kind, requests, .. } = *foreign_join;
         self.node.out.add(Box::new(move |task, key, change, time| {
-            let new_foreign = foreign(change.new);
-            let old_foreign = foreign(change.old);
+            let new_foreign = (foreign_join.foreign_key)(change.new);
+            let old_foreign = (foreign_join.foreign_key)(change.old);
             let has_same_foreign_key = key_bytes(&new_foreign)? == key_bytes(&old_foreign)?;
             let hash = change.new.as_ref().map(hash).transpose()?;
-            let RequestHashes(hashes) = task.memory(&sent_hashes);
+            let RequestHashes(hashes) = task.memory(&foreign_join.request_hashes);
             hashes.insert(bytes_of(key)?, hash);
             // With too many hashes, ask the owner of the task to deliver all messages, after which the hashes are
             // dropped.
             task.is_full |= hashes.len() > REQUEST_HASHES_MAX;
-            let mut request = |foreign: &Option<K2::Inner>, instruction| {
+            let mut request = |foreign: &Option<K2>, instruction| {
                 send_request(task, requests, foreign, key, instruction, hash, time)
             };
             let has_or_had_row = change.new.is_some() || change.old.is_some();
             let has_or_had_foreign_key = new_foreign.is_some() || old_foreign.is_some();
-            let result_can_change = if is_left { has_or_had_row } else { has_or_had_foreign_key };
+            let result_can_change =
+                if kind == JoinKind::Left { has_or_had_row } else { has_or_had_foreign_key };
             if !result_can_change {
                 return Ok(());
             }
-            if !is_left && new_foreign.is_none() {
+            if kind == JoinKind::Inner && new_foreign.is_none() {
                 return request(&old_foreign, Instruction::UnsubscribeAndDelete);
             }
             let leaves_old_foreign_key = old_foreign.is_some() && !has_same_foreign_key;
@@ -176,44 +195,65 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             }
             // A left join has a result without a right row too. After a change of the foreign key, the result of the
             // old one must be deleted even if the new right row is missing.
-            let must_answer = is_left || leaves_old_foreign_key;
+            let must_answer = kind == JoinKind::Left || leaves_old_foreign_key;
             request(&new_foreign, if must_answer { Instruction::Always } else { Instruction::IfFound })
         }));
+    }
 
-        // Stage 2: the right side stores the subscriptions, and answers each request and each change of a right row.
-        let read = Arc::clone(&right_row);
+    /// Adds the second stage to the right table: it stores the subscriptions, and answers each request and each change
+    /// of a row. `L` is the key type of the left table.
+    fn add_subscription_stage<L: Stored>(
+        &self,
+        app: &Builder,
+        right_row: Getter<K, V>,
+        requests: TopicId,
+        answers: TopicId,
+    ) {
         // The source step needs the state with the subscriptions, but that state can only be added to the graph after
         // the source. So the source gets a cell, which is filled below.
         let subscriptions_cell = Arc::new(OnceLock::new());
-        let subscriptions: Arc<OnceLock<Subscriptions<K2::Inner, K>>> = Arc::clone(&subscriptions_cell);
+        let subscriptions: Arc<OnceLock<Subscriptions<K, L>>> = Arc::clone(&subscriptions_cell);
         let source = app.read_raw(requests, move |task, foreign, request, time| {
             let subscriptions = *subscriptions.get().expect("it is set before the first record");
-            handle_request(task, subscriptions, &read, answers, foreign, request, time)
+            handle_request(task, subscriptions, &right_row, answers, foreign, request, time)
         });
         let subscriptions = {
             let mut graph = app.graph();
-            let step =
-                graph.join("KTABLE-FK-JOIN-SUBSCRIPTION", &[source, other.step], StepKind::TableChange);
+            let step = graph.join("KTABLE-FK-JOIN-SUBSCRIPTION", &[source, self.step], StepKind::TableChange);
             graph.step("KTABLE-SINK", &[step], StepKind::Sink(answers));
             *subscriptions_cell.get_or_init(|| {
-                let state = graph.state::<Subscription<K2::Inner, K>, u64>(Layout::Plain, step);
+                let state = graph.state::<Subscription<K, L>, u64>(Layout::Plain, step);
                 graph.states[state.0].rows_begin_with_key = false;
                 Rows::new(state)
             })
         };
-        other.node.out.add(Box::new(move |task, key, change, time| {
+        self.node.out.add(Box::new(move |task, key, change, time| {
             for (left, hash) in subscribers(task, subscriptions, key)? {
                 send_answer(task, answers, &left, Some(key), change.new.as_ref(), Some(hash), time)?;
             }
             Ok(())
         }));
+    }
 
-        // Stage 3: an answer is joined with the current left row, unless it is outdated.
+    /// Adds the third stage to the left table: an answer is joined with the current row, unless it is outdated. Returns
+    /// the joined table.
+    fn add_result_stage<K2, F, T: Stored, R: Stored>(
+        &self,
+        foreign_join: Arc<ForeignJoin<F>>,
+        left_row: Getter<K, V>,
+        join: impl Fn(&V, Option<&T>) -> Option<R> + Send + Sync + 'static,
+    ) -> Table<'b, K, R>
+    where
+        K2: Stored,
+        F: Fn(&Option<V>) -> Option<K2> + Send + Sync + 'static,
+    {
+        let app = self.app;
+        let ForeignJoin { kind, requests, answers, .. } = *foreign_join;
         let node = TableNode::new();
         let results = Arc::clone(&node);
         let source = app.read_raw(answers, move |task, key, answer, time| {
             let requested_hash =
-                task.memory(&request_hashes).0.get(key.unwrap_or_default()).copied().flatten();
+                task.memory(&foreign_join.request_hashes).0.get(key.unwrap_or_default()).copied().flatten();
             let key: K = stored(K::load(key.unwrap_or_default()))?;
             // `foreign_key_mark` is a hash of the foreign key that the answer is about, or `NO_KEY` if the left row had
             // no foreign key. `answered_hash` is the hash of the left value in the request.
@@ -222,7 +262,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let current = left_row(task, &key)?.map(|(value, _)| value);
             let names_current_foreign_key = || -> Result<bool, Refusal> {
                 Ok(foreign_key_mark != NO_KEY
-                    && foreign_key_mark == key_mark(foreign_key(&current).as_ref())?)
+                    && foreign_key_mark == key_mark((foreign_join.foreign_key)(&current).as_ref())?)
             };
             // The hash that an up-to-date answer has. If a request for this row is in flight, it is the hash in that
             // request. If none is, the subscription belongs to the current row, so any answer about its foreign key is
@@ -235,7 +275,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 // this crate has left it in a stored topic. Compare with the hash of the current value.
                 Some(value) => Some(hash(value)?),
             };
-            let has_result = right_value.is_some() || is_left;
+            let has_result = right_value.is_some() || kind == JoinKind::Left;
             // An outdated answer is ignored if it would produce a result. An outdated answer that deletes the result of
             // an inner join may still have to be applied, because an inner join gets no later answer while the right
             // row is missing.
@@ -244,7 +284,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 if has_result {
                     return Ok(());
                 }
-                let foreign = foreign_key(&current);
+                let foreign = (foreign_join.foreign_key)(&current);
                 match foreign_key_mark {
                     // Apply the deletion if it is about the row's current foreign key. Answers about one foreign key
                     // come in order, so no newer one has been applied.
@@ -308,9 +348,7 @@ fn send_request<K2: Stored, K: Stored>(
     hash: Option<u64>,
     time: i64,
 ) -> StepResult {
-    let value = |out: &mut Vec<u8>| {
-        super::pair::write(out, instruction as i64, Some(key), hash.as_ref()).map(|()| true)
-    };
+    let value = |out: &mut Vec<u8>| pair::write_value(out, instruction as i64, Some(key), hash.as_ref());
     task.send(requests, |out| store_some(foreign.as_ref(), out), value, time)
 }
 
@@ -331,8 +369,7 @@ fn send_answer<K: Stored, K2: Stored, T: Stored>(
     // The answer carries only a hash of the foreign key, or `NO_KEY`. By it the receiver checks whether the left row
     // still has this foreign key.
     let mark = key_mark(foreign)?;
-    // `true` says that the record has a value, so it is no tombstone even without `row`.
-    let value = |out: &mut Vec<u8>| super::pair::write(out, mark, row, hash.as_ref()).map(|()| true);
+    let value = |out: &mut Vec<u8>| pair::write_value(out, mark, row, hash.as_ref());
     task.send(answers, |out| store_some(Some(key), out), value, time)
 }
 
@@ -342,7 +379,7 @@ fn send_answer<K: Stored, K2: Stored, T: Stored>(
 fn handle_request<K2: Stored, K: Stored, T: Stored>(
     task: &mut Task,
     subscriptions: Subscriptions<K2, K>,
-    right_row: &super::table::Getter<K2, T>,
+    right_row: &Getter<K2, T>,
     answers: TopicId,
     foreign: Option<&[u8]>,
     request: Option<&[u8]>,
@@ -364,7 +401,6 @@ fn handle_request<K2: Stored, K: Stored, T: Stored>(
         }
         let subscription = Subscription { foreign: key, left: copied(&left)? };
         let subscribes = matches!(instruction, Instruction::IfFound | Instruction::Always);
-        // Writing `None` deletes the subscription.
         let hash = if subscribes { left_hash } else { None };
         subscriptions.put(task, &subscription, &hash, time)?;
         foreign = Some(subscription.foreign);
@@ -409,7 +445,7 @@ struct Subscription<K2, K> {
 /// The bytes with which all subscriptions to a key begin: its length and itself.
 fn prefix_of<K2: Stored>(foreign: &K2) -> Result<Vec<u8>, Refusal> {
     let mut bytes = Vec::new();
-    super::pair::write_with_length(&mut bytes, Some(foreign)).map(|()| bytes)
+    pair::write_with_length(&mut bytes, Some(foreign)).map(|()| bytes)
 }
 
 impl<K2: Stored, K: Stored> Stored for Subscription<K2, K> {
@@ -418,12 +454,12 @@ impl<K2: Stored, K: Stored> Stored for Subscription<K2, K> {
     }
 
     fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
-        super::pair::write_with_length(out, Some(&self.foreign))?;
+        pair::write_with_length(out, Some(&self.foreign))?;
         self.left.store(out)
     }
 
     fn task_key(mut stored: &[u8], without_times: bool) -> Option<&[u8]> {
-        K2::task_key(super::pair::take_with_length(&mut stored)?, without_times)
+        K2::task_key(pair::take_with_length(&mut stored)?, without_times)
     }
 
     fn record_key(stored: &[u8]) -> Option<&[u8]> {

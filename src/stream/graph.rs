@@ -193,6 +193,7 @@ pub(super) struct Graph {
     pub(super) topics: Vec<Topic>,
     pub(super) states: Vec<StateSpec>,
     pub(super) timers: Vec<TimerSpec>,
+    /// One for each `count_by`.
     pub(super) releases: Vec<Release>,
     /// The steps whose inputs must be co-partitioned.
     pub(super) joins: Vec<StepId>,
@@ -354,6 +355,11 @@ impl Graph {
     /// its topic if `follows_topic` returns `true` for that topic.
     pub(super) fn upstream(&self, step: StepId, follows_topic: impl Fn(TopicId) -> bool) -> Vec<StepId> {
         self.upstream_through(step, follows_topic, |_| true)
+    }
+
+    /// Returns `step` and the steps of its sub-topology whose results reach it, sorted. The search follows no topic.
+    pub(super) fn upstream_in_part(&self, step: StepId) -> Vec<StepId> {
+        self.upstream(step, |_| false)
     }
 
     /// Returns `step` and the steps whose results reach it, sorted. The search continues from a source to the sinks of

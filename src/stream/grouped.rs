@@ -8,7 +8,7 @@ use super::fault::{StepResult, stored};
 use super::graph::StepKind;
 use super::ids::TopicId;
 use super::serde::{Data, Stored, copy};
-use super::steps::{Stream, decode};
+use super::steps::{Partitioning, Stream, decode};
 use super::table::{Table, TableNode, rows_getter};
 
 /// Records grouped by key, for an aggregation over all of them or over windows.
@@ -30,7 +30,7 @@ impl<K, V> fmt::Debug for GroupedStream<'_, K, V> {
 impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// Groups the records by their keys, for an aggregation. Records without a key are left out.
     pub fn group_by_key(&self) -> GroupedStream<'b, K, V> {
-        if !self.rekeyed {
+        if !self.is_rekeyed() {
             return GroupedStream::of(self.clone(), None);
         }
         // The records are repartitioned. If only counts follow, their values are neither encoded nor decoded. So there
@@ -55,8 +55,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
                 without_values.send(task, &key, &Some(()), time)
             }
         });
-        let rekeyed = false;
-        GroupedStream { stream: Stream::new(self.app, step, out, rekeyed), fed_by: Some(topic), counts }
+        let stream = Stream::new(self.app, step, out, Partitioning::ByKey);
+        GroupedStream { stream, fed_by: Some(topic), counts }
     }
 
     /// Groups the records by another key, for an aggregation. The records are repartitioned, so
@@ -144,11 +144,9 @@ impl<K: Data, V: Data, R: Stored> Fold<K, V, R> {
     ) -> Self {
         let first = Arc::clone(&init);
         let add = move |key: &K::Inner, value: &V, result: Option<R>| {
-            // `result` is `None` for the first record of a group. `data` converts a stored result into the user's type.
             let result = if result.is_some() { data(result)? } else { init() };
             Ok(add(key, value, result).into_inner())
         };
-        // `first` is a second handle of `init`. Kafka Streams sends the initial result as the old value of a new row.
         Fold { method: Method::Aggregate, add: Box::new(add), first: Box::new(move || first().into_inner()) }
     }
 }
@@ -181,8 +179,8 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
             of_all.send(task, key, &value.inner().map(drop), time)
         }));
         self.counts.add(Box::new(move |task, key, value, time| of_counts.send(task, key, value, time)));
-        // `false` is `rekeyed`: the records are in the partitions of their keys already.
-        GroupedStream::of(Stream::new(self.stream.app, self.stream.step, out, false), self.fed_by)
+        let stream = Stream::new(self.stream.app, self.stream.step, out, Partitioning::ByKey);
+        GroupedStream::of(stream, self.fed_by)
     }
 
     /// Combines the values of each key into one of the same type. The first value is the result as it is.
@@ -225,8 +223,7 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
             let (Some(key), Some(_)) = (key.inner(), value.inner()) else { return Ok(()) };
             let before = rows.get(task, key)?;
             let time = before.as_ref().map_or(time, |(_, row_time)| time.max(*row_time));
-            // `old` is the row's value before this record, if a later step needs it. The row is read again for it,
-            // because `fold.add` consumes `before`.
+            // The row is read again for the old value, because `fold.add` consumes `before`.
             let old = match &before {
                 _ if !results.sends_old() => None,
                 Some(_) => rows.value(task, key)?,

@@ -8,7 +8,7 @@ use super::fault::StepResult;
 use super::graph::StepKind;
 use super::paired_join::Join;
 use super::serde::{Data, Stored};
-use super::steps::Stream;
+use super::steps::{Partitioning, Stream};
 use super::table::{Getter, Table, TableNode, TableWindows, rows_getter};
 use super::task::Task;
 
@@ -20,7 +20,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         table: &Table<'b, K::Inner, T>,
         join: impl Fn(&V::Inner, &T) -> R + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
-        self.with_table(table, false, move |value, row| row.map(|row| join(value, row)))
+        self.with_table(table, JoinKind::Inner, move |value, row| row.map(|row| join(value, row)))
     }
 
     /// Like [`Stream::join_table`], but also with the records whose key has no row.
@@ -29,7 +29,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         table: &Table<'b, K::Inner, T>,
         join: impl Fn(&V::Inner, Option<&T>) -> R + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
-        self.with_table(table, true, move |value, row| Some(join(value, row)))
+        self.with_table(table, JoinKind::Left, move |value, row| Some(join(value, row)))
     }
 
     /// Adds a join of this stream with a table. Records without a value are dropped, and so are those for which `join`
@@ -37,15 +37,14 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     fn with_table<T: Stored, R: 'static>(
         &self,
         table: &Table<'b, K::Inner, T>,
-        is_left: bool,
+        kind: JoinKind,
         join: impl Fn(&V::Inner, Option<&T>) -> Option<R> + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
-        // `by_key` repartitions the stream if its keys have changed. Only a left join has results for records without a
-        // key, so the repartition keeps such records only if `is_left` is set.
-        let (stream, _) = self.by_key(is_left);
+        // Only a left join has results for records without a key.
+        let keeps_keyless = kind == JoinKind::Left;
+        let (stream, _) = self.by_key(keeps_keyless);
         let get_row = table.getter();
-        let rekeyed = false;
-        let joined = stream.step("KSTREAM-JOIN", rekeyed, |next| {
+        let joined = stream.step("KSTREAM-JOIN", Partitioning::ByKey, |next| {
             Box::new(move |task, key, value, time| {
                 let Some(value) = value.inner() else { return Ok(()) };
                 let row = match key.inner() {
@@ -69,9 +68,9 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     }
 }
 
-/// The kind of a join of two tables.
+/// The kind of a join, which decides whether a record or a row without a partner gives a result.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum JoinKind {
+pub(super) enum JoinKind {
     Inner,
     Left,
     Outer,
@@ -238,7 +237,7 @@ fn joined_row<K: Stored, A: Stored, B: Stored, R: Stored>(
         let (a, a_time) = left(task, key)?.unzip();
         let (b, b_time) = right(task, key)?.unzip();
         let joined = join(a.as_ref(), b.as_ref());
-        // The joined row has the later timestamp. `None` is less than every timestamp.
+        // The joined row has the later timestamp.
         let time = a_time.max(b_time);
         Ok(joined.zip(time))
     })

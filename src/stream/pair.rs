@@ -8,6 +8,9 @@ use crate::HandlerError;
 const HAS_FIRST: u8 = 1;
 const HAS_SECOND: u8 = 2;
 
+/// The `mark` of a pair whose step does not use it.
+pub(super) const NO_MARK: i64 = 0;
+
 /// Two optional values and a number, `mark`, whose meaning the step defines.
 pub(super) struct Pair<A, B> {
     pub(super) mark: i64,
@@ -34,6 +37,18 @@ pub(super) fn write<A: Stored, B: Stored>(
     out.push(present);
     write_with_length(out, first)?;
     store_some(second, out).map(drop)
+}
+
+/// Like [`write()`], as the value of a message for `Task::send`. Returns `true`, because the message is no tombstone
+/// even if both values are missing.
+#[inline]
+pub(super) fn write_value<A: Stored, B: Stored>(
+    out: &mut Vec<u8>,
+    mark: i64,
+    first: Option<&A>,
+    second: Option<&B>,
+) -> Result<bool, Refusal> {
+    write(out, mark, first, second).map(|()| true)
 }
 
 /// Appends the length of a value and its bytes. A missing value has no bytes.

@@ -10,7 +10,7 @@ use super::builder::Builder;
 use super::fault::StepResult;
 use super::graph::{Graph, StateSpec};
 use super::ids::{StateId, StepId};
-use super::pair::Pair;
+use super::pair::{NO_MARK, Pair};
 use super::serde::{Stored, copied};
 use super::state::{Layout, Rows, StateLookup};
 use super::table::{Getter, Table, TableNode, TableWindows, rows_getter};
@@ -45,12 +45,11 @@ impl TaskLocal for Countdown {}
 /// Returns true if a lookup in `table` reads a state whose changes also reach `other`. A table without stored rows
 /// passes the lookup on to its parent steps.
 fn reads_input_of(graph: &Graph, table: StepId, other: StepId) -> bool {
-    // `has_rows` is false for the state of `suppress`, which holds results back (`close`) and has no windows. That
-    // state has only the rows that are held back, so a lookup passes through it.
+    // The state of `suppress`, which holds results back and has no windows, has only the rows that are held back. So a
+    // lookup passes through it.
     let has_rows = |state: &&StateSpec| state.close.is_none() || state.layout.has_windows();
     if graph.states.iter().filter(has_rows).any(|state| state.step == table) {
-        // With `|_| false` the search for upstream steps follows no topic, so it stays in this sub-topology.
-        graph.upstream(other, |_| false).contains(&table)
+        graph.upstream_in_part(other).contains(&table)
     } else {
         graph.steps[table.0].parents.iter().any(|parent| reads_input_of(graph, *parent, other))
     }
@@ -58,7 +57,7 @@ fn reads_input_of(graph: &Graph, table: StepId, other: StepId) -> bool {
 
 /// Whether `table`, or a step before it in its part, holds results back until a stream time.
 fn holds_results(graph: &Graph, table: StepId) -> bool {
-    let before = graph.upstream(table, |_| false);
+    let before = graph.upstream_in_part(table);
     graph.states.iter().any(|state| state.close.is_some() && before.contains(&state.step))
 }
 
@@ -89,7 +88,6 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
         step: StepId,
         join: Join<A, B, R>,
     ) -> Table<'b, K, R> {
-        // Both are `None` unless the keys have windows. `expiry` says when the pair of a window is removed.
         let windows = TableWindows::joined(self.windows, other.windows);
         let expiry = windows.map(|windows| Expiry::new(self.app, step, windows));
         let pairs = Rows::new(self.app.graph().state::<K, Pair<A, B>>(Layout::Plain, step));
@@ -121,9 +119,6 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
             })
         }));
 
-        // Later steps call two functions of the new table while the topology is built. `getter` returns the function
-        // with which they look up a row: it reads the joined table if that stores its rows, and else joins the stored
-        // pair. The closure with `send_old` makes the table send the old value with each change.
         let node = Arc::clone(&paired.table);
         let old = Arc::clone(&paired.table);
         let getter = move |_: &Builder| -> Getter<K, R> {
@@ -145,8 +140,7 @@ impl<'b, K: Stored, A: Stored> Table<'b, K, A> {
     /// Returns a function that checks whether the window of a key has expired in a state of this table.
     pub(super) fn has_expired(&self) -> impl Fn(&Task, &K) -> bool + Send + Sync + use<K, A> {
         let graph = self.app.graph();
-        // The steps before this table in its sub-topology: with `|_| false` the search follows no topic.
-        let steps_in_part = graph.upstream(self.step, |_| false);
+        let steps_in_part = graph.upstream_in_part(self.step);
         let states =
             (0..).map(StateId).zip(&graph.states).filter(|(_, state)| steps_in_part.contains(&state.step));
         let layouts = states.map(|(id, state)| (id, state.layout));
@@ -183,11 +177,8 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
         time: i64,
         change: impl FnOnce(&Task, &mut Pair<A, B>) -> StepResult,
     ) -> StepResult {
-        // The field `mark` of a pair is not used in this kind of join.
         let (mut pair, pair_time) =
-            self.pairs.get(task, key)?.unwrap_or((Pair { mark: 0, first: None, second: None }, time));
-        // `row` calls the user's join function. If the task skips failed records, `map_old_value` turns a panic for the
-        // old pair into `None`.
+            self.pairs.get(task, key)?.unwrap_or((Pair { mark: NO_MARK, first: None, second: None }, time));
         let old = task.map_old_value(|| self.row(&pair));
         let time = time.max(pair_time);
         change(task, &mut pair)?;
@@ -212,16 +203,13 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
             *changes_until_scan -= 1;
             return Ok(());
         }
-        // `expiry.clocks` has the states before the join that close windows or hold results back. `now` is their lowest
-        // stream time, but at most the start of the window of `changed`. That limit is needed because a step advances
-        // its stream time before it emits its closed windows in order, so windows after that of `changed` may still
-        // arrive.
+        // The time is at most the start of the window of `changed`, because a step advances its stream time before it
+        // emits its closed windows in order. So later windows may still arrive.
         let now = expiry.clocks.iter().map(|state| task.clock(*state).now).fold(changed_start, i64::min);
         let mut expired = Vec::new();
         let mut remaining_pairs = 0;
         self.pairs.scan(task, |stored_key, key, _| {
             match key.window_bounds() {
-                // `expiry.after` is how long a pair stays after the end of its window.
                 Some((_, end)) if end.saturating_add(expiry.after) < now => {
                     expired.push(stored_key.to_owned())
                 }
@@ -246,8 +234,8 @@ impl Expiry {
         // Each task counts down in this slot of its memory the changes until its next scan for expired pairs.
         let countdown = app.memory();
         let graph = app.graph();
-        let upstream_steps = graph.upstream(join, |_| false);
-        // The stream time of these states decides the expiry: they have windows, or hold results back (`close`).
+        let upstream_steps = graph.upstream_in_part(join);
+        // The stream time of these states decides the expiry: they have windows, or hold results back.
         let is_upstream_with_clock = |id: &StateId| {
             let state = &graph.states[id.0];
             upstream_steps.contains(&state.step) && (state.layout.has_windows() || state.close.is_some())

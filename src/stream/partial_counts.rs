@@ -15,7 +15,7 @@ use super::grouped::{Fold, GroupedStream};
 use super::ids::TopicId;
 use super::serde::{Data, Stored};
 use super::state::KeyHasher;
-use super::steps::{Stream, decode};
+use super::steps::{Partitioning, Stream, decode};
 use super::table::Table;
 use super::task::{MemorySlot, Task, TaskLocal};
 
@@ -109,8 +109,8 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
             let key = decode(key, K2::Inner::load, "the key cannot be decoded")?;
             next.send(task, &key, &records.map_or(1, u64::from_be_bytes), time)
         });
-        // `false` is `rekeyed`: after the repartition, the records are in the partitions of their keys.
-        GroupedStream::of(Stream::new(self.app, step, out, false), Some(topic)).fold(Fold::sum_of_counts())
+        let stream = Stream::new(self.app, step, out, Partitioning::ByKey);
+        GroupedStream::of(stream, Some(topic)).fold(Fold::sum_of_counts())
     }
 }
 
@@ -178,14 +178,11 @@ fn release(task: &mut Task, slot: &MemorySlot<PartialCounts>, to: TopicId) -> St
         return Ok(());
     }
     let mut counts: Vec<_> = partial.counts.drain().collect();
-    // `count.key` is a range in the buffer `keys`, to which keys are appended as they arrive. So the ranges sort by
-    // arrival.
+    // Keys are appended to their buffer as they arrive, so their ranges sort by arrival.
     counts.sort_unstable_by_key(|count| (count.latest, count.key.start, count.key.end));
-    // The counts do not follow from the task's current input record. `detached` keeps that record's headers out of
-    // them.
+    // The counts do not follow from the task's current input record, so they do not get its headers.
     task.detached(|task| {
         for count in counts {
-            // Returns `true`, which tells `send` that the key or value is present.
             let write = |out: &mut Vec<u8>, parts: &[&[u8]]| {
                 for part in parts {
                     out.extend_from_slice(part);

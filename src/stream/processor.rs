@@ -9,7 +9,7 @@ use super::fault::{Fault, StepResult};
 use super::graph::{CUSTOM_STEP, StepKind, TimerClock, TimerSpec};
 use super::serde::{Stored, bytes_of, row_bytes};
 use super::state::{Layout, Rows, StateLookup};
-use super::steps::Stream;
+use super::steps::{Partitioning, Stream};
 use super::task::Task;
 use crate::Headers;
 
@@ -221,9 +221,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
                 graph.record_mistake("a processor acts at intervals of 0 ms".to_owned());
             }
             let state = graph.state::<Vec<u8>, Vec<u8>>(Layout::Plain, step);
-            // Note whether an earlier step may have changed the keys. `method` describes in words how the rows of a
-            // state are computed, which here depends on the clock.
-            graph.states[state.0].has_new_keys = self.rekeyed;
+            graph.states[state.0].has_new_keys = self.is_rekeyed();
             graph.states[state.0].method = match every.clock {
                 TimerClock::Stream => "by stream time".to_owned(),
                 TimerClock::Wall => "by the wall clock".to_owned(),
@@ -246,7 +244,6 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
             }),
         });
         // A processor can change the keys.
-        let rekeyed = true;
-        Stream::new(app, step, out, rekeyed)
+        Stream::new(app, step, out, Partitioning::Rekeyed)
     }
 }

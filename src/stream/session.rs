@@ -104,11 +104,9 @@ where
     ) -> Table<'b, Windowed<K::Inner>, V::Inner> {
         let reduce: Reduce<V> = Arc::new(reduce);
         let merge = Arc::clone(&reduce);
-        // `a` is the merged result of the sessions so far, or `None` if `b` is the first one. `data` converts a stored
-        // value to the type that the user's function takes, and `into_inner` converts it back.
-        let merge = move |a: Option<V::Inner>, b| match a {
-            Some(_) => Ok(merge(data(a)?, &data(Some(b))?).into_inner()),
-            None => Ok(Some(b)),
+        let merge = move |merged: Option<V::Inner>, next| match merged {
+            Some(_) => Ok(merge(data(merged)?, &data(Some(next))?).into_inner()),
+            None => Ok(Some(next)),
         };
         self.fold(Fold::reduce(reduce), Box::new(merge))
     }
@@ -126,11 +124,9 @@ where
     ) -> Table<'b, Windowed<K::Inner>, A::Inner> {
         let init: Arc<dyn Fn() -> A + Send + Sync> = Arc::new(init);
         let first = Arc::clone(&init);
-        // `a` is the merged result of the sessions so far, or `None` if `b` is the first one. `data` converts a stored
-        // value to the type that the user's function takes, and `into_inner` converts it back.
-        let merge = move |a: Option<A::Inner>, b| {
-            let a = if a.is_some() { data(a)? } else { first() };
-            Ok(merge(a, data(Some(b))?).into_inner())
+        let merge = move |merged: Option<A::Inner>, next| {
+            let merged = if merged.is_some() { data(merged)? } else { first() };
+            Ok(merge(merged, data(Some(next))?).into_inner())
         };
         self.fold(Fold::aggregate(init, add), Box::new(merge))
     }
@@ -139,15 +135,15 @@ where
     fn fold<R: Stored>(&self, fold: Fold<K, V, R>, merge: Merge<R>) -> Table<'b, Windowed<K::Inner>, R> {
         let app = self.grouped.stream.app;
         let semantics = app.graph().semantics;
-        // `last_ms` is 1, because the end of a session is inclusive. It is 0 if the application imitates Kafka Streams.
+        // The end of a session is inclusive.
         let retention = self.retention.max(self.session.gap + self.session.grace + semantics.last_ms());
         let (step, state) = {
             let mut graph = app.graph();
             let step = graph.step("KSTREAM-AGGREGATE", &[self.grouped.stream.step], StepKind::Processor);
             let layout = Layout::Spans { of: SpansOf::Sessions, retention };
             let state = graph.state::<K::Inner, R>(layout, step);
-            // `length` is how long after its timestamp a record matters, apart from the grace period. That is two gaps:
-            // a record up to one gap later continues the session, and that later record is accepted for another gap.
+            // Apart from the grace period, a record matters for two gaps after its timestamp: a record up to one gap
+            // later continues the session, and that later record is accepted for another gap.
             let length = self.session.gap.saturating_mul(2);
             graph.states[state.0].closing =
                 Some(Closing { length, shared_within: None, grace: self.session.grace });
@@ -187,8 +183,7 @@ where
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.end, key.start));
         let table = Table::aggregated(app, step, node, Arc::new(getter));
         table.fed_by(self.grouped.fed_by);
-        // Describe the windows for later steps. `shared` is `None` because each key has its own sessions. `held_for` is
-        // `Some(0)` if results are held back, because none comes later than the close of its session.
+        // Each key has its own sessions. No result that is held back comes later than the close of its session.
         Table {
             windows: Some(TableWindows {
                 closes_after: gap + grace + semantics.last_ms(),
@@ -271,8 +266,8 @@ where
             }
             for (span, old) in old_sessions {
                 let Span(old_end, old_start) = span;
-                // `put` writes a row and its entry in the index by time, and `replace` only the row. The faster
-                // `replace` is enough for a session whose span stays the same, here and when it is stored again below.
+                // A session whose span stays the same keeps its entry in the index by time. So the faster `replace` is
+                // enough, here and when it is stored again below.
                 if span == Span(end, start) {
                     self.rows.replace(task, key, span, None, end)?;
                 } else {
@@ -303,7 +298,6 @@ where
         let closed_to = task.clock(self.state).advance(now, self.closes_after)?;
         let rows = self.take_closed(task, closed_to)?;
         self.emit_closed(task, rows)?;
-        // `first_from` returns the earliest end of a session that is still open.
         Ok(self.rows.first_from(task, closed_to)?.map_or(i64::MAX, |end| end + self.closes_after + 1))
     }
 

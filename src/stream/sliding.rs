@@ -172,8 +172,7 @@ where
         let start = added.time + 1;
         let result = Some(result);
         self.rows.put_window(task, added.key, start, &result, time)?;
-        // With `on_close`, the result is emitted only when the window closes. In the other case it is emitted now, with
-        // `&None` as the old value, because the window is new.
+        // The window is new, so it has no old value.
         if self.results.on_close {
             Ok(())
         } else {
@@ -187,14 +186,12 @@ where
         let time = added.time;
         let windows = self.windows(task, added.key, 0, time + 1)?;
         let existing_starts: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
-        // `row_at_zero` is the row of the window at 0, `row_of_later_records` a row with the records after this one,
-        // and `previous_time` the timestamp of the record before this one.
         let mut row_at_zero = None;
         let mut row_of_later_records = None;
-        let mut previous_time = None;
+        let mut previous_record_time = None;
         for (span @ Span(start, _), result, latest_time) in windows {
             if start == 0 {
-                previous_time = (latest_time < time).then_some(latest_time);
+                previous_record_time = (latest_time < time).then_some(latest_time);
                 row_at_zero = Some((span, (result, latest_time)));
             } else if start <= time {
                 row_of_later_records = Some((copied(&result)?, latest_time));
@@ -212,10 +209,10 @@ where
         if !existing_starts.contains(&(time + 1)) {
             self.begin_after(task, added, row_of_later_records)?;
         }
-        if let Some(previous_time) = previous_time
-            && !existing_starts.contains(&(previous_time + 1))
+        if let Some(previous_record_time) = previous_record_time
+            && !existing_starts.contains(&(previous_record_time + 1))
         {
-            self.update(task, added, previous_time + 1, Before::Nothing)?;
+            self.update(task, added, previous_record_time + 1, Before::Nothing)?;
         }
         let before = row_at_zero.map_or(Before::Nothing, |(span, row)| Before::stored(span, row));
         self.update(task, added, 0, before)
@@ -230,12 +227,11 @@ where
         // The window that holds the previous record can begin up to two sizes earlier.
         let windows = self.windows(task, added.key, (time - 2 * size).max(0), time + 1)?;
         let existing_starts: Vec<i64> = windows.iter().map(|(span, ..)| span.0).collect();
-        // `preceding_result` is the result of the last window that ends before the record, `row_of_later_records` the
-        // row of the last window that contains it and ends after it, and `previous_time` the timestamp of the record
-        // before this one.
+        // The preceding result is that of the last window that ends before the record. The later records are in the
+        // last window that contains it and ends after it.
         let mut preceding_result = None;
         let mut row_of_later_records = None;
-        let mut previous_time = None;
+        let mut previous_record_time = None;
         for (span @ Span(start, _), result, latest_time) in windows.into_iter().rev() {
             let end = start + size;
             // The window that begins right after the record does not contain it.
@@ -243,7 +239,7 @@ where
                 continue;
             }
             if end < time {
-                previous_time = Some(latest_time);
+                previous_record_time = Some(latest_time);
                 preceding_result = Some(result);
                 break;
             }
@@ -256,13 +252,13 @@ where
                     // Another record with this timestamp has created the windows around it.
                     return Ok(());
                 }
-                previous_time = Some(latest_time);
+                previous_record_time = Some(latest_time);
             }
         }
         // Create the window that begins after the previous record, if it contains this record. One that ends exactly
         // with this record is left to the next step. Kafka Streams creates it in both.
-        if let Some(previous_time) = previous_time {
-            let start = previous_time + 1;
+        if let Some(previous_record_time) = previous_record_time {
+            let start = previous_record_time + 1;
             let contains_record = start + size >= time + self.results.semantics.last_ms();
             if contains_record && !existing_starts.contains(&start) {
                 self.update(task, added, start, Before::Nothing)?;
@@ -271,7 +267,8 @@ where
         // Create the window that ends with this record. If the previous record is in it, it inherits the result
         // `preceding_result`.
         if !existing_starts.contains(&(time - size)) {
-            let has_previous = previous_time.is_some_and(|previous_time| time - size <= previous_time);
+            let has_previous =
+                previous_record_time.is_some_and(|previous_record_time| time - size <= previous_record_time);
             let shared = if has_previous { preceding_result } else { None };
             let before = shared.map_or(Before::Nothing, |result| Before::Inherited((result, time)));
             self.update(task, added, time - size, before)?;

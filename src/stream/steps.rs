@@ -22,9 +22,16 @@ pub struct Stream<'b, K, V> {
     pub(super) app: &'b Builder,
     pub(super) step: StepId,
     pub(super) out: Arc<Records<K, V>>,
-    /// Whether the key may have changed since the records were read, so that a record can be in another partition than
-    /// that of its key.
-    pub(super) rekeyed: bool,
+    partitioning: Partitioning,
+}
+
+/// Whether the records of a stream are in the partitions of their keys.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Partitioning {
+    /// No step has changed the keys since the records were read or repartitioned.
+    ByKey,
+    /// The keys may have changed, so a record can be in another partition than that of its key.
+    Rekeyed,
 }
 
 impl<K, V> fmt::Debug for Stream<'_, K, V> {
@@ -59,8 +66,7 @@ impl Builder {
             let value = decode(raw_value, value, "the value cannot be decoded")?;
             next.send(task, &key, &value, time)
         });
-        let rekeyed = false;
-        Stream::new(self, step, out, rekeyed)
+        Stream::new(self, step, out, Partitioning::ByKey)
     }
 }
 
@@ -76,13 +82,22 @@ pub(super) fn decode<D: Data>(
 
 impl<K, V> Clone for Stream<'_, K, V> {
     fn clone(&self) -> Self {
-        Stream { app: self.app, step: self.step, out: Arc::clone(&self.out), rekeyed: self.rekeyed }
+        Stream { app: self.app, step: self.step, out: Arc::clone(&self.out), partitioning: self.partitioning }
     }
 }
 
 impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
-    pub(super) fn new(app: &'b Builder, step: StepId, out: Arc<Records<K, V>>, rekeyed: bool) -> Self {
-        Stream { app, step, out, rekeyed }
+    pub(super) fn new(
+        app: &'b Builder,
+        step: StepId,
+        out: Arc<Records<K, V>>,
+        partitioning: Partitioning,
+    ) -> Self {
+        Stream { app, step, out, partitioning }
+    }
+
+    pub(super) fn is_rekeyed(&self) -> bool {
+        self.partitioning == Partitioning::Rekeyed
     }
 
     /// Adds a step without state. `work` gets the output edge of the step, and returns the function that handles a
@@ -90,18 +105,18 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
     pub(super) fn step<K2: 'static, V2: 'static>(
         &self,
         name: &str,
-        rekeyed: bool,
+        partitioning: Partitioning,
         work: impl FnOnce(Arc<Records<K2, V2>>) -> Box<OnRecord<K, V>>,
     ) -> Stream<'b, K2, V2> {
         let out = Edge::new();
         self.out.add(work(Arc::clone(&out)));
         let step = self.app.graph().step(name, &[self.step], StepKind::Processor);
-        Stream::new(self.app, step, out, rekeyed)
+        Stream::new(self.app, step, out, partitioning)
     }
 
     /// Keeps only the records for which `keep` returns `true`.
     pub fn filter(&self, keep: impl Fn(&K, &V) -> bool + Send + Sync + 'static) -> Stream<'b, K, V> {
-        self.step("KSTREAM-FILTER", self.rekeyed, |next| {
+        self.step("KSTREAM-FILTER", self.partitioning, |next| {
             Box::new(move |task, key, value, time| {
                 if keep(key, value) {
                     next.send(task, key, value, time)?;
@@ -119,8 +134,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         &self,
         map: impl Fn(&K, &V) -> (K2, V2) + Send + Sync + 'static,
     ) -> Stream<'b, K2, V2> {
-        let rekeyed = true;
-        self.step("KSTREAM-MAP", rekeyed, |next| {
+        self.step("KSTREAM-MAP", Partitioning::Rekeyed, |next| {
             Box::new(move |task, key, value, time| {
                 let (key, value) = map(key, value);
                 next.send(task, &key, &value, time)
@@ -133,7 +147,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         &self,
         map: impl Fn(&K, &V) -> V2 + Send + Sync + 'static,
     ) -> Stream<'b, K, V2> {
-        self.step("KSTREAM-MAPVALUES", self.rekeyed, |next| {
+        self.step("KSTREAM-MAPVALUES", self.partitioning, |next| {
             Box::new(move |task, key, value, time| next.send(task, key, &map(key, value), time))
         })
     }
@@ -143,8 +157,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         &self,
         map: impl Fn(&K, &V) -> Option<(K2, V2)> + Send + Sync + 'static,
     ) -> Stream<'b, K2, V2> {
-        let rekeyed = true;
-        self.step("KSTREAM-FLATMAP", rekeyed, |next| {
+        self.step("KSTREAM-FLATMAP", Partitioning::Rekeyed, |next| {
             Box::new(move |task, key, value, time| match map(key, value) {
                 Some((key, value)) => next.send(task, &key, &value, time),
                 None => Ok(()),
@@ -165,7 +178,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         &self,
         map: impl Fn(&K, &V) -> I + Send + Sync + 'static,
     ) -> Stream<'b, K, V2> {
-        self.step("KSTREAM-FLATMAPVALUES", self.rekeyed, |next| {
+        self.step("KSTREAM-FLATMAPVALUES", self.partitioning, |next| {
             Box::new(move |task, key, value, time| {
                 for value in map(key, value) {
                     next.send(task, key, &value, time)?;
@@ -180,14 +193,14 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         &self,
         select: impl Fn(&K, &V) -> K2 + Send + Sync + 'static,
     ) -> Stream<'b, K2, V> {
-        self.step("KSTREAM-KEY-SELECT", true, |next| {
+        self.step("KSTREAM-KEY-SELECT", Partitioning::Rekeyed, |next| {
             Box::new(move |task, key, value, time| next.send(task, &select(key, value), value, time))
         })
     }
 
     /// Calls `look` for each record and passes the record on unchanged.
     pub fn peek(&self, look: impl Fn(&K, &V) + Send + Sync + 'static) -> Stream<'b, K, V> {
-        self.step("KSTREAM-PEEK", self.rekeyed, |next| {
+        self.step("KSTREAM-PEEK", self.partitioning, |next| {
             Box::new(move |task, key, value, time| {
                 // While old records are processed again to rebuild a state, steps must have no effects outside of the
                 // application.
@@ -215,7 +228,8 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
         let forward_to = |next: Arc<Records<K, V>>| -> Box<OnRecord<K, V>> {
             Box::new(move |task, key, value, time| next.send(task, key, value, time))
         };
-        let merged = self.step("KSTREAM-MERGE", self.rekeyed || other.rekeyed, forward_to);
+        let partitioning = if self.is_rekeyed() { Partitioning::Rekeyed } else { other.partitioning };
+        let merged = self.step("KSTREAM-MERGE", partitioning, forward_to);
         // A stream that is merged with itself gives each record once.
         if !Arc::ptr_eq(&self.out, &other.out) {
             other.out.add(forward_to(Arc::clone(&merged.out)));
@@ -236,7 +250,7 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
     pub fn split(&self) -> Split<'b, K, V> {
         let branches = Edge::<OnBranch<K, V>>::new();
         let all = Arc::clone(&branches);
-        let stream = self.step::<K, V>("KSTREAM-BRANCH", self.rekeyed, |_| {
+        let stream = self.step::<K, V>("KSTREAM-BRANCH", self.partitioning, |_| {
             Box::new(move |task, key, value, time| {
                 for branch in all.functions() {
                     if branch(task, key, value, time)? {
@@ -278,7 +292,7 @@ impl<'b, K: 'static, V: 'static> Split<'b, K, V> {
             Ok(taken)
         }));
         let step = self.stream.app.graph().step("KSTREAM-BRANCH", &[self.stream.step], StepKind::Processor);
-        Stream::new(self.stream.app, step, out, self.stream.rekeyed)
+        Stream::new(self.stream.app, step, out, self.stream.partitioning)
     }
 
     /// Returns the records that no earlier branch has taken.
@@ -290,7 +304,7 @@ impl<'b, K: 'static, V: 'static> Split<'b, K, V> {
 impl<'b, K: 'static, V: 'static> Stream<'b, K, Option<V>> {
     /// Leaves out the records without a value.
     pub fn flatten(&self) -> Stream<'b, K, V> {
-        self.step("KSTREAM-FILTER", self.rekeyed, |next| {
+        self.step("KSTREAM-FILTER", self.partitioning, |next| {
             Box::new(move |task, key, value, time| match value {
                 Some(value) => next.send(task, key, value, time),
                 None => Ok(()),
@@ -367,7 +381,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// Returns the stream partitioned by key: itself, or after a rekeying its repartition together with the internal
     /// topic.
     pub(super) fn by_key(&self, keeps_keyless: bool) -> (Stream<'b, K, V>, Option<TopicId>) {
-        if !self.rekeyed {
+        if !self.is_rekeyed() {
             return (self.clone(), None);
         }
         let (stream, topic) = self.repartitioned(keeps_keyless);

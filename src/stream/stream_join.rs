@@ -11,10 +11,11 @@ use super::edge::{Edge, Records};
 use super::fault::{Refusal, StepResult, stored};
 use super::graph::StepKind;
 use super::ids::StateId;
+use super::join::JoinKind;
 use super::semantics::Semantics;
 use super::serde::{Data, Stored, copied, row_bytes};
 use super::state::{Layout, Rows, Span, Spans, SpansOf};
-use super::steps::Stream;
+use super::steps::{Partitioning, Stream};
 use super::task::Task;
 use super::windows::JoinWithin;
 use crate::HandlerError;
@@ -42,8 +43,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         within: JoinWithin,
         join: impl Fn(&V::Inner, &V2::Inner) -> R + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
-        let emits_unmatched = Sides { left: false, right: false };
-        self.join_as(emits_unmatched, other, within, Arc::new(move |a, b| Some(join(a?, b?))))
+        self.join_as(JoinKind::Inner, other, within, Arc::new(move |a, b| Some(join(a?, b?))))
     }
 
     /// Like [`Stream::join`], but records of this stream without a partner give a result too, once no partner
@@ -57,8 +57,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         within: JoinWithin,
         join: impl Fn(&V::Inner, Option<&V2::Inner>) -> R + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
-        let emits_unmatched = Sides { left: true, right: false };
-        self.join_as(emits_unmatched, other, within, Arc::new(move |a, b| Some(join(a?, b))))
+        self.join_as(JoinKind::Left, other, within, Arc::new(move |a, b| Some(join(a?, b))))
     }
 
     /// Like [`Stream::join`], but records without a partner give a result too, whichever stream they come
@@ -69,34 +68,30 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         within: JoinWithin,
         join: impl Fn(Option<&V::Inner>, Option<&V2::Inner>) -> R + Send + Sync + 'static,
     ) -> Stream<'b, K, R> {
-        let emits_unmatched = Sides { left: true, right: true };
-        self.join_as(emits_unmatched, other, within, Arc::new(move |a, b| Some(join(a, b))))
+        self.join_as(JoinKind::Outer, other, within, Arc::new(move |a, b| Some(join(a, b))))
     }
 
-    /// Adds a windowed join of two streams. `emits_unmatched` says for each side whether a record without a partner
-    /// gives a result.
+    /// Adds a windowed join of two streams.
     fn join_as<V2: Data, R: 'static>(
         &self,
-        emits_unmatched: Sides<bool>,
+        kind: JoinKind,
         other: &Stream<'b, K, V2>,
         within: JoinWithin,
         join: Join<V::Inner, V2::Inner, R>,
     ) -> Stream<'b, K, R> {
         let app = self.app;
+        let emits_unmatched = Sides { left: kind != JoinKind::Inner, right: kind == JoinKind::Outer };
         // As in Kafka Streams, a left join gets the records without a key from both sides. They advance its time.
         let keeps_keyless = emits_unmatched.left || emits_unmatched.right;
         let (left, _) = self.by_key(keeps_keyless);
         // A stream that is joined with itself goes through one internal topic, not two.
         let is_self_join = same_edge(&self.out).is_some_and(|edge| Arc::ptr_eq(&edge, &other.out));
-        // The last argument of `Stream::new` is `rekeyed`. It is false here and at the end, because these streams are
-        // partitioned by their keys.
         let right = match same_edge(&left.out) {
-            Some(out) if is_self_join => Stream::new(app, left.step, out, false),
+            Some(out) if is_self_join => Stream::new(app, left.step, out, Partitioning::ByKey),
             _ => other.by_key(keeps_keyless).0,
         };
         let JoinWithin { before, after, grace } = within;
-        // A record is kept for the whole join window and the grace period. `last_ms` is 1 because the end of the window
-        // is inclusive, or 0 with the semantics of Kafka Streams.
+        // A record is kept for the whole join window, whose end is inclusive, and the grace period.
         let retention = before + after + grace + app.graph().semantics.last_ms();
         let layout = Layout::Spans { of: SpansOf::Records, retention };
         let (step, states, waiting) = {
@@ -107,8 +102,8 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
                 graph.state::<K::Inner, V::Inner>(layout, left_step),
                 graph.state::<K::Inner, V2::Inner>(layout, right_step),
             ];
-            // `length` is how long after its timestamp a record matters, apart from the grace period: its partner can
-            // be up to `before.max(after)` later, and is then kept for a whole join window itself.
+            // Apart from the grace period, a record matters for this long after its timestamp: its partner can be up to
+            // `before.max(after)` later, and is then kept for a whole join window itself.
             let length = (before + after).saturating_add(before.max(after));
             for state in states {
                 graph.states[state.0].closing = Some(Closing { length, shared_within: None, grace });
@@ -129,8 +124,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             };
             (step, states, waiting)
         };
-        // Both sides share one context, in which `later` says for each side how much later than a record its partner
-        // can be. The right side calls `join` with its arguments swapped.
+        // The right side calls `join` with its arguments swapped.
         let out = Edge::new();
         let swapped = Arc::clone(&join);
         let swapped: Join<V2::Inner, V::Inner, R> = Arc::new(move |b, a| swapped(a, b));
@@ -139,7 +133,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             waiting,
             clock: states[0],
             next: Arc::clone(&out),
-            join_unmatched: Box::new(move |is_left, value| unmatched.result(is_left, value)),
+            join_unmatched: Box::new(move |side, value| unmatched.result(side, value)),
             later: Sides { left: after, right: before },
             shortest_wait: if emits_unmatched.right { before.min(after) } else { after },
             grace,
@@ -152,7 +146,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         let left_rows = Arc::new(Spans::new(states[0], retention));
         let right_rows = Arc::new(Spans::new(states[1], retention));
         let left_side = Side {
-            is_left: true,
+            side: JoinSide::Left,
             own_rows: Arc::clone(&left_rows),
             other_rows: Arc::clone(&right_rows),
             join,
@@ -160,7 +154,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
             context: Arc::clone(&context),
         };
         let right_side = Side {
-            is_left: false,
+            side: JoinSide::Right,
             own_rows: right_rows,
             other_rows: left_rows,
             join: swapped,
@@ -169,7 +163,7 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
         };
         left.out.add(Box::new(move |task, key, value, time| left_side.add(task, key, value.inner(), time)));
         right.out.add(Box::new(move |task, key, value, time| right_side.add(task, key, value.inner(), time)));
-        Stream::new(app, step, out, false)
+        Stream::new(app, step, out, Partitioning::ByKey)
     }
 }
 
@@ -183,17 +177,32 @@ struct UnmatchedJoin<A, B, R> {
 }
 
 impl<A: Stored, B: Stored, R> UnmatchedJoin<A, B, R> {
-    fn result(&self, is_left: bool, value: &[u8]) -> StepResult<Option<R>> {
-        if is_left {
-            Ok((self.left)(Some(&stored(A::load(value))?), None))
-        } else {
-            Ok((self.right)(Some(&stored(B::load(value))?), None))
+    fn result(&self, side: JoinSide, value: &[u8]) -> StepResult<Option<R>> {
+        match side {
+            JoinSide::Left => Ok((self.left)(Some(&stored(A::load(value))?), None)),
+            JoinSide::Right => Ok((self.right)(Some(&stored(B::load(value))?), None)),
         }
     }
 }
 
 /// Returns the result of a left or a right record without a partner, from the bytes of its value.
-type JoinUnmatched<R> = dyn Fn(bool, &[u8]) -> StepResult<Option<R>> + Send + Sync;
+type JoinUnmatched<R> = dyn Fn(JoinSide, &[u8]) -> StepResult<Option<R>> + Send + Sync;
+
+/// The stream that a record comes from. The number is stored in the key of a [`Waiting`] record.
+#[derive(Clone, Copy)]
+enum JoinSide {
+    Right = 0,
+    Left = 1,
+}
+
+impl JoinSide {
+    fn other(self) -> JoinSide {
+        match self {
+            JoinSide::Left => JoinSide::Right,
+            JoinSide::Right => JoinSide::Left,
+        }
+    }
+}
 
 /// A value for each side of a join.
 #[derive(Clone, Copy)]
@@ -203,8 +212,11 @@ struct Sides<T> {
 }
 
 impl<T> Sides<T> {
-    fn of(self, is_left: bool) -> T {
-        if is_left { self.left } else { self.right }
+    fn of(self, side: JoinSide) -> T {
+        match side {
+            JoinSide::Left => self.left,
+            JoinSide::Right => self.right,
+        }
     }
 }
 
@@ -227,7 +239,7 @@ struct JoinContext<K: Data, R> {
 /// The key of an unmatched record. Such records expire in the order of these keys.
 struct Waiting<K> {
     time: i64,
-    is_left: bool,
+    side: JoinSide,
     key: K,
     /// Distinguishes records with the same key and timestamp.
     number: i64,
@@ -242,7 +254,7 @@ impl<K: Stored> Stored for Waiting<K> {
 
     fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
         out.extend(self.time.to_be_bytes());
-        out.push(u8::from(self.is_left));
+        out.push(self.side as u8);
         self.key.store(out)?;
         out.extend(self.number.to_be_bytes());
         Ok(())
@@ -259,18 +271,19 @@ impl<K: Stored> Stored for Waiting<K> {
     fn load(bytes: &[u8]) -> Result<Self, HandlerError> {
         let read = || {
             let (time, rest) = bytes.split_first_chunk()?;
-            let (is_left, rest) = rest.split_first()?;
+            let (side, rest) = rest.split_first()?;
+            let side = if *side == JoinSide::Right as u8 { JoinSide::Right } else { JoinSide::Left };
             let (key, number) = rest.split_last_chunk::<NUMBER_BYTES>()?;
-            Some((i64::from_be_bytes(*time), *is_left != 0, key, i64::from_be_bytes(*number)))
+            Some((i64::from_be_bytes(*time), side, key, i64::from_be_bytes(*number)))
         };
-        let (time, is_left, key, number) = read().ok_or("the row is no waiting record")?;
-        Ok(Waiting { time, is_left, key: K::load(key)?, number })
+        let (time, side, key, number) = read().ok_or("the row is no waiting record")?;
+        Ok(Waiting { time, side, key: K::load(key)?, number })
     }
 }
 
 /// One side of a join. `A` is the type of its values, and `B` that of the other side.
 struct Side<K: Data, A, B, R> {
-    is_left: bool,
+    side: JoinSide,
     own_rows: Arc<Spans<K::Inner, A>>,
     other_rows: Arc<Spans<K::Inner, B>>,
     join: Join<A, B, R>,
@@ -286,8 +299,6 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
         let clock = task.clock(context.clock);
         clock.advance(time, context.grace)?;
         let now = clock.now;
-        // `ends_joins_in_time` is false only with the semantics of Kafka Streams. If it is true, each record first
-        // emits the unmatched records whose window and grace period have passed.
         if context.semantics.ends_joins_in_time() {
             context.emit_expired(task, now, context.shortest_wait)?;
         }
@@ -296,15 +307,12 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
         let Some(row_key) = key.inner() else {
             return if self.emits_unmatched { self.emit(task, key, value, None, time) } else { Ok(()) };
         };
-        // Partners have timestamps from `time - max_earlier_ms` to `time + max_later_ms`. `later.of(is_left)` is how
-        // much later than a record of that side its partner can be.
-        let max_earlier_ms = context.later.of(!self.is_left);
-        let max_later_ms = context.later.of(self.is_left);
+        let max_earlier_ms = context.later.of(self.side.other());
+        let max_later_ms = context.later.of(self.side);
         // Kafka Streams looks for expired records only when a record has the greatest timestamp so far.
         if !context.semantics.ends_joins_in_time() && time == now {
             context.emit_expired(task, now, max_later_ms)?;
         }
-        // Store the record. `number` tells it from others with the same key and timestamp.
         let number = self.own_rows.add(task, row_key, time, value)?;
         // If the topic has got more partitions, this key may have been in another task before, its former task. Records
         // that would have expired in that task are no partners, and `now` is at least the time that it had reached.
@@ -324,7 +332,7 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
         for (Span(partner_time, _), partner, _) in partners {
             if let Some(waiting) = &context.waiting {
                 let key = copied(row_key)?;
-                let partner = Waiting { time: partner_time, is_left: !self.is_left, key, number: 0 };
+                let partner = Waiting { time: partner_time, side: self.side.other(), key, number: 0 };
                 // This removes the waiting records with any `number`.
                 waiting.remove_ignoring_suffix(task, &partner, NUMBER_BYTES)?;
             }
@@ -337,9 +345,9 @@ impl<K: Data, A: Stored, B: Stored, R: 'static> Side<K, A, B, R> {
                     return self.emit(task, key, value, None, time);
                 }
                 let clock = task.clock(context.clock);
-                // `None` means that the oldest is unknown, and stays so until the next scan.
+                // An unknown time stays unknown until the next scan.
                 clock.oldest = clock.oldest.map(|oldest| oldest.min(time));
-                let row = Waiting { time, is_left: self.is_left, key: copied(row_key)?, number };
+                let row = Waiting { time, side: self.side, key: copied(row_key)?, number };
                 waiting.put(task, &row, &Some(row_bytes(value)?), time)
             }
             _ => Ok(()),
@@ -388,24 +396,23 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
         let mut expired = Vec::new();
         waiting.scan(task, |stored_key, row, value| {
             let time = row.time;
-            let is_unexpired = time + self.later.of(row.is_left) + self.grace >= now;
-            // `is_corrected` is true except with `Semantics::Kafka`. A corrected scan continues only while a record of
-            // this time can be expired. Kafka Streams continues until it has passed an unexpired record of each side.
-            let is_corrected = self.semantics.ends_joins_in_time();
-            let continues = if is_corrected {
+            let is_unexpired = time + self.later.of(row.side) + self.grace >= now;
+            // The scan continues only while a record of this time can be expired. Kafka Streams continues until it has
+            // passed an unexpired record of each side.
+            let ends_in_time = self.semantics.ends_joins_in_time();
+            let continues = if ends_in_time {
                 time + wait_ms + self.grace < now
             } else {
                 !(has_unexpired.left && has_unexpired.right)
             };
             // Keep the time of the first unexpired record, or for Kafka Streams that of the last one visited.
             let is_first_unexpired = is_unexpired && !has_unexpired.left && !has_unexpired.right;
-            if !is_corrected || is_first_unexpired {
+            if !ends_in_time || is_first_unexpired {
                 oldest = time;
             }
-            if row.is_left {
-                has_unexpired.left |= is_unexpired;
-            } else {
-                has_unexpired.right |= is_unexpired;
+            match row.side {
+                JoinSide::Left => has_unexpired.left |= is_unexpired,
+                JoinSide::Right => has_unexpired.right |= is_unexpired,
             }
             if continues && !is_unexpired {
                 expired.push((stored_key.to_owned(), row, value));
@@ -415,7 +422,7 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
         task.clock(self.clock).oldest = Some(oldest);
         for (stored_key, row, value) in expired {
             waiting.remove_stored(task, &stored_key)?;
-            task.detached(|task| match (self.join_unmatched)(row.is_left, &value)? {
+            task.detached(|task| match (self.join_unmatched)(row.side, &value)? {
                 Some(result) => {
                     self.next.send(task, &stored(K::from_inner(Some(row.key)))?, &result, row.time)
                 }
@@ -428,7 +435,7 @@ impl<K: Data, R: 'static> JoinContext<K, R> {
     /// Returns the timestamp of the oldest unmatched record, or `i64::MAX` if there is none.
     fn oldest_time(task: &Task, waiting: &Rows<Waiting<K::Inner>, Vec<u8>>) -> StepResult<i64> {
         let mut oldest = i64::MAX;
-        // The rows are sorted by time, so `false` stops the scan at the first.
+        // The rows are sorted by time, so the first is the oldest.
         waiting.scan(task, |_, row, _| {
             oldest = row.time;
             false

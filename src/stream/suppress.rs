@@ -122,8 +122,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             buffer.add(task, key, change, time)?;
             buffer.close(task, time).map(drop)
         }));
-        // `held_for` tells later steps how long after its window has closed a change can still come. The suppression
-        // adds its wait to that.
+        // The suppression adds its wait to the time for which changes are held back.
         let held = |windows: TableWindows| TableWindows {
             held_for: Some(windows.held_for.unwrap_or(0).saturating_add(wait)),
             ..windows
@@ -149,8 +148,13 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let of_input = (input_hooks.getter)(app);
             // The table before can have a change that has not reached this step yet. A join relies on these rows not
             // having it, and stores no pairs then.
-            let own_rows = table.rows.get().filter(|_| app.graph().semantics.looks_up_emitted_rows());
-            let get = own_rows.map_or(of_input, |rows| rows_getter(*rows));
+            let get = if let Some(own_rows) = table.rows.get()
+                && app.graph().semantics.looks_up_emitted_rows()
+            {
+                rows_getter(*own_rows)
+            } else {
+                of_input
+            };
             // A buffered row needs the value that was emitted last, so the table before has to send old values.
             let may_add_state = true;
             (input_hooks.send_old)(app, may_add_state);
@@ -191,8 +195,6 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
     fn add(&self, task: &mut Task, key: &K, change: Change<'_, V>, time: i64) -> StepResult {
         let new = change.new.as_ref().map(copied).transpose()?;
         let old = || change.old.as_ref().map(copied).transpose();
-        // A buffered row is a `Pair`: `first` is the new value, `second` the value that was emitted last, and `mark`
-        // the time at which the wait began.
         let (wait_start, last_emitted) = match self.rows.value(task, key)? {
             // With the semantics of Kafka Streams, the old value of this change replaces the stored `second`.
             Some(row) if !self.semantics.has_exact_old_values() => (row.mark, old()?),
@@ -212,7 +214,6 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
     fn note_move(&self, task: &mut Task, stored_key: &[u8], direction: RowMove) -> StepResult {
         let Some((row, _)) = self.rows.get_stored(task, stored_key)? else { return Ok(()) };
         let key = super::fault::stored(K::load(stored_key))?;
-        // `row.mark` is the time at which the wait of the key began.
         let position = sort_key(row.mark, &key)?;
         match direction {
             RowMove::Leaving => self.keys(task)?.remove(&position),
@@ -263,7 +264,6 @@ fn sort_key<K: Stored>(wait_start: i64, key: &K) -> Result<(i64, Vec<u8>), Refus
 /// Builds the index that lists the buffered keys in the order of their emission, from all rows of the state.
 fn load_keys<K: Stored, V: Stored>(task: &Task, rows: Rows<K, Pair<V, V>>) -> StepResult<Keys> {
     let mut keys = Vec::new();
-    // Returning `true` continues the scan.
     rows.scan(task, |stored_key, key, row| {
         keys.push((row.mark, key, stored_key.to_owned()));
         true

@@ -12,7 +12,7 @@ use super::graph::StepKind;
 use super::ids::{StateId, StepId, TopicId};
 use super::serde::{Data, Serde, Stored};
 use super::state::{Layout, Rows};
-use super::steps::Stream;
+use super::steps::{Partitioning, Stream};
 use super::task::Task;
 
 /// A table: the current value of each key. It is the result of an aggregation, or the content of a topic.
@@ -331,8 +331,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                     stored_old = rows.value(task, key)?;
                     &stored_old
                 } else {
-                    // `map_old_value` returns `None` if `keep` panics in a task that skips failed records. That old
-                    // value has then never reached the later steps.
+                    // An old value for which `keep` panics has never reached the later steps.
                     let old_passed = task.map_old_value(|| Some(passes_filter(change.old))).unwrap_or(false);
                     if old_passed { change.old } else { none() }
                 };
@@ -368,8 +367,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             Box::new(move |task, key, change, time| {
                 let new = change.new.as_ref().and_then(|value| apply(key, value));
                 // The old value comes from this table's state. Without a state, it is computed again from the old value
-                // of the input. `map_old_value` returns `None` if `map` panics for it in a task that skips failed
-                // records.
+                // of the input.
                 let old = if !table.sends_old() {
                     None
                 } else if let Some(rows) = table.rows.get() {
@@ -399,8 +397,6 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         node: Arc<TableNode<K, V2>>,
         getter: impl Fn(Getter<K, V>) -> Getter<K, V2> + 'static,
     ) -> Table<'b, K, V2> {
-        // A later step calls `send_old` to get the old value with each change. It returns whether the table will send
-        // these. `may_add_state` says whether an earlier table may get a state for that.
         let parent_hooks = Rc::clone(&self.hooks);
         let node_for_old = Arc::clone(&node);
         let send_old = move |app: &Builder, may_add_state: bool| {
@@ -427,6 +423,6 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let work: Box<OnChange<K, V>> =
             Box::new(move |task, key, change, time| next.send(task, key, change.new, time));
         let step = self.on_change("KTABLE-TOSTREAM", StepKind::Processor, work);
-        Stream::new(self.app, step, out, false)
+        Stream::new(self.app, step, out, Partitioning::ByKey)
     }
 }

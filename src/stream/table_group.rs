@@ -61,8 +61,6 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                 Some((key.into_inner()?, value.into_inner()?))
             };
             let new = group(change.new);
-            // If the application skips failed records, `map_old_value` turns a panic of `select` into `None`. The old
-            // value then failed when it was new too, and never reached a group.
             let old = task.map_old_value(|| group(change.old));
             send_to_groups(task, topic, new, old, time)
         }));
@@ -93,8 +91,7 @@ fn send_to_groups<K: Stored, V: Stored>(
 ) -> StepResult {
     let mut send_change = |key: &K, new: Option<&V>, old: Option<&V>| {
         let key = |out: &mut Vec<u8>| store_some(Some(key), out);
-        // The mark of the pair, 0, is not used. `true` says that the message has a value.
-        let value = |out: &mut Vec<u8>| pair::write(out, 0, new, old).map(|()| true);
+        let value = |out: &mut Vec<u8>| pair::write_value(out, pair::NO_MARK, new, old);
         task.send(topic, key, value, time)
     };
     match (&new, &old) {

@@ -124,8 +124,8 @@ impl Task {
         // Only a task that skips failed records keeps undo logs and `committed_clocks`.
         let Some(committed_clocks) = &self.committed_clocks else { return Ok(()) };
         self.clocks.copy_from_slice(committed_clocks);
-        // The cached times of the next due results may be wrong now. `i64::MIN` has them computed again.
-        self.closes_at.fill(i64::MIN);
+        // The cached times of the next due results may be wrong now.
+        self.invalidate_closes_at();
         for memory in self.memories.iter_mut().flatten() {
             memory.roll_back_record();
         }
@@ -212,10 +212,8 @@ impl Task {
     pub(super) fn detached(&mut self, send: impl FnOnce(&mut Task) -> StepResult) -> StepResult {
         let headers = std::mem::take(&mut self.headers);
         let first_sent = self.sent.len();
-        // `former_times` has the stream times of the task that had the current record's key before the topic grew. They
-        // apply only to that key, so they are set aside like the headers.
+        // The former times apply only to the key of the current record, so they are set aside like the headers.
         let former_times = std::mem::take(&mut self.former_times);
-        // `guard` turns a panic in the user's code into an error.
         let result = self.guard(send);
         self.former_times = former_times;
         self.headers = headers;
@@ -235,6 +233,12 @@ impl Task {
 
     pub(super) fn count_late(&mut self) {
         self.late += 1;
+    }
+
+    /// Makes the task compute again when the next result of each state is due.
+    #[inline]
+    pub(super) fn invalidate_closes_at(&mut self) {
+        self.closes_at.fill(i64::MIN);
     }
 
     /// Sends a record to a topic of the user, in the bytes of Kafka's serializers.

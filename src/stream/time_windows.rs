@@ -130,8 +130,7 @@ where
         let size = self.windows.size;
         let is_sliding = self.windows.advance.is_none();
         if is_sliding {
-            // Sliding windows need the rows of up to two sizes before a record. `last_ms` is 1 because their end is
-            // inclusive, or 0 with the semantics of Kafka Streams.
+            // Sliding windows need the rows of up to two sizes before a record, and their end is inclusive.
             let last_ms = self.grouped.stream.app.graph().semantics.last_ms();
             retention = retention.max(2 * size + self.windows.grace + last_ms);
         }
@@ -185,9 +184,7 @@ where
             None => Ok(()),
         }));
         let getter = move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, key.start);
-        // `held_for` is how long after the close of its window a result that is held back can still be emitted. Results
-        // that wait for the close are emitted right then, hence 0. `shared` has the size and the retention, because all
-        // keys have the same windows.
+        // Results that wait for the close of their window are emitted right then.
         let held_for = self.on_close.then_some(0);
         let windows = TableWindows { closes_after: grace, shared: Some((size, retention)), held_for };
         self.table(step, state, node, getter, windows)
@@ -219,9 +216,7 @@ where
         let getter =
             move |task: &Task, key: &Windowed<K::Inner>| rows.get(task, &key.key, Span(key.start, 0));
         let closes_after = grace + self.grouped.stream.app.graph().semantics.last_ms();
-        // `held_for` is how long after the close of its window a result that is held back can still be emitted. Results
-        // that wait for the close are emitted right then, hence 0. `shared` is `None`, because each key has windows of
-        // its own.
+        // Results that wait for the close of their window are emitted right then. Each key has windows of its own.
         let held_for = self.on_close.then_some(0);
         self.table(step, state, node, getter, TableWindows { closes_after, shared: None, held_for })
     }
@@ -292,7 +287,6 @@ where
             }
             Ok(())
         };
-        // Run `add`, and collect the rows of the closed windows. `semantics` decides which of the two comes first.
         let rows =
             add_and_close(task, self.results.semantics, add, |task| self.take_closed(task, closed_to))?;
         self.results.emit_closed(task, rows)

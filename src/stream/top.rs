@@ -83,8 +83,7 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         count: usize,
         rank: impl Fn(&K, &V) -> R + Send + Sync + 'static,
     ) -> Table<'b, Windowed<()>, Ranking<K, V>> {
-        // `shared` has the size and the retention of the windows, if these are the same for all keys. After a mistake
-        // the topology never runs, so `(1, 1)` is only a placeholder.
+        // After a mistake the topology never runs, so `(1, 1)` is only a placeholder.
         let (size, retention) = self.windows.and_then(|windows| windows.shared).unwrap_or_else(|| {
             let why =
                 "top needs an aggregation in tumbling or hopping windows, which are the same for all keys";
@@ -99,11 +98,10 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
         // `Pair` of the row's key and its new value, whose field `mark` has the start of the window.
         let topic = graph.repartition_after::<()>("KTABLE", self.step);
         self.node.out.add(Box::new(move |task, key, change, time| {
-            let value = |out: &mut Vec<u8>| {
-                pair::write(out, key.start, Some(&key.key), change.new.as_ref()).map(|()| true)
-            };
-            // The closures write the key and the value, and return `true` to say that these are not null.
-            task.send(topic, |_| Ok(true), value, time)
+            let value =
+                |out: &mut Vec<u8>| pair::write_value(out, key.start, Some(&key.key), change.new.as_ref());
+            let empty_key = |_: &mut Vec<u8>| Ok(true);
+            task.send(topic, empty_key, value, time)
         }));
         drop(graph);
 
@@ -205,7 +203,7 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
         let (old, ranking_time) = self.rankings.get(task, &(), *start)?.unzip();
         self.rows.put(task, key, *start, new, time)?;
 
-        // The sort key of the last ranked row. `None` if the ranking is not full, and so has all rows of its window.
+        // A ranking that is not full has all rows of its window.
         let last_ranked = old.as_ref().and_then(|old| old.rows.get(self.count - 1));
         let last_ranked = last_ranked.map(|(key, value)| self.sort_key(key, value));
         let is_ranked = |sort_key: &Option<_>| {

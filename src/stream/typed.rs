@@ -7,7 +7,7 @@ use super::edge::{Edge, Records};
 use super::fault::Fault;
 use super::graph::StepKind;
 use super::keys::SourceKey;
-use super::steps::Stream;
+use super::steps::{Partitioning, Stream};
 use crate::HandlerError;
 use crate::codec::CodecError;
 use crate::typed::TypedTopic;
@@ -33,8 +33,7 @@ impl Builder {
             next.send(task, &key, &value, time)
         });
         self.graph().source_keys.push((step, source_key));
-        // `false` is `rekeyed`: no step has changed the keys since the records were read.
-        Stream::new(self, step, out, false)
+        Stream::new(self, step, out, Partitioning::ByKey)
     }
 }
 

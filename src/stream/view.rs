@@ -89,7 +89,7 @@ impl<K: Stored, V: Stored> View<K, V> {
     /// Looks the key up in the states of all tasks, and returns the first value that has not expired.
     fn find_row(&self, key: &K) -> StepResult<Option<V>> {
         let bytes = bytes_of(key)?;
-        // `row` is the key under which a state stores the row. A key that cannot have one has no value.
+        // A key that the state cannot store has no value.
         let Some(row) = self.layout.key_in_state(&bytes) else { return Ok(None) };
         // While the guard `_moving` exists, no row moves from one task's state to another.
         let (states, _moving) = self.states()?;
@@ -119,7 +119,6 @@ impl<K: Stored, V: Stored> View<K, V> {
         let mut rows = Vec::new();
         let (states, _moving) = self.states()?;
         for state in states {
-            // The empty key starts the scan at the first row, and `true` continues it.
             self.scan(&state, &[], |row| {
                 rows.push(row);
                 true
@@ -183,13 +182,11 @@ impl<K: Stored, V: Stored> View<K, V> {
     /// a key in the form in which the state stores it.
     fn scan(&self, state: &SharedState, from: &[u8], mut visit: impl FnMut(Row<K, V>) -> bool) -> Result<()> {
         let state = state.lock();
-        // `key_of_table` converts a stored key to the key that the user sees. It returns `None` for an entry that is no
-        // row of the table, such as one of the time index.
         let read = state.read_all(from, |key, value, timestamp_ms| match self.layout.key_of_table(key) {
             Some((table_key, _)) if self.is_visible(key, &state) => {
                 Ok(visit(Row { key: stored(K::load(&table_key))?, value, timestamp_ms }))
             }
-            // The entry is no row, or has expired. `true` continues the scan.
+            // The entry is no row, or has expired.
             _ => Ok(true),
         });
         read.map_err(|fault| self.error(*fault))

@@ -91,7 +91,6 @@ where
         };
         let new = (self.fold.add)(key, value, before.map(|(result, _)| result))?;
         rows.put_window(task, key, start, &new, time)?;
-        // `is_end`: no later step reads the changes.
         if self.on_close || self.node.out.is_end() {
             Ok(())
         } else {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::builder::Builder;
 use super::edge::{Edge, Records};
 use super::serde::{Data, Serde, Stored};
-use super::steps::{Stream, decode};
+use super::steps::{Partitioning, Stream, decode};
 use super::windows::{TimeWindows, Windowed, split_time};
 use crate::HandlerError;
 
@@ -67,7 +67,6 @@ impl Builder {
         self.graph().window_sources.push((step, kind));
         // A rekeyed stream is repartitioned before a step that needs all records of a key. That is necessary here,
         // because the topic was partitioned by other bytes of the windowed key than those that a repartition uses.
-        let rekeyed = true;
-        Stream::new(self, step, out, rekeyed)
+        Stream::new(self, step, out, Partitioning::Rekeyed)
     }
 }

@@ -26,6 +26,9 @@ use crate::stream::task::Task;
 use crate::workers::{FailureReport, Stoppable};
 use crate::{Error, HandlerError, Result, header};
 
+/// The thread number in the header of a dead letter. A stream application always gives the same.
+const DEAD_LETTER_WORKER: usize = 0;
+
 /// The time slice for which records are processed before the application checks its timers and whether a commit is due.
 const SLICE: Duration = Duration::from_millis(50);
 /// The limits of one time slice or round: the number of records, and the bytes of their values.
@@ -149,8 +152,7 @@ impl<'a> Engine<'a> {
     /// the results.
     pub(super) fn release(&mut self) -> Result<()> {
         let topology = &self.routes.plan.topology;
-        // `releases` has one entry for each `count_by`. The results of one can be counted by another, so the flush is
-        // repeated once for each entry.
+        // The results of one `count_by` can be counted by another, so the flush is repeated once for each.
         for _ in &topology.releases {
             for unit in &mut self.units {
                 unit.act(self.routes, |task| topology.release(task));
@@ -282,7 +284,6 @@ impl<'a> Engine<'a> {
         }
         let taken = finished + self.origins.len();
         self.finish_round()?;
-        // `is_full` is set if a task buffers too many partial counts in memory. `release` flushes them.
         if self.is_full {
             self.release()?;
         }
@@ -320,8 +321,6 @@ impl<'a> Engine<'a> {
             former_times.resize(plan.topology.states.len(), None);
             for &id in &plan.parts[part].states {
                 let state = &plan.topology.states[id.0];
-                // `closing` says when windows close. Only the states of windowed aggregations and of joins of streams
-                // have it.
                 let Some(closing) = state.closing else { continue };
                 // Windows close by the stream time of the state. The records of a join expire by the newest row of
                 // their own side instead.
@@ -356,8 +355,7 @@ impl<'a> Engine<'a> {
     /// Processes the queued messages, sends the results to the outbox, and applies the error policy to the failures.
     /// Returns the error of the first fatal one.
     fn finish_round(&mut self) -> Result<()> {
-        // A stage is a list of units (sets of tasks) that can run at the same time, and that send messages only to
-        // later stages. `collect` takes the output of a unit, and passes these messages on.
+        // The units of a stage can run at the same time, and send messages only to later stages.
         for stage in &self.routes.stages {
             self.run_stage(stage);
             for index in stage {
@@ -449,8 +447,7 @@ impl<'a> Engine<'a> {
         // Only a fatal failure is removed. The others stay for `skip_failed_records`.
         let Some(failure) = fatal.map(|at| self.failures.swap_remove(at)) else { return Ok(()) };
         let plan = self.routes.plan;
-        // `failure.input` is the index of the input record in this round. A detached failure was caused by no single
-        // input record, so it has no origin.
+        // A detached failure was caused by no single input record, so it has no origin.
         let origin = if failure.is_detached { None } else { self.origins.get(failure.input) };
         let detached_cause = "a timer, a result that was held back, or a count of count_by";
         let place = origin.map_or_else(|| detached_cause.to_owned(), |origin| origin.describe(plan));
@@ -483,7 +480,6 @@ impl<'a> Engine<'a> {
             // There is no outbox while states are rebuilt from records that were processed before. The results are
             // dropped then.
             let Some(outbox) = &mut self.outbox else { break };
-            // `outbox::record` returns `None` for an internal topic, which is not in the store.
             let Some(record) = outbox::record(plan, &message, &passed_on_header) else { continue };
             if plan.topics[message.topic.0].is_in_loop {
                 self.context.count_looped_record();
@@ -530,10 +526,9 @@ impl<'a> Engine<'a> {
                         other.into_error(self.context.name(), None, self.context.is_encrypted).to_string()
                     }
                 });
-                // `worker` is the thread number for a header of the dead letter. A stream application always gives 0.
                 dead_letters.send(
                     record,
-                    &FailureReport { error: &error, worker: 0 },
+                    &FailureReport { error: &error, worker: DEAD_LETTER_WORKER },
                     outbox.for_results()?,
                 )?;
             }

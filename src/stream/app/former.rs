@@ -81,8 +81,8 @@ impl FormerTasks {
         let mut inputs = Vec::new();
         for &id in &part.inputs {
             let planned = &plan.topics[id.0];
-            // Collect the inputs that are topics of the user (`stored`), whose new keys go to the task of their
-            // partition (`has_own_tasks`), and whose rows depend on the stream time of that task (`is_timed`).
+            // Collect the user's inputs whose new keys go to the task of their partition, and whose rows depend on the
+            // stream time of that task.
             if let Some(topic) = &planned.stored
                 && planned.has_own_tasks
                 && planned.is_timed
@@ -119,8 +119,8 @@ impl FormerTasks {
         key: &[u8],
     ) -> Result<Vec<FormerTask>> {
         self.latest = self.latest.max(message.time);
-        // No window of the record closes before the stream time has passed `open_until`. `self.latest` is an upper
-        // bound of the stream times of all tasks, so up to there no task can have closed one.
+        // No window of the record closes before the stream time has passed `open_until`, so up to there no task can
+        // have closed one.
         let open_until = message.time.saturating_add(self.grace);
         if self.latest <= open_until {
             return Ok(Vec::new());
@@ -130,8 +130,7 @@ impl FormerTasks {
         };
         let history = Arc::clone(&input.history);
         let keys = input.keys(plan)?;
-        // `keys.latest` is the greatest timestamp before a growth. If it has not passed `open_until` either, no window
-        // of the record had closed by then.
+        // If no timestamp before a growth has passed `open_until` either, no window of the record had closed by then.
         if keys.latest <= open_until {
             return Ok(Vec::new());
         }

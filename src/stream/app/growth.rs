@@ -99,8 +99,8 @@ fn is_table(topology: &Graph, topic: TopicId) -> bool {
 /// would make some records late for their windows.
 fn is_ordered_by_time(topology: &Graph, topic: TopicId) -> bool {
     let states = topology.states.iter().filter(|state| reads(topology, state.step, topic));
-    // `timed` are the states of windows and stream joins. Each of the others has to be a count, whose result does not
-    // depend on the order, or has to come after a timed one.
+    // Each state that is not that of a window or a stream join has to be a count, whose result does not depend on the
+    // order, or has to come after such a state.
     let (timed, others): (Vec<_>, Vec<_>) = states.partition(|state| state.layout.retention().is_some());
     let follows_timed =
         |step| timed.iter().any(|state| topology.upstream(step, |_| true).contains(&state.step));

@@ -44,7 +44,7 @@ struct Input {
     id: TopicId,
     topic: Topic,
     number: i32,
-    /// Inputs with a lower rank are read to their ends first.
+    /// Inputs with a lower rank are read to their ends first. Ordinary inputs have the rank 0.
     rank: isize,
     /// See [`Plan::precedence`].
     precedence: usize,
@@ -182,8 +182,8 @@ impl<'a> Inputs<'a> {
         let precedence = plan.precedence();
         for (id, topic, partitions) in topics {
             by_name.insert(topic.name().to_owned(), inputs.len()..inputs.len() + partitions as usize);
-            // Each input begins with the rank of an ordinary topic (0), and without a limit on its timestamps
-            // (`latest`) or its offsets (`until`, `grows_at`). `resume`, `again` and `poll` set these later.
+            // Each input begins with the rank of an ordinary topic, and without a limit on its timestamps or its
+            // offsets. `resume`, `again` and `poll` set these later.
             inputs.extend(numbers(partitions).map(|number| Input {
                 id,
                 topic: topic.clone(),
@@ -224,16 +224,15 @@ impl<'a> Inputs<'a> {
         consumer: Consumer,
     ) -> Result<Self> {
         let mut inputs = Inputs::new(context, plan, consumer, topics(plan, resume), &resume.offsets);
-        // `resume.leftovers` are repartition topics of the store in which an earlier run has left unprocessed records.
-        // Those records are older than any that the steps upstream of the topic will send. So a leftover topic is read
-        // before the ordinary inputs, and before the leftover topics upstream of it.
+        // The unprocessed records that an earlier run has left in a repartition topic are older than any that the steps
+        // upstream of the topic will send. So a leftover topic is read before the ordinary inputs, and before the
+        // leftover topics upstream of it.
         for (id, _) in &resume.leftovers {
             let steps: Vec<_> =
                 plan.topology.sinks(*id).flat_map(|sink| plan.topology.upstream(sink, |_| true)).collect();
             let upstream_topics = plan.topology.sources_of(&steps);
             let upstream_leftovers =
                 resume.leftovers.iter().filter(|(other, _)| upstream_topics.contains(other)).count();
-            // Lower ranks are read first, and ordinary inputs have the rank 0.
             for input in &mut inputs.inputs {
                 if input.id == *id {
                     input.rank = -1 - upstream_leftovers as isize;
@@ -266,8 +265,8 @@ impl<'a> Inputs<'a> {
             // The log begins at `start`, so the offsets before it were processed once and are gone now.
             deleted += start.min(input.until).unsigned_abs();
         }
-        // `0`: the inputs are read from their beginnings.
-        replay.find_growths(|_| 0)?;
+        const BEGINNING: Offset = 0;
+        replay.find_growths(|_| BEGINNING)?;
         Ok((replay, deleted))
     }
 
@@ -310,7 +309,6 @@ impl<'a> Inputs<'a> {
             .growths
             .iter()
             .position(|(range, _)| self.inputs[range.clone()].iter().all(has_reached_growth));
-        // `later_growths` has the end offsets at the further growths of this topic.
         let Some((range, mut later_growths)) = passed.map(|at| self.growths.swap_remove(at)) else {
             return Ok(false);
         };
@@ -335,7 +333,6 @@ impl<'a> Inputs<'a> {
             let Some(Head { topic, offset, index, .. }) = self.take_oldest()? else { return Ok(None) };
             self.last = Some(index);
             let input = &mut self.inputs[index];
-            // The input's `origin` tells whether the record has been removed from its log since the poll.
             let removal = match &input.origin {
                 Some(origin) => origin.removal(offset)?,
                 None => None,
@@ -350,8 +347,7 @@ impl<'a> Inputs<'a> {
             }
         };
         let input = &self.inputs[index];
-        // `taken` has been advanced past this record already. `latest` is the greatest timestamp that `max_future_ms`
-        // allowed at the poll.
+        // `taken` has been advanced past this record already.
         Ok(input.messages.get(input.taken - 1).map(|message| InputRecord {
             is_too_new: message.time > input.latest,
             origin: Origin { polled: Rc::clone(&input.polled), topic, partition: input.number, offset },
@@ -396,8 +392,7 @@ impl<'a> Inputs<'a> {
     fn push_head(&mut self, index: usize) -> Result<bool> {
         let input = &mut self.inputs[index];
         let Some(head) = input.head(index) else {
-            // `head` also returns `None` if the next record has to wait for a growth. That is the case if records are
-            // left.
+            // If records are left, the next one has to wait for a growth.
             input.is_waiting = input.taken < input.offsets.len();
             if input.is_waiting {
                 return Ok(false);
@@ -407,7 +402,6 @@ impl<'a> Inputs<'a> {
             input.taken = 0;
             input.polled = Rc::default();
             input.origin = None;
-            // The input is read only up to the offset `until`, and `read_to` is how far it has been read.
             let wants_more = input.read_to.is_none_or(|read_to| read_to < input.until);
             if wants_more {
                 self.consumer.resume(input.topic.name(), input.number)?;
@@ -501,8 +495,7 @@ impl<'a> Inputs<'a> {
             let planned = &self.plan.topics[input.id.0];
             for record in records {
                 input.read_to = Some(record.offset() + 1);
-                // `is_own`: the application has written this record to its own input, and has marked it with the header
-                // `PASSED_ON`, because it has already processed the record in memory.
+                // The application has already processed in memory the records that it has written to its own input.
                 let is_own = planned.is_passed_on
                     && record.headers().get(PASSED_ON) == Some(self.plan.name().as_bytes());
                 // An erasure in an event store ends with a record without a key and a value, which is no event.

@@ -22,9 +22,6 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
     for (index, part) in plan.parts.iter().enumerate() {
         // Stray keys are those that are not in the task of their hash. The flag is computed again from the rows below.
         let had_strays = std::mem::take(&mut states.has_strays[index]);
-        // Whether a row may be in the wrong task, so that each has to be checked. `moved` lists the states whose rows
-        // were placed by another rule. `learns_partitions` is set if an earlier version has placed the rows by hash,
-        // and their tasks must now be learned from the partitions of recent records.
         let may_be_misplaced = had_strays || part.learns_partitions || !part.moved.is_empty();
         // Whether an input sends new keys to the task of their partition, and makes rows that depend on the stream time
         // of that task.
@@ -128,7 +125,6 @@ fn move_state(
             }
         })?;
         for (to, key, row) in leaving {
-            // `None` removes the row from its old task.
             entries[from].state.lock().replace_row(layout, &key, None)?;
             let was_present = entries[to].state.lock().replace_row(layout, &key, Some(&row))?;
             if was_present {
@@ -149,8 +145,8 @@ fn recent_keys(plan: &Plan, part: &SubTopology) -> Result<KeyTasks> {
     let mut tasks = KeyTasks::default();
     let mut buffer = Vec::new();
     let inputs = part.inputs.iter().map(|id| &plan.topics[id.0]);
-    // Only those inputs are read whose new keys go to the task of their partition (`has_own_tasks`), and whose rows
-    // depend on the stream time of that task (`is_timed`).
+    // Only those inputs are read whose new keys go to the task of their partition, and whose rows depend on the stream
+    // time of that task.
     for planned in inputs.filter(|topic| topic.has_own_tasks && topic.is_timed) {
         let Some(topic) = &planned.stored else { continue };
         // The first entry of a key stays, so a key that is in several partitions gets the one with the highest number.

@@ -96,12 +96,10 @@ impl Placement {
             None if state["by_key"] == true => ("sender".to_owned(), partitions),
             None => return Some(Placement::Partition),
         };
-        // `tasks` is the number of tasks over which the keys are hashed. It must be between 1 and the number of
-        // partitions of the state.
+        // The keys cannot be hashed over more tasks than the state has partitions.
         if !(1..=partitions).contains(&tasks) {
             return None;
         }
-        // Find the placement that is stored under `name`. A `Spelling` says which encoding of a key is hashed.
         let hashes = [Spelling::Sender, Spelling::Codec, Spelling::State]
             .map(|spelling| Placement::Hash(tasks, spelling));
         let mut candidates = hashes.into_iter().chain([Placement::Partition, Placement::Shared]);

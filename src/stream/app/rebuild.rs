@@ -98,7 +98,6 @@ fn fill_all(
     let mut engine = Engine::new(context, &routes, router, units, None);
     // Replay the input up to the committed offsets.
     while !replayed_topics.is_empty() && !context.is_stopping() && engine.work(&mut inputs)? {}
-    // `release` sends the partial counts that the tasks have collected to their tables.
     engine.release()?;
 
     // Correct each copy to the stored rows, and send these changes to the later steps.

@@ -51,8 +51,8 @@ pub fn reset(store: &Store, name: &str) -> Result<()> {
         }
         Err(error) => return Err(error),
     };
-    // Delete the changelogs of the described tables, the repartition topics that still have records (`leftovers`), and
-    // last the topic with the application's progress.
+    // Delete the changelogs of the described tables, the repartition topics that still have records, and last the topic
+    // with the application's progress.
     let changelogs = description.names().map(|state| changelog_name(name, state));
     for topic in changelogs.chain(description.leftovers.clone()).chain([progress::topic_name(name)]) {
         if find_topic(store, &topic)?.is_some() {

@@ -75,10 +75,7 @@ impl Resume {
         let offsets =
             offsets.map(|(at, committed)| ((at.topic.to_string(), at.partition), committed.offset)).collect();
         let comparison = Comparison { plan, store, offsets, stored };
-        // Earlier runs can have left repartition topics in the store. `leftovers` are those that still have records to
-        // process, and `drained` are those that can be deleted.
         let (leftovers, drained) = comparison.leftovers()?;
-        // `states` describes the states of the new topology.
         let states = (0..plan.topology.states.len()).map(|id| describe(plan, StateId(id), &leftovers));
         let states: Vec<StateDescription> = states.collect();
         let is_encrypted = |state: &StateDescription| has_encrypted_source(plan, state);
@@ -94,7 +91,6 @@ impl Resume {
             Some(description) => description.states.clone(),
             None => comparison.adopt(&states)?,
         };
-        // `kept` are the stored states whose changelogs the application continues to use.
         let mut kept = Vec::new();
         for old in &stored_states {
             if comparison.keeps(old, &states, &stored_states)? {
@@ -109,8 +105,8 @@ impl Resume {
         let not_kept = |states: &[StateDescription]| -> Vec<String> {
             states.iter().filter(|state| !is_kept(state)).map(|state| state.name.clone()).collect()
         };
-        // Delete the changelogs of the stored states that are not kept (`discarded`), and any old changelogs of the new
-        // states that have to be filled from scratch (`unfinished`).
+        // Delete the changelogs of the stored states that are not kept, and any old changelogs of the new states that
+        // have to be filled from scratch.
         let discarded = not_kept(&stored_states);
         let unfinished = not_kept(&states);
         // An earlier start can have been interrupted while it filled changelogs from scratch. Delete those too.
@@ -233,7 +229,7 @@ impl Comparison<'_> {
     fn leftovers(&self) -> Result<(Vec<(TopicId, Topic)>, Vec<Topic>)> {
         let mut unread = Vec::new();
         let mut drained = Vec::new();
-        // In the plan, `stored` is `None` for the internal topics. Look for a topic with each of their names.
+        // An earlier run may have stored a topic that is internal now.
         for (id, _) in self.plan.topics.iter().enumerate().filter(|(_, topic)| topic.stored.is_none()) {
             let name = self.plan.topology.topic_name(TopicId(id));
             let Some(topic) = find_topic(self.store, &name)? else { continue };
@@ -318,13 +314,10 @@ impl Comparison<'_> {
             return if has_rows { Err(self.offsets_lost(old)) } else { Ok(false) };
         }
 
-        // `successor` is the index of the new state that can use the rows of `old`. `is_complete` says that the
-        // changelog has lost no records.
         let successor = states.iter().position(|new| continues(old, new));
         let ChangelogCheck { successor, is_complete, were_rows_written } =
             self.check_changelog(old, changelog.as_ref(), successor)?;
-        // `has_rows` says that the changelog has been written to. `had_rows` is also true if the changelog is gone or
-        // empty now, but a commit has recorded that it wrote rows.
+        // The changelog may be gone or empty now, although a commit has recorded that it wrote rows.
         let had_rows = has_rows || were_rows_written;
         // Whether the rows of the new state `id` are in other tasks than the records of their keys, and cannot be moved
         // there. A state also counts as misplaced if it is computed from a misplaced state.
@@ -463,9 +456,8 @@ fn has_encrypted_source(plan: &Plan, state: &StateDescription) -> bool {
 fn continues(old: &StateDescription, new: &StateDescription) -> bool {
     // An empty name stands for an encoding that only the program knows, and fits any other.
     let fits = |(old, new): (&String, &String)| old == new || old.is_empty() || new.is_empty();
-    // `meaning` is a text that says how the rows are computed. Its words `WINDOWS_TOGETHER` say only in which task the
-    // windows of a key are. Rows that were not placed by the partition of their records can be moved between tasks, so
-    // these words are ignored for them.
+    // The words `WINDOWS_TOGETHER` say only in which task the windows of a key are. Rows that were not placed by the
+    // partition of their records can be moved between tasks, so these words are ignored for them.
     let meaning = |state: &StateDescription| match old.placement {
         Placement::Partition => state.meaning.clone(),
         _ => state.meaning.replace(&format!(" {WINDOWS_TOGETHER}"), ""),
@@ -575,17 +567,15 @@ fn meaning_of(plan: &Plan, state: &StateSpec, steps: &[StepId]) -> String {
     let topology = &plan.topology;
     let kind = topology.steps[state.step.0].kind_name();
     let mut words = vec![kind, &state.method];
-    // The topics from which records reach the state without passing another topic. `|_| false` stops the search at each
-    // topic, instead of following it to the steps that write it.
-    let direct = topology.sources_of(&topology.upstream(state.step, |_| false));
+    // Records reach the state from these topics without passing another topic.
+    let direct = topology.sources_of(&topology.upstream_in_part(state.step));
     if direct.iter().all(|topic| topology.topics[topic.0].internal) {
         words.push("repartitioned");
     }
-    // Whether a topic is internal (`stored` is `None`), and its records go to several tasks.
     let is_spread =
         |topic: &PlannedTopic| topic.stored.is_none() && topic.tasks.unwrap_or(topic.partitions) > 1;
-    // `meets_windows` says that the keys of a topic are windows that are combined with those of an aggregation. All
-    // windows of a key then go to one task, which decides where the rows are.
+    // If the keys of a topic meet the windows of an aggregation, all windows of a key go to one task, which decides
+    // where the rows are.
     if direct.iter().map(|id| &plan.topics[id.0]).any(|topic| topic.meets_windows && is_spread(topic)) {
         words.push(WINDOWS_TOGETHER);
     }

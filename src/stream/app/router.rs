@@ -134,14 +134,11 @@ impl<'a> Router<'a> {
         let topic = &self.plan.topics[message.topic.0];
         let key = topic.task_key(message.key, &mut self.key);
         let hashed = topic.task_of(key, message.partition);
-        // The task that has the processors for this key, or `None` if that is always the task of the record.
         let processor_task = topic.processors_of(key, message.partition);
-        // `follows_rows` means that a record goes to the task that already has rows of its key. In any other topic the
-        // hash alone decides.
         if !topic.follows_rows {
             return Ok(Route::to(hashed, processor_task));
         }
-        // A record without a key has no rows to follow. `part` is the sub-topology that reads the topic.
+        // A record without a key has no rows to follow.
         let (Some(key), Some(part)) = (key, topic.reader) else {
             return Ok(Route::to(hashed, processor_task));
         };
@@ -178,8 +175,7 @@ impl<'a> Router<'a> {
                 route = Route { migrates_from, ..Route::to(wanted, processor_task) };
             }
         }
-        // After a growth, a task that had the key before may have closed the windows of this record. `closed_in` lists
-        // such tasks.
+        // After a growth, a task that had the key before may have closed the windows of this record.
         if let Some(former) = &mut self.former[part]
             && topic.is_timed
         {
@@ -206,7 +202,6 @@ impl<'a> Router<'a> {
         let (Some(key), Some(part)) = (topic.task_key(message.key, &mut self.key), topic.reader) else {
             return Ok(());
         };
-        // `part` is the sub-topology that reads the topic. Its states are listed with their tasks.
         let states = &self.parts[part].states;
         let has_windows = self.plan.parts[part].has_windows;
         // All tasks have added their states in the same order.
@@ -244,8 +239,7 @@ impl PartKeys {
                 tasks.entry(key, *task).is_bound |= !spec.is_plain() || key != row;
             })?;
         }
-        // In an inbox, `message.partition` is the task to which the record was routed. A record of a topic that
-        // `is_timed` can make rows that bind its key.
+        // A record of a timed topic can make rows that bind its key to the task to which it was routed.
         for message in units.iter().flat_map(|unit| unit.inbox.iter()) {
             let topic = &plan.topics[message.topic.0];
             if !topic.follows_rows || topic.reader != Some(part) {

@@ -28,8 +28,7 @@ impl<'a> Routes<'a> {
     pub(super) fn new(plan: &'a Plan, threads: usize, skips: bool) -> Self {
         let count = plan.parts.len();
         let reaches = reachability(plan, threads, skips);
-        // Give each task its unit. `slots[part][partition]` is the unit of a task and the task's index in that unit.
-        // `unit_sizes` has the number of tasks of each unit so far.
+        // Give each task its unit.
         let mut slots = Vec::<Vec<(usize, usize)>>::new();
         let mut stages = vec![Vec::new(); count];
         let mut unit_sizes: Vec<usize> = Vec::new();
@@ -40,8 +39,7 @@ impl<'a> Routes<'a> {
             let earlier_in_cycle = (0..index).find(|other| reaches[*other][index] && reaches[index][*other]);
             let mut cycle_unit =
                 earlier_in_cycle.and_then(|other| slots[other].first()).map(|(unit, _)| *unit);
-            // `cycle_unit` is the unit for the next task. It stays `None` outside of a cycle, so each task gets a new
-            // one.
+            // Outside of a cycle, each task gets a new unit.
             let mut next_slot = |_| {
                 let unit = cycle_unit.unwrap_or_else(|| {
                     stages[stage].push(unit_sizes.len());
@@ -93,7 +91,6 @@ fn reachability(plan: &Plan, threads: usize, skips: bool) -> Vec<Vec<bool>> {
     let mut reaches = vec![vec![threads == 1; count]; count];
     for (from, part) in plan.parts.iter().enumerate() {
         let written_topics = outputs(plan, part).map(|topic| &plan.topics[topic.0]);
-        // `is_passed_on`: the records for this topic are passed in memory to the part that reads it.
         for topic in written_topics.filter(|topic| topic.is_passed_on) {
             if let Some(to) = topic.reader {
                 reaches[from][to] = true;
@@ -131,9 +128,9 @@ fn outputs(plan: &Plan, part: &SubTopology) -> impl Iterator<Item = TopicId> {
 /// Returns the indexes of the parts of the topology (sets of steps that run together) that must all finish one input
 /// record before any of them begins the next, so that a failure in one of them can be rolled back in all.
 fn rolled_back_together(plan: &Plan) -> Vec<usize> {
-    // `count_by` adds up counts in the memory of a task, and flushes them to an internal topic that `releases` lists.
-    // These counts belong to no single input record, so such a topic ties no parts together. But the part that writes
-    // to it counts as having state. `is_passed_on` says that the records of a topic are passed to its reader in memory.
+    // `count_by` adds up counts in the memory of a task, and flushes them to an internal topic. These counts belong to
+    // no single input record, so such a topic ties no parts together. But the part that writes to it counts as having
+    // state.
     let carries_counts = |topic: TopicId| plan.topology.releases.iter().any(|release| release.to == topic);
     let carries_records = |topic: TopicId| plan.topics[topic.0].is_passed_on && !carries_counts(topic);
     let receives = |part: &SubTopology| part.inputs.iter().copied().any(carries_records);

@@ -167,9 +167,8 @@ fn run_once(context: &AppContext, prepared: PreparedRun, carried: &mut CarriedOv
     if carried.shortage.is_some() || reads_queue {
         outbox.start_slowly();
     }
-    // `split` lists the states in which two tasks had a row with the same key. A state that is built again loses these
-    // duplicates, and leaves the list. A state that is restored from its changelog still has them, so the user is
-    // warned.
+    // A split state that is built again loses its duplicate rows. One that is restored from its changelog still has
+    // them, so the user is warned.
     carried.split.retain(|id| resume.starts[id.0] == RowSource::Changelog);
     for id in &carried.split {
         let changelog = resume.changelogs[id.0].name();

@@ -119,9 +119,8 @@ impl<'a> States<'a> {
     /// Returns a router that sends records to the tasks with the rows of their keys.
     pub(super) fn router(&self) -> Result<Router<'a>> {
         let mut former = Vec::new();
-        // A part of the plan is a sub-topology. If an input topic of its windows has grown, `FormerTasks` tracks which
-        // task had each key before, so that windows that were closed there stay closed. `latest` is the greatest stream
-        // time of the part's tasks.
+        // If an input topic of a part's windows has grown, `FormerTasks` tracks which task had each key before, so that
+        // windows that were closed there stay closed.
         for part in &self.plan.parts {
             let entries = part.states.iter().flat_map(|id| &self.entries[id.0]);
             let latest = entries.map(|entry| entry.clock.now).fold(UNKNOWN, i64::max);
@@ -146,8 +145,7 @@ impl<'a> States<'a> {
             {
                 let state =
                     |id: StateId| &self.entries[id.0][entry.changelog.number().unsigned_abs() as usize].state;
-                // Run `compute` in a temporary task over the states of this partition. `guard` turns a panic of the
-                // user's code into an error.
+                // Run `compute` in a temporary task over the states of this partition.
                 self.plan.new_task(entry.part, |id| Arc::clone(state(id))).guard(compute)?;
             }
         }
@@ -163,15 +161,11 @@ impl<'a> States<'a> {
     /// the engine. After an error, and if the commit fails, the states cannot be used any more.
     pub(super) fn write(&mut self, engine: &mut Engine<'_>) -> StepResult {
         let store = &self.context.store;
-        // `first_changes` is empty after the first commit.
         let mut progress_changes = std::mem::take(&mut self.first_changes);
         for entry in self.entries.iter_mut().flatten() {
             let number = entry.changelog.number();
             let clock = *engine.task(entry.part, number).clock(entry.id);
             let mut state = entry.state.lock();
-            // `written` is the changelog's end offset before the last commit that wrote rows, and `deleted` that before
-            // the last commit that wrote a tombstone. `has_strays` below records whether keys have rows in another task
-            // than that of their hash.
             let (written, deleted) = entry.last_commit_offsets()?;
             let mut meta = StateMetadata {
                 clock,
@@ -203,7 +197,6 @@ impl<'a> States<'a> {
                 ));
             }
         }
-        // Send the changes of the progress topic. A value of `None` is a tombstone.
         let (Some(topic), Some(outbox)) = (&self.progress, &mut engine.outbox) else { return Ok(()) };
         for (key, value) in &progress_changes {
             // The description of the states can be large, so raise the topic's `max.message.bytes` for it if necessary.
@@ -295,8 +288,7 @@ fn open_store(
     if is_temporary {
         context.config.storage.check_plain_values()?;
     }
-    // A new `generation` would make the database be built again, but streams have no generations. `patience` is how
-    // long the open waits for readers of the previous run to close the database.
+    // The open waits for readers of the previous run to close the database.
     let usage = Usage { shares, generation: None, is_temporary, patience: READERS_END };
     Ok(Box::new(Builtin(context.config.storage.open(changelog, usage)?)))
 }
@@ -318,7 +310,6 @@ impl RestoredState {
         let layout = plan.topology.states[self.id.0].layout;
         let mut state = self.state.lock();
         // A store that has missed a tombstone cannot catch up once a compaction may have removed that tombstone.
-        // `tombstones_from` is the offset at which the last commit with a tombstone began.
         let tombstones_from = self.meta.and_then(|meta| meta.deleted).unwrap_or(0);
         let end = self.changelog.last_stable_offset()?;
         // A store at the offset `at` can continue if that is within the changelog, and either it has seen the last

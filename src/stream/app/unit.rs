@@ -83,6 +83,7 @@ pub(super) struct Unit {
     pub(super) results: Messages,
     pub(super) failures: Vec<Failure>,
     pub(super) late: u64,
+    /// Whether a step buffers so many results in memory that the engine has to flush them.
     pub(super) is_full: bool,
     /// The order of the message that is being processed, and then of the next one that it causes.
     order: Vec<u8>,
@@ -135,9 +136,7 @@ impl Unit {
             // The number of the input record that has caused this message. The messages of one input record follow each
             // other.
             let input = Order::input(message.order);
-            // A new input record begins. `changed` lists the tasks that the previous one has changed, and
-            // `end_input_record` makes these changes final, or rolls them back if that record has failed. The loop then
-            // chooses this message again.
+            // A new input record begins, so the previous one ends first. The loop then chooses this message again.
             if input != self.input && !self.changed.is_empty() {
                 self.end_input_record();
                 continue;
@@ -190,8 +189,8 @@ impl Unit {
             let UnitTask { task, number: task_number, .. } = &mut self.tasks[slot];
             let outcome = act(task).map_err(TaskFault::detached);
             self.order.clear();
-            // `order` is the sort key from which those of the sent messages are derived. It includes the number of the
-            // task, so the messages are sorted the same with any number of threads.
+            // The sort keys of the sent messages are derived from this one. It includes the number of the task, so the
+            // messages are sorted the same with any number of threads.
             self.order.extend(Order::of_input(0).into_iter().chain(task_number.to_be_bytes()));
             self.finish(routes, slot, outcome);
         }
@@ -208,8 +207,8 @@ impl Unit {
         }
         let UnitTask { task, part, .. } = &self.tasks[slot];
         let shares_time = !routes.plan.parts[*part].shared_clocks.is_empty();
-        // `order` is the sort key of the message that was processed. Change it to that of the first message which the
-        // task has sent in response.
+        // Change the sort key of the processed message to that of the first message which the task has sent in
+        // response.
         if shares_time || !task.sent.is_empty() {
             Order::descend(&mut self.order);
         }
@@ -232,11 +231,8 @@ impl Unit {
     /// `self.tasks[slot]` has reached, and routes the results that they emit. A slot is an index into `self.tasks`.
     fn share_time(&mut self, routes: &Routes<'_>, slot: usize) -> StepResult {
         let UnitTask { task, part, .. } = &mut self.tasks[slot];
-        // `closes_at` caches, for each state, the stream time at which its next result is due. The task has processed a
-        // message, so these times may be wrong, and `i64::MIN` invalidates them.
-        task.closes_at.fill(i64::MIN);
-        // `slots` has the unit and the slot of each task of the part. `shared_states` are the states whose stream time
-        // these tasks share.
+        // The task has processed a message, so the cached times of its next due results may be wrong.
+        task.invalidate_closes_at();
         let slots = &routes.slots[*part];
         let shared_states = &routes.plan.parts[*part].shared_clocks;
         // The other tasks of the part all have the same stream time, so it is enough to compare this task with one of
@@ -252,8 +248,7 @@ impl Unit {
                 continue;
             }
             let now = slots.iter().map(|(_, slot)| stream_time(*slot)).fold(i64::MIN, i64::max);
-            // From here on `slot` is that of each task in turn. `catch_up` advances a task that is behind, and returns
-            // whether it may have emitted results that it had held back.
+            // Advance each task that is behind.
             for (_, slot) in slots {
                 let task = &mut self.tasks[*slot].task;
                 if task.clock(*state).now < now {
@@ -293,7 +288,6 @@ impl Unit {
     fn route(&mut self, routes: &Routes<'_>, slot: usize) {
         let UnitTask { task, partition: from, is_changed, .. } = &mut self.tasks[slot];
         self.late += std::mem::take(&mut task.late);
-        // `is_full`: a step buffers so many results in memory that the engine has to flush them.
         self.is_full |= std::mem::take(&mut task.is_full);
         if routes.skips {
             // The application skips input records that fail, and rolls back their changes. So list the task in
@@ -302,8 +296,7 @@ impl Unit {
                 *is_changed = true;
                 self.changed.push(slot);
             }
-            // The faults in `task.faults` are *detached*: they come from timers or held-back results, and do not fail
-            // the current input record.
+            // These faults come from timers or held-back results, and do not fail the current input record.
             let failure = |fault| Failure { input: self.input, is_detached: true, fault: Box::new(fault) };
             // These failures are inserted at the front, because `run` checks only the last one for being fatal.
             if !task.faults.is_empty() {
@@ -319,8 +312,6 @@ impl Unit {
             }
             let topic = &routes.plan.topics[message.topic.0];
             message.order = &self.order;
-            // `is_passed_on`: a task reads the topic, and gets the message in memory. `stored` is `None` for an
-            // internal topic, which is not in the store.
             if topic.is_passed_on {
                 let key = topic.task_key(message.key, &mut self.key);
                 // `message.partition` becomes the partition of the topic, and `for_reader.partition` the number of the

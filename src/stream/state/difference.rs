@@ -23,7 +23,6 @@ impl RowChange {
     pub(in crate::stream) fn values<V: Stored>(
         &self,
     ) -> Result<Option<(Option<V>, Option<V>)>, HandlerError> {
-        // `read_time` splits a stored row into its timestamp and its value.
         let value = |row: &Option<Vec<u8>>| row.as_deref().map(|row| V::load(read_time(row)?.1)).transpose();
         let new = value(&self.new)?;
         let old = value(&self.old)?;
@@ -47,16 +46,13 @@ impl LocalState {
         target: &LocalState,
         layout: Layout,
     ) -> StepResult<Vec<RowChange>> {
-        // In this function, `row` is the key of a row as the state stores it, and `bytes` has its timestamp and its
-        // value.
         let mut own_rows = BTreeMap::new();
-        self.scan_from(&[], |row, bytes| {
-            own_rows.insert(row.to_vec(), bytes.to_vec());
+        self.scan_from(&[], |stored_key, time_and_value| {
+            own_rows.insert(stored_key.to_vec(), time_and_value.to_vec());
             Ok(true)
         })?;
         let mut changes = Vec::new();
-        // Notes the change of one row, unless it has expired or differs only in its timestamp. It always returns
-        // `true`, so that the scan goes on.
+        // Notes the change of one row, unless it has expired or differs only in its timestamp.
         let mut add_change = |row: &[u8], new: Option<&[u8]>, old: Option<Vec<u8>>| -> StepResult<bool> {
             // Convert the stored key to the key that the table has. Entries that are no rows of the table, such as
             // those of the time index, have none and are skipped.

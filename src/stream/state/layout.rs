@@ -82,11 +82,14 @@ impl Layout {
                 let (first, second) = times.split_first_chunk()?;
                 let first = i64::from_be_bytes(*first);
                 let second = i64::from_be_bytes(*second.first_chunk()?);
-                // For a session, `first` is its end and `second` its start.
                 let key = match of {
                     SpansOf::Windows { .. } if second == SHADOW => return None,
                     SpansOf::Windows { size } => time_window(key, first, size),
-                    SpansOf::Sessions => session(key, second, first),
+                    SpansOf::Sessions => {
+                        let end = first;
+                        let start = second;
+                        session(key, start, end)
+                    }
                     SpansOf::Records => return None,
                 };
                 (key, first)

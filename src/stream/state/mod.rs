@@ -412,7 +412,7 @@ impl LocalState {
 
     /// Calls `visit` with the keys and values from the key `from` on, until it returns `false` or an error.
     fn scan_from(&self, from: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> StepResult<bool>) -> StepResult {
-        // The scan of the store cannot return the error of `visit`, so it is saved here, and `false` stops the scan.
+        // The scan of the store cannot return the error of `visit`, so it is saved here.
         let mut visit_result = Ok(());
         let scanned = self.rows.scan(from, &mut |key, value| {
             visit(key, value).unwrap_or_else(|fault| {

@@ -75,7 +75,7 @@ impl<K: Stored, V: Stored> Rows<K, V> {
         })?;
         for row in matching_keys {
             state.set_key(|out| out.extend(row));
-            // `None` removes the row with the key that was just set. A removal does not use the timestamp, so it is 0.
+            // A removal does not use the timestamp.
             state.put::<V>(None, 0)?;
         }
         Ok(())

@@ -30,6 +30,8 @@ pub(in crate::stream) const SHADOW: i64 = 1;
 
 pub(super) const BY_KEY: u8 = 0;
 pub(super) const BY_TIME: u8 = 1;
+/// The length of the tag [`BY_KEY`] or [`BY_TIME`], with which each stored key begins.
+const TAG_BYTES: usize = 1;
 pub(super) const TIMES: usize = 2 * size_of::<i64>();
 
 impl<K: Stored, V: Stored> Spans<K, V> {
@@ -136,8 +138,8 @@ impl<K: Stored, V: Stored> Spans<K, V> {
         let mut first_time = None;
         seek_time(state, first.max(0));
         state.scan(|row, _| {
-            // The first entry of the time index decides, so `false` stops the scan. `[1..]` skips the tag `BY_TIME`.
-            let Span(time, _) = span(&row[1..]);
+            // The first entry of the time index decides.
+            let Span(time, _) = span(&row[TAG_BYTES..]);
             first_time = Some(time);
             Ok(false)
         })?;
@@ -237,10 +239,9 @@ impl<K: Stored, V: Stored> Spans<K, V> {
             return Ok(());
         }
         for row in index_keys(state, 0, last)? {
-            // `[1..]` skips the tag `BY_TIME`.
-            let (times, key) = row[1..].split_at(TIMES);
+            let (times, key) = row[TAG_BYTES..].split_at(TIMES);
             state.remove(&[&[BY_KEY], key, times].concat())?;
-            // The time index is not in the changelog, so its entry is removed (`None`) without logging that.
+            // The time index is not in the changelog, so the removal of its entry is not logged.
             state.set_unlogged(&row, None)?;
         }
         Ok(())
@@ -253,8 +254,7 @@ fn index_keys(state: &mut LocalState, first: i64, last: i64) -> StepResult<Vec<V
     let mut rows = Vec::new();
     seek_time(state, first);
     state.scan(|row, _| {
-        // `[1..]` skips the tag `BY_TIME`.
-        let Span(time, _) = span(&row[1..]);
+        let Span(time, _) = span(&row[TAG_BYTES..]);
         let wanted = time <= last;
         if wanted {
             rows.push(row.to_owned());

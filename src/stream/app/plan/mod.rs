@@ -116,8 +116,6 @@ impl PlannedTopic {
                 key = buffer;
             }
         }
-        // `meets_windows` is set if the keys have windows, and the reading tasks aggregate in windows. All windows of a
-        // key are in one task then, so the times of the window are left out.
         if self.meets_windows
             && let Some(record_key) = Windowed::<()>::record_key(key)
         {
@@ -179,7 +177,6 @@ impl Plan {
         store: &Store,
     ) -> Result<Plan> {
         let mut names = SortedSet::new();
-        // `insert` returns `false` for a name that the set already has.
         if let Some(state) = topology.states.iter().find(|state| !names.insert(&state.name)) {
             let why = format!("two tables have the name {:?}", state.name);
             return Err(ErrorKind::InvalidTopology { app: topology.name.clone(), why }.into());
@@ -193,7 +190,7 @@ impl Plan {
             let id = TopicId(id);
             let stored = if topic.internal { None } else { Some(store.topic(&topic.name)?) };
             let reader = parts.iter().position(|part| part.inputs.contains(&id));
-
+            let is_in_loop = is_in_loop(topology, id);
             topics.push(PlannedTopic {
                 meets_windows: topic.has_windows && reader.is_some_and(|part| parts[part].has_windows),
                 respell: None,
@@ -201,8 +198,8 @@ impl Plan {
                 has_own_tasks: false,
                 is_timed: false,
                 partitions: stored.as_ref().map_or(1, Topic::partitions),
-                is_passed_on: reader.is_some() && can_pass_on(topology, id, stored.as_ref()),
-                is_in_loop: is_in_loop(topology, id),
+                is_passed_on: reader.is_some() && can_pass_on(topology, id, stored.as_ref(), is_in_loop),
+                is_in_loop,
                 reader,
                 tasks: None,
                 processor_tasks: None,
@@ -210,7 +207,6 @@ impl Plan {
             });
         }
         count_partitions(topology, &mut topics);
-        // `misplaced` collects the stored states whose rows cannot be brought to the tasks that get their records.
         let mut misplaced = Vec::new();
         for part in &mut parts {
             let stored = stored_states(topology, part, stored, store)?;
@@ -309,9 +305,9 @@ fn is_in_loop(topology: &Graph, topic: TopicId) -> bool {
 
 /// Whether the application can pass its own records for a topic on in memory. They have to go through the store if they
 /// can come back to the same topic, because that may never end, and if the topic gives them other timestamps.
-fn can_pass_on(topology: &Graph, topic: TopicId, stored: Option<&Topic>) -> bool {
+fn can_pass_on(topology: &Graph, topic: TopicId, stored: Option<&Topic>, is_in_loop: bool) -> bool {
     let Some(stored) = stored else { return true };
     topology.sinks(topic).next().is_some()
-        && !is_in_loop(topology, topic)
+        && !is_in_loop
         && stored.config().get_timestamp_type() == TimestampType::CreateTime
 }

@@ -50,9 +50,8 @@ pub(super) fn stored_states(
         let has_rows = changelog.as_ref().map(is_used).transpose()? == Some(true);
         let is_stored = described.is_some() || (description.is_none() && has_rows);
         if is_stored {
-            // `tasks` is the earlier number of tasks, which is the number of partitions of the changelog. It is `None`
-            // if it does not matter, because the state has no rows and does not belong to a processor (a step with the
-            // user's code).
+            // The changelog has a partition for each earlier task. Their number matters only if the state has rows or
+            // belongs to a processor.
             let tasks = match &changelog {
                 Some(changelog) if has_rows || topology.is_of_processor(id) => Some(changelog.partitions()),
                 _ => None,
@@ -95,12 +94,11 @@ pub(super) fn place(
             && (topology.states[id.0].has_new_keys || was_shared(*id))
             && !split.contains(id)
     };
-    // `own` has the states of which each task has its own instance.
     let (shared, own): (Vec<StateId>, Vec<StateId>) = part.states.iter().copied().partition(is_shared);
     part.shared = shared;
     part.processors = own.iter().copied().filter(|id| topology.is_of_processor(*id)).collect();
     let joins = topology.joins.iter().copied().filter(|step| part.steps.contains(step));
-    // `keyed` has the steps that need all records of a key in one task: the steps of the `own` states, and the joins.
+    // These steps need all records of a key in one task.
     let keyed = Vec::from_iter(own.iter().map(|id| topology.states[id.0].step).chain(joins));
     let own_stored = || stored.iter().filter(|old| own.contains(&old.id));
 
@@ -136,8 +134,7 @@ fn compare_with_stored(
     stored: &[StoredState],
     split: &[StateId],
 ) -> Vec<StateId> {
-    // A spelling is one of several encodings of the same key. `has_spellings` is true if the keys of an input have more
-    // than one, so that it matters which is hashed.
+    // If the keys of an input have several encodings (spellings), it matters which is hashed.
     let has_spellings =
         topology.source_keys.iter().any(|(step, key)| key.respell.is_some() && part.steps.contains(step));
 
@@ -145,14 +142,13 @@ fn compare_with_stored(
     for old in stored {
         let step = topology.states[old.id.0].step;
         let new = part.placement_of(old.id);
-        // `Placement::Hash` has the number of tasks, and the spelling that is hashed.
         let has_same_tasks = match (old.placement, new) {
             (Placement::Hash(old_tasks, _), Placement::Hash(new_tasks, _)) => old_tasks == new_tasks,
             _ => false,
         };
-        // The hash of a windowed key includes the times of the window, unless the part aggregates in windows
-        // (`has_windows`). `has_same_keys` is true if that cannot have changed the task of a key: the step reads no
-        // windowed keys, or no hash chooses among several tasks, or `has_windows` is as in the earlier run.
+        // The hash of a windowed key includes the times of the window, unless the part aggregates in windows. That
+        // cannot have changed the task of a key if the step reads no windowed keys, or no hash chooses among several
+        // tasks, or `has_windows` is as in the earlier run.
         let reads_windows = inputs(topology, step).iter().any(|topic| topology.topics[topic.0].has_windows);
         let has_same_keys = !reads_windows
             || new.hash().is_none_or(|(tasks, _)| tasks == 1)
@@ -170,13 +166,12 @@ fn compare_with_stored(
             // row.
             !is_in_place && split.contains(&old.id)
         } else {
-            // The state is a table. `was_split` is true if the earlier run has sent one key to several tasks. It placed
-            // rows by partition, that placement splits keys, and it did so already then: either an input did not have
-            // one partition for each task (`was_aligned`), or the step takes any bytes for the key `()`.
+            // The state is a table. The earlier run has sent one key to several tasks if it placed rows by partition,
+            // that placement splits keys, and it did so already then: either an input did not have one partition for
+            // each task, or the step takes any bytes for the key `()`.
             let was_split = old.placement == Placement::Partition
                 && splits_keys(topology, topics, step)
                 && (!old.was_aligned || ignores_keys(topology, step));
-            // `can_move` says whether the new task of a row can be computed from its key.
             let cannot_be_moved = !is_in_place && !part.can_move();
             was_split || split.contains(&old.id) || cannot_be_moved
         };
@@ -217,9 +212,9 @@ fn place_by_key(
     // `earlier_hashing` also considers processors without rows. Keeping their number of tasks lets the fields of the
     // user's processor survive when the input gets more partitions.
     let earlier_hashing = fixed_hashing.or_else(|| processors().find_map(|old| old.placement.hash()));
-    // `keys` has the topics whose records reach the keyed steps, each with a description of its key type. Sources with
-    // the key type `()` ignore their keys, and are left out. With `|_| false`, the search upstream stops at each topic.
-    let upstream_steps = Vec::from_iter(keyed.iter().flat_map(|step| topology.upstream(*step, |_| false)));
+    // Find the topics whose records reach the keyed steps. Sources with the key type `()` ignore their keys, and are
+    // left out.
+    let upstream_steps = Vec::from_iter(keyed.iter().flat_map(|step| topology.upstream_in_part(*step)));
     let keys = topology
         .source_keys
         .iter()
@@ -242,8 +237,8 @@ fn place_by_key(
         state.map(|state| state.key_type.encode)
     };
 
-    // `needs_one_task` is set wherever equal keys can have different bytes, because then only a single task gets all
-    // records of a key. The first such case is a step that takes any bytes for the key `()`.
+    // Wherever equal keys can have different bytes, only a single task gets all records of a key. The first such case
+    // is a step that takes any bytes for the key `()`.
     let mut needs_one_task = keyed.iter().any(|step| ignores_keys(topology, *step));
     for &(topic, key) in &keys {
         let meets_others = |step: &StepId| {
@@ -283,8 +278,7 @@ fn place_by_key(
     let lends_processors = part.follows_partitions && !part.processors.is_empty();
     // The hashing of the earlier run that has to be kept, if any.
     let kept_hashing = if lends_processors { earlier_hashing } else { fixed_hashing };
-    // `hashed_tasks` is the number of tasks among which the hash of a key chooses. `tasks` is the number of tasks that
-    // get records, which can be larger if keys follow their partitions.
+    // If keys follow their partitions, more tasks can get records than those among which the hash of a key chooses.
     let hashed_tasks = match kept_hashing {
         _ if needs_one_task => 1,
         Some((tasks, _)) => tasks,
@@ -303,8 +297,8 @@ fn place_by_key(
     // depend on the stream time of their task.
     let mut timed = timed_inputs(topology, own);
     timed.extend(keys.iter().filter(|(_, key)| key.is_window).map(|(topic, _)| *topic));
-    // The greatest number of partitions of a timed input. It is `None` if no timed input has several: no other
-    // partition can then be ahead in time, so new keys are spread over all tasks by hash.
+    // If no timed input has several partitions, no other partition can be ahead in time, so new keys are spread over
+    // all tasks by hash.
     let max_timed_partitions =
         timed.iter().map(|topic| topics[topic.0].partitions).max().filter(|most| *most > 1);
     for id in &part.inputs {
@@ -323,7 +317,7 @@ fn place_by_key(
 /// that were held back, and records from other tasks, can have any key.
 fn can_lend_processors(topology: &Graph, part: &SubTopology, topics: &[PlannedTopic]) -> bool {
     let steps = part.processors.iter().map(|id| topology.states[id.0].step);
-    let upstream_steps = Vec::from_iter(steps.flat_map(|step| topology.upstream(step, |_| false)));
+    let upstream_steps = Vec::from_iter(steps.flat_map(|step| topology.upstream_in_part(step)));
     part.inputs.iter().all(|topic| !topics[topic.0].is_passed_on)
         && !topology.states.iter().any(|state| state.shares_time && upstream_steps.contains(&state.step))
 }
@@ -351,7 +345,7 @@ fn timed_inputs(topology: &Graph, states: &[StateId]) -> Vec<TopicId> {
 
 /// The topics whose records reach a step without a repartition.
 fn inputs(topology: &Graph, step: StepId) -> Vec<TopicId> {
-    topology.sources_of(&topology.upstream(step, |_| false))
+    topology.sources_of(&topology.upstream_in_part(step))
 }
 
 /// Whether a state gets the records of a topic of the user with the key `()`, which stands for any bytes.
