@@ -4,6 +4,7 @@ use std::future::poll_fn;
 
 use super::Consumer;
 use crate::error::Result;
+use crate::group::PollEnd;
 use crate::log::Records;
 
 impl Consumer {
@@ -37,7 +38,7 @@ impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         if self.0.armed && self.0.topics.env.check_process().is_ok() {
             self.0.disarm();
-            self.0.end_poll();
+            self.0.end_poll(PollEnd::Returned);
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::Consumer;
 use super::position::Assigned;
 use crate::error::{ErrorKind, Result};
-use crate::group::{Group, GroupMetadata, NewOffset, OffsetAndMetadata, TxnOffsets};
+use crate::group::{CommitWait, Group, GroupMetadata, NewOffset, OffsetAndMetadata, TxnOffsets};
 use crate::sync::{Arc, callback};
 use crate::topic::TopicInner;
 use crate::types::Offset;
@@ -46,7 +46,7 @@ impl Consumer {
     /// - [`ErrorKind::Full`], [`ErrorKind::Poisoned`] and other errors of the disk. The offsets may or may
     ///   not be committed.
     pub fn commit(&mut self) -> Result<()> {
-        self.commit_all(&self.positions(), true)
+        self.commit_all(&self.positions(), CommitWait::Durable)
     }
 
     /// This is no future: it commits at once without waiting for the disk, like Kafka's `commitAsync`.
@@ -60,7 +60,7 @@ impl Consumer {
     /// Returns the errors of [`Consumer::commit`]. If a later sync fails, the next commit that waits returns
     /// the error.
     pub fn commit_async(&mut self) -> Result<()> {
-        self.commit_all(&self.positions(), false)
+        self.commit_all(&self.positions(), CommitWait::Written)
     }
 
     /// Commits like [`Consumer::commit`], and awaits the sync. After its first poll the offsets are committed, also if
@@ -72,9 +72,13 @@ impl Consumer {
     pub async fn commit_durable_async(&mut self) -> Result<()> {
         callback::check_outside("committing offsets")?;
         let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
-        // `false`: append without a sync. Another thread waits for that below, so that this task does not block.
-        let written =
-            member.groups.commit_with_end(&member.cell, &member.committer(), &self.positions(), false)?;
+        // Another thread waits for the sync below, so that this task does not block.
+        let written = member.groups.commit_with_end(
+            &member.cell,
+            &member.committer(),
+            &self.positions(),
+            CommitWait::Written,
+        )?;
         let Some((log, end)) = written else { return Ok(()) };
         self.topics.env.pool.run_async(move || log.wait_committed(end, None).map(drop)).await?
     }
@@ -115,11 +119,7 @@ impl Consumer {
         }
         let groups = Arc::clone(&member.groups);
         let cell = Arc::clone(&member.cell);
-        // `read` has the topics that the program has assigned with `assign`. Their offsets must not go to later topics
-        // with the same names.
         let read = self.assigned_by_hand().into();
-        // `losses` records when the consumer has lost each partition, and `taken` is the present moment in the same
-        // order of events. A commit compares them to detect that a partition was lost after its records were read.
         let taken = groups.moment();
         Ok(GroupMetadata {
             groups,
@@ -175,7 +175,7 @@ impl Consumer {
         &mut self,
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
     ) -> Result<()> {
-        self.commit_named_offsets(offsets, true)
+        self.commit_named_offsets(offsets, CommitWait::Durable)
     }
 
     /// This is no future: it commits like [`Consumer::commit_offsets`], but does not wait for the disk. See
@@ -187,17 +187,17 @@ impl Consumer {
         &mut self,
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
     ) -> Result<()> {
-        self.commit_named_offsets(offsets, false)
+        self.commit_named_offsets(offsets, CommitWait::Written)
     }
 
     fn commit_named_offsets<'t, O: Into<OffsetAndMetadata>>(
         &mut self,
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
-        sync: bool,
+        wait: CommitWait,
     ) -> Result<()> {
         self.topics.env.check_process()?;
         let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
-        self.commit_all(&member.groups.named(offsets, &self.assigned_by_hand()), sync)
+        self.commit_all(&member.groups.named(offsets, &self.assigned_by_hand()), wait)
     }
 
     /// Returns an error unless this consumer has subscribed as a member of `group` and does not commit
@@ -232,10 +232,10 @@ impl Consumer {
         self.member.as_ref().is_some_and(|member| member.wants(topic))
     }
 
-    pub(super) fn commit_all(&self, offsets: &[NewOffset], sync: bool) -> Result<()> {
+    pub(super) fn commit_all(&self, offsets: &[NewOffset], wait: CommitWait) -> Result<()> {
         self.topics.env.check_process()?;
         let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
-        member.groups.commit(&member.cell, &member.committer(), offsets, sync)
+        member.groups.commit(&member.cell, &member.committer(), offsets, wait)
     }
 
     /// Returns the committed offset of each of these partitions, or `None` if there is none. They need not be

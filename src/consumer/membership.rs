@@ -17,8 +17,8 @@ use super::{Consumer, RebalanceListener};
 use crate::config::{AutoOffsetReset, ConsumerConfig, IsolationLevel};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::{
-    AssignedPartition, AssignmentChange, Assignor, Committer, Group, GroupCell, Groups, JoinSettings,
-    MemberHandle, Moment, NamedAssignor, OFFSETS_TOPIC, Route, Signal,
+    AssignedPartition, AssignmentChange, Assignor, CommitWait, Committer, Group, GroupCell, Groups,
+    JoinSettings, MemberHandle, Moment, NamedAssignor, OFFSETS_TOPIC, PollEnd, Route, Signal,
 };
 use crate::log::Records;
 use crate::sorted::sort;
@@ -413,10 +413,12 @@ impl Consumer {
     /// Commits automatically, and then reports all partitions to the listener: as lost if the consumer turns out to
     /// have been removed from the group, and as revoked if it is still a member.
     fn revoke_all(&mut self) -> Result<()> {
-        // Without automatic commits, commit no offsets and without a sync (`false`). Such an empty commit only serves
-        // to get an error if the consumer is no longer a member.
-        let committed =
-            if self.config.enable_auto_commit { self.commit() } else { self.commit_all(&[], false) };
+        // Without automatic commits, an empty commit only serves to get an error if the consumer is no longer a member.
+        let committed = if self.config.enable_auto_commit {
+            self.commit()
+        } else {
+            self.commit_all(&[], CommitWait::Written)
+        };
         match committed {
             Err(error) if is_membership_lost(&error) => Err(self.handle_membership_error(error)),
             committed => {
@@ -478,7 +480,7 @@ impl Consumer {
         if self.config.auto_offset_reset != Some(AutoOffsetReset::Earliest) {
             // The first poll tries again, and returns the error.
             let _ = self.reconcile();
-            self.end_poll();
+            self.end_poll(PollEnd::Returned);
         }
     }
 
@@ -519,7 +521,7 @@ impl Consumer {
             return Ok(());
         }
         let joined = self.follow_group();
-        self.end_poll();
+        self.end_poll(PollEnd::Returned);
         joined
     }
 
@@ -541,8 +543,7 @@ impl Consumer {
                 Ok(AssignmentChange::Nothing) if member.unaccepted.is_empty() => break,
                 Ok(AssignmentChange::Nothing) => {
                     // End the poll for the coordinator, so that `max.poll.interval.ms` applies while the listener runs.
-                    let parked = false;
-                    member.groups.end_poll(&handle, parked);
+                    member.groups.end_poll(&handle, PollEnd::Returned);
                     self.offer_partitions()?;
                 }
                 Ok(AssignmentChange::GiveBack(revoked)) => self.give_back(&handle, &revoked)?,
@@ -735,22 +736,15 @@ impl Consumer {
         }
     }
 
-    /// Tells the group that the poll has ended. `max.poll.interval.ms` starts now.
-    pub(super) fn end_poll(&self) {
-        self.end_poll_as(false);
-    }
-
-    /// Tells the group that the poll has ended, and shares the consumer's positions with it. `max.poll.interval.ms`
-    /// starts now, unless `parked` is true. An async task then goes to sleep, and that interval starts only when the
-    /// group wakes it.
-    pub(super) fn end_poll_as(&self, parked: bool) {
+    /// Tells the group that the poll has ended, and shares the consumer's positions with it.
+    pub(super) fn end_poll(&self, end: PollEnd) {
         if let Some(member) = &self.member
             && let Some(handle) = &member.handle
         {
             for assigned in self.assigned.active() {
                 assigned.publish_position();
             }
-            member.groups.end_poll(handle, parked);
+            member.groups.end_poll(handle, end);
         }
     }
 

@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use crate::config::{ConsumerConfig, IsolationLevel};
 use crate::error::{Error, ErrorKind, Result};
-use crate::group::{Assignor, Groups};
+use crate::group::{Assignor, Groups, PollEnd};
 use crate::limits::FOLLOW_INTERVAL;
 use crate::log::{Log, LogEnv, Records, stable_ends_of};
 use crate::sync::{Arc, AtomicBool, Notify, Ordering};
@@ -181,12 +181,11 @@ impl Consumer {
             self.assigned.all_mut().push(retained.unwrap_or_else(|| Assigned::new(topic, partition)));
         }
         self.has_unstarted = true;
-        // Polls read the partitions round-robin, and `turn` is the index of the next one. Keep it pointing to the same
-        // partition, so that none starves if the program assigns the same partitions before each poll.
+        // Polls read the partitions round-robin. Keep the turn with the same partition, so that none starves if the
+        // program assigns the same partitions before each poll.
         let turn = self.assigned.iter().position(|assigned| Some(key(assigned)) == key_in_turn);
         self.turn = turn.unwrap_or(0);
-        // `is_in_turn` says that this partition has fetched records left to return, which ends if it is no longer
-        // assigned.
+        // The turn of a partition ends if it is no longer assigned.
         self.is_in_turn &= turn.is_some();
         Ok(())
     }
@@ -289,8 +288,8 @@ impl Consumer {
     /// it has the committed offsets.
     pub fn seek_to_committed(&mut self) -> Result<()> {
         self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
-        // `start` gives a first position to each partition that has none. This first call is for a consumer that has
-        // not polled yet: if it has made a seek, that offset must become the group's start before it is discarded.
+        // This first call of `start` is for a consumer that has not polled yet: if it has made a seek, that offset must
+        // become the group's start before it is discarded.
         let started = self.start();
         // Discard all positions. The second call of `start` then sets them to the committed offsets.
         for assigned in self.assigned.all_mut() {
@@ -520,14 +519,13 @@ impl Consumer {
         while matches!(next, Ok(PollAction::Step)) {
             next = self.step(&mut records, &mut caller);
         }
-        let has_parked = matches!(next, Ok(PollAction::Park));
-        self.end_poll_as(has_parked);
+        let end = if matches!(next, Ok(PollAction::Park)) { PollEnd::Parked } else { PollEnd::Returned };
+        self.end_poll(end);
         // Drop the logs and the fetched records of deleted topics, which would keep their files open.
         if next.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::TopicDeleted { .. })) {
             self.assigned.all_mut().iter_mut().for_each(Assigned::release_if_deleted);
         }
-        // An error (`next?`) is returned only if there are no records. Records are returned even after an error,
-        // because the positions have already moved past them.
+        // Records are returned even after an error, because the positions have already moved past them.
         if records.is_empty() && next? == PollAction::Park {
             return Ok(None);
         }
@@ -550,12 +548,11 @@ impl Consumer {
             }
             self.reconcile()?;
         }
-        // `is_driven` means that a part of this crate, such as a worker pool, polls this consumer. Such a poll also
-        // returns when a position moves without records, so note the positions.
+        // The poll of a driven consumer also returns when a position moves without records, so note the positions.
         let positions_before = self.is_driven.then(|| self.sum_of_positions());
         let gathered = self.gather(records)?;
         let is_empty = records.is_empty();
-        // Decide whether to return. If not, `until` is the end of a thread's wait, or `None` for a task.
+        // Decide whether to return, and if not, until when a thread waits.
         let until = match caller {
             Caller::Task(_) if !is_empty => return Ok(PollAction::Return),
             Caller::Task(task) => {
@@ -593,7 +590,7 @@ impl Consumer {
         self.arm()?;
         // A poll that has records does not assign new partitions.
         let growth_check_at = if is_empty { self.whole.next_check } else { None };
-        // Check again after `arm`, so that no wake-up is lost. `until` is `None` for a task.
+        // Check again after `arm`, so that no wake-up is lost.
         match until {
             _ if self.has_news() || is_empty && self.whole.have_grown() => {}
             // Records wait for a commit, which the next step does instead of sleeping.
@@ -689,8 +686,7 @@ impl Consumer {
     fn read_in_turn(&mut self, records: &mut Records, needs_consistent_ends: bool) -> Result<Gathered> {
         let partitions = self.assigned.len();
         let mut gathered = Gathered::Nothing;
-        // `must_merge`: `records` may already have some of the partition that is read next, so the new ones are merged
-        // with them.
+        // `records` may already have some of the partition that is read next. The new ones are then merged with them.
         let mut must_merge = !records.is_empty();
         let mut visits_left = partitions;
         while visits_left > 0 {
@@ -923,8 +919,7 @@ impl Consumer {
             if is_removed && let Ok(waiters) = assigned.topic.waiters(assigned.partition) {
                 waiters.remove(&self.notify);
             }
-            // `turn` is the index of the partition that a poll reads next. It keeps pointing to the same partition, or
-            // to the following one if that partition is removed.
+            // The turn stays with the same partition, or goes to the following one if that partition is removed.
             self.turn -= usize::from(is_removed && index < turn);
             self.is_in_turn &= !(is_removed && index == turn);
             index += 1;

@@ -266,7 +266,7 @@ impl Assigned {
         }
         if let Some(end) = self.moved_back_in(log) {
             self.seek(end);
-            // `began_at` is where the group started without a committed offset. It must not lie beyond that end either.
+            // The start of the group must not lie beyond that end either.
             self.began_at = self.began_at.map(|began_at| began_at.min(end));
         }
         // A read-only store does not remember the log, because there every read may find new records.
@@ -341,8 +341,7 @@ impl Assigned {
         }
         if !records.is_empty() {
             self.returned_to = self.position;
-            // `mark` is the state of the log before the fetch. Keep that of the earliest returned records, until
-            // `take_origin` collects it.
+            // Keep the mark of the earliest returned records, until `take_origin` collects it.
             self.returned_since.get_or_insert(self.mark);
         }
         Ok(records)
@@ -407,7 +406,6 @@ impl Assigned {
         if is_deleted && read_up_to(log, position, config.get_isolation_level()) >= start {
             return Some(start);
         }
-        // `None` means that the program has not set `auto.offset.reset`.
         let reset = match config.auto_offset_reset {
             Some(reset) => reset,
             None if is_deleted => AutoOffsetReset::Earliest,

@@ -120,8 +120,8 @@ impl Consumer {
         let mut positions = Vec::new();
         for assigned in self.assigned.all_mut() {
             let Some((id, of_topic)) = saved.get(assigned.topic.name.as_str()) else { continue };
-            // `None` for a partition that was added since, or a topic that was created again. It starts with its first
-            // record.
+            // A partition that was added since, or one of a topic that was created again, has no saved position. It
+            // starts with its first record.
             let saved_position =
                 if *id == id_of(&assigned.topic) { of_topic.get(&assigned.partition) } else { None };
             let log = assigned.log()?;

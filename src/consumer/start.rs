@@ -39,18 +39,14 @@ impl Consumer {
         let config = &self.config;
         let member = self.member.as_deref();
         let reset = config.auto_offset_reset.unwrap_or_default();
-        // `wants_added`: partitions and topics that are new to the group are read from their first record.
-        let wants_added = matches!(config.auto_offset_reset, None | Some(Earliest));
-        // `route` says how the consumer gets its partitions: by a subscription, or else by `assign` (`Partitions`) or
-        // `assign_all` (`WholeTopics`). `self.whole` has the topics of `assign_all`.
+        let reads_added_from_start = matches!(config.auto_offset_reset, None | Some(Earliest));
         let assigned_route = if self.whole.is_empty() { Route::Partitions } else { Route::WholeTopics };
         let route = member.and_then(|member| member.route()).unwrap_or(assigned_route);
         let unstarted = || self.assigned.iter().filter(|assigned| !assigned.is_started);
         let partitions: Vec<_> = unstarted().map(|assigned| (&*assigned.topic, assigned.partition)).collect();
         let stored_starts = member.map(|member| member.groups.starts_of(&member.cell, route, &partitions));
-        // `awaited` lists the subscribed topics that do not exist yet.
         let awaited = match (member, &stored_starts) {
-            (Some(member), Some(Ok(_))) if wants_added => member.awaited(&self.topics),
+            (Some(member), Some(Ok(_))) if reads_added_from_start => member.awaited(&self.topics),
             _ => Default::default(),
         };
         let group_starts = match stored_starts {
@@ -91,12 +87,11 @@ impl Consumer {
                 }
                 // The log cannot be opened. The partition stays without a start, and its read returns the error.
                 (_, Err(_)) => continue,
-                // `was_added`: the partition was added to a topic that this consumer was reading as a whole.
                 (Ok(Open | Added), Ok(log)) if assigned.was_added => (New, log),
-                (Ok(Added), Ok(log)) if wants_added => (New, log),
+                (Ok(Added), Ok(log)) if reads_added_from_start => (New, log),
                 // The topic has a hold for this group, so the group starts at the beginning, and is told of records
                 // that were deleted nevertheless.
-                (Ok(Open), Ok(log)) if wants_added && is_held_for_group(&log) => (New, log),
+                (Ok(Open), Ok(log)) if reads_added_from_start && is_held_for_group(&log) => (New, log),
                 (Ok(group_start), Ok(log)) => (group_start, log),
             };
             // Choose the group's start. After a seek, the consumer itself begins at the sought offset in any case.

@@ -80,7 +80,7 @@ impl Consumer {
 
     /// Assigns all partitions that were added up to now, also by another process.
     pub(super) fn follow_topics(&mut self) -> Result<()> {
-        // `next_check` is set only in a read-only store, where another process adds the partitions.
+        // In a read-only store, another process adds the partitions.
         if let Some(next_check) = &mut self.whole.next_check {
             *next_check = Instant::now() + TOPIC_CHECK_INTERVAL;
             // A look-up takes over all changes of the catalog, so one is enough for the topics that it defines. The

@@ -14,6 +14,16 @@ use crate::record::fields::{Malformed, Reader, Writer};
 
 type Result<T> = std::result::Result<T, Malformed>;
 
+/// The versions of the key schemas: two for a committed offset, and one for the members of a group.
+const OLD_OFFSET_KEY: i16 = 0;
+const OFFSET_KEY: i16 = 1;
+const GROUP_KEY: i16 = 2;
+
+/// The newest version of both value schemas that is read.
+const NEWEST_VALUE_VERSION: i16 = 4;
+/// The first version of both value schemas that has tagged fields.
+const FIRST_FLEXIBLE_VERSION: i16 = 4;
+
 /// A decoded key: what the record is about.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Key {
@@ -29,14 +39,13 @@ impl Key {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Key> {
         let mut reader = Reader::new(bytes);
         Ok(match reader.number::<i16>()? {
-            // The key begins with the version of its schema: 0 and 1 are those of offsets, and 2 is that of a group's
-            // members.
-            0 | 1 => Key::Offset {
+            // The key begins with the version of its schema.
+            OLD_OFFSET_KEY | OFFSET_KEY => Key::Offset {
                 group: reader.string()?,
                 topic: reader.string()?,
                 partition: reader.number::<i32>()?,
             },
-            2 => Key::Group { group: reader.string()? },
+            GROUP_KEY => Key::Group { group: reader.string()? },
             other => Key::Other(other),
         })
     }
@@ -44,7 +53,7 @@ impl Key {
     /// Encodes the key of a committed offset.
     pub(crate) fn offset(group: &str, topic: &str, partition: i32) -> Vec<u8> {
         let mut writer = Writer::default();
-        writer.i16(1);
+        writer.i16(OFFSET_KEY);
         writer.string(Some(group));
         writer.string(Some(topic));
         writer.i32(partition);
@@ -54,7 +63,7 @@ impl Key {
     /// Encodes the key of a record about a group's members.
     pub(crate) fn group(group: &str) -> Vec<u8> {
         let mut writer = Writer::default();
-        writer.i16(2);
+        writer.i16(GROUP_KEY);
         writer.string(Some(group));
         writer.0
     }
@@ -116,7 +125,7 @@ impl OffsetValue {
     /// Encodes the value in Kafka's format: version 1 if the offset must never expire (`is_kept`), and else version 3.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut writer = Writer::default();
-        // The version. Only version 1 has a field for the expiration time, but it lacks the leader epoch.
+        // Only version 1 has a field for the expiration time, but it lacks the leader epoch.
         writer.i16(if self.is_kept() { 1 } else { 3 });
         writer.i64(self.offset);
         if !self.is_kept() {
@@ -132,8 +141,7 @@ impl OffsetValue {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<OffsetValue> {
         let mut reader = Reader::new(bytes);
-        // Version 4 is the newest one that is read, and the first flexible one, with tagged fields.
-        let version = reader.version(4, 4)?;
+        let version = reader.version(NEWEST_VALUE_VERSION, FIRST_FLEXIBLE_VERSION)?;
         let offset = reader.number::<i64>()?;
         let leader_epoch = if version >= 3 { reader.number::<i32>()? } else { -1 };
         let metadata = reader.string()?;
@@ -198,8 +206,7 @@ impl GroupValue {
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<GroupValue> {
         let mut reader = Reader::new(bytes);
-        // Version 4 is the newest one that is read, and the first flexible one, with tagged fields.
-        let version = reader.version(4, 4)?;
+        let version = reader.version(NEWEST_VALUE_VERSION, FIRST_FLEXIBLE_VERSION)?;
         let protocol_type = reader.string()?;
         let generation = reader.number::<i32>()?;
         let protocol = reader.nullable_string()?;

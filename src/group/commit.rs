@@ -27,6 +27,15 @@ use crate::sync::{Arc, callback};
 use crate::topic::TopicInner;
 use crate::types::{Offset, TopicPartition};
 
+/// What a commit of offsets waits for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum CommitWait {
+    /// It returns when the offsets are appended, without a sync.
+    Written,
+    /// It returns when the offsets are durable.
+    Durable,
+}
+
 /// Who commits offsets.
 #[derive(Clone, Debug)]
 pub(crate) enum Committer {
@@ -65,7 +74,10 @@ pub struct GroupMetadata {
     /// The topics that were assigned by the program. Their offsets must not go to later topics with the same names.
     /// For a member, the group checks that.
     pub(crate) read: Arc<[Arc<TopicInner>]>,
+    /// The moment at which the program took this value. A commit compares it with `losses` to detect that a partition
+    /// was lost after its records were read.
     pub(crate) taken: Moment,
+    /// When the consumer has lost each partition.
     pub(crate) losses: Arc<Losses>,
 }
 
@@ -77,7 +89,7 @@ impl GroupMetadata {
 
     /// Commits offsets outside of a transaction. They survive the end of the process, and are not synced yet.
     pub(crate) fn commit_async(&self, offsets: &[(&str, i32, OffsetAndMetadata)]) -> Result<()> {
-        self.groups.commit(&self.cell, &self.by, &self.named(offsets.iter().cloned()), false)
+        self.groups.commit(&self.cell, &self.by, &self.named(offsets.iter().cloned()), CommitWait::Written)
     }
 
     /// Prepares offsets that the program names for this consumer.
@@ -168,45 +180,43 @@ impl Groups {
         offsets.into_iter().map(to_new_offset).collect()
     }
 
-    /// Commits offsets. With `sync`, it returns when they are durable. An invalid offset does not prevent the
-    /// commit of the others. If a partition belongs to another member, nothing is committed.
+    /// Commits offsets. An invalid offset does not prevent the commit of the others. If a partition belongs to another
+    /// member, nothing is committed.
     pub(crate) fn commit(
         &self,
         cell: &GroupCell,
         by: &Committer,
         offsets: &[NewOffset],
-        sync: bool,
+        wait: CommitWait,
     ) -> Result<()> {
-        self.commit_with_end(cell, by, offsets, sync).map(drop)
+        self.commit_with_end(cell, by, offsets, wait).map(drop)
     }
 
-    /// Commits offsets, and with `sync` waits until they are durable. An invalid offset is an error, but does not
-    /// prevent the commit of the others. Returns the log of `__consumer_offsets` and the end offset of the appended
-    /// records, or `None` if nothing had to be written.
+    /// Commits offsets. An invalid offset is an error, but does not prevent the commit of the others. Returns the log
+    /// of `__consumer_offsets` and the end offset of the appended records, or `None` if nothing had to be written.
     pub(crate) fn commit_with_end(
         &self,
         cell: &GroupCell,
         by: &Committer,
         offsets: &[NewOffset],
-        sync: bool,
+        wait: CommitWait,
     ) -> Result<Option<(Arc<Log>, Offset)>> {
-        if sync {
+        if wait == CommitWait::Durable {
             callback::check_outside("committing offsets")?;
         }
         self.env.check_process()?;
         // Commits of transactions that were queued earlier are written first, so that they move no offset back.
         cell.wait_for_queued();
         // Commits are never refused for the size limit, so from time to time they try to free space themselves.
-        // `take_excess` returns true each time that they have added `EXCESS_BYTES` to a full store. The argument 1 asks
-        // for space for the smallest possible write.
         if self.env.space.quota.take_excess() {
-            self.env.free_space_before_write(1);
+            let smallest_write_bytes = 1;
+            self.env.free_space_before_write(smallest_write_bytes);
         }
         self.env.retry_on_full_disk(|| {
-            // `None`: the commit is not part of a transaction.
-            let Appended { end, refused } = self.append_commit(cell, by, offsets, None)?;
+            let transaction = None;
+            let Appended { end, refused } = self.append_commit(cell, by, offsets, transaction)?;
             if let Some((log, end)) = &end {
-                if sync {
+                if wait == CommitWait::Durable {
                     log.wait_committed(*end, None)?;
                 }
                 log.bound_unsynced()?;
@@ -220,7 +230,7 @@ impl Groups {
         self.check_now(cell, by, &[])?;
         let (_, all_valid) = self.check_offsets(cell, &Vec::from_iter(offsets));
         all_valid?;
-        self.commit(cell, by, offsets, true)
+        self.commit(cell, by, offsets, CommitWait::Durable)
     }
 
     /// Checks the committer and the offsets, and appends the valid ones to `__consumer_offsets` without a sync. In a
@@ -245,8 +255,7 @@ impl Groups {
         loop {
             // Leave out the partitions that a forced reset has taken from this member.
             cell.remove_reset_offsets(by, &mut offsets);
-            // Check the offsets and encode the valid ones, before the lock is taken. `refused` is the error of the
-            // first invalid one.
+            // Check the offsets and encode the valid ones, before the lock is taken.
             let commit_ms = self.env.clock.now_ms();
             let (accepted, refused) = self.check_offsets(cell, &offsets);
             if let Err(error) = &refused
@@ -281,10 +290,9 @@ impl Groups {
             let (now, now_ms) = self.time();
             let mut wakeups = Wakeups::default();
             let end = writing(cell, &log, |written| {
-                // `writing` holds the group's lock `commits` during this closure. Start over if a topic or log was
-                // replaced since the check, or if a forced reset has taken a partition. If a topic is deleted or a
-                // partition is reopened after this point, the cleanup of the group's offsets runs after this append,
-                // and sees it.
+                // Start over if a topic or log was replaced since the check, or if a forced reset has taken a
+                // partition. If a topic is deleted or a partition is reopened after this point, the cleanup of the
+                // group's offsets runs after this append, and sees it.
                 let are_current = accepted.iter().all(|accepted| self.is_still_current(accepted));
                 if !are_current || cell.remove_reset_offsets(by, &mut offsets) {
                     return Ok(None);
@@ -308,7 +316,7 @@ impl Groups {
                 Ok(Some(end))
             });
             wakeups.notify();
-            // `None` means that the commit starts over.
+            // If nothing was appended, the commit starts over.
             if let Some(end) = end? {
                 return Ok(Appended { end: Some((log, end)), refused });
             }
@@ -325,14 +333,13 @@ impl Groups {
         offsets: &'o [NewOffset],
     ) -> Result<Vec<&'o NewOffset>> {
         let mut remaining: Vec<&NewOffset> = offsets.iter().collect();
-        // `is_position`: the offset is where a consumer stands. An offset that the program has named is always written.
+        // An offset that the program has named is always written.
         if matches!(by, Committer::Member(_))
             && remaining.iter().any(|new| new.is_position)
             && let Some(log) = self.log_of(&cell.id)?
         {
             let written = cell.commits.lock();
-            // The durable offset of the partition, if it is known. `instance` identifies the topic, so that the offset
-            // of a deleted topic with the same name does not count. It is `None` if the topic did not exist.
+            // The offset of a deleted topic with the same name does not count.
             let durable = |new: &NewOffset| written.durable(&log, &new.at, new.instance?);
             remaining.retain(|new| !new.is_position || durable(new) != Some(new.offset.offset));
         }
@@ -475,7 +482,7 @@ impl GroupCell {
             commit_ms,
             expire_ms: None,
         };
-        // If the library drives the group, its offsets must never expire. `kept` marks the record accordingly.
+        // If the library drives the group, its offsets must never expire.
         if self.keeps_offsets() { value.kept() } else { value }
     }
 }

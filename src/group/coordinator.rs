@@ -29,10 +29,14 @@ use super::slots::{MemberNo, PartitionRef, Slots, TopicLookup};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::sync::{Arc, AtomicBool, AtomicI64, Mutex, Notify, Ordering, callback};
 
+/// The epoch of a member that has not got or not reached a target yet.
+const NO_EPOCH: i32 = -1;
+
 /// Wakes a sleeping member, and signals that the group needs it to poll.
 #[derive(Debug, Default)]
 pub(crate) struct Signal {
     pub(crate) notify: Arc<Notify>,
+    /// Whether the group needs the member to poll.
     pub(crate) news: AtomicBool,
     /// The member's positions in partitions in which the group had not committed an offset when the member
     /// started to read them, by topic index and partition. -1 if the position is not known yet.
@@ -129,6 +133,15 @@ pub(crate) enum RemovalReason {
     Fenced,
 }
 
+/// How a poll ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum PollEnd {
+    /// The user's code runs next, so `max.poll.interval.ms` starts now.
+    Returned,
+    /// An async task goes to sleep, so `max.poll.interval.ms` starts only when the group wakes it.
+    Parked,
+}
+
 /// The activity of a member, which decides when it expires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum MemberActivity {
@@ -153,7 +166,7 @@ pub(super) struct Member {
     /// Partitions kept for the next consumer of a static member.
     kept_for_successor: SortedSet<PartitionRef>,
     pub(super) target: SortedSet<PartitionRef>,
-    /// The epoch of its target, or -1 before the first.
+    /// The epoch of its target, or [`NO_EPOCH`] before the first.
     pub(super) targeted: i32,
     activity: MemberActivity,
 }
@@ -235,7 +248,7 @@ impl Coordinator {
         lookup_topic: TopicLookup<'_>,
         wakeups: &mut Wakeups,
     ) -> Option<MemberNo> {
-        // `replaced_no` is the static member that this consumer replaces. Its assignors do not count.
+        // The assignors of the static member that this consumer replaces do not count.
         let replaced_no =
             joining.instance_id.as_ref().and_then(|instance| self.instances.get(instance)).copied();
         let other_members = self.members.iter().filter(|(no, _)| Some(**no) != replaced_no);
@@ -252,19 +265,17 @@ impl Coordinator {
         let member = match replaced_no.and_then(|replaced_no| self.members.remove(&replaced_no)) {
             Some(old) => self.replace_static_member(old, no, id, joining, wakeups),
             None => {
-                // A new member starts a new epoch of the group. It has no target yet (the partitions that the assignor
-                // gives it). So `targeted`, the epoch of its target, is -1, and so is `epoch`, the last epoch whose
-                // target it has reached.
+                // A new member starts a new epoch of the group. It has no target yet.
                 self.begin_epoch();
                 Member {
                     id,
                     joining,
-                    epoch: -1,
+                    epoch: NO_EPOCH,
                     owned: SortedSet::new(),
                     reset: SortedSet::new(),
                     kept_for_successor: SortedSet::new(),
                     target: SortedSet::new(),
-                    targeted: -1,
+                    targeted: NO_EPOCH,
                     activity: MemberActivity::InPoll,
                 }
             }
@@ -315,8 +326,7 @@ impl Coordinator {
         }
         // Dropping an assignor runs the user's code, so the caller does that after it has released the group's lock.
         wakeups.dropped.push(Arc::clone(&old.joining.assignors));
-        // The epoch -1 says that the new consumer has not reached a target yet.
-        Member { id, joining, activity: MemberActivity::InPoll, epoch: -1, ..old }
+        Member { id, joining, activity: MemberActivity::InPoll, epoch: NO_EPOCH, ..old }
     }
 
     /// Handles the poll of a member, and returns its next step towards its target: the partitions that the assignor has
@@ -333,7 +343,7 @@ impl Coordinator {
         let removal_reason = self.removal_reason(no, instance);
         let Some(member) = self.members.get_mut(&no) else { return Err(removal_reason) };
         member.activity = MemberActivity::InPoll;
-        // `news` tells a member that the group needs it to poll, which it is doing now.
+        // The member is polling now, so the group no longer needs to ask it to.
         member.joining.signal.news.store(false, Ordering::SeqCst);
         if let Some(wanted) = wanted
             && member.joining.wanted != wanted
@@ -343,8 +353,8 @@ impl Coordinator {
             self.update_slots(lookup_topic);
         }
         if self.target_epoch != self.epoch {
-            // The targets are outdated. If another thread is computing new ones (`is_planned`), this member does
-            // nothing, and that thread wakes it if it is affected.
+            // The targets are outdated. If another thread is computing new ones, this member does nothing, and that
+            // thread wakes it if it is affected.
             return Ok(if self.is_planned() { MemberStep::Nothing } else { MemberStep::Plan });
         }
         let Some(member) = self.members.get_mut(&no) else { return Ok(MemberStep::Nothing) };
@@ -354,8 +364,6 @@ impl Coordinator {
         if has_reached_target {
             return Ok(MemberStep::Nothing);
         }
-        // `reset` has the partitions whose offsets were changed from outside. The member gives them back and takes them
-        // again.
         let is_revoked = |partition_ref: &PartitionRef| {
             !member.target.contains(partition_ref) || member.reset.contains(partition_ref)
         };
@@ -442,12 +450,12 @@ impl Coordinator {
         self.slots.find(topic).is_some_and(|topic| member.reset.contains(&PartitionRef { topic, partition }))
     }
 
-    /// Called at the end of a poll: the user's code now works on the records, or an async task sleeps
-    /// (`parked`).
-    pub(crate) fn end_poll(&mut self, no: MemberNo, now: Duration, parked: bool) {
+    /// Called at the end of a poll.
+    pub(crate) fn end_poll(&mut self, no: MemberNo, now: Duration, end: PollEnd) {
         let Some(member) = self.members.get_mut(&no) else { return };
         let news = member.joining.signal.news.load(Ordering::SeqCst);
-        member.activity = if parked && !news { MemberActivity::Parked } else { MemberActivity::AtWork(now) };
+        let is_parked = end == PollEnd::Parked && !news;
+        member.activity = if is_parked { MemberActivity::Parked } else { MemberActivity::AtWork(now) };
         if let Some(deadline) = member.deadline() {
             self.earliest_expiry = self.earliest_expiry.min(deadline);
         }
@@ -460,13 +468,12 @@ impl Coordinator {
             return self.remove(no, now, now_ms, wakeups);
         }
         // A static member: its session timeout starts now, and its partitions are kept for its next consumer. That
-        // consumer has nothing to give back after a change of offsets (`reset`), and has not reached the assignment of
-        // any epoch (-1).
+        // consumer has nothing to give back after a change of offsets, and has not reached the assignment of any epoch.
         member.activity = MemberActivity::Absent(now);
         self.earliest_expiry = self.earliest_expiry.min(now.saturating_add(member.joining.session_timeout));
         member.kept_for_successor.extend(std::mem::take(&mut member.owned));
         member.reset = SortedSet::new();
-        member.epoch = -1;
+        member.epoch = NO_EPOCH;
         // Of the kept partitions, free those that the assignor no longer gives to this member.
         self.free_unwanted(no, now, wakeups);
     }
@@ -534,7 +541,6 @@ impl Coordinator {
         for partition_ref in &member.target {
             *self.slots.next_owner(*partition_ref) = None;
         }
-        // `held` returns the partitions that it owns, and those that are kept for the next consumer of a static member.
         let to_free: Vec<PartitionRef> = member.held().copied().collect();
         self.free(&to_free, now, wakeups);
         self.begin_epoch();
@@ -604,8 +610,7 @@ impl Coordinator {
     fn note_new_partitions(&mut self, first: usize) {
         for slot in self.slots.topics_from(first) {
             for member in self.members.values() {
-                // `existing` has the partition count of each topic at the time when this member subscribed. A topic
-                // that did not exist then has only new partitions.
+                // A topic that did not exist when this member subscribed has only new partitions.
                 let existing = member.joining.signal.existing.lock();
                 if existing.by_pattern || member.joining.wanted.binary_search(&slot.name).is_ok() {
                     let existing_count = existing.partitions.get(&slot.instance).copied().unwrap_or(0);

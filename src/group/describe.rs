@@ -223,7 +223,6 @@ impl Groups {
         let mut names: SortedSet<Arc<str>> = self.written_groups()?.into_keys().collect();
         let cells: Vec<Arc<GroupCell>> = self.cells.lock().values().map(Arc::clone).collect();
         for cell in cells {
-            // `unwritten` says that the group's members have changed since they were last written to the log.
             if self.with_state(&cell, |state, _, _| !state.is_empty() || state.unwritten) {
                 names.insert(Arc::clone(&cell.id));
             }

@@ -123,15 +123,13 @@ impl Groups {
         if self.env.is_read_only() || callback::is_inside() {
             return;
         }
-        // `opened` has the logs that were not checked yet, and `opened_count` counts all logs that were ever opened.
         let (opened, opened_count) = self.env.opened.unchecked();
-        // `uncompared` has the logs whose comparison is still outstanding from an earlier call.
         if opened.is_empty() && self.maintenance.lock().uncompared.is_empty() {
             return;
         }
         self.compare(&opened, opened_count);
-        // Write the moved offsets of all groups (`None`). If that fails, for example on a full disk, the maintenance
-        // retries and reports it. Until then, reading the offsets of an affected group fails.
+        // If the moved offsets cannot be written, for example on a full disk, the maintenance retries and reports it.
+        // Until then, reading the offsets of an affected group fails.
         let _ = self.write_moved(None);
         self.env.opened.mark_checked(opened_count);
     }
@@ -165,7 +163,7 @@ impl Groups {
         for partition in 0..partitions {
             let replay = topic.log_without_offset_check(partition).and_then(|log| {
                 // A commit that was checked against the old log may not be synced yet, and the replay reads only
-                // committed records. So wait for it, without a deadline (`None`).
+                // committed records. So wait for it.
                 if is_any_reopened && log.high_watermark() < log.log_end() {
                     log.wait_committed(log.log_end(), None)?;
                 }
@@ -215,8 +213,7 @@ impl Groups {
                 if !unwritten.iter().any(|other| Arc::ptr_eq(other, entry)) {
                     continue;
                 }
-                // Move the offset only if it is still the one that was found beyond the end. `done_to` is the committed
-                // offset, or the end of the later records that a worker pool has listed as finished.
+                // Move the offset only if it is still the one that was found beyond the end.
                 if let Some(stored) = group.offset(&entry.topic, entry.partition)
                     && stored.done_to() == entry.from
                 {

@@ -46,9 +46,7 @@ pub(super) fn expired(
     now: CheckedTime,
     retention_ms: i64,
 ) -> Expired {
-    // `listed` is the last record about the members, unless the group only stores offsets (`has_type` is false).
-    // `empty_for_ms` is the time since the group entered the state in that record, and is used only if the group is
-    // empty.
+    // The time since the last record about the members is used only if the group is empty.
     let listed = group.listed.as_ref().filter(|listed| listed.has_type);
     let empty_for_ms = listed.and_then(|listed| now.age_ms(listed.state_ms));
     let mut expired = Expired::default();

@@ -6,7 +6,9 @@ use std::fmt;
 
 use super::offsets::{Change, Positions};
 use super::replay::GroupOffsets;
-use super::{Assignor, Committer, GroupCell, GroupDescription, GroupLag, Groups, OffsetAndMetadata};
+use super::{
+    Assignor, CommitWait, Committer, GroupCell, GroupDescription, GroupLag, Groups, OffsetAndMetadata,
+};
 use crate::error::{ErrorKind, Result};
 use crate::log::{GroupPositions, bytes_from};
 use crate::sync::Arc;
@@ -250,7 +252,7 @@ impl Group {
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
     ) -> Result<()> {
         let offsets = self.groups.named(offsets, &[]);
-        self.groups.commit(&*self.cell()?, &Committer::Outside, &offsets, true)
+        self.groups.commit(&*self.cell()?, &Committer::Outside, &offsets, CommitWait::Durable)
     }
 
     /// Deletes the group and all its committed offsets.
@@ -265,7 +267,6 @@ impl Group {
         // Wait for the transactions that are committing offsets, which would bring the group back after its deletion.
         cell.wait_for_transactions()?;
         // A group whose members have left exists even if nothing about it is in the offsets topic yet.
-        // `state.unwritten` is set then, and `existed` records that this call has found it set.
         let existed = Cell::new(false);
         // Without an offsets topic, the group exists only if it has a list of members that was not written yet.
         if self.groups.log_of(&self.id)?.is_none() {

@@ -20,10 +20,10 @@ impl Group {
         if partitions.is_empty() {
             return Ok(true);
         }
-        // With `i64::MAX` any commit time counts, so `all_have_offsets` says whether each of the partitions has an
-        // offset now. Like every read of a group's offsets, the call first waits until the group's earlier writes are
-        // committed. So they are below the high watermark that ends the scan.
-        let all_have_offsets = self.has_committed_before(i64::MAX, partitions)?;
+        // Like every read of a group's offsets, this call first waits until the group's earlier writes are committed.
+        // So they are below the high watermark that ends the scan.
+        let any_time_ms = i64::MAX;
+        let all_have_offsets = self.has_committed_before(any_time_ms, partitions)?;
         // Without a log nothing was ever committed, which fits only an `end` of 0.
         let Some(log) = self.groups.log_of(self.id())? else { return Ok(end == 0) };
         let is_change = |key: &[u8]| {

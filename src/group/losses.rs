@@ -85,8 +85,6 @@ impl Groups {
         lost: Vec<LostPartition>,
         before_listener: Moment,
     ) {
-        // `returned_to` is the offset after the records that `poll` has returned from a partition, or `None` if it has
-        // returned none.
         let with_returned_records = lost.iter().filter(|one| one.returned_to.is_some());
         let with_returned_records: Vec<_> =
             with_returned_records.map(|one| (&*one.at.topic, one.at.partition)).collect();
@@ -106,8 +104,7 @@ impl Groups {
         }
         // `committed` has one element for each partition with `returned_to`, in the same order.
         for LostPartition { at, returned_to, began_at } in lost {
-            // `unfinished` describes records that `poll` has returned and the group has not committed. If this loss has
-            // none, those of an earlier loss are kept.
+            // If this loss has no unfinished records, those of an earlier loss are kept.
             let mut unfinished = loss_by_partition.get(&at).and_then(|earlier| earlier.unfinished);
             if let Some(end) = returned_to {
                 // The group has finished the records below its committed offset. Without a committed offset, it has

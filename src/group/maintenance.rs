@@ -163,7 +163,7 @@ impl Groups {
             return Ok(());
         }
         // Compare the committed offsets with the ends of newly opened logs, which moves back those that lie beyond an
-        // end. Then write the moved offsets of all groups (`None`), and the lists of members.
+        // end. Then write the moved offsets of all groups, and the lists of members.
         self.check_opened_logs();
         let written = self.write_moved(None).and(each(cells.iter().map(|cell| self.write_members(cell))));
         let outcome = if is_expiry_due { written.and(self.expire_offsets()) } else { written };
@@ -208,7 +208,7 @@ impl Groups {
             // Offsets in a topic that exists expire only if the program has set their retention.
             is_held || !self.retention.is_set
         };
-        // A first estimate, which treats the group as if it had no members (`None`).
+        // The first estimate treats the group as if it had no members.
         let candidates = expired(group, None, &never_expires_in, now, retention_ms);
         if !had_members && candidates == Expired::default() {
             return Ok(());
@@ -259,8 +259,8 @@ impl Groups {
             };
             expiring.map(keep).collect()
         };
-        // `replay` is the state that was read back from the offsets topic. If damage there may hide a newer offset of
-        // the group (`is_certain` is false), nothing is rewritten, because that would hide the loss.
+        // If damage in the offsets topic may hide a newer offset of the group, nothing is rewritten, because that would
+        // hide the loss.
         let needs_rewrite = |replay: &Replay| {
             let group = replay.groups.get(&cell.id);
             group.is_some_and(|group| {
@@ -270,8 +270,8 @@ impl Groups {
         if self.with_replay(cell, needs_rewrite)? != Some(true) {
             return Ok(());
         }
-        // `undecided` counts the transactions that have written offsets of the group and have not ended. Write nothing
-        // while there is one, because the copy of an older offset would replace the offset of the transaction.
+        // Write nothing while a transaction has written offsets of the group and has not ended, because the copy of an
+        // older offset would replace the offset of the transaction.
         let decide = |group: &GroupOffsets, written: &Written| {
             Ok(if written.undecided == 0 { non_expiring_copies(group) } else { Vec::new() })
         };

@@ -53,8 +53,8 @@ pub(crate) use codec::DONE_AHEAD;
 #[cfg(feature = "testing")]
 pub(crate) use codec::{GroupValue, Key, OffsetValue};
 pub use commit::GroupMetadata;
-pub(crate) use commit::{Committer, InTransaction, NewOffset};
-pub(crate) use coordinator::{JoinSettings, NamedAssignor, Signal};
+pub(crate) use commit::{CommitWait, Committer, InTransaction, NewOffset};
+pub(crate) use coordinator::{JoinSettings, NamedAssignor, PollEnd, Signal};
 pub use describe::{GroupDescription, GroupLag, GroupState, MemberDescription, PartitionLag};
 pub(crate) use expiry::OffsetsRetention;
 pub use handle::Group;
@@ -352,9 +352,9 @@ impl Groups {
         });
     }
 
-    /// Called at the end of a poll. `parked` is `true` if an async task now sleeps until it is woken.
-    pub(crate) fn end_poll(&self, handle: &MemberHandle, parked: bool) {
-        self.with_state(&handle.cell, |state, now, _| state.end_poll(handle.no, now, parked));
+    /// Called at the end of a poll.
+    pub(crate) fn end_poll(&self, handle: &MemberHandle, end: PollEnd) {
+        self.with_state(&handle.cell, |state, now, _| state.end_poll(handle.no, now, end));
     }
 
     /// Changes the `max.poll.interval.ms` of a member to a value that is not lower.

@@ -233,8 +233,7 @@ impl Groups {
         let cell = self.cells.lock().get(group).cloned()?;
         let written = cell.commits.lock();
         let log = written.log.upgrade()?;
-        // The entry is `None` if the value of the offset is unknown. The end of the group's last append then decides
-        // whether it is durable.
+        // If the value of the offset is unknown, the end of the group's last append decides whether it is durable.
         let last_offset = written.offsets.get(at)?;
         let end = last_offset.as_ref().map_or(written.end, |last_offset| last_offset.end);
         if log.high_watermark() >= end {
@@ -333,9 +332,8 @@ impl Groups {
         let new = || Arc::new(Mutex::ranked(Rank::Replay, Replay::new(log.partition())));
         let replay = Arc::clone(self.replays.lock().entry(log.partition()).or_insert_with(new));
         let frozen_clock = self.env.freeze_clock();
-        // A committed transaction may not have its marker yet, so its outcome is looked up. In a read-only store,
-        // `decisions_around` calls the closure and returns the writer's decisions from before and after the call. In a
-        // writable store it returns `None` without calling the closure, and the outcomes are in memory.
+        // A committed transaction may not have its marker yet, so its outcome is looked up. A read-only store reads the
+        // writer's decisions. A writable store has the outcomes in memory.
         let decisions = self.env.decisions_around(|| {
             log.refresh()?;
             replay.lock().catch_up(log)

@@ -86,8 +86,7 @@ impl Slots {
             changed |= slot_index.is_some() || current_topic.is_some();
             self.by_name.remove(&name);
             if let Some((instance, partitions)) = current_topic {
-                // `first_new` is the number of the first partition that the topic may get later. The lists of owners
-                // begin empty, and `grow` gives them an entry for each partition.
+                // The lists of owners begin empty, and `grow` gives them an entry for each partition.
                 let mut slot = TopicSlot {
                     name: Arc::clone(&name),
                     instance,

@@ -103,12 +103,10 @@ impl Groups {
             }
             Some(group.awaits(OFFSETS_TOPIC))
         })?;
-        // `slots` has the state that the present members share, with one slot for each topic. It keeps the first
-        // member's answers about the history for all members, because the starts that these members write themselves
-        // must not count as history.
+        // The slots keep the first member's answers about the history for all members, because the starts that these
+        // members write themselves must not count as history.
         let slots = &mut cell.state.lock().slots;
-        // A group that has subscribed by a pattern before has waited for every topic that matches. `had_pattern` is
-        // `None` without an offsets topic, and `Some(None)` if the log does not have the group.
+        // A group that has subscribed by a pattern before has waited for every topic that matches.
         let by_pattern =
             route == Route::Pattern && *slots.had_pattern.get_or_insert(had_pattern == Some(Some(true)));
         let mut starts = Vec::with_capacity(partitions.len());
@@ -167,9 +165,8 @@ impl Groups {
             // An awaited topic is stored as offset 0 of its partition 0.
             let all = starts.chain(awaited.iter().map(|topic| (Arc::clone(topic), 0, 0, AWAITED)));
             let changes = all.filter_map(|(topic, partition, offset, metadata)| {
-                // `group` has the offsets that were read back from the log, without those of a transaction that is
-                // being committed. So while there is such a transaction (`undecided`), skip each partition for which an
-                // offset was written.
+                // The offsets that were read back from the log lack those of a transaction that is being committed. So
+                // while there is such a transaction, skip each partition for which an offset was written.
                 let is_pending = written.undecided > 0 && written.partitions(&topic).any(|p| p == partition);
                 let has_offset =
                     group.topics.get(&topic).is_some_and(|of_topic| of_topic.contains_key(&partition));

@@ -63,8 +63,7 @@ impl Coordinator {
         let chosen = choose(&members)?;
         let assignor = Arc::clone(&chosen.assignor);
         let name = Arc::clone(&chosen.name);
-        // The group's index of each topic that a member subscribes to, in the order of the names. `self.slots` is the
-        // group's table of topics.
+        // The topics that the members subscribe to are in the order of their names.
         let topics: Vec<usize> = self.wanted().iter().filter_map(|name| self.slots.find(name)).collect();
         let member_specs = self.member_specs(&members, &topics);
         let topic_specs = topics.iter().filter_map(|slot| self.slots.get(*slot));
@@ -97,9 +96,8 @@ impl Coordinator {
                     slots.filter_map(|slot| index_of[slot]).collect()
                 }
             };
-            // `member.target` has the partitions that the previous assignment gave the member, and `member.targeted` is
-            // the epoch of that assignment. The assignor sees these partitions as owned, whether the member has taken
-            // them yet or not.
+            // The assignor sees the partitions of the previous assignment as owned, whether the member has taken them
+            // yet or not.
             let owned = member.target.iter().filter_map(|partition_ref| {
                 let topic = index_of[partition_ref.topic]?;
                 Some(PartitionIndex { topic, partition: partition_ref.partition })

@@ -162,7 +162,7 @@ impl Bench {
                 MemberStep::Take(places) => told.taken.extend(self.names(&places)),
             }
         }
-        self.group.end_poll(no, self.now, false);
+        self.group.end_poll(no, self.now, PollEnd::Returned);
         Ok(told)
     }
 
@@ -277,7 +277,7 @@ fn a_sleeping_task_cannot_expire_until_the_group_needs_it() {
             bench.install(&plan, &answer);
         }
     }
-    bench.group.end_poll(a, bench.now, true);
+    bench.group.end_poll(a, bench.now, PollEnd::Parked);
     bench.now += 10 * POLL;
     let b = bench.join(&["t"]);
     bench.poll(b).unwrap();
@@ -294,7 +294,7 @@ fn a_static_member_keeps_its_partitions_while_its_consumer_is_away() {
     let mut bench = Bench::new();
     let (a, b) = (bench.join_static("i"), bench.join(&["t"]));
     for no in [a, b, a] {
-        bench.poll_as(no, Some("i").filter(|_| no == a)).unwrap();
+        bench.poll_as(no, if no == a { Some("i") } else { None }).unwrap();
     }
     let (owned, others, epoch) = (bench.owned(a), bench.owned(b), bench.group.epoch);
     bench.leave(a);
@@ -341,10 +341,10 @@ fn a_static_member_that_stops_polling_expires_after_both_timeouts() {
     let mut bench = Bench::new();
     let (a, b) = (bench.join_static("i"), bench.join(&["t"]));
     for no in [a, b, a] {
-        bench.poll_as(no, Some("i").filter(|_| no == a)).unwrap();
+        bench.poll_as(no, if no == a { Some("i") } else { None }).unwrap();
     }
     bench.now += POLL;
-    bench.group.end_poll(b, bench.now, false);
+    bench.group.end_poll(b, bench.now, PollEnd::Returned);
     assert_eq!(bench.poll(b).unwrap(), Told::default(), "its consumer counts as gone from now on");
     bench.now += SESSION - Duration::from_millis(1);
     assert_eq!(
@@ -575,7 +575,9 @@ impl Curious {
     fn ask(&self) {
         thread_local!(static ASKING: std::cell::Cell<bool> = const { std::cell::Cell::new(false) });
         let store = self.0.lock().clone();
-        if let Some(store) = store.filter(|_| !ASKING.replace(true)) {
+        if let Some(store) = store
+            && !ASKING.replace(true)
+        {
             let group = store.group("g");
             let _ = (group.lag(), group.describe(), group.committed(), store.group_names());
             drop(store);

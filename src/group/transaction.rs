@@ -73,14 +73,13 @@ impl TxnOffsets {
         let GroupMetadata { groups, cell, by, taken, losses, .. } = &self.member;
         groups.check_now(cell, by, &self.offsets)?;
         // Check each partition that the consumer has lost with uncommitted records, since the transaction began or
-        // since the program took the `GroupMetadata` (`taken`), whichever was first. `unfinished` has the moment of the
-        // loss and the offset after those records.
+        // since the program took the `GroupMetadata`, whichever was first.
         for (at, unfinished) in losses.unfinished_since(began.min(*taken)) {
             let offset = self.offsets.iter().rfind(|new| new.at == at).map(|new| new.offset.offset);
             let is_repeated = match offset {
                 // The partition was lost during the transaction, which may have results of records that the next owner
                 // reads again. Refuse if the offsets name this partition, or if they stand for everything that the
-                // consumer has returned (`are_positions`).
+                // consumer has returned.
                 _ if unfinished.at > began => self.are_positions || offset.is_some(),
                 // The partition was lost before the transaction began, and the offset does not go beyond the
                 // uncommitted records. A program may keep one `GroupMetadata` for all transactions, so refuse only if
@@ -158,13 +157,10 @@ impl PendingOffsets {
             written.in_doubt_transactions.retain(|(in_doubt_id, _)| *in_doubt_id != producer_id);
             match outcome {
                 Ok(markers) => {
-                    // `undecided` counts the transactions that have written their offsets and have not ended.
                     written.undecided = written.undecided.saturating_sub(1);
                     written.pending.retain(|commit| commit.number != self.number);
                     // The offsets count only from the transaction's marker in the offsets topic on, so later reads must
-                    // wait until that marker is committed. Find it: it follows the group's last append in the same log.
-                    // `end_in` returns the end of that append, or 0 for any other log. `note` then records the end of
-                    // the marker as the end to wait for.
+                    // wait until that marker is committed. It follows the group's last append in the same log.
                     let marker = markers
                         .iter()
                         .find(|(log, end)| written.end_in(log) > 0 && written.end_in(log) < *end);

@@ -27,14 +27,12 @@ pub(super) fn assign(
     let min_share = all.len() / shares.len();
     let extra_partitions = all.len() % shares.len();
     let max_share = min_share + usize::from(extra_partitions > 0);
-    // `members_with_extra` counts the members that keep one more. `below_min` has the members below `min_share`, and
-    // `at_min` those with exactly `min_share`.
     let mut members_with_extra = 0;
-    let mut below_min = Vec::new();
-    let mut at_min = VecDeque::new();
+    let mut below_min_share = Vec::new();
+    let mut at_min_share = VecDeque::new();
     for (member, share) in shares.iter_mut().enumerate() {
         if share.len() < min_share {
-            below_min.push(member);
+            below_min_share.push(member);
             continue;
         }
         // A member keeps the partitions with the lowest numbers, across all topics.
@@ -44,7 +42,7 @@ pub(super) fn assign(
             share.truncate(max_share);
         } else {
             share.truncate(min_share);
-            at_min.push_back(member);
+            at_min_share.push_back(member);
         }
     }
 
@@ -56,23 +54,23 @@ pub(super) fn assign(
     // one more.
     let mut turn = 0;
     for partition in all.iter().filter(|partition| !is_kept[numbers.of(partition)]) {
-        let member = if below_min.is_empty() {
-            at_min.pop_front()
+        let member = if below_min_share.is_empty() {
+            at_min_share.pop_front()
         } else {
-            turn %= below_min.len();
-            Some(below_min[turn])
+            turn %= below_min_share.len();
+            Some(below_min_share[turn])
         };
         let Some(member) = member else { break };
         shares[member].push(*partition);
-        // A member that came from `at_min` has its extra partition now, and is in neither list any more.
-        if below_min.get(turn) != Some(&member) {
+        // A member that came from `at_min_share` has its extra partition now, and is in neither list any more.
+        if below_min_share.get(turn) != Some(&member) {
             continue;
         }
-        // The member came from `below_min`. It moves to `at_min` if it has reached `min_share`, and else the next
-        // member has its turn.
+        // The member came from `below_min_share`. It moves to `at_min_share` if it has reached `min_share`, and else
+        // the next member has its turn.
         if shares[member].len() == min_share {
-            below_min.remove(turn);
-            at_min.push_back(member);
+            below_min_share.remove(turn);
+            at_min_share.push_back(member);
         } else {
             turn += 1;
         }

@@ -89,7 +89,9 @@ fn check_balanced(spec: &GroupSpec, assignment: &[Vec<PartitionIndex>]) {
     for (poor, few) in spec.members.iter().zip(assignment) {
         for (rich, many) in spec.members.iter().zip(assignment) {
             let could = many.iter().find(|partition| poor.topics.contains(&partition.topic));
-            if let Some(partition) = could.filter(|_| many.len() >= few.len() + 2) {
+            if let Some(partition) = could
+                && many.len() >= few.len() + 2
+            {
                 let (rich, poor) = (&rich.member_id, &poor.member_id);
                 panic!("{poor} with {} could take {partition:?} from {rich} with {}", few.len(), many.len());
             }
