@@ -36,6 +36,7 @@ pub enum OrderBy {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PoolConfig {
+    /// In a pool with jobs, this is the number of slots: see [`PoolConfig::job_slots`].
     pub(super) threads: usize,
     pub(super) order: OrderBy,
     pub(super) on_error: OnError,
@@ -372,6 +373,11 @@ impl PoolConfig {
             records: within(self.batch_records.unwrap_or(1), self.records_per_second),
             bytes: within(self.batch_bytes, self.bytes_per_second),
         }
+    }
+
+    /// Returns how many jobs can be out at a time, in a pool with jobs.
+    pub(super) fn job_slots(&self) -> usize {
+        self.threads
     }
 
     /// Returns the rank of a topic: its index among the preferred topics. All other topics share the rank after them.

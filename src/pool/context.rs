@@ -30,6 +30,9 @@ use crate::workers::{DeadLetters, StopSignal, Stoppable};
 use crate::{Clock, Error, ErrorKind, Gap, Group, Offset, Producer, Result, TopicPartition, Waker};
 use receivers::Receivers;
 
+/// The key under which the store has the one [`Turn`] for suspects that all its pools share.
+const SUSPECTS_KEY: usize = 0;
+
 pub(super) struct PoolContext {
     pub(super) group: Group,
     pub(super) config: PoolConfig,
@@ -131,10 +134,7 @@ impl PoolContext {
         let context = Arc::new(PoolContext {
             group: group.clone(),
             committing: Turn::default(),
-            // `suspects` is held while a record is handled that may have crashed the process. All pools of the store
-            // share this turn: `attached` returns the store's one `Turn` under the key 0, and creates it if there is
-            // none.
-            suspects: group.store().attached(0, || Ok(Turn::default()))?,
+            suspects: group.store().attached(SUSPECTS_KEY, || Ok(Turn::default()))?,
             config,
             clock,
             keyring: group.store().keyring().clone(),
@@ -173,8 +173,7 @@ impl PoolContext {
                     // The attempt's transaction may be committed already, so the reader must not commit an offset for
                     // it. The error prevents that.
                     self.set_error(ErrorKind::Panicked { work: "read the clock" }.into());
-                    // 0: none of the task's records counts as done here.
-                    self.change(|schedule| schedule.finish(task, 0));
+                    self.change(|schedule| schedule.finish_none(task));
                     self.state.lock().running[thread] = None;
                 }
                 resume_unwind(panic)
@@ -183,7 +182,6 @@ impl PoolContext {
             if let Some((task, outcome)) = last_attempt.take() {
                 self.end_attempt(&mut state, thread, task, outcome, now);
             }
-            // `None` means that the pool stops.
             let next = if self.is_stopping() { None } else { Some(state.scheduler.next(now)) };
             if let Some(Next::Run(task)) = &next {
                 state.begin_attempt(thread, task, now);
@@ -226,8 +224,8 @@ impl PoolContext {
         };
         let is_released = matches!(outcome, Outcome::Released);
         // The attempt can unblock several records if it has failed, if the breaker was open, if records are handled in
-        // batches, or if its record ran alone because it may have crashed the process (`is_suspect`). Any other attempt
-        // unblocks at most one record, which this thread takes itself.
+        // batches, or if its record ran alone because it may have crashed the process. Any other attempt unblocks at
+        // most one record, which this thread takes itself.
         let unblocks_others = handler_error.is_some()
             || breaker_was_open
             || self.config.batch_records.is_some()
@@ -320,7 +318,7 @@ impl PoolContext {
         let _unavailable = self.mark_reader_blocked();
         let deadline = Instant::now() + Duration::from_secs(1);
         let mut state = self.state.lock();
-        // `moved` is notified only while it has watchers. `wait_until` returns `false` at the deadline.
+        // `moved` is notified only while it has watchers.
         state.watchers += 1;
         let must_wait = || !self.is_stopping() && clock_changes == self.watch.changes();
         while must_wait() && self.moved.wait_until(&mut state, deadline) {}
@@ -416,8 +414,7 @@ impl PoolContext {
         loop {
             let clock_changes = self.watch.changes();
             let now = self.clock.monotonic();
-            // A pool that stops drains several times, and these drains share one timeout. `start_of_wait` returns when
-            // the first of them began to wait, or `now` if the pool is not stopping.
+            // A pool that stops drains several times, and these drains share one timeout.
             wait_began = wait_began.min(self.start_of_wait(now));
             let time_left = timeout.map(|timeout| timeout.saturating_sub(now.saturating_sub(wait_began)));
             let mut state = self.state.lock();
@@ -425,8 +422,8 @@ impl PoolContext {
             if records_in_flight == 0 || time_left == Some(Duration::ZERO) {
                 return;
             }
-            // Sleep until the pool makes progress (`moved`), provided that the clock has not changed since `now` was
-            // read. After a change, the loop computes `time_left` again.
+            // Sleep until the pool makes progress, provided that the clock has not changed since `now` was read. After
+            // a change, the loop computes `time_left` again.
             if clock_changes == self.watch.changes() {
                 state.watchers += 1;
                 self.moved
@@ -455,7 +452,6 @@ impl PoolContext {
         });
         let Counts { handled, failures, panics, skipped, dead_lettered, missed, damaged } =
             state.scheduler.counts;
-        // Here `in_hand` lists the running attempts. The field of that name in each partition is only a count.
         let in_hand = running.collect();
         let views = state.scheduler.schedule.view();
         let breaker = state.scheduler.breaker.view();
@@ -519,8 +515,7 @@ impl PoolContext {
         let deadline = Instant::now().checked_add(timeout);
         let mut ends: SortedMap<TopicPartition, Offset> = Default::default();
         loop {
-            // `moves_before` counts the changes of the progress so far, so that one between this snapshot and the wait
-            // is not missed.
+            // The changes of the progress are counted, so that one between this snapshot and the wait is not missed.
             let (views, moves_before) = {
                 let state = self.state.lock();
                 if self.is_stopping() {
@@ -537,8 +532,8 @@ impl PoolContext {
                     None => *ends.entry(view.name.clone()).or_insert(self.end_of(&view.name)?),
                 };
                 let is_done = view.done.is_some_and(|done| done >= end);
-                // `view.topic` is a checksum of the id of the topic that the pool has read. It must match the current
-                // topic, because the pool may not have noticed yet that the topic was deleted and created again.
+                // The topic that the pool has read must be the current one, because the pool may not have noticed yet
+                // that the topic was deleted and created again.
                 caught_up &= is_done && view.topic == self.topic_checksum(&view.name);
             }
             if caught_up {

@@ -55,6 +55,7 @@ pub(super) struct CrashNotes {
     noted_to: Offset,
     /// The records below this offset are watched, because the last pool may have crashed on them.
     watched_to: Offset,
+    /// The records that were running at an earlier crash.
     suspects: Vec<Suspects>,
     /// The watched records that the handler has now, each range with the number of its thread.
     running: Vec<(usize, Suspects)>,
@@ -104,8 +105,7 @@ impl CrashNotes {
     pub(super) fn begin(&mut self, thread: usize, offset: Offset, crashes: u32) {
         // From now on the committed offset may have a note.
         self.is_written = true;
-        // `handed_to` is an upper bound of the offsets that the handler has got. It is set far ahead, so that one note
-        // covers many records.
+        // The bound is set far ahead, so that one note covers many records.
         if offset >= self.handed_to {
             self.handed_to = offset.saturating_add(OFFSETS_AHEAD);
         }
@@ -146,13 +146,11 @@ impl CrashNotes {
     /// `is_leaving` means that the pool gives the partition back without a crash. The note then has only the suspicions
     /// that earlier pools have left.
     pub(super) fn text(&self, done: Offset, is_leaving: bool) -> String {
-        // `watched_to` is the upper bound that the previous pool has left, and `handed_to` that of the offsets which
-        // this pool has passed to the handler. No note is needed if all records below the bound are done.
+        // No note is needed if all records below the bound are done.
         let to = if is_leaving { self.watched_to } else { self.watched_to.max(self.handed_to) };
         if to <= done {
             return String::new();
         }
-        // `suspects` were running at an earlier crash, and `running` are with the handler now.
         let mut ranges = Vec::from_iter(self.suspects.iter().copied());
         if !is_leaving {
             ranges.extend(self.running.iter().map(|(_, range)| *range));

@@ -164,8 +164,7 @@ impl DoneAhead {
         read: Range<Offset>,
         open: &mut dyn Iterator<Item = Offset>,
     ) -> bool {
-        // `last` is the greatest offset that is done, and `sum` the checksum of its batch. If no record from
-        // `read.start` on is done, the list is empty, which counts as fitting.
+        // If no record from `read.start` on is done, the list is empty, which counts as fitting.
         let Some((last, sum)) = self.last else { return true };
         if !self.has_any_from(read.start) {
             return true;

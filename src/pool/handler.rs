@@ -111,7 +111,6 @@ fn call_for_each(
 ) -> Count {
     let mut count = 0;
     for item in items {
-        // `forgotten` returns `None` while the encryption key of the record exists.
         let has_key = || matches!(item.record.forgotten(&context.keyring), Ok(None));
         if count > 0 && (context.is_stopping() || !has_key()) {
             break;

@@ -58,8 +58,8 @@ impl Group {
     /// Returns the errors of [`Group::run_with`].
     pub fn jobs_with(&self, consumer: Consumer, mut config: PoolConfig) -> Result<Jobs> {
         config.validate_for_single_records()?;
-        // In a pool with jobs, `threads` is the number of slots: how many jobs can be out at a time.
-        config.threads = config.buffered_records.min(SLOTS_MAX);
+        let slots = config.buffered_records.min(SLOTS_MAX);
+        config.threads = slots;
         config.has_jobs = true;
         let pool = WorkerPool::start(self, consumer, config, None, "logstead::pool::Job")?;
         Ok(Jobs(Arc::new(Shared { pool, process: Process::current(), suspect_checks: AtomicU32::new(0) })))
@@ -256,9 +256,8 @@ impl Jobs {
         // From here on the record gets an outcome even if the user's keyring panics.
         let mut job = Job { task: Some(task), slot, turn: None, jobs: self.clone() };
         let task = job.task.as_mut()?;
-        // `mark_removed` flags the record if it was removed from its log after it was read. A flagged record is put
-        // back, and then counts as done. After an error the record is put back too, and the check is repeated a second
-        // later.
+        // A record that was removed from its log after it was read is put back, and then counts as done. After an error
+        // the record is put back too, and the check is repeated a second later.
         let removed = worker::mark_removed(context, task);
         if !matches!(removed, Ok(false)) {
             context.report(Activity::Read, &removed);
@@ -464,11 +463,9 @@ impl Job {
             Ending::Failed(error) if error.is_permanent() || !context.is_stopping() => error,
             Ending::Failed(_) | Ending::Released => return context.end_job(slot, task, Outcome::Released),
         };
-        // Count the failed attempt. Here and in `after`, `None` stands for the index of the failed record in a batch,
-        // which a job does not have.
-        task.count_call(None);
-        // `retry` is `None` if the record is to be given up.
-        let retry = NextAction::after(&error, None, &task, &context.config);
+        let index_in_batch = None;
+        task.count_call(index_in_batch);
+        let retry = NextAction::after(&error, index_in_batch, &task, &context.config);
         if retry.is_none() && matches!(context.config.on_error, OnError::DeadLetter(_)) {
             return context.give_up_later(slot, task, error);
         }

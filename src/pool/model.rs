@@ -290,7 +290,7 @@ impl Run<'_> {
     /// Ends an attempt: calls the simulated handler, updates the model, and passes the outcome to the scheduler.
     fn end(&mut self, call: usize, mut task: Task) {
         let ids = ids(&task);
-        // `failed` is the error, with the index of its record if the handler gets one record at a time.
+        // The error has the index of its record if the handler gets one record at a time.
         let failed = match self.case.handler {
             Handler::Batch | Handler::Jobs => {
                 ids.iter().filter_map(|id| self.call(*id)).last().map(|error| (None, error))
@@ -318,9 +318,8 @@ impl Run<'_> {
             if let Some((record, error)) = &failed
                 && record.is_none_or(|record| record == number)
             {
-                // The retry must not begin before `not_before`, the end of a pause that the handler has asked for.
-                // `due` is the latest end of the pause, so the backoff is computed with 1.0, the greatest random
-                // jitter.
+                // The retry must not begin before the end of a pause that the handler has asked for. The latest end of
+                // the pause is that with the greatest random jitter, 1.0.
                 known.not_before = self.now + error.retry_wait().unwrap_or_default();
                 known.backoffs += u32::from(error.retry_wait().is_none());
                 known.due =
@@ -362,8 +361,8 @@ impl Run<'_> {
             let is_same = |offset, sum| self.written[partition][offset as usize].batch_crc() == sum;
             let ahead =
                 DoneAhead::read(&last.metadata, |last| is_same(last.offset, last.sum)).unwrap_or_default();
-            // `None`: there are no notes about an earlier crash.
-            self.scheduler.schedule.assign(&name(partition), Some(last.offset), None);
+            let crash_notes = None;
+            self.scheduler.schedule.assign(&name(partition), Some(last.offset), crash_notes);
             self.scheduler.schedule.set_done_ahead(&name(partition), ahead);
             self.read_count[partition] = last.offset as usize;
             self.is_paused[partition] = false;
@@ -411,7 +410,6 @@ impl Run<'_> {
                 let (_, call, task) = self.running.remove(at);
                 self.end(call, task);
             }
-            // Each entry of `restarts` is a number of calls after which the pool is restarted.
             if restarts.pop_if(|calls| *calls <= self.calls.len()).is_some() {
                 self.restart();
             }
@@ -427,12 +425,11 @@ impl Run<'_> {
         if config.breaker_failures > 0 || !config.preferred_topics.is_empty() {
             return;
         }
-        // `time` is how long an amount of records or bytes takes at a rate per second, rounded up.
-        let time =
+        let time_at_rate =
             |amount: usize, rate: Option<u64>| ms(rate.map_or(0, |rate| amount as u64 * 1_000 / rate + 1));
-        let rate_allows_at =
-            *began + time(*records, config.records_per_second).max(time(*bytes, config.bytes_per_second));
-        // `known.due` is the latest end of a record's pause, and `known.batch` is set if the record waits for a retry.
+        let records_time = time_at_rate(*records, config.records_per_second);
+        let bytes_time = time_at_rate(*bytes, config.bytes_per_second);
+        let rate_allows_at = *began + records_time.max(bytes_time);
         // The thread must wake for the first retry. Without one, it may wait for all pauses and for `batch_wait`.
         let open = || self.known.iter().flatten().filter(|known| !known.is_done && !known.is_running);
         let first_retry_due = open().filter(|known| known.batch.is_some()).map(|known| known.due).min();

@@ -63,8 +63,6 @@ impl NextAction {
         config: &PoolConfig,
     ) -> Option<NextAction> {
         let is_batch = task.items.len() > 1;
-        // The pause that the handler has asked for. `None` stands for that of `retry.backoff.ms`, and
-        // `unwrap_or_default` below makes it zero instead.
         let pause = error.retry_wait();
         let tries_again = tries_again(error, task, config);
         Some(match failed_index {

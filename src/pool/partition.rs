@@ -34,6 +34,7 @@ pub(super) struct PartitionState {
     /// The open records that count for the partition's share of the buffer: those that are neither being handled nor
     /// set aside.
     pub(super) buffered: Amount,
+    /// The number of records that the handler has now.
     pub(super) in_flight: usize,
     pub(super) paused: bool,
     /// Whether the partition is being given back, so that no further record of it begins.
@@ -111,8 +112,8 @@ impl PartitionState {
     /// Marks a record as done, and drops the done records at the front of `added`, the list of records in offset order.
     pub(super) fn finish(&mut self, item: &Item) {
         let offset = item.offset;
-        // `ahead` notes the highest done offset and the checksum of its batch. Commits store both, so that the next
-        // pool can skip records that are done beyond the committed offset.
+        // Commits store the highest done offset and the checksum of its batch, so that the next pool can skip records
+        // that are done beyond the committed offset.
         self.ahead.finish(offset, item.record.batch_crc());
         // Usually the oldest record finishes first, which needs no search.
         let index = match self.added.front() {
@@ -123,7 +124,6 @@ impl PartitionState {
             && !record.is_done
         {
             record.is_done = true;
-            // `open` counts the records that are not done, and `finished.now` all that this pool has finished.
             self.open -= 1;
             self.finished.now += 1;
         }

@@ -80,7 +80,7 @@ impl Reader {
         // thread that stops the pool may hold a job itself.
         let config = &self.context.config;
         let timeout = config.has_jobs.then(|| Duration::from_millis(config.revoke_timeout_ms));
-        // Stop handing out records, and wait for those that are being handled. Then commit all partitions (`None`).
+        // Stop handing out records, and wait for those that are being handled. Then commit all partitions.
         self.context.drain(&all, timeout);
         let committed = match commit(&self.context, &mut self.consumer, None) {
             Err(error) if is_topic_gone(error.kind()) => {
@@ -158,7 +158,7 @@ impl Reader {
         let position = self.consumer.position(&name.topic, name.partition).ok();
         let Some(position) = position.filter(|position| *position < next) else { return Err(error) };
         self.consumer.seek(&name.topic, name.partition, next)?;
-        // All skipped offsets are counted, because none of them is known to have had no record (`without_records`).
+        // All skipped offsets are counted, because none of them is known to have had no record.
         self.context.count_gap(
             &Gap { partition: name.clone(), offsets: position..next, without_records: 0 },
             GapCause::Damaged,
@@ -196,10 +196,9 @@ impl Reader {
     /// how far that is done.
     fn release_moved(&self) -> Duration {
         let context = &self.context;
-        // `topics` are those whose records wait for partitions of other members.
-        let (mut has_released, topics) = context.schedule(Schedule::release_moved);
-        if !topics.is_empty() {
-            let lag = context.group.lag_of(topics.iter().map(|topic| &**topic));
+        let (mut has_released, waiting_topics) = context.schedule(Schedule::release_moved);
+        if !waiting_topics.is_empty() {
+            let lag = context.group.lag_of(waiting_topics.iter().map(|topic| &**topic));
             context.report(Activity::Growth, &lag);
             // A partition without lag is done to its end, even if its committed offset is below that end. Records below
             // the log start are deleted, and count as done too.
@@ -272,8 +271,8 @@ impl Reader {
         // previous one is dropped only after the lock of the schedule is released.
         let _earlier_membership = self.context.schedule(|schedule| schedule.member.replace(member));
         self.commit_starts(records)?;
-        // To keep the order of each key, the schedule must know how the topics have grown. The call returns `false`
-        // only if the pool is stopping, so the records are not needed then.
+        // To keep the order of each key, the schedule must know how the topics have grown. If the pool stops meanwhile,
+        // the records are not needed.
         if self.context.config.order == OrderBy::Key && !self.load_growth_histories(records) {
             return Ok(());
         }
@@ -282,8 +281,7 @@ impl Reader {
         let now = if batches_wait { self.context.clock.monotonic() } else { Duration::ZERO };
         let config = &self.context.config;
         let positions = self.consumer.take_moved_positions();
-        // `behind` are the partitions that have more records to read and belong to a topic that the pool is configured
-        // to prefer. The records of less urgent topics wait for them.
+        // The records of less urgent topics wait for the partitions of preferred topics that have more records to read.
         let preferred_count = config.preferred_topics.len();
         let behind = if preferred_count == 0 {
             Vec::new()
@@ -325,7 +323,6 @@ impl Reader {
             records.next().map(|first| (name, first.offset().into()))
         };
         let mut starts: Vec<_> = records.by_partition().filter_map(first).collect();
-        // `begins` returns true if the partition has no committed offset, and no worker can be committing one.
         self.context.schedule(|schedule| starts.retain(|(name, _)| schedule.begins(name)));
         let committed = commit_offsets(&self.context, &mut self.consumer, &starts);
         ignore_recoverable(committed)
@@ -369,7 +366,6 @@ impl Reader {
         // After the start of the pool, the interval begins short and doubles with each commit, so that a program that
         // is killed again and again still makes progress.
         let interval = commit_pause(interval, self.started_at, self.committed_at);
-        // `has_moved` says that there may be offsets to commit.
         if !self.context.schedule(|schedule| schedule.has_moved) {
             return Ok(Duration::MAX);
         }
@@ -382,11 +378,10 @@ impl Reader {
             let has_queue = self.context.group.has_queue();
             return Ok(if has_queue { sleep_time.min(TIGHT_CHECK_INTERVAL) } else { sleep_time });
         }
-        // The flag is cleared before the commit of all partitions (`None`), so that a record which is done meanwhile
-        // sets it again.
+        // The flag is cleared before the commit, so that a record which is done meanwhile sets it again.
         self.context.schedule(|schedule| schedule.has_moved = false);
         let committed = commit(&self.context, &mut self.consumer, None);
-        // `Ok(false)` means that there was nothing to commit. A failed commit starts a new interval too.
+        // A failed commit starts a new interval too.
         if !matches!(committed, Ok(false)) {
             self.committed_at = now;
         }
@@ -530,11 +525,11 @@ fn done_ahead(context: &PoolContext, name: &TopicPartition, metadata: &str) -> O
     // A list has the checksum of the batch of its last record, and is ignored if it belongs to another log.
     let is_same_log = |last: &LastDone| context.has_batch(name, last).map_err(report).unwrap_or(false);
     // The metadata has only the first ranges of a long list. The whole list replaces them if it is stored and can be
-    // read. `word` is the stored list as text.
+    // read.
     let first_ranges = DoneAhead::read(metadata, is_same_log)?;
     let all = StoredDoneList::of(metadata).and_then(|stored| {
-        let word = done_topic::load(&context.group, stored).map_err(report).ok()??;
-        Some(DoneAhead::read(&word, is_same_log)?.stored_as(stored))
+        let list_text = done_topic::load(&context.group, stored).map_err(report).ok()??;
+        Some(DoneAhead::read(&list_text, is_same_log)?.stored_as(stored))
     });
     Some(all.unwrap_or(first_ranges))
 }

@@ -56,7 +56,6 @@ impl Scheduler {
 
     /// Begins an attempt, if one may begin at `now`.
     pub(super) fn next(&mut self, now: Duration) -> Next {
-        // The circuit breaker says which records may be tried, or `None` while it blocks all attempts.
         let Some(choice) = self.breaker.choice(now) else { return Next::Wait(self.breaker.due(now)) };
         if let Some(due) = self.rate.due().filter(|due| now < *due) {
             return Next::Wait(Some(due));
@@ -97,13 +96,12 @@ impl Scheduler {
                 Ok(())
             }
             Outcome::Failed(failure) => self.fail(task, failure, now),
-            // The record was given back, which says nothing about the handler. `finish` with 0 done records returns it
-            // to its queue.
+            // The record was given back, which says nothing about the handler.
             Outcome::Released => {
                 if task.is_trial {
                     self.breaker.cancel_trial(now);
                 }
-                self.schedule.finish(task, 0);
+                self.schedule.finish_none(task);
                 Ok(())
             }
         }
@@ -126,7 +124,7 @@ impl Scheduler {
         self.update_breaker(&task, &failure, now);
         self.last_error = Some(failure.text);
         let random = self.random();
-        // `None` means that the error has named no pause, so the backoff doubles.
+        // If the error has named no pause, the backoff doubles.
         if matches!(failure.next, NextAction::Retry(None) | NextAction::Isolate(_, None)) {
             for item in &mut task.items {
                 item.backoffs = item.backoffs.saturating_add(1);
@@ -134,7 +132,6 @@ impl Scheduler {
         }
         let backoff = self.config.backoff(task.first().backoffs.into(), random);
         let retry_at = |pause: Option<Duration>| now.saturating_add(pause.unwrap_or(backoff));
-        // `finish(task, 1)` marks the one record as done, and `finish(task, 0)` leaves it unfinished.
         match failure.next {
             NextAction::Retry(pause) => self.schedule.retry(task, retry_at(pause)),
             NextAction::Split(pause) => self.schedule.split(task, retry_at(Some(pause))),
@@ -148,7 +145,7 @@ impl Scheduler {
                 self.schedule.finish(task, 1);
             }
             NextAction::Stop(error) => {
-                self.schedule.finish(task, 0);
+                self.schedule.finish_none(task);
                 return Err(error);
             }
         }

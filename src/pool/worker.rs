@@ -119,7 +119,6 @@ fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &
         FailureKind::InDoubt | FailureKind::Full => {
             NextAction::Stop(Error::caused_by(context.handler_failed(task, error.to_string()), error.inner()))
         }
-        // `after` returns `None` if the record is to be given up.
         FailureKind::Failed => NextAction::after(&error, record, task, &context.config)
             .unwrap_or_else(|| erase_and_give_up(context, thread, task, &error)),
     };
@@ -283,9 +282,12 @@ fn send_dead_letter(
     let sent = dead_letters.send_by(record, &failure, &|letter| {
         let letter = letter.for_purpose(Purpose::ResultOf(&handling));
         let Some(producer) = &context.exactly_once else { return dead_letters.store(letter) };
-        // Commit the dead letter and the offset of the record in one transaction. The closure returns the number of
-        // processed records, which is 1.
-        exactly_once::process(context, producer, &task.items, |txn| txn.send(letter).map(|_| 1)).map(drop)
+        // Commit the dead letter and the offset of the record in one transaction.
+        let processed_records = 1;
+        let committed = exactly_once::process(context, producer, &task.items, |txn| {
+            txn.send(letter).map(|_| processed_records)
+        });
+        committed.map(drop)
     });
     match sent {
         Ok(()) => NextAction::DeadLettered,

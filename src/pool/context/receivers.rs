@@ -58,7 +58,8 @@ impl PoolContext {
             return Poll::Ready(None);
         }
         let PoolState { receivers, scheduler, .. } = &mut *state;
-        let are_slots_taken = receivers.free_slots.is_empty() && receivers.slots_used == self.config.threads;
+        let are_slots_taken =
+            receivers.free_slots.is_empty() && receivers.slots_used == self.config.job_slots();
         let next = if now < receivers.paused_until {
             Next::Wait(Some(receivers.paused_until))
         } else if are_slots_taken {
@@ -112,7 +113,7 @@ impl PoolContext {
         // If all slots were taken, wake all receivers. They went to sleep without asking the scheduler, so they do not
         // know when the next retry is due.
         let was_full =
-            state.receivers.free_slots.is_empty() && state.receivers.slots_used == self.config.threads;
+            state.receivers.free_slots.is_empty() && state.receivers.slots_used == self.config.job_slots();
         state.receivers.free_slots.push(slot);
         let unblocks_others = self.end_attempt(&mut state, slot, task, outcome, now) || was_full;
         let receivers_to_wake =

@@ -164,8 +164,7 @@ impl Pending {
     /// not matter whether they still exist there.
     fn stored(&self, store: &Store, producer: &Producer) -> Result<i64> {
         let Some(Origin { topic, partition, .. }) = self.origins.first() else { return Ok(0) };
-        // `end` is where the destination ended before the sending. If the producer has no record from there on, none
-        // was stored.
+        // If the producer has no record from the former end of the destination on, none was stored.
         let Some(last_offset) =
             producer.last_offset(topic, *partition)?.filter(|last_offset| *last_offset >= self.end)
         else {

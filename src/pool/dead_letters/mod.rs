@@ -85,8 +85,6 @@ impl DeadLetterTopic {
         let _turn = turn.take();
         let mut sender = Sender::begin(&self.store, self.topic.name())?;
         for letter in self.letters() {
-            // `sender.journal` lists the letters that were sent back before, and `with_state` notes in the letter
-            // whether it is one of them.
             match letter.map(|letter| with_state(letter, &sender.journal)) {
                 Ok(letter) if is_chosen(&letter) => sender.add(&letter)?,
                 Ok(_) => {}

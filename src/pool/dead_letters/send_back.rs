@@ -12,6 +12,9 @@ use crate::{
     Result, SharedRecord, Store, Topic, TopicConfig,
 };
 
+/// Kafka's value for a record without a timestamp.
+const NO_TIMESTAMP: i64 = -1;
+
 /// Records are sent when this many of them wait, or when they have this many bytes.
 const WAITING_MAX: usize = 1_000;
 const WAITING_BYTES_MAX: usize = 16 << 20;
@@ -121,8 +124,7 @@ fn can_keep_timestamp(config: &TopicConfig, timestamp_ms: i64, now_ms: i64) -> b
     let age_ms = i128::from(now_ms) - i128::from(timestamp_ms);
     let has_expired =
         retention.is_some_and(|retention| timestamp_ms >= 0 && age_ms > retention.as_millis() as i128);
-    // -1 is Kafka's value for a record without a timestamp.
-    timestamp_ms >= -1 && config.takes_timestamp(timestamp_ms, || now_ms) && !has_expired
+    timestamp_ms >= NO_TIMESTAMP && config.takes_timestamp(timestamp_ms, || now_ms) && !has_expired
 }
 
 /// Collects the records of one call, and sends them in groups under the protection of the journal.

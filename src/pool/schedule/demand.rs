@@ -25,11 +25,10 @@ impl Schedule {
     ) -> bool {
         let Some(&assignment) = self.assigned.get(name) else { return true };
         let Some(progress) = self.partitions.get(&assignment) else { return true };
-        // `ready` lists the queues of records that could begin now, among the topics with the same priority (rank).
         let ready = &self.ranks[self.config.rank_of(&name.topic)].ready;
         let by_key = self.config.order == OrderBy::Key;
-        // `progress.open` counts the unfinished records of the partition, and a partition without any always wants
-        // more. A partition that has some wants none while the handler fails.
+        // A partition without unfinished records always wants more. A partition that has some wants none while the
+        // handler fails.
         let is_useful = match self.batch_due.filter(|due| now < *due) {
             _ if progress.open == 0 => true,
             _ if is_failing => false,

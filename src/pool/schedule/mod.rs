@@ -130,8 +130,8 @@ impl Schedule {
     /// Stops handing out records of a partition, and drops those that are buffered or wait for a retry. Returns how
     /// many of its records are still being handled.
     pub(super) fn leave(&mut self, name: &TopicPartition) -> usize {
-        // `behind` lists the preferred partitions with unread records, for which the handler threads wait. The polling
-        // thread is about to wait for those threads, so clear the list, or each would wait for the other.
+        // The handler threads wait for the partitions in `behind`. The polling thread is about to wait for those
+        // threads, so clear the list, or each would wait for the other.
         self.behind.clear();
         let Some(&assignment) = self.assigned.get(name) else { return 0 };
         let Some(progress) = self.partitions.get_mut(&assignment) else { return 0 };
@@ -184,7 +184,6 @@ impl Schedule {
     ) -> bool {
         let Some(&assignment) = self.assigned.get(name) else { return false };
         let Some(progress) = self.partitions.get_mut(&assignment) else { return false };
-        // `rank` is the priority of the topic, and `history` has the numbers of partitions that the topic has had.
         let rank = self.config.rank_of(&name.topic);
         let history = self.moved.histories.get(&name.topic).cloned();
         // The queue of the previous record, which saves a lookup if the next one belongs to it too.
@@ -293,6 +292,11 @@ impl Schedule {
         self.end(task);
     }
 
+    /// Ends a task without counting a record as done. Its records return to the front of their queues.
+    pub(super) fn finish_none(&mut self, task: Task) {
+        self.finish(task, 0);
+    }
+
     /// Ends a task that was not run, because some of its records were removed from their logs. These count as done, and
     /// the others return to their queues.
     pub(super) fn finish_removed(&mut self, mut task: Task) {
@@ -307,21 +311,17 @@ impl Schedule {
             }
         }
         task.items.retain(|item| item.removal.is_none());
-        // 0: none of the remaining records is done.
-        self.finish(task, 0);
+        self.finish_none(task);
     }
 
     /// Marks these records of one queue as done in their partition, and asks for a commit.
     fn mark_done(&mut self, items: &[Item]) {
-        // `aside_bytes` is the memory of the records that were set aside because they had to wait for a retry.
         self.aside_bytes -= items.iter().map(Item::aside_bytes).sum::<usize>();
         let Some(progress) = self.partitions.get_mut(&items[0].queue.assignment) else { return };
         progress.in_flight -= items.len();
         for item in items {
             progress.finish(item);
         }
-        // `has_moved` tells the polling thread that there may be offsets to commit, and `needs_reader` has that thread
-        // woken.
         if !self.has_moved {
             self.has_moved = true;
             self.needs_reader = true;
@@ -357,8 +357,7 @@ impl Schedule {
                 item.is_split = true;
             }
         }
-        // 0: none of the records is done.
-        self.finish(task, 0);
+        self.finish_none(task);
     }
 
     /// Ends a failed task, and returns its records to their queues. The record at `failed_index` has caused the
@@ -378,8 +377,7 @@ impl Schedule {
             item.time = due;
             item.failures = 1;
         }
-        // 0: none of the records is done.
-        self.finish(task, 0);
+        self.finish_none(task);
     }
 
     /// Returns records to the front of their queues, and puts these queues first among the ready ones. The

@@ -124,7 +124,6 @@ impl Schedule {
     ) -> Vec<(TopicPartition, OffsetAndMetadata)> {
         self.change_notes(task, |notes, item| {
             notes.begin(thread, item.offset, item.crashes);
-            // With `true`, `change_notes` returns the offset of this record's partition.
             true
         })
     }
@@ -180,15 +179,13 @@ fn offset_to_commit(progress: &PartitionState, which: Commit) -> Option<(TopicPa
     // that gives a partition back (`leaving`) has not crashed, so the note keeps only what earlier pools have left.
     let withdraws_crash_note =
         progress.leaving && progress.notes.as_ref().is_some_and(CrashNotes::is_written);
-    // `open` counts the records that were read and are not done, and `in_flight` those that the handler has now.
     let is_allowed = match which {
         Commit::All => true,
         Commit::Idle => progress.open == 0,
         Commit::IdleOrLeft => progress.open == 0 || withdraws_crash_note && progress.in_flight == 0,
     };
     let done = progress.done()?;
-    // `done` is the lowest offset that is not done. The done list (`ahead`) may have changed even if that offset has
-    // not.
+    // The done list may have changed even if the lowest offset that is not done has not.
     let has_finished_records = progress.finished.now != progress.finished.committed;
     let has_new_done_list = (progress.leaving || has_finished_records) && progress.ahead.has_any_from(done);
     let has_new_metadata = withdraws_crash_note || has_new_done_list;

@@ -34,8 +34,7 @@ impl Schedule {
         // Nothing begins while a suspect is being handled, which is a record that may have crashed the process before.
         // The loop repeats only if its last statement has postponed the chosen records.
         while !self.has_suspect {
-            // A rank is a priority class of topics, and rank 0 is the most urgent. Choose the most urgent rank that has
-            // new records, or is about to get some.
+            // Choose the most urgent rank that has new records, or is about to get some.
             let has_new = |rank: &usize| !self.ranks[*rank].ready.is_empty() || self.is_being_read(*rank);
             let last_rank = self.ranks.len() - 1;
             let rank = (0..last_rank).find(has_new).unwrap_or(last_rank);
@@ -56,7 +55,7 @@ impl Schedule {
             }
             // The retry that has been due longest, in this rank or a more urgent one.
             let retry = (0..=rank).filter_map(|rank| Some((self.due_retry(rank, now)?, rank))).min();
-            // `has_retried` makes retries and new records take turns.
+            // Retries and new records take turns.
             let may_retry = match choice {
                 Choice::Any => new_batch.is_none() || !self.has_retried,
                 Choice::NewFirst => new_batch.is_none(),
@@ -81,7 +80,7 @@ impl Schedule {
             if self.config.order == OrderBy::Key && self.ranks[rank].ready.is_empty() {
                 self.want_more();
             }
-            // Ordinary records (`NO_PART`) begin at once. Records that were split off a failed batch (a part) begin at
+            // Ordinary records begin at once. Records that were split off a failed batch (a part) begin at
             // `not_before`.
             if part == NO_PART || not_before <= now {
                 self.has_retried = false;
@@ -176,7 +175,7 @@ impl Schedule {
             }
         }
         // A partition with a full buffer gets no more records, so the batch waits only if all its partitions are still
-        // read. It does not wait either while a queue topic of the group is nearly full (`has_tight_queue`).
+        // read. It does not wait either while a queue topic of the group is nearly full.
         let is_still_read = |assignment| {
             self.partitions.get(assignment).is_some_and(|progress| self.share.is_low(progress.buffered))
         };
@@ -208,8 +207,6 @@ impl Schedule {
 
     /// Makes a task of these records, and counts them as in flight instead of buffered.
     fn begin(&mut self, items: Vec<Item>) -> Task {
-        // A crash note is metadata of a committed offset that says which records the handler has, so that a crash can
-        // be traced to a record. `needs_note` says that one must be committed before the handler is called.
         let mut needs_note = false;
         for items in items.chunk_by(|a, b| a.queue.assignment == b.queue.assignment) {
             let Some(progress) = self.partitions.get_mut(&items[0].queue.assignment) else { continue };
