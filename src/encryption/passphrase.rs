@@ -169,8 +169,7 @@ fn append(topic: &Topic, partition: i32, wrapped: &Wrapped, expected_end: Option
 /// the last record is from a later change of the passphrase. Then erases all earlier records, which an old passphrase
 /// would decrypt.
 fn keep_only(topic: &Topic, wrapped: &Wrapped) -> Result<()> {
-    // `each` tries all partitions and returns the first error. A partition whose last record cannot be read gets the
-    // key too. `None` appends wherever the partition ends.
+    // All partitions are tried, even after an error. A partition whose last record cannot be read gets the key too.
     each((0..COPIES).map(|partition| match last(topic, partition) {
         Ok(Some((_, last))) if last == *wrapped || last.changes() > wrapped.changes() => Ok(()),
         _ => append(topic, partition, wrapped, None),

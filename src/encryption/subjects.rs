@@ -271,8 +271,7 @@ impl SubjectKeys {
         // Each append is conditional on the end of the topic. If another writer came first, read its records and try
         // again.
         loop {
-            // `end` is the offset up to which the cache has read the topic, and `id` is that of the subject's key.
-            let (end, id, is_forgotten) = {
+            let (end, key_id, is_forgotten) = {
                 let cache = inner.cache.read();
                 (
                     cache.next,
@@ -280,7 +279,7 @@ impl SubjectKeys {
                     cache.forgotten.contains(&subject_fingerprint),
                 )
             };
-            let is_stored = if let Some(id) = id {
+            let is_stored = if let Some(id) = key_id {
                 // One batch has the tombstone of the subject, and the record that marks its key id as deleted.
                 let tombstone_key = record_key_of(b's', subject);
                 let deletion_key = record_key_of(b'f', &id.to_bytes());
@@ -484,7 +483,7 @@ impl SubjectKeysInner {
             if keys.len() == subjects.len() {
                 return Ok(keys);
             }
-            // `seen` keeps a subject that occurs twice from getting two keys.
+            // A subject that occurs twice must not get two keys.
             let mut new_keys = Vec::new();
             let mut seen = HashSet::new();
             let mut bytes = 0;

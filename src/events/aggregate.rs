@@ -545,8 +545,7 @@ impl<A: Aggregate> Aggregates<A> {
     /// Returns the errors of [`Aggregates::load`].
     pub fn load_at_time(&self, stream: &str, timestamp_ms: i64) -> Result<Loaded<A>> {
         let scope = Scope::stream(stream);
-        // `None`: the state is not cached, so it needs no epoch, by which the cache would detect that it has become
-        // invalid.
+        // The state is not cached, so it needs no epoch.
         let mut cached = CachedAggregate::empty(None);
         let mut parts = Vec::new();
         for event in self.events.read(&scope.query, ..)? {
@@ -634,8 +633,6 @@ impl<A: Aggregate> Aggregates<A> {
         let from = cached.next - Offset::from(verifies_last_event);
         let end = limit.end.min(self.events.inner.partition.try_high_watermark()?);
         let selector = Selector::new(&self.events, (*scope.query).clone());
-        // `by_kind` is `Some` if the query names kinds. The read then also returns events that were stored with another
-        // kind, and that a known event type converts to one of those kinds.
         let by_kind = selector.filter().map(Selector::ByKind);
         let mut events = self.events.read_with(selector, from..end)?;
         if verifies_last_event {
@@ -655,8 +652,8 @@ impl<A: Aggregate> Aggregates<A> {
             // clone it.
             self.unshare(scope, &mut cached);
             cached.apply(scope, &event, &mut parts)?;
-            // `selector.query()` compares the stored kind. So an event that it rejects was read only because of its
-            // converted kind, and `note_converted` remembers the request ids of such events.
+            // The query compares the stored kind. So an event that it rejects was read only because of its converted
+            // kind.
             if by_kind.as_ref().is_some_and(|selector| !selector.query().matches(&event)) {
                 cached.note_converted(&event);
             }
@@ -672,7 +669,7 @@ impl<A: Aggregate> Aggregates<A> {
     /// large state. The replacement is the cache's spare, an older state of the same stream or query, which is caught
     /// up to the version of `cached`. Without a usable spare, `cached` is unchanged.
     pub(super) fn unshare(&self, scope: &Scope, cached: &mut CachedAggregate<A>) {
-        // `copy_cost` is the number of events whose replay takes as long as a clone. A small state is simply cloned.
+        // A small state is simply cloned.
         let Some(copy_cost) = cached.copy_cost() else { return };
         if !cached.is_shared() {
             return;
@@ -742,8 +739,7 @@ impl<A: Aggregate> Aggregates<A> {
         if cached.epoch.is_none() {
             return;
         }
-        // Do not snapshot a state that is older than the cached one. `next` is the position up to which a state has
-        // read the events.
+        // Do not snapshot a state that is older than the cached one.
         let latest_cached =
             self.states.lock().get(scope).map(|existing| (existing.last.epoch, existing.last.next));
         let is_superseded =
@@ -774,23 +770,21 @@ impl<A: Aggregate> Aggregates<A> {
             entry.retain_earlier(&cached);
         }
         states.insert(scope.clone(), entry);
-        // `|_| false`: no entry is pinned against eviction.
-        states.evict(|_| false);
+        let is_pinned = |_: &_| false;
+        states.evict(is_pinned);
     }
 
     /// Stores a snapshot if the state has advanced by `every` events since the last one. A failure is reported and not
     /// returned, because the events are already stored.
     fn save_snapshot_if_due(&self, scope: &Scope, cached: &mut CachedAggregate<A>) {
         let is_due = cached.state.version >= cached.snapshot_version.saturating_add(self.every);
-        // `converted` is `Some` if the state includes events that match its query only after their old kind was
-        // converted to a new one. `converted` then holds the request ids of those events, which `check_converted` needs
-        // to recognize a repeated request. A snapshot cannot store these ids, so such a state gets no snapshot.
+        // A snapshot cannot store the request ids of converted events, which `check_converted` needs to recognize a
+        // repeated request. So a state with such events gets no snapshot.
         if !is_due || cached.converted.is_some() || cached.has_skipped {
             return;
         }
         let Some((snapshots, key)) = self.snapshot_key(scope) else { return };
-        // `omitted` is a hash of the fields that the codec has left out. `Ok(None)` means that the aggregate has no
-        // snapshots.
+        // An aggregate without an encoding has no snapshots.
         let (state, omitted) = match snapshot_form::encode(&*self.codec, &*cached.state) {
             Ok(Some(encoded)) => encoded,
             Ok(None) => return,
@@ -800,7 +794,6 @@ impl<A: Aggregate> Aggregates<A> {
                 return snapshots.report::<()>("writing", &Err(refused.into()));
             }
         };
-        // `None` means that an erasure is running.
         let Some(writing) = snapshots.begin_writing() else { return };
         // The epoch changes whenever events may have been removed, so write the snapshot only if the state is from the
         // current epoch. No erasure can begin while `writing` is held, so this check stays valid until the snapshot is

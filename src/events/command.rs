@@ -324,8 +324,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
         let mut streams_with_turn = SortedSet::new();
         let mut own_conflicts = 0;
         let mut conflicts = 0;
-        // `terms` say whether this command waits for a turn as a thread or as a task, and for how long it may hold the
-        // turn. After that time, a waiting thread may take the turn away from it.
+        // After the time that the terms allow, a waiting thread may take the turn away from this command.
         let mut terms = TurnTerms::first(wait);
         let mut turns = self.take_turns(&streams_with_turn, terms).await?;
         loop {
@@ -437,7 +436,6 @@ impl<'a, A: Aggregate> Command<'a, A> {
         for query in tags.chain(others.iter().map(Query::stream)) {
             end = end.max(store.uncommitted_end(&query)?);
         }
-        // `None` means that none of these queries has uncommitted events.
         let Some(end) = end else { return Ok(()) };
         // Returns an error inside a callback of the store, such as a delivery hook, which must not wait for a commit.
         callback::check_outside("Command::execute")?;
@@ -466,8 +464,6 @@ impl<'a, A: Aggregate> Command<'a, A> {
         let across_tag = self.across_tag();
         let add_metadata = |event: &mut Event| self.add_metadata(event, across_tag.as_ref());
         let mut others = OtherStreams::new(store, self.scope.stream_name(), &add_metadata);
-        // `appended` are the positions of the events that `decide` has appended directly, by calling the event store.
-        // `touched` are the streams that it has used through `others`.
         let (decided, appended) = deciding::run(store, &self.scope.query, || {
             decide(&cached.state, &mut others).map(Vec::from_iter)
         });
@@ -677,7 +673,6 @@ impl<'a, A: Aggregate> Command<'a, A> {
         };
         let mut next_state = cached.clone();
         let mut encoded = Vec::with_capacity(events.len());
-        // `is_exact` becomes false when an event is applied as a preview, without its real position and timestamp.
         let mut is_exact = true;
         // If readers share a large state, try to replace it by an unshared one, so that applying the events need not
         // clone it.
@@ -719,8 +714,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// meanwhile.
     fn append(&self, cached: &CachedAggregate<A>, events: Vec<Event>) -> Append {
         let mut append = self.conditions.clone();
-        // The request id is stored as a tag: `across_tag` on the events for other streams, and `own_tag` on the
-        // command's own events. With `None` the append fails if an event with the tag exists at any position.
+        // The request id is stored as a tag. The append fails if an event with the tag exists at any position.
         if let Some(tag) = self.across_tag() {
             append = append.unless(Query::tags([tag]), None);
         }
@@ -772,7 +766,7 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// because a command whose events are committed must not return an error.
     fn outcome(&self, decision: Decision<A>, positions: Range<Offset>) -> Outcome<A> {
         let Decision { cached, events, next_state, .. } = decision;
-        // `state` is returned to the caller. `to_cache` is `None` if reading the events back has failed.
+        // Nothing is cached if reading the events back has failed.
         let (state, to_cache) = match next_state {
             NextState::Exact(mut next_state) => {
                 next_state.next = match self.scope.stream_name() {

@@ -168,9 +168,6 @@ impl Events {
         let partition = &self.inner.partition;
         // Refuses a handle that a forked process has inherited.
         partition.topic().check_process()?;
-        // Add the former names of its kinds to each condition. The event types that the program has registered can also
-        // convert a stored event to other kinds. `needed_types` is the number of registered types whose conversions the
-        // conditions must take into account, or 0 if the stored kinds are enough.
         let type_counts = append.conditions.iter_mut().map(|condition| self.widen(&mut condition.query));
         let needed_types = type_counts.max().unwrap_or(0);
         for condition in append.conditions.iter().filter(|condition| condition.query.has_kinds()) {
@@ -190,9 +187,8 @@ impl Events {
                 AppendAttempt::CacheOutdated { generation, end } => {
                     wait.until_committed(partition, end.offset).await?;
                     let mut heads = self.inner.heads.lock();
-                    // `heads` is the cache of stream versions and recent events, and each reset gives it a new
-                    // generation. Reset it only if no other thread has done so meanwhile, because after that reset it
-                    // may hold uncommitted events again.
+                    // Reset the cache only if no other thread has done so meanwhile, because after that reset it may
+                    // hold uncommitted events again.
                     if heads.generation == generation {
                         heads.reset(end);
                     }
@@ -245,14 +241,12 @@ impl Events {
         }
         self.inner.topic.check_process()?;
         let mut query = query.clone();
-        // Add the former names of its kinds to the query. `needed_types` is the number of registered event types that
-        // must convert an event to its newer kinds before it is matched, or 0 if the stored kind is enough.
         let needed_types = self.widen(&mut query);
         let locked = self.lock_heads()?;
         let log_end = self.log_end()?;
         let heads = &locked.heads;
-        // `heads` caches the uncommitted events of this handle. The cache is usable if it ends where the log ends, and
-        // if its events have the converted kinds that the query needs.
+        // The cache of uncommitted events is usable if it ends where the log ends, and if its events have the converted
+        // kinds that the query needs.
         let cache_can_answer = heads.end == Some(log_end) && heads.types >= needed_types;
         // Find the end of the last written event that matches.
         let match_end = match &query.items[..] {
@@ -321,10 +315,9 @@ impl Events {
         if heads.end != Some(end) {
             return Ok(AppendAttempt::CacheOutdated { generation: heads.generation, end });
         }
-        // `removals` counts the erasures that have found events. If it has changed since a command loaded its state,
-        // that state may include erased events, so the command fails. An erasure that is counted after this check
-        // appends a record before it returns. So this append is either written before that record, or fails because the
-        // log end has moved.
+        // If an erasure has found events since a command loaded its state, that state may include erased events, so the
+        // command fails. An erasure that is counted after this check appends a record before it returns. So this append
+        // is either written before that record, or fails because the log end has moved.
         if append.removals.is_some_and(|before| before != self.removals()) {
             return Err(self.condition_failed(end.offset - 1));
         }
@@ -375,8 +368,7 @@ impl Events {
     /// which has what was read from the log. Returns `None` if the log must be read first, with [`Events::look_up`]:
     /// either a head is in neither place, or a condition cannot be checked.
     fn resolve_heads(&self, append: &Append, heads: &Heads, lookups: &Lookups) -> Option<Vec<Head>> {
-        // `checked` is the position up to which the log was searched for a condition. The cache must have all events
-        // from there on.
+        // The cache must have all events that follow the part of the log that was searched for a condition.
         if !lookups.checked.iter().all(|checked| heads.has_events_from(*checked)) {
             return None;
         }
@@ -397,8 +389,7 @@ impl Events {
         for part in &append.parts {
             if part.has_stream() && !lookups.heads.contains_key(&part.stream) {
                 let last = self.last_of(&part.stream)?;
-                // `key` is the id of the encryption key that this handle has used for the event, which is unknown for
-                // an event that is read from the log.
+                // The encryption key is unknown for an event that is read from the log.
                 let head =
                     last.map(|last| Head { version: last.version(), end: last.position() + 1, key: None });
                 lookups.heads.insert(Arc::clone(&part.stream), head.unwrap_or_default());
@@ -474,7 +465,7 @@ impl Events {
     ) -> Result<Range<Offset>> {
         let topic = &self.inner.topic;
         let partition = &self.inner.partition;
-        // `end` is `None` only in an invalidated cache, which the caller has ruled out under this lock.
+        // Only an invalidated cache has no end, and the caller has ruled that out under this lock.
         let Some(end) = locked.heads.end else { return Err(ErrorKind::Closed.into()) };
         // Build the records. Each event gets its version in its stream, as text for the header.
         let versioned_events = append.parts.iter().zip(stream_heads).flat_map(|(part, head)| {
@@ -490,8 +481,7 @@ impl Events {
         });
         // The cache evicts only committed entries, so a stale high watermark merely makes it keep more.
         let high_watermark = partition.try_high_watermark()?;
-        // `use_for` makes the append encrypt with the keys that were chosen in advance. `Some(end.offset)` makes it a
-        // compare-and-append. `Acks::Leader` returns before the sync.
+        // This is a compare-and-append with the keys that were chosen in advance. It returns before the sync.
         let offsets = keys.use_for(|| partition.append(records, Some(end.offset), Acks::Leader))?.offsets;
         // Update the cache: first the head of each stream that has got events.
         let new_heads = append.parts.iter().zip(stream_heads).filter(|(part, _)| !part.events.is_empty());

@@ -245,8 +245,8 @@ impl Events {
             match record {
                 Ok(record) => {
                     let position = record.record().offset();
-                    // `is_erased`: the record's encryption key was deleted, so its headers cannot show whether it is an
-                    // event. Other records that are no events stay.
+                    // The headers of a record whose encryption key was deleted cannot show whether it is an event.
+                    // Other records that are no events stay.
                     if record.record().is_erased() || RecordedEvent::new(record).is_some() {
                         positions.push(position);
                     }

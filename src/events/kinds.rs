@@ -51,8 +51,7 @@ impl Changes {
 
     /// Returns the current name of the kind `stored`, following chains of renames.
     pub(super) fn latest<'k>(renamed: Renamed, stored: &'k str) -> &'k str {
-        // `step` applies one rename. No chain is longer than the list, so one step for each entry is enough, and a
-        // cycle ends too.
+        // No chain of renames is longer than the list, so one step for each entry is enough, and a cycle ends too.
         let step = |kind: &'k str, _| renamed.iter().find(|pair| pair.0 == kind).map_or(kind, |pair| pair.1);
         renamed.iter().fold(stored, step)
     }
@@ -171,8 +170,7 @@ impl Types {
 
     /// Returns `kind` and all former kinds that were renamed to it, directly or in several steps.
     fn names(&self, kind: &str) -> Vec<String> {
-        // A breadth-first search: `names` is both the result and the queue, and `next` is the first name not yet
-        // visited.
+        // The search is breadth-first, and `names` is both its result and its queue.
         let mut names = vec![kind.to_owned()];
         let mut next = 0;
         while let Some(name) = names.get(next).cloned() {
@@ -300,7 +298,6 @@ impl Selector {
     /// query once such a type renames or converts it.
     pub(super) fn begin(&mut self, events: &Events, positions: &Range<Offset>) -> Result<()> {
         let Selector::ByKind(filter) = self else { return Ok(()) };
-        // `covered` is the range of positions that the reader has filtered so far.
         let mut covered = filter.read.lock().positions.clone();
         // Types are only added, so another count means that a type was registered since this filter was made.
         if filter.types.len() != events.inner.types.now().len() {
@@ -342,8 +339,6 @@ impl KindFilter {
         if self.query.matches(event) {
             return true;
         }
-        // `candidates` matches the stored events that a conversion may give a queried kind. It is `None` if no type
-        // converts events.
         let may_be_converted = self.candidates.as_ref().is_some_and(|candidates| candidates.matches(event));
         if !may_be_converted {
             return false;

@@ -155,7 +155,6 @@ impl Events {
         let topic = store.open_topic(name, config)?;
         let partition = topic.partition(0)?;
         let topic_id = topic.identity();
-        // `attached` returns state that all handles of this event store share.
         let inner = EventsInner {
             store: store.clone(),
             is_encrypted: topic.config().get_encrypted(),

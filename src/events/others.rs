@@ -71,7 +71,7 @@ impl<'c> OtherStreams<'c> {
         let add_metadata = self.add_metadata;
         let scope = Scope::stream(stream);
         let entry = self.entry(aggregates, stream)?;
-        // `None` if the stream has events that this aggregate cannot decode. There is then no state to apply events to.
+        // If the stream has events that this aggregate cannot decode, there is no state to apply events to.
         let mut cached = match entry.load(aggregates, &scope) {
             Err(error) if matches!(error.kind(), ErrorKind::UnknownEvent { .. }) => None,
             cached => Some(cached?),

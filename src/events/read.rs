@@ -62,11 +62,9 @@ impl Events {
         let Range { start, end } = positions;
         let start = start.max(partition.try_log_start_offset()?);
         let positions = start..end.min(partition.try_high_watermark()?).max(start);
-        // `begin` updates the selector with newly registered event types. It also notes the positions that this reader
-        // covers, so that it can fail later if a new type matches an event that was already skipped.
         selector.begin(self, &positions)?;
-        // `candidates` is the query, widened to all stored kinds that can be converted to a wanted kind. Each of its
-        // alternatives adds inputs: index searches or a full scan, whose events the iterator merges by position.
+        // Each alternative of the widened query adds inputs: index searches or a full scan, whose events the iterator
+        // merges by position.
         let mut inputs = Vec::new();
         for item in &selector.candidates().items {
             self.add_inputs(item, &positions, &mut inputs)?;
@@ -355,8 +353,8 @@ impl EventIter {
                     candidate = Some(event);
                 }
             }
-            // The inputs can have events that do not match the query, so `chosen` checks that here. `forgotten` returns
-            // `None` unless the event's encryption key was deleted since the event was read.
+            // The inputs can have events that do not match the query, and an event's encryption key may have been
+            // deleted since the event was read.
             if let Some(event) = candidate.and_then(|event| event.chosen(&self.selector))
                 && event.record.forgotten(&self.keyring)?.is_none()
             {

@@ -220,8 +220,7 @@ impl Snapshots {
         // No snapshot may be written during an erasure.
         let Some(writing) = self.begin_writing() else { return Ok(false) };
         let last = self.events.last_position()?;
-        // The state can include all events before the position `next`. `omitted` is a hash of the fields that a codec
-        // has left out, and is 0 because the caller has encoded the state.
+        // No codec has left out fields, because the caller has encoded the state.
         let snapshot =
             Snapshot { version, next: last.map_or(0, |last| last + 1), state: state.to_vec(), omitted: 0 };
         // Compare-and-append: retry if another snapshot was written after the version check.
@@ -250,8 +249,7 @@ impl Snapshots {
         let key = self.key(key);
         let version = saved.version.to_string();
         let next = saved.next.to_string();
-        // The checksum of the last event that the snapshot can include, which is the one before the position `next`.
-        // `None` if that event is gone.
+        // The last event that the snapshot can include may be gone.
         let Some(sum) = sum_before(&self.events, saved.next)? else { return Ok(false) };
         let sum = sum.to_string();
         // A checksum of the encryption keys that are lost now, if any. The snapshot is valid only while that set stays

@@ -248,8 +248,7 @@ impl SnapshotSearch<'_> {
         if key_matches && (record.is_erased() || record.headers().get(NEXT).is_some()) {
             return Ok(Verdict::Erase);
         }
-        // `next` is the position after the last event that a snapshot includes. A record without a numeric version and
-        // a valid `next` is no snapshot.
+        // A record without a numeric version and a valid next position is no snapshot.
         let version = number::<Offset>(&record, VERSION);
         let next = number::<Offset>(&record, NEXT);
         let (Some(_), Some(next @ 0..)) = (version, next) else {

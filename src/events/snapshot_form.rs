@@ -44,7 +44,6 @@ pub(super) fn decode<A>(codec: &dyn SnapshotCodec<A>, snapshot: &Snapshot) -> Op
     let state = catch_unwind(AssertUnwindSafe(|| codec.load(&snapshot.state))).ok()??;
     // An aggregate that implements `load` but not `save` must validate its snapshots itself.
     let Some((reencoded, omitted)) = encode(codec, &state).ok()? else { return Some(state) };
-    // `omitted` is a hash of the fields that the encoding leaves out.
     if reencoded.len() != snapshot.state.len() || omitted != snapshot.omitted {
         return None;
     }

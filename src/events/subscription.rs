@@ -219,9 +219,8 @@ impl Subscription {
     /// Returns the errors of [`Consumer::poll`](crate::Consumer::poll) and
     /// [`Consumer::commit_async`](crate::Consumer::commit_async). The next call tries again.
     pub fn next_within(&mut self, timeout: Duration) -> Result<Option<RecordedEvent>> {
-        // `None` means no deadline: the timeout is too long for an `Instant`.
+        // A timeout that is too long for an `Instant` has no deadline.
         let deadline = Instant::now().checked_add(timeout);
-        // `begin_next` marks the previous event as handled, and drops the buffered events that are outdated.
         self.begin_next()?;
         if self.is_woken() {
             return Ok(None);
@@ -362,8 +361,7 @@ impl Subscription {
     /// Prepares for returning the next event: resolves a transaction in doubt, discards outdated buffered events, marks
     /// the previous event as handled, and stores the position if that is due.
     fn begin_next(&mut self) -> Result<()> {
-        // `must_seek` is set if the outcome of the last transaction is unknown. The group's committed offset shows
-        // whether it has taken effect, so continue there.
+        // The group's committed offset shows whether a transaction in doubt has taken effect, so continue there.
         if self.must_seek {
             self.consumer.seek_to_committed()?;
             self.ready.clear();
@@ -446,7 +444,7 @@ impl Subscription {
         let candidates: Vec<RecordedEvent> = search.take(SEARCHED_EVENTS).collect::<Result<_>>()?;
         // If the limit was reached, the search has covered only the positions up to its last event.
         let end = candidates.get(SEARCHED_EVENTS - 1).map_or(end, |last| last.position() + 1);
-        // `begin` updates the selector with event types that were registered meanwhile.
+        // Pick up the event types that were registered meanwhile.
         self.selector.begin(&self.events, &(from..end))?;
         // Use the result only if no such type has widened the query. If one has, the search may have missed events.
         if *self.selector.candidates() == query {

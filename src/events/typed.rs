@@ -121,8 +121,7 @@ impl<A: TypedAggregate> Aggregate for A {
         event: &RecordedEvent,
         events: &mut Vec<Self::Event>,
     ) -> Result<(), Box<dyn StdError + Send + Sync>> {
-        // The event type can split one stored event into several, or into none. `None` means that it is decoded as one
-        // event.
+        // The event type can split one stored event into several, or into none.
         match split::<Self::Event>(event.kind(), event.data())? {
             Some(parts) => events.extend(parts),
             None => events.push(decode(event)?),
@@ -215,12 +214,13 @@ impl RecordedEvent {
 /// Returns the event for `value` and the value that a read will decode from it, like [`encode`]. If the encoding fails,
 /// returns no decoded value and a placeholder event that carries the error, so that the append returns it.
 fn encode_and_decode<T: EventType>(value: &T) -> (Event, Option<T>) {
-    // The reason is kept in two forms. The one for encrypted event stores (`true`) quotes nothing from the value.
+    // The reason is kept in two forms. The one for encrypted event stores quotes nothing from the value.
     encode(value).unwrap_or_else(|why| {
+        let is_encrypted = true;
         let unencodable = Unencodable {
             event_type: type_name::<T>(),
             why: why.to_string(),
-            why_without_values: codec::reason(&*why, true),
+            why_without_values: codec::reason(&*why, is_encrypted),
         };
         (Event { unencodable: Some(Box::new(unencodable)), ..Event::new("", "") }, None)
     })
@@ -230,7 +230,6 @@ fn encode_and_decode<T: EventType>(value: &T) -> (Event, Option<T>) {
 /// or `None` if [`EventType::split`] replaces the event.
 fn encode<T: EventType>(value: &T) -> Result<(Event, Option<T>), CodecError> {
     let form = Form::of::<T>();
-    // `form` describes how serde represents `T`. `divide` separates the JSON into the kind of the event and its data.
     let (kind, data) = form.divide::<T>(serde_json::to_value(value)?)?;
     let bytes = data.as_ref().map(serde_json::to_vec).transpose()?.unwrap_or_default();
     // The check below decodes `data` without parsing `bytes`. Parsing would give the same `Value` unless the JSON is
@@ -312,7 +311,6 @@ fn check_listed<T: EventType>(stored: &str, data: &[u8]) -> Result<(), CodecErro
         let is_type_name = Form::of::<T>().is_partly_untagged() && kind == name_of::<T>();
         !is_type_name
     };
-    // `later_kinds` returns the kinds other than `stored` as which `T` reads the event.
     if !later_kinds::<T>(stored, data).iter().any(is_converted) {
         return Ok(());
     }

@@ -43,6 +43,7 @@ pub(super) struct Database {
     position: Option<Offset>,
     /// The stamp in the file, and whether it has the prefix [`CLEAN`].
     stamp: Option<(String, bool)>,
+    /// Whether no deleted or replaced value remains.
     is_clean: bool,
     is_damaged: Cell<bool>,
     usage: Usage,
@@ -136,7 +137,7 @@ impl Database {
     /// have no deleted or replaced row. Does nothing if there is no stamp, or if it is as wanted already. Writes no
     /// rows.
     fn set_clean_mark(&mut self, is_clean: bool) -> Result<()> {
-        // `take_if` leaves `None` in `self.stamp`, so later calls do nothing until `write` stores a new stamp.
+        // The stamp is taken, so later calls do nothing until `write` stores a new one.
         let Some((stamp, _)) = self.stamp.take_if(|(_, is_marked)| *is_marked != is_clean) else {
             return Ok(());
         };
@@ -158,7 +159,7 @@ impl Database {
         // An interrupted write can leave any row in a free page, so the file must not say meanwhile that it is clean.
         self.set_clean_mark(false)?;
         self.stamp = None;
-        // `take` leaves `false` in `self.is_clean`, and it stays so if the write fails.
+        // If the write fails, the file no longer counts as clean.
         let mut is_clean = std::mem::take(&mut self.is_clean);
         self.guarded(|| {
             let mut transaction = self.database()?.begin_write()?;
@@ -235,13 +236,12 @@ impl OrderedStore for Database {
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
         let bytes = |value: Option<&[u8]>| key.len() + value.map_or(0, <[u8]>::len) + CHANGE_BYTES;
         let old = self.changes.0.insert(key.to_owned(), value.map(<[u8]>::to_vec));
-        // `is_clean` means that no deleted or replaced value remains. A value that is replaced in the buffer never
-        // reaches the file, but the topic still has it. So the flag is cleared here too: an erasure then rebuilds the
-        // database, and compacts the topic for that.
+        // A value that is replaced in the buffer never reaches the file, but the topic still has it. So the flag is
+        // cleared here too: an erasure then rebuilds the database, and compacts the topic for that.
         let replaces_other_value = matches!(&old, Some(Some(old)) if Some(&old[..]) != value);
         self.is_clean &= !replaces_other_value;
         self.changed_bytes = self.changed_bytes + bytes(value) - old.map_or(0, |old| bytes(old.as_deref()));
-        // A full buffer is written without a sync. `None` removes the file's stamp, because the rows match no position
+        // A full buffer is written without a sync. The file's stamp is removed, because the rows match no position
         // until the next commit.
         if self.changed_bytes > self.half_bytes { self.write(None, Durability::None) } else { Ok(()) }
     }

@@ -139,7 +139,7 @@ impl SharedTimers {
             let mut has_more = due.has_more;
             if !due.entries.is_empty() {
                 let mut round = FiringRound::begin(self, now_ms);
-                // `Ok(false)` means that the byte limit has left timers for the next round.
+                // The byte limit can leave timers for the next round.
                 let is_complete = round.fire(&due.entries);
                 self.state().round_limit = Some(match &is_complete {
                     Err(error) if error.is_full() => due.entries.len().div_ceil(16),
@@ -155,8 +155,8 @@ impl SharedTimers {
             let has_reached_goal = self.state().index.has_fired(goal.now_ms, goal.end);
             // A write that never ends, such as that of a future which is no longer polled, must not block the caller.
             let may_wait = goal.if_held == IfHeld::Wait && last_firing.elapsed() < HELD_WAIT;
-            // `has_held` means that timers are held back by records that are written, but that the index has not read
-            // yet. Wait until these records are committed, and try again.
+            // If timers are held back by records that the index has not read yet, wait until these records are
+            // committed, and try again.
             if due.has_held && !has_synced {
                 has_synced = true;
                 self.commit_written()?;

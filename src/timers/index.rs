@@ -84,8 +84,7 @@ impl Index {
     /// record may cancel or replace it.
     pub(super) fn advance(&mut self, position: Offset) {
         self.position = position;
-        // `unread` lists the held ids by the offset that releases them. Each occurrence is one hold, and `held` counts
-        // the holds of each id.
+        // Each occurrence of an id in `unread` is one hold.
         while self.unread.front().is_some_and(|(end, _)| *end <= position) {
             for id in self.unread.pop_front().into_iter().flat_map(|(_, ids)| ids) {
                 match self.held.get_mut(&id) {
@@ -185,7 +184,7 @@ impl Index {
     /// (`note_end`).
     pub(super) fn begin_firing(&mut self, now_ms: i64, count: usize) -> DueTimers {
         // Timers may fire up to `until_ms`, because all records written before that time have been read. Without such a
-        // time none fires, and `has_held` tells the caller that timers may be waiting for unread records.
+        // time none fires.
         let Some(until_ms) = self.known_until(now_ms) else {
             return DueTimers { has_held: true, ..DueTimers::default() };
         };
@@ -216,11 +215,10 @@ impl Index {
     /// Returns a time such that all records written before it have been read, so that timers up to that time may fire.
     /// Returns `None` if the index must read further before it can name such a time.
     fn known_until(&mut self, now_ms: i64) -> Option<i64> {
-        // `loads_to` is where the log ended when reading began.
         if self.position < self.loads_to {
             return None;
         }
-        // `unread` has the end offsets of the writes that the index has not read yet. Without any, it is up to date.
+        // An index without unread writes is up to date.
         let Some((written_to, _)) = self.unread.back() else {
             self.barrier = None;
             return Some(now_ms);

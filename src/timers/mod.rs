@@ -83,8 +83,7 @@ impl Store {
             Err(_) => {}
         }
         let topic = self.open_topic(&name, config.partitions(1).cleanup_policy(CleanupPolicy::COMPACT))?;
-        // `attached` returns the one value that the store has for this topic, so all handles share the timers and the
-        // thread.
+        // All handles of this topic share the timers and the thread.
         let key = topic.identity();
         let shared = self.attached(key, || SharedTimers::new(self, &topic))?;
         shared.catch_up()?;

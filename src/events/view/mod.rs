@@ -377,7 +377,6 @@ impl View {
     /// [`ErrorKind::Full`] or [`ErrorKind::StoreFull`] the events are applied, and their changes are kept in memory
     /// until this call or the next event stores them.
     pub fn update(&self) -> Result<()> {
-        // `no_space` is the error of a full store, if changes had to stay in memory.
         let no_space = self.catch_up(Storing::Position)?;
         if self.inner.settings.is_ordered {
             // A view that is read in the order of its keys also brings its sorted copy of the rows up to date.
@@ -404,8 +403,6 @@ impl View {
         callback::check_outside("View::update")?;
         let view = &*self.inner;
         let end = view.events.inner.partition.opened()?.high_watermark();
-        // The projector has the user's function and its state, and one thread uses it at a time. `None` means that
-        // there is nothing left to apply or store.
         let Some(mut projector) = view.take_projector(end, storing) else { return Ok(None) };
         // Another thread may already have published progress beyond the high watermark that was read above.
         let end = end.max(view.state.lock().seen);
@@ -418,7 +415,7 @@ impl View {
             // Lack of space is no error if only the position could not be stored.
             Ok(if projector.rows.changed.is_empty() { None } else { no_space })
         }));
-        // `result` is an error only after a panic. The unstored changes may then be incomplete, so drop them.
+        // After a panic the unstored changes may be incomplete, so drop them.
         if result.is_err() {
             projector.reset();
         }
@@ -614,7 +611,6 @@ impl Projector {
         };
         self.cursor = Some(cursor);
         if self.rows.changed.is_empty() {
-            // Tell waiting readers how far the events are applied. `None` says that no changes are only in memory.
             view.publish_progress(cursor.seen, None);
         }
         // The monotonic time of the last write.
@@ -685,8 +681,6 @@ impl Projector {
     /// the position is written only every `position_interval` events. Stores nothing once `no_space` is set.
     fn store(&mut self, view: &ViewInner, seen: Offset) -> Result<StoreOutcome> {
         let Some(cursor) = &mut self.cursor else { return Ok(StoreOutcome::Continue) };
-        // `cursor.stored` is the position that the view's topic has, and `cursor.seen` the one up to which events were
-        // applied before.
         let needs_write = !self.rows.changed.is_empty() || seen - cursor.stored >= self.position_interval;
         let has_progress = cursor.seen < seen;
         let is_due = has_progress || needs_write;
@@ -695,11 +689,10 @@ impl Projector {
         }
         if needs_write {
             let version = view.settings.version;
-            // `last` is a checksum of the event before `seen`, which detects that a power cut has replaced that event.
+            // The checksum of the event before `seen` detects that a power cut has replaced that event.
             let position = Position { seen, last: view.events.sum_before(seen)?, version }.to_string();
-            // `deletions_end` is an offset of the view's topic below which all tombstones lie, and only a view with a
-            // database tracks it. If this batch has a tombstone (a value of `None`), move it to the end of the batch's
-            // rows.
+            // All tombstones must lie below `deletions_end`. So if this batch has one, move it to the end of the
+            // batch's rows.
             if cursor.deletions_end.is_some() && self.rows.changed.values().any(Option::is_none) {
                 cursor.deletions_end = Some(cursor.end + self.rows.changed.len() as Offset);
             }

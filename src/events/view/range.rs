@@ -193,12 +193,12 @@ impl<K: 'static, V: 'static> RowIter<K, V> {
     /// the current page is used up, or when its remaining rows may have been erased since it was read.
     fn next_row(&mut self) -> Result<Option<(K, V)>> {
         let Some(range) = &mut self.range else { return Ok(None) };
-        // These counters change with each erasure, compaction and deletion of an encryption key. `self.removals` is
-        // `None` at first, so the first call reads a page.
+        // These counters change with each erasure, compaction and deletion of an encryption key. There are none at
+        // first, so the first call reads a page.
         let removals = Some(range.view.removals()?);
         if self.returned == ROWS_AT_ONCE || removals != self.removals {
             let last_returned = self.returned.checked_sub(1).and_then(|index| self.page.get(index));
-            // `range.keys` is an error if a bound of the range could not be encoded. `next_page` returns that error.
+            // If a bound of the range could not be encoded, `next_page` returns the error.
             if let (Some((key, _)), Ok(keys)) = (last_returned, &mut range.keys) {
                 keys.cursor = Some(key.to_owned());
             }

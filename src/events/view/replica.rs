@@ -97,11 +97,8 @@ impl Replica {
         // while that count is unchanged.
         let generation = erasures.unwrap_or(0);
         let instance = partition.opened()?.instance();
-        // `shares: 1` means that no other database shares the memory. `patience` is how long to wait until an earlier
-        // user has closed the file.
         let usage = Usage { shares: 1, generation: erasures, is_temporary: false, patience: CLOSE_WAIT_MAX };
         let rows = storage.open(partition, usage)?;
-        // The offset of the view's topic that an existing database has reached. `None` if the rows start empty.
         let position = rows.position();
         if position.is_none() && generation > 0 {
             // The database is rebuilt after an erasure, so compact the topic first. The values of deleted rows would
@@ -136,7 +133,6 @@ impl Replica {
         if !self.has_same_log()? {
             return Ok(false);
         }
-        // `erasures` is `None` if the rows are in memory.
         let Some(known_erasures) = self.erasures else { return Ok(true) };
         let current_erasures = erasures(events)?;
         if current_erasures == known_erasures {
@@ -144,14 +140,12 @@ impl Replica {
         }
         self.erasures = Some(current_erasures);
         let end = self.follow()?;
-        // `renew` commits the rows under the new count, or returns `false` if the file can have such traces.
         self.rows.renew(end, current_erasures)
     }
 
     /// Returns whether a gap after `next` can have contained the tombstone of a row that the replica has.
     fn may_miss_deletion(&self) -> Result<bool> {
-        // `self.exchanges` is the topic's count of segment exchanges when the replica started empty, or `None` if it
-        // has resumed a database. If the count is unchanged, no compaction has run since that start.
+        // If the count of segment exchanges is unchanged since the replica started empty, no compaction has run.
         let may_be_compacted = self.exchanges != Some(self.partition.generation()?.exchanges);
         if !may_be_compacted {
             return Ok(false);
@@ -244,14 +238,13 @@ impl Replica {
         }
         let mut failure = Ok(());
         self.rows.scan(range, &mut |key, offset| {
-            // For an encrypted topic the replica has the offset of each value. The closure returns `false` to stop the
-            // scan.
+            // For an encrypted topic the replica has the offset of each value.
             let stored = match offset.try_into() {
                 Ok(bytes) => self.partition.get(Offset::from_be_bytes(bytes)),
                 Err(_) => Ok(None),
             };
             match stored {
-                // The value is `None` if its encryption key was deleted. Such a row is skipped, and the scan goes on.
+                // A row whose encryption key was deleted has no value, and is skipped.
                 Ok(Some(stored)) => return stored.record().value().is_none_or(|value| visit(key, value)),
                 Ok(None) => *is_outdated = true,
                 Err(error) => failure = Err(error),
