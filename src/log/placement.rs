@@ -42,6 +42,12 @@ impl PlacementGate {
         watch.before_append(log.partition, log.log_end(), has_chosen_keys(batches))
     }
 
+    /// Notifies the watch of an append, without saying that a sender has chosen the partition of a key.
+    #[inline]
+    pub(super) fn record_unchosen(&self, log: &LogCore) -> Result<()> {
+        self.record(log, &[])
+    }
+
     /// Returns true if [`PlacementGate::record`] must be called for these batches before they are appended. False is
     /// certain only with the tail locked: adding partitions arms the watch, and then reads the log end under that lock.
     #[inline]

@@ -172,7 +172,7 @@ struct StoreInner {
     #[cfg(feature = "metrics")]
     exporter: metrics_export::MetricsExporter,
     closed: AtomicBool,
-    running: running::RunningChanges,
+    running: crate::sync::in_flight::CallsInFlight,
 }
 
 /// The owner of a store. Dropping the last reference closes the store.

@@ -5,33 +5,7 @@
 
 use super::{Store, StoreInner};
 use crate::error::Result;
-use crate::sync::{Condvar, Mutex};
-
-#[derive(Default)]
-pub(super) struct RunningChanges {
-    count: Mutex<usize>,
-    ended: Condvar,
-}
-
-/// Keeps the store from being closed until it is dropped.
-pub(super) struct RunningChange<'r>(&'r RunningChanges);
-
-impl RunningChanges {
-    /// Waits until no change runs. The store must refuse new ones already.
-    pub(super) fn wait(&self) {
-        let mut count = self.count.lock();
-        while *count > 0 {
-            self.ended.wait(&mut count);
-        }
-    }
-}
-
-impl Drop for RunningChange<'_> {
-    fn drop(&mut self) {
-        *self.0.count.lock() -= 1;
-        self.0.ended.notify_all();
-    }
-}
+use crate::sync::in_flight::CallInFlight;
 
 impl Store {
     /// Returns [`ErrorKind::Closed`](crate::ErrorKind::Closed) from the moment when a close begins to refuse work.
@@ -43,12 +17,11 @@ impl Store {
 impl StoreInner {
     /// Registers a change, so that a close waits until the returned guard is dropped. Returns an error if the store is
     /// closed or read-only.
-    pub(super) fn begin_change(&self) -> Result<RunningChange<'_>> {
+    pub(super) fn begin_change(&self) -> Result<CallInFlight<'_>> {
         self.env.check_process()?;
-        let mut count = self.running.count.lock();
-        // Check while holding the count's lock: a close sets `closed` before it reads the count.
+        // Count the change before the check: a close sets `closed` before it reads the count.
+        let change = self.running.begin();
         self.check_writable()?;
-        *count += 1;
-        Ok(RunningChange(&self.running))
+        Ok(change)
     }
 }
