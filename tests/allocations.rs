@@ -71,6 +71,9 @@ static ALONE: Mutex<()> = Mutex::new(());
 
 const VALUE: [u8; 100] = [42; 100];
 
+/// With this `linger.ms` only full batches are written, so their number does not depend on the speed of the machine.
+const LONG_LINGER_MS: u64 = 100_000;
+
 fn allocations_of(work: impl FnOnce()) -> u64 {
     let before = ALLOCATIONS.load(Ordering::Relaxed);
     work();
@@ -90,7 +93,8 @@ fn per_record(durability: Durability, acks: Acks, count: u64) -> (f64, f64) {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path().join("store")).unwrap();
     let topic = store.create_topic("t", TopicConfig::default().durability(durability)).unwrap();
-    let config = ProducerConfig::default().acks(acks).compression(Compression::None);
+    let config =
+        ProducerConfig::default().acks(acks).compression(Compression::None).linger_ms(LONG_LINGER_MS);
     let producer = store.producer_with(config).unwrap();
     let send = |count| {
         for i in 0..count {
@@ -246,7 +250,8 @@ fn calls_to_the_disk_are_per_batch() {
         let options = Store::options().disk(&disk).maintenance(logstead::Maintenance::Manual);
         let store = options.open("/store").unwrap();
         let topic = store.create_topic("t", TopicConfig::default().durability(durability)).unwrap();
-        let producer = store.producer_with(ProducerConfig::default().acks(acks)).unwrap();
+        let producer =
+            store.producer_with(ProducerConfig::default().acks(acks).linger_ms(LONG_LINGER_MS)).unwrap();
         let before = disk.counts();
         for _ in 0..RECORDS {
             producer.send(Record::to(&topic).value(&VALUE)).unwrap();

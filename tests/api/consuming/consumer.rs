@@ -278,10 +278,17 @@ fn a_thousand_idle_consumers_cost_no_cpu() {
         arrived.wait();
         // Another waiting consumer measures the time, so this test does not sleep.
         let mut clock = reader(&store, ConsumerConfig::default());
-        clock.poll(Duration::from_millis(300)).unwrap();
-        let before = cpu_ms();
-        clock.poll(Duration::from_millis(500)).unwrap();
-        let used = cpu_ms() - before;
+        let mut measure = || {
+            let before = cpu_ms();
+            clock.poll(Duration::from_millis(500)).unwrap();
+            cpu_ms() - before
+        };
+        // The threads use the processor until all of them wait, which takes longer on a busy machine.
+        let deadline = Instant::now() + crate::waiting::PATIENCE;
+        let mut used = measure();
+        while used > 100 && Instant::now() < deadline {
+            used = measure();
+        }
         wakers.iter().for_each(logstead::Waker::wake);
         assert!(used <= 100, "{used} ms of CPU in 500 ms of waiting");
     });

@@ -659,11 +659,14 @@ fn a_batch_after_one_that_another_thread_wrote_is_written_in_time() {
     let producer = store.producer_with(ProducerConfig::default().linger_ms(1).acks(Acks::Leader)).unwrap();
     for _ in 0..200 {
         producer.send(Record::to(&topic).value("v")).unwrap().wait().unwrap();
-        let start = Instant::now();
         let delivery = producer.send(Record::to(&topic).value("v")).unwrap();
+        let mut waited = Duration::ZERO;
         while delivery.try_receipt().is_none() {
-            assert!(start.elapsed() < Duration::from_millis(700), "nobody appends it");
-            thread::yield_now();
+            assert!(waited < Duration::from_millis(700), "nobody appends it");
+            let start = Instant::now();
+            thread::park_timeout(Duration::from_micros(100));
+            // A longer gap means that the machine has paused the process, and so the store's thread too.
+            waited += start.elapsed().min(Duration::from_millis(10));
         }
     }
     store.close().unwrap();
