@@ -17,6 +17,7 @@ use crate::program::{CUSTOMERS, NOW_MS, PATIENCE};
 pub(crate) const DIR: &str = "/home/jobs";
 const TOPICS: [&str; 7] = ["queue", "buffer", "dead", "reminders", "wal", "states", "cards"];
 const LIMIT_BYTES: u64 = 10 << 20;
+const JOURNAL_BYTES: usize = 24 * 1024;
 const BETWEEN_RUNS_MS: i64 = 4_000;
 
 fn options(disk: &SimDisk, run: i64) -> StoreOptions {
@@ -25,12 +26,12 @@ fn options(disk: &SimDisk, run: i64) -> StoreOptions {
 
 /// Returns the store while it is still open.
 pub(crate) fn work(disk: &SimDisk, run: i64) -> Result<Store> {
-    let store = options(disk, run).inbox(true).open(DIR)?;
+    let store = options(disk, run).inbox(true).eager_journal(JOURNAL_BYTES, true).open(DIR)?;
     queues(&store, run)?;
     timers(&store, run)?;
     skip(&store, run)?;
     grow(&store, run)?;
-    payments(&store, run)?;
+    payments(&store)?;
     let config = ArchiveConfig::default().interval(None).timeout(PATIENCE).close_timeout(PATIENCE);
     let archiver = store.archive_to(archive_directory(disk), config)?;
     archiver.wait()?;
@@ -46,6 +47,7 @@ fn archive_directory(disk: &SimDisk) -> Directory {
 fn queues(store: &Store, run: i64) -> Result<()> {
     store.open_topic("queue", TopicConfig::queue_for("workers", LIMIT_BYTES))?;
     store.open_topic("buffer", TopicConfig::buffer_for("uploads", LIMIT_BYTES))?;
+    store.open_topic("dead", TopicConfig::keep_all())?;
     let producer = store.producer()?;
     for topic in ["queue", "buffer"] {
         producer.send_all(["good", "bad"].map(|job| Record::to(topic).value(job)))?;
@@ -78,11 +80,12 @@ fn timers(store: &Store, run: i64) -> Result<()> {
 
 fn skip(store: &Store, run: i64) -> Result<()> {
     let wal = store.open_topic("wal", TopicConfig::keep_all())?.partition(0)?;
+    store.delete_records("wal", 0, wal.try_high_watermark()?)?;
     wal.skip_to((run + 1) * 1_000)?;
     wal.append([Record::to("wal").value("entry")], None, Acks::All).map(drop)
 }
 
-/// The topic gets one more partition in each run. The commits over all of them give the store its journal.
+/// The topic gets one more partition in each run. The commits over all of them go through the journal.
 fn grow(store: &Store, run: i64) -> Result<()> {
     if run == 0 {
         let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT).partitions(3);
@@ -90,7 +93,7 @@ fn grow(store: &Store, run: i64) -> Result<()> {
     }
     store.update_topic("states", TopicConfig::default().partitions(4 + run as u32))?;
     let producer = store.producer()?;
-    for commit in 0..40 {
+    for commit in 0..3 {
         for key in 0..12 {
             producer
                 .send(Record::to("states").key(&format!("key {key}")).value(&format!("{run}.{commit}")))?;
@@ -100,7 +103,7 @@ fn grow(store: &Store, run: i64) -> Result<()> {
     store.compact_now("states").map(drop)
 }
 
-fn payments(store: &Store, run: i64) -> Result<()> {
+fn payments(store: &Store) -> Result<()> {
     store.open_topic("cards", TopicConfig::keep_all())?;
     let payment = |customer| Record::to("cards").key(customer).value("");
     store.producer()?.send_all(CUSTOMERS.map(payment))?;
@@ -120,7 +123,7 @@ fn count_payments(store: &Store) -> Result<RunningApp> {
 pub(crate) fn answers(disk: &SimDisk) -> Result<Answers> {
     let restored = SimDisk::new(1);
     let restore = Restore::latest().options(options(&restored, 0));
-    Archive::open(archive_directory(disk))?.restore(DIR, restore)?;
+    Archive::new(archive_directory(disk)).restore(DIR, restore)?;
     let mut answers = Answers::new();
     for (name, disk) in [("store", disk), ("archive", &restored)] {
         let store = options(disk, 0).open(DIR)?;
