@@ -45,6 +45,8 @@
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 pub mod archive;
+#[cfg(test)]
+mod cases;
 mod cipher;
 pub mod codec;
 mod config;

@@ -25,7 +25,13 @@ use std::path::{Path, PathBuf};
 
 /// The layer of each module. Add new modules here.
 const LAYERS: &[(u8, &[&str])] = &[
-    (0, &["error", "limits", "types", "config", "time", "sync", "metrics", "sys", "sorted", "failures"]),
+    (
+        0,
+        &[
+            "error", "limits", "types", "config", "time", "sync", "metrics", "sys", "sorted", "failures",
+            "cases",
+        ],
+    ),
     (1, &["record", "storage", "codec"]),
     (2, &["segment", "key_index", "cipher"]),
     (3, &["log"]),

@@ -86,7 +86,7 @@ fn merged_runs_have_the_entries_of_all() {
         runs.push(Arc::new(Run::write(Some((&disk, dir)), head(offsets), entries.iter().copied()).unwrap()));
         all.extend(entries);
     }
-    for count in 1..=runs.len() {
+    for count in crate::cases::plain_or(runs.len(), 1)..=runs.len() {
         let merged = Run::merge(&disk, dir, &runs[..count], true, &|| false).unwrap();
         let to = merged.head.to;
         assert_eq!(
@@ -200,6 +200,8 @@ fn a_header_never_has_the_hash_of_an_equal_key_or_of_another_split() {
 }
 
 proptest! {
+    #![proptest_config(crate::cases::property_config())]
+
     #[test]
     fn recent_entries_are_found_from_the_last_one_back(hashes in proptest::collection::vec(0..40_u64, 0..600)) {
         let mut recent = Recent::new(100);

@@ -462,6 +462,8 @@ impl Run<'_> {
 // The scheduler gets the fixed seed 1 for the jitter of its backoff. Each partition is assigned with the committed
 // offset 0, and without notes about an earlier crash.
 proptest! {
+    #![proptest_config(crate::cases::property_config())]
+
     #[test]
     fn the_promises_hold_with_any_settings(case in case()) {
         thread_local! {

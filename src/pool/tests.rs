@@ -302,6 +302,8 @@ fn run(order: OrderBy, batch: usize, records: &[Records], events: &[Event]) {
 }
 
 proptest! {
+    #![proptest_config(crate::cases::property_config())]
+
     #[test]
     fn queues_keep_their_order_and_no_record_is_lost(
         events in proptest::collection::vec(event(), 1..300),

@@ -345,6 +345,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::cases::property_config())]
+
         #[test]
         fn what_is_written_is_read(n: i64, bits in 0..64, tail: Vec<u8>) {
             let n = n >> bits;

@@ -263,6 +263,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::cases::property_config())]
+
         #[test]
         fn a_lookup_returns_the_last_entry_at_or_below_the_offset(
             mut offsets in proptest::collection::vec(0_i64..100_000, 0..3_000),

@@ -11,7 +11,7 @@ fn bound(key: u16, kind: u8) -> Bound<u16> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(32))]
+    #![proptest_config(ProptestConfig::with_cases(crate::cases::fewer(32)))]
 
     #[test]
     fn a_map_answers_like_that_of_the_standard_library(calls in vec((0..40_u8, 0..600_u16, any::<u8>()), 0..1_500)) {

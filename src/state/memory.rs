@@ -193,10 +193,11 @@ mod tests {
             seed >> 16
         };
         let (mut store, mut model) = (MemoryStore::default(), BTreeMap::new());
-        for step in 0..60_000 {
+        let steps = crate::cases::plain_or(12_000, 60_000);
+        for step in 0..steps {
             let key = key(random());
             // At first the store grows, and then it shrinks.
-            if random() % 100 < if step < 30_000 { 80 } else { 30 } {
+            if random() % 100 < if step < steps / 2 { 80 } else { 30 } {
                 let value = vec![step as u8; random() as usize % 20];
                 store.put(&key, &value);
                 model.insert(key.clone(), value);

@@ -319,7 +319,9 @@ mod tests {
         let changes = good.len() - 3 * "change 0\ncrc32 00000000\n".len();
         let last = good.len() - "change 0\ncrc32 00000000\n".len();
         // Damage to the second-to-last checksum line looks like an interrupted change.
-        for at in (0..changes).step_by(997).chain(changes - 20..last - 16) {
+        for at in
+            (0..changes).step_by(997 * usize::from(crate::cases::stride())).chain(changes - 20..last - 16)
+        {
             for bit in [1, 4, 16] {
                 let mut bytes = good.clone();
                 bytes[at] ^= bit;

@@ -175,7 +175,7 @@ mod tests {
                     crate::sys::fs::write_at(file, b"y", len - 1).unwrap();
                 }
             });
-            for len in (2..40_000).step_by(2) {
+            for len in (2..crate::cases::fewer(40_000)).step_by(2) {
                 let mut number = watch.watch(home.path()).unwrap();
                 go.send(len).unwrap();
                 while file.metadata().unwrap().len() < len {

@@ -202,7 +202,7 @@ mod tests {
     use super::*;
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(32))]
+        #![proptest_config(ProptestConfig::with_cases(crate::cases::fewer(32)))]
 
         #[test]
         fn it_has_the_last_timer_of_each_id_in_order(

@@ -7,6 +7,9 @@
 // Each test program uses only a part of this module.
 #![allow(dead_code)]
 
+#[path = "../../src/cases.rs"]
+mod cases;
+
 use std::io::Read;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -17,6 +20,8 @@ use logstead::{
     Acks, Compression, Durability, ManualClock, Partition, ProducerConfig, Record, Result, SimDisk, Store,
     StoreOptions, TopicConfig,
 };
+
+pub(crate) use cases::*;
 
 /// So small that a workload starts two new segments.
 pub(crate) const SEGMENT_BYTES: u64 = 22 * 1024;
@@ -52,36 +57,32 @@ pub(crate) fn seed() -> u64 {
     seed
 }
 
-/// Whether the long version of the tests should run.
-pub(crate) fn soak() -> bool {
-    std::env::var_os("LOGSTEAD_SOAK").is_some()
-}
-
-/// Returns `all` with `LOGSTEAD_FULL` or `LOGSTEAD_SOAK`, and otherwise `few`.
-pub(crate) fn cases<T>(few: T, all: T) -> T {
-    if soak() || std::env::var_os("LOGSTEAD_FULL").is_some() { all } else { few }
-}
-
-/// A plain `cargo test` runs one in this many of the cases that `LOGSTEAD_MORE` runs.
-pub(crate) fn stride() -> u8 {
-    cases(if std::env::var_os("LOGSTEAD_MORE").is_some() { 1 } else { 4 }, 1)
-}
-
-/// Returns a quarter of `count`, rounded up, in a plain `cargo test`. Otherwise returns `count`.
-pub(crate) fn fewer<T>(count: T) -> T
-where
-    T: From<u8> + std::ops::Add<Output = T> + std::ops::Div<Output = T>,
-{
-    (count + T::from(stride() - 1)) / T::from(stride())
-}
-
 /// Returns the first item, the last one, and one in `n` of the others, which the seed chooses. A plain `cargo test`
-/// gets [`fewer`] of the others, and `LOGSTEAD_FULL` all.
+/// gets [`fewer`] of the others, or up to a quarter if less than six would remain. `LOGSTEAD_FULL` gets all.
 pub(crate) fn sample<T>(items: impl IntoIterator<Item = T>, n: u64) -> Vec<T> {
-    let (items, mut random) = (Vec::from_iter(items), Random(seed()));
-    let (last, n) = (items.len().saturating_sub(1), cases(n * u64::from(stride()), 1));
+    const SMALLEST_USEFUL_SAMPLE: u64 = 6;
+    let items = Vec::from_iter(items);
+    let useful_n = items.len() as u64 / SMALLEST_USEFUL_SAMPLE;
+    let thinned_n = useful_n.clamp(n * plain_or(4, 1), n * u64::from(stride()));
+    fixed_sample(items, thinned_n)
+}
+
+/// Like [`sample`], but as large in a plain `cargo test`. It is for a test that must reach some rare cases.
+pub(crate) fn fixed_sample<T>(items: impl IntoIterator<Item = T>, n: u64) -> Vec<T> {
+    let items = Vec::from_iter(items);
+    let mut random = Random(seed());
+    let last = items.len().saturating_sub(1);
+    let n = cases(n, 1);
     let chosen = items.into_iter().enumerate().filter(|(i, _)| random.one_in(n) || [0, last].contains(i));
     chosen.map(|(_, item)| item).collect()
+}
+
+/// Returns every `n`th item in a plain `cargo test`, and all items with each larger size. The seed and `shift` choose
+/// the first one, so tests that share a list cover all of it if they differ in `shift`.
+pub(crate) fn every_nth<T>(items: impl IntoIterator<Item = T>, n: usize, shift: usize) -> Vec<T> {
+    let step = plain_or(n, 1);
+    let first = (seed() as usize).wrapping_add(shift) % step;
+    items.into_iter().skip(first).step_by(step).collect()
 }
 
 /// The value with the number `seq`, with about `len` random bytes.

@@ -93,7 +93,7 @@ struct Row<'f> {
     failures: &'f Mutex<Vec<String>>,
 }
 
-/// How many moments of a deletion are tried for a kill, in a plain `cargo test` a quarter of them.
+/// How many moments of a deletion are tried for a kill, and [`common::fewer`] in a plain `cargo test`.
 const KILLS: usize = 8;
 
 impl Row<'_> {
@@ -234,8 +234,10 @@ fn tells_of_deletion(error: &Error) -> bool {
 
 fn check_table(situation: Situation) {
     let failures = Mutex::new(Vec::new());
-    common::in_parallel(deletions::ALL.len(), |number| {
-        let deletion = &deletions::ALL[number];
+    // There are more situations than this step, so even a plain `cargo test` tries each row in one of them.
+    let rows = common::every_nth(deletions::ALL, 4, situation as usize);
+    common::in_parallel(rows.len(), |number| {
+        let deletion = rows[number];
         if let Some(reason) = exceptions::reason_for_row(deletion, situation) {
             println!("{situation:?} | {}: does not apply, because {reason}", deletion.name);
         } else if let Err(error) = (Row { situation, deletion, failures: &failures }).run() {

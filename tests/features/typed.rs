@@ -34,6 +34,8 @@ fn keys_are_sorted_like_their_values() {
 }
 
 proptest! {
+    #![proptest_config(crate::common::property_config())]
+
     #[test]
     fn any_bytes_are_an_error_or_the_only_encoding_of_a_key(bytes in prop::collection::vec(0..3_u8, 0..8)) {
         if let Ok(key) = Codec::<(String, bool, i8)>::decode(&Ordered, &bytes) {

@@ -244,13 +244,17 @@ fn is_refused_or_equal_everywhere<T: Sample>(values: &[T]) {
 #[test]
 fn a_value_is_refused_or_equal_after_a_restart() {
     let mut random = Random(seed());
-    is_refused_or_equal_everywhere(&Vec::from_iter((0..cases(200, 5_000)).map(|_| plainly(&mut random, 2))));
+    is_refused_or_equal_everywhere(&Vec::from_iter(
+        (0..crate::common::plain_or(60, cases(200, 5_000))).map(|_| plainly(&mut random, 2)),
+    ));
 }
 
 #[test]
 fn a_value_that_is_read_by_its_content_is_refused_or_equal_after_a_restart() {
     let mut random = Random(seed());
-    is_refused_or_equal_everywhere(&Vec::from_iter((0..cases(100, 2_000)).map(|_| by_content(&mut random))));
+    is_refused_or_equal_everywhere(&Vec::from_iter(
+        (0..crate::common::plain_or(60, cases(100, 2_000))).map(|_| by_content(&mut random)),
+    ));
 }
 
 #[test]

@@ -133,7 +133,7 @@ impl Pair {
 
 #[test]
 fn a_record_costs_no_more_reads_with_many_partitions_than_with_twenty() {
-    for level in LEVELS {
+    for level in crate::common::every_nth(LEVELS, 2, 0) {
         let [few, some, many] = [20, 40, 400].map(|partitions| {
             let mut pair = Pair::new(partitions, level);
             if partitions > 20 {
@@ -220,7 +220,7 @@ fn idle_partitions_wake_a_task_and_show_new_partitions_and_a_replaced_topic() {
             let _ = self.0.send(());
         }
     }
-    for level in LEVELS {
+    for level in crate::common::every_nth(LEVELS, 2, 1) {
         let mut pair = Pair::new(PARTITIONS, level);
         let (woken, wakes) = std::sync::mpsc::channel();
         let waker = Waker::from(std::sync::Arc::new(Task(woken)));

@@ -294,7 +294,8 @@ fn no_crash_takes_a_committed_record_or_invents_one() {
     let (limit, runs) = if soak() { (1_000, 20) } else { (common::cases(20, 200), 1) };
     let (mut states, mut twice) = (0, 0);
     for run in 0..runs {
-        let (once, again) = all_crashes(seed + run, Durability::Disk, limit, common::cases(50, 100));
+        let (once, again) =
+            all_crashes(seed + run, Durability::Disk, limit, common::plain_or(12, common::cases(50, 100)));
         (states, twice) = (states + once, twice + again);
     }
     eprintln!("{states} different states of crashes, {twice} of crashes during recovery");

@@ -252,7 +252,7 @@ fn a_wrong_length_hides_no_other_batch() {
             let sample = Sample::new(seed(), durability, end);
             let batches = sample.batches();
             // These include the last indexed batch, after which opening the log starts its scan.
-            let damaged = &batches[batches.len() - cases(8, batches.len())..];
+            let damaged = &batches[batches.len() - crate::common::plain_or(3, cases(8, batches.len()))..];
             in_parallel(damaged.len(), |at| {
                 let batch = &damaged[at];
                 let later: Vec<_> = damaged[at + 1..].iter().filter(|later| later.log == batch.log).collect();

@@ -327,7 +327,7 @@ fn a_year_of_one_record_a_day_leaves_few_files_in_topics_that_keep_everything() 
     let (disk, clock) = (SimDisk::in_memory(), ManualClock::new(1_790_000_000_000));
     let open = || manual(&clock).disk(&disk).open(DIR).unwrap();
     let (mut store, names) =
-        (open(), Vec::from_iter((0..crate::common::fewer(20)).map(|number| format!("t{number}"))));
+        (open(), Vec::from_iter((0..crate::common::plain_or(5, 20)).map(|number| format!("t{number}"))));
     names.iter().for_each(|name| drop(store.create_topic(name, TopicConfig::keep_all()).unwrap()));
     for day in 1..=365 {
         store

@@ -212,6 +212,7 @@ fn a_failed_sync_is_reported_to_all_waiting_calls_and_loses_nothing_acknowledged
             }
         }
     }
+    let cases = common::sample(cases, 1);
     in_parallel(cases.len(), |i| {
         let (op, nth, kind, sticky) = cases[i];
         telling(
@@ -586,7 +587,7 @@ fn what_a_failed_write_has_left_does_not_come_back_in_a_closed_segment() {
         append(100).unwrap_err();
         run.disk.clear_faults();
         append(900).unwrap();
-        for crash in 0..100 {
+        for crash in 0..common::fewer(100) {
             let disk = run.disk.crash(crash);
             let store = run.open(&disk).unwrap();
             assert_eq!(

@@ -270,7 +270,8 @@ fn no_crash_moves_the_start_back_or_loses_a_committed_record_after_it() {
     let (limit, runs) = if soak() { (1_000, 20) } else { (common::cases(6, 16), 1) };
     let (mut states, mut twice) = (0, 0);
     for run in 0..runs {
-        let (once, again) = all_crashes(seed + run, Durability::Disk, limit, common::cases(30, 60));
+        let (once, again) =
+            all_crashes(seed + run, Durability::Disk, limit, common::plain_or(3, common::cases(30, 60)));
         (states, twice) = (states + once, twice + again);
     }
     eprintln!("{states} different states of crashes, {twice} of crashes during recovery");
@@ -297,7 +298,7 @@ fn after_a_kill_before_any_operation_the_log_accepts_records() {
     for durability in [Durability::Disk, Durability::PageCache] {
         let mut run = Run::new(seed, durability);
         run.go();
-        let points = run.disk.crash_points();
+        let points = common::sample(run.disk.crash_points(), 1);
         let run = &run;
         in_parallel(points.len(), |i| {
             let (point, mark) = (&points[i], run.mark_at(points[i].op()));

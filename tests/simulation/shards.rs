@@ -142,7 +142,7 @@ fn live(seed: u64) -> Result<()> {
 
 #[test]
 fn logs_that_are_released_skipped_and_synced_agree_with_the_model_after_crashes() {
-    for case in 0..cases(12, 200) as u64 {
+    for case in 0..crate::common::plain_or(3, cases(12, 200)) as u64 {
         let seed = seed().wrapping_mul(1_000).wrapping_add(case);
         telling(|| format!("case {case}"), || live(seed).unwrap());
     }

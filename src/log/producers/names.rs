@@ -485,7 +485,7 @@ mod tests {
 
     #[test]
     fn opening_a_name_writes_about_one_line_however_many_names_there_are() {
-        for count in [3_000, 20_000] {
+        for count in crate::cases::plain_or(vec![3_000], vec![3_000, 20_000]) {
             let (disk, root) = (SimDisk::in_memory(), Path::new("/s"));
             disk.create_dir(root).unwrap();
             let names = ProducerNames::default();

@@ -1039,7 +1039,7 @@ fn after_a_crash_during_the_last_renames_the_new_segment_has_all_of_its_files() 
     let whole = files.each_ref().map(|name| bench.read(name).unwrap());
     let mut ended = 0;
     for point in disk.crash_points() {
-        for disk in point.states(64, 1) {
+        for disk in point.states(crate::cases::plain_or(8, 64), 1) {
             let (root, clock) = (bench.root.clone(), bench.clock.clone());
             let bench = Bench { storage: Arc::new(disk), root, clock, _home: None };
             let (log, _) = bench.open(&compacted());

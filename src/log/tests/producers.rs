@@ -729,7 +729,7 @@ fn damage_snapshots(bench: &Bench, random: &mut Random) {
 #[test]
 fn batches_that_clients_send_again_are_stored_once_and_in_order() {
     let mut seed = Random::new("the first run").0;
-    for _ in 0..if std::env::var_os("LOGSTEAD_FULL").is_some() { 1_000 } else { 100 } {
+    for _ in 0..crate::cases::fewer(crate::cases::cases(100, 1_000)) {
         let done = std::panic::catch_unwind(|| resend(seed));
         assert!(done.is_ok(), "replay with LOGSTEAD_SEED={seed}");
         seed = Random(seed).next();

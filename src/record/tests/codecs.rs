@@ -74,7 +74,7 @@ fn lz4_frames_with_sizes_and_checksums_are_read() {
     bad[last] ^= 1;
     assert_eq!(unpack(Compression::Lz4, &bad).unwrap_err(), Invalid::Decompress("lz4"));
 
-    let long: Vec<u8> = (0..3_000_000u32).flat_map(|i| (i / 7).to_le_bytes()).collect();
+    let long: Vec<u8> = (0..crate::cases::fewer(3_000_000_u32)).flat_map(|i| (i / 7).to_le_bytes()).collect();
     for size in [BlockSize::Max64KB, BlockSize::Max256KB, BlockSize::Max1MB, BlockSize::Max4MB] {
         let frame = lz4_frame(|info| info.block_size(size).block_checksums(true), &long);
         assert!(compression::decompress(Compression::Lz4, &frame, long.len()).unwrap() == long);
@@ -143,7 +143,7 @@ fn zstd_frames_with_any_window_are_read() {
 #[cfg(feature = "zstd")]
 fn no_zstd_frame_that_is_written_needs_a_window_over_8_mib() {
     let plain = vec![b'x'; 9 << 20];
-    for level in [-5, 3, 19, 20, 21, 22] {
+    for level in crate::cases::plain_or(vec![3, 22], vec![-5, 3, 19, 20, 21, 22]) {
         let mut packed = Vec::new();
         compression::compress(Compression::Zstd, Some(level), &plain, &mut packed).unwrap();
         // RFC 8878: the high five bits are an exponent relative to 1 KiB; the low three bits add that many eighths.

@@ -239,6 +239,8 @@ fn messages() -> impl Strategy<Value = (i8, Vec<Message>)> {
 }
 
 proptest! {
+    #![proptest_config(crate::cases::property_config())]
+
     #[test]
     fn any_sequence_of_messages_is_read_as_it_was_written((magic, messages) in messages(), base in 0..1_000_000i64) {
         let last = messages.last().unwrap().offset;

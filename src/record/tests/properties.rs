@@ -41,7 +41,7 @@ fn build(inputs: &[Input], codec: Compression) -> (Sealed, Vec<Owned>) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(crate::cases::fewer(64)))]
 
     #[test]
     fn every_codec_round_trips(inputs in vec(input(), 1..40)) {

@@ -390,7 +390,7 @@ fn an_interrupted_refresh_after_a_deletion_leaves_the_old_records_or_the_new_one
         store.checkpoint(COPY).unwrap();
 
         let mut found = BTreeSet::new();
-        for point in disk.crash_points() {
+        for point in common::sample(disk.crash_points(), 1) {
             for state in point.states(common::cases(2, 8), seed) {
                 let check = || {
                     let options = || manual(&clock).disk(&state.kill());
@@ -434,7 +434,7 @@ fn a_recreated_topic_is_never_mixed_with_the_deleted_one() {
         fill(&store, "t", &mut new, seed ^ 1, 75);
         disk.record_states(true);
         store.checkpoint(COPY).unwrap();
-        let points = common::sample(disk.crash_points(), 8);
+        let points = common::fixed_sample(disk.crash_points(), 8);
         disk.record_states(false);
         let (mut olds, mut none, mut news) = (0, 0, 0);
         for point in &points {
@@ -576,7 +576,7 @@ fn topics_can_be_created_altered_and_deleted_during_a_checkpoint() {
             });
         }
         let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            for _ in 0..20 {
+            for _ in 0..common::plain_or(4, 20) {
                 store.checkpoint(home.path().join("copy")).unwrap();
                 let report = Store::verify(home.path().join("copy")).unwrap();
                 assert!(report.is_sound(), "{report}");
@@ -833,6 +833,7 @@ fn verify_names_every_flipped_byte_and_changes_none() {
     assert_eq!((sound.partitions, sound.segments, sound.records, sound.uncommitted_bytes), (1, 3, 70, 0));
     assert!(sound.to_string().ends_with("nothing is damaged"), "{sound}");
     let (mut random, mut flips) = (Random(seed()), 0);
+    let sparse = common::plain_or(4, 1);
     for file in disk.files() {
         let name = file.file_name().unwrap().to_str().unwrap().to_owned();
         // Left out are a hint that is written in place, the clean-shutdown file, whose content does not
@@ -865,10 +866,10 @@ fn verify_names_every_flipped_byte_and_changes_none() {
                 assert!(!log || found.position <= at && at - found.position < 1_000, "{at}: {report}");
             }
             disk.rot(&file, at, mask).unwrap();
-            (at, flips) = (at + step, flips + 1);
+            (at, flips) = (at + step * sparse, flips + 1);
         }
     }
-    assert!(verify().is_sound() && flips > common::cases(100, 1_000), "{flips} flips");
+    assert!(verify().is_sound() && flips > common::cases(100, 1_000) / sparse, "{flips} flips");
 }
 
 /// A copy of the disk in which `change` has replaced the content of each file. If it returns `None`, the file
@@ -1059,7 +1060,7 @@ fn committed_offsets_in_a_copy_are_never_past_the_end_of_its_partitions() {
             }
         });
         let done = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            for round in 0..12 {
+            for round in 0..common::plain_or(3, 12) {
                 let before = commits.load(Ordering::SeqCst);
                 while commits.load(Ordering::SeqCst) == before {
                     std::thread::yield_now();

@@ -6,7 +6,7 @@ use logstead::{
     Acks, CleanupPolicy, ErrorKind, ManualClock, Record, SimDisk, Store, StoreOptions, TopicConfig,
 };
 
-use crate::common::{manual, sample};
+use crate::common::{fixed_sample, manual};
 
 const DATA: &str = "/s/data";
 const COPY: &str = "/b/copy";
@@ -60,7 +60,7 @@ fn half_of_a_transaction_is_reported_after_a_refresh_that_was_killed() {
     let store = before_a_refresh(&disk);
     disk.record_states(true);
     store.checkpoint(COPY).unwrap();
-    let points = sample(disk.crash_points(), 4);
+    let points = fixed_sample(disk.crash_points(), 4);
     let states = points.iter().flat_map(|point| point.states(1, 1));
     assert!(states.filter(has_half_and_says_so).count() > 0);
 }

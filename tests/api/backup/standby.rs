@@ -187,7 +187,8 @@ impl World {
 fn a_reader_of_a_refreshed_checkpoint_sees_what_a_new_reader_sees() {
     let seed = seed();
     let (mut finished, mut interrupted) = (0, 0);
-    for run in 0..if soak() { 1_000 } else { 8 } {
+    let share = common::plain_or(4, 1);
+    for run in 0..if soak() { 1_000 } else { 8 / share } {
         let mut world = World::new(seed ^ run);
         common::telling(
             || format!("in run {run}"),
@@ -208,7 +209,10 @@ fn a_reader_of_a_refreshed_checkpoint_sees_what_a_new_reader_sees() {
             },
         );
     }
-    assert!(finished > 40 && interrupted > 5, "{finished} finished, {interrupted} interrupted");
+    assert!(
+        finished > 40 / share && interrupted > 5 / share,
+        "{finished} finished, {interrupted} interrupted"
+    );
 }
 
 #[test]

@@ -105,7 +105,8 @@ fn panic_at_each_call(write: fn(&Producer, &str) -> Result<()>, is_atomic: bool)
     let (done, is_done) = mpsc::channel();
     std::thread::spawn(move || {
         // A thread that does not lead calls the clock less often, so one run without a panic proves little.
-        let runs = (0..crate::common::fewer(common::cases(2, 50))).flat_map(|_| 0..60);
+        let runs = (0..crate::common::fewer(common::cases(2, 50)))
+            .flat_map(|_| (0..60).step_by(common::plain_or(3, 1)));
         done.send(runs.filter(|call| run(write, *call, is_atomic)).count()).unwrap();
     });
     assert!(is_done.recv_timeout(common::cases(HANG, HANG * 10)).unwrap() > 0, "the clock never panicked");

@@ -360,7 +360,7 @@ fn after_any_crash_a_broker_has_all_of_a_partition_or_nothing() {
     disk.record_states(true);
     store.hand_to_broker("orders", BROKER).unwrap();
     // Few of the points leave only some partitions, so a plain `cargo test` takes as many as `.ci/run`.
-    let points = common::sample(disk.crash_points(), common::fewer(3));
+    let points = common::fixed_sample(disk.crash_points(), 3);
     disk.record_states(false);
     let limit = if soak() { 2_000 } else { common::cases(2, 12) };
     let (all, none, part) = (counter(), counter(), counter());

@@ -12,7 +12,7 @@ fn recorded_scripts_have_the_answers_of_kafkas_consumer() {
     let packed = std::fs::read(fixture("random.jsonl.zst")).unwrap();
     let scripts = lines(str::from_utf8(&zstd::decode_all(&packed[..]).unwrap()).unwrap());
     assert!(scripts.len() >= 60);
-    assert_same(&scripts[..common::cases(30, scripts.len())]);
+    assert_same(&scripts[..common::plain_or(6, common::cases(30, scripts.len()))]);
 }
 
 #[test]

@@ -46,7 +46,7 @@ const ALL: [&str; 2] = ["3.9.tar.zst", "4.x.tar.zst"];
 
 #[test]
 fn brokers_directories_hold_what_their_clients_saw() {
-    for name in ALL {
+    for name in crate::common::every_nth(ALL, 2, 0) {
         let home = workplace();
         let (dir, expected) = golden(name, home.path());
         // A build without some codecs compares fewer topics.
@@ -78,7 +78,7 @@ fn offsets_are_found_by_time_as_brokers_find_them() {
 
 #[test]
 fn appends_to_brokers_directories_continue_after_their_last_offsets() {
-    for name in ALL {
+    for name in crate::common::every_nth(ALL, 2, 1) {
         let home = workplace();
         let (dir, expected) = golden(name, home.path());
         let store = Store::open(&dir).unwrap();

@@ -343,7 +343,7 @@ fn an_incomplete_end_is_truncated_after_the_last_complete_message() {
         let (front, back) = ([record(0), record(1)], [record(2), record(3)]);
         let front_bytes = stored(magic, codec, None, &front);
         let whole = [front_bytes.clone(), stored(magic, codec, None, &back)].concat();
-        for len in front_bytes.len() + 1..whole.len() {
+        for len in common::sample(front_bytes.len() + 1..whole.len(), 1) {
             let disk = broker_disk(0, &whole[..len]);
             let (store, partition) = open(&disk);
             let found = read_from(&partition, 0);

@@ -84,7 +84,7 @@ fn verify_reports_a_partition_that_stays_without_a_segment() -> Result<()> {
 #[test]
 fn a_reader_gets_its_record_or_topic_deleted_while_the_topic_is_created_again() -> Result<()> {
     for has_new_record in [false, true] {
-        for stop in 0.. {
+        for stop in (0..).step_by(crate::common::plain_or(5, 1)) {
             let disk = SimDisk::new(1);
             let options = manual(&ManualClock::new(0)).disk(&disk);
             let store = options.clone().open(DIR)?;

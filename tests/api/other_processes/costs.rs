@@ -135,7 +135,7 @@ fn a_look_up_costs_the_same_for_any_number_of_topics_and_a_call_for_all_is_linea
 /// The clock of the disk stands still, and some of these changes keep the length of the catalog.
 #[test]
 fn a_look_up_sees_each_change_of_the_topics_at_once() -> Result<()> {
-    for topics in TOPICS {
+    for topics in TOPICS.into_iter().take(crate::common::plain_or(1, TOPICS.len())) {
         let world = World::with_topics(topics)?;
         let (writer, reader) = (&world.writer, world.reader()?);
         for partitions in [2, 3] {

@@ -141,7 +141,7 @@ fn a_poll_that_waits_is_woken_by_what_the_writer_commits() {
     for maintenance in [Maintenance::Threads, Maintenance::Manual] {
         for durability in [Durability::Disk, Durability::PageCache] {
             // Without threads, each wait takes ten milliseconds.
-            let rounds = if maintenance == Maintenance::Threads { 200 } else { 30 };
+            let rounds = crate::common::fewer(if maintenance == Maintenance::Threads { 200 } else { 30 });
             let mut writer = Writer::new(small_segments().partitions(3).durability(durability));
             let reader = Store::options().maintenance(maintenance).open_read_only(writer.dir()).unwrap();
             let (asleep, sleeps) = std::sync::mpsc::sync_channel(0);
@@ -645,9 +645,13 @@ fn without_file_events_a_waiting_reader_checks_every_ten_milliseconds() {
         let reader = Store::options().disk(&disk).maintenance(maintenance).open_read_only(SIM).unwrap();
         let mut consumer = consumer(&reader);
         assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
-        let before = disk.counts().reads;
-        assert!(consumer.poll(Duration::from_millis(200)).unwrap().is_empty());
-        let reads = disk.counts().reads - before;
+        let mut reads_of_a_poll = || {
+            let before = disk.counts().reads;
+            assert!(consumer.poll(Duration::from_millis(200)).unwrap().is_empty());
+            disk.counts().reads - before
+        };
+        // A machine that pauses the process can take all checks from one poll, but not from each.
+        let reads = (0..3).map(|_| reads_of_a_poll()).max().unwrap();
         assert!((4..=150).contains(&reads), "{reads} reads in 200 ms");
         // No consumer waits any more. One check may still be running, but no further one starts.
         let before = disk.counts().reads;

@@ -473,7 +473,7 @@ fn a_checkpoint_has_whole_transactions_only() {
         };
         let _stop = StopAtEnd(&stop);
         let mut before = 0;
-        for i in 0..if soak() { 200 } else { 8 } {
+        for i in 0..if soak() { 200 } else { common::plain_or(3, 8) } {
             let until = commits.load(Ordering::SeqCst) + 5;
             limit.store(until + 500, Ordering::SeqCst);
             while commits.load(Ordering::SeqCst) < until {

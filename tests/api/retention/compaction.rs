@@ -435,7 +435,7 @@ fn verify_ignores_a_committed_end_from_before_a_compaction() {
     assert!(!store.compact_now("c").unwrap().is_empty());
     assert!(length() > before, "{} bytes of {before}", length());
 
-    for disk in disk.crash_points().iter().flat_map(|point| point.states(32, 1)) {
+    for disk in disk.crash_points().iter().flat_map(|point| point.states(common::plain_or(4, 32), 1)) {
         let report = Store::options().disk(&disk).verify(DIR).unwrap();
         assert!(report.is_sound(), "{report}");
     }
@@ -514,7 +514,7 @@ static OPERATIONS: AtomicUsize = AtomicUsize::new(0);
 #[test]
 fn every_operation_of_a_compaction_may_fail_and_nothing_is_lost() {
     for (kind, sticky) in [(FaultKind::Io, false), (FaultKind::Io, true), (FaultKind::NoSpace, true)] {
-        for nth in (1..).step_by(common::cases(11, 1)) {
+        for nth in (1..).step_by(common::plain_or(37, common::cases(11, 1))) {
             let (disk, clock) = (SimDisk::new(nth), ManualClock::new(1_700_000_000_000));
             let mut run = Run { disk, clock, history: Vec::new() };
             let store = manual(&run.clock).disk(&run.disk).open(DIR).unwrap();
@@ -593,7 +593,9 @@ fn a_reader_of_another_process_follows_through_compactions() {
         }
         let mut random = Random(3);
         let mut compactions = 0;
-        while compactions < common::cases(15, 60) || rounds.load(Ordering::Relaxed) < common::cases(12, 50) {
+        while compactions < common::plain_or(4, common::cases(15, 60))
+            || rounds.load(Ordering::Relaxed) < common::plain_or(4, common::cases(12, 50))
+        {
             for _ in 0..20 {
                 let key = format!("k{}", random.below(40));
                 let value = Some("z".repeat(random.below(100) as usize)).filter(|_| !random.one_in(9));

@@ -160,10 +160,9 @@ fn live(maintenance: Maintenance, first: usize, begin: impl Fn(&'static str)) {
 #[test]
 fn a_clock_that_uses_the_store_never_waits_for_itself() {
     // The start values differ, so that each caller of the clock meets different calls of the store.
-    for (maintenance, first) in [Maintenance::Manual, Maintenance::Threads]
-        .into_iter()
-        .flat_map(|m| (0..33).step_by(crate::common::cases(16, 4)).map(move |n| (m, n)))
-    {
+    for (maintenance, first) in [Maintenance::Manual, Maintenance::Threads].into_iter().flat_map(|m| {
+        (0..33).step_by(crate::common::plain_or(33, crate::common::cases(16, 4))).map(move |n| (m, n))
+    }) {
         let (steps, seen) = mpsc::channel();
         let thread = std::thread::spawn(move || live(maintenance, first, |step| steps.send(step).unwrap()));
         let mut last = "nothing";

@@ -294,7 +294,7 @@ fn the_database_of_a_view_continues_after_a_compaction_and_a_kill() {
 #[test]
 fn a_database_has_the_rows_of_the_events_after_any_compactions_and_crashes() -> Result<()> {
     let (mut disk, mut random, mut rows) = (SimDisk::new(seed()), Random(seed()), BTreeMap::new());
-    for run in 0..cases(60, 600) {
+    for run in 0..crate::common::plain_or(12, cases(60, 600)) {
         let (store, events) = open(&disk)?;
         let storage =
             if random.below(5) == 0 { StateStorage::memory() } else { StateStorage::database(1 << 20) };

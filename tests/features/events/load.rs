@@ -228,7 +228,7 @@ fn race(store: &Store, durability: Durability, handles: usize, commands: usize) 
 }
 
 fn commands() -> usize {
-    if soak() { 100_000 } else { 2_000 }
+    if soak() { 100_000 } else { crate::common::plain_or(400, 2_000) }
 }
 
 #[test]

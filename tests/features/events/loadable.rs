@@ -298,7 +298,7 @@ fn execute(program: &Program, model: &mut Model, random: &mut Random) -> bool {
 #[test]
 fn a_command_stores_its_events_if_and_only_if_every_state_can_be_loaded_with_them() {
     let (first, mut outcomes) = (seed() * 1_000, [0; 2]);
-    for seed in first..first + crate::common::fewer(cases(12, 300)) {
+    for seed in first..first + crate::common::plain_or(3, cases(12, 300)) {
         let (mut random, mut model, mut disk) = (Random(seed), Model::default(), SimDisk::new(seed));
         let mut program = Program::open(&disk);
         telling(

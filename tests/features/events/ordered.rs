@@ -121,7 +121,7 @@ fn pages_have_what_a_map_has_after_restarts_compactions_and_changes_by_another_h
     for storage in storages() {
         for config in [TopicConfig::default(), TopicConfig::default().encrypted()] {
             let disk = SimDisk::new(1);
-            for _ in 0..cases(3, 30) {
+            for _ in 0..crate::common::plain_or(2, cases(3, 30)) {
                 let (store, events) = open_at(&disk, "/s", config.clone());
                 let (view, other) =
                     (places(&events, storage.clone()), places(&events, StateStorage::memory()));

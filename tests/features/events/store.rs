@@ -41,7 +41,7 @@ fn a_query_returns_what_a_filter_would_from_either_end() {
             events.append(format!("s{}", event.0), Expected::Any, [tagged]).unwrap();
             all.push(event);
         }
-        for _ in 0..if soak() { 5_000 } else { 200 } {
+        for _ in 0..if soak() { 5_000 } else { crate::common::fewer(200) } {
             let mut query: Option<Query> = None;
             let mut items: Vec<(Option<u64>, Vec<u64>, Vec<u64>)> = Vec::new();
             for _ in 0..1 + random.below(3) {

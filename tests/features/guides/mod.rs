@@ -21,7 +21,10 @@ macro_rules! table {
         fn $name() {
             let skipped: &[Day] = &$skipped;
             let row = Row { start: $start, repeats: Repeats::$repeats, backlog: $backlog, skipped };
-            days::ALL.into_iter().filter(|day| !skipped.contains(day)).for_each(|day| days::live(&row, day));
+            let days = days::ALL.into_iter().filter(|day| !skipped.contains(day));
+            for day in crate::common::every_nth(days, 4, stringify!($name).len()) {
+                days::live(&row, day);
+            }
         }
     )*};
 }

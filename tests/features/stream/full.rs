@@ -60,8 +60,8 @@ fn start(config: AppConfig, shortage: Shortage) -> Site {
 #[test]
 fn an_application_outlasts_a_lack_of_space_and_counts_each_record_once() {
     let shortages = [Shortage::Disk(0), Shortage::Disk(700), Shortage::Disk(30_000), Shortage::Store];
-    for (shortage, config) in shortages.into_iter().flat_map(|it| [(it, once()), (it, AppConfig::default())])
-    {
+    let cases = shortages.into_iter().flat_map(|it| [(it, once()), (it, AppConfig::default())]);
+    for (shortage, config) in crate::common::every_nth(cases, 3, 0) {
         let Site { disk, clock, store, running } = start(config, shortage);
         // Other errors end an application after four runs.
         for _ in 0..6 {

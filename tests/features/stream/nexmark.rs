@@ -173,7 +173,10 @@ fn closed(mut results: BTreeMap<String, Vec<String>>) -> BTreeMap<String, Vec<St
 #[test]
 fn seven_queries_give_the_results_of_a_plain_loop_with_four_partitions_and_two_threads() {
     let mut random = Random(seed());
-    let events = events(if soak() { 200_000 } else { cases(3_000, 30_000) as u64 }, &mut random);
+    let events = events(
+        if soak() { 200_000 } else { crate::common::plain_or(1_000, cases(3_000, 30_000)) as u64 },
+        &mut random,
+    );
     let store = store(&[("events", 4), ("out", 4)]);
     let producer = store.producer().unwrap();
     for event in &events {

@@ -49,11 +49,11 @@ fn count(dir: &Path) -> i64 {
 }
 
 #[test]
-fn after_thirty_kills_and_lost_directories_no_record_is_missing_for_which_a_wait_has_returned() {
+fn after_kills_and_lost_directories_no_record_is_missing_for_which_a_wait_has_returned() {
     let (home, mut random) = (tempfile::tempdir().unwrap(), Random(seed()));
     let (data, archive) =
         (home.path().join("data"), Archive::new(Directory::new(home.path().join("archive"))));
-    for kill in 0..30 {
+    for kill in 0..crate::common::plain_or(4, 30) {
         let (bytes, more) = (8 * (1 + random.below(3) as usize), Duration::from_micros(random.below(5_000)));
         let said = run_and_kill(writer, &[(HOME, home.path().display().to_string())], bytes, more);
         assert!(!said.ended, "the writer has failed");

@@ -129,7 +129,9 @@ fn journals_during(site: &mut Site, work: impl FnOnce(&mut Site)) -> Vec<SimDisk
     let frames = |disk: &SimDisk| [0, 1].map(|n| disk.read_file(format!("{JOURNAL}/frames-{n}")).unwrap());
     let mut disks = Vec::new();
     for point in site.disk.crash_points() {
-        let states = (0..cases(4, 64)).map(|salt| seed() + salt).flat_map(|seed| point.states(40, seed));
+        let states = (0..crate::common::plain_or(2, cases(4, 64)))
+            .map(|salt| seed() + salt)
+            .flat_map(|seed| point.states(40, seed));
         disks.extend(states.filter(|disk| seen.insert(frames(disk))));
     }
     disks

@@ -162,18 +162,17 @@ fn every_call_ends_before_a_steady_load_does() {
     let is_in_short_table = |load: &str, call: &str| {
         SHORT_TABLE.iter().any(|(of_row, calls)| *of_row == load && calls.contains(&call))
     };
-    let mut cells = 0;
+    let all = LOADS.iter().flat_map(|load| CALLS.iter().map(move |call| (load, call)));
+    let cells =
+        Vec::from_iter(all.filter(|(load, call)| cases(is_in_short_table(load.name, call.name), true)));
+    let short_cells = SHORT_TABLE.iter().map(|(_, calls)| calls.len()).sum();
+    assert_eq!(cells.len(), cases(short_cells, LOADS.len() * CALLS.len()));
     let mut starved = Vec::new();
-    for load in LOADS {
-        for call in CALLS.iter().filter(|call| cases(is_in_short_table(load.name, call.name), true)) {
-            let cell = format!("{} beside {}", call.name, load.name);
-            cells += 1;
-            if !telling(|| cell.clone(), || ends_beside(load, call).unwrap()) {
-                starved.push(cell);
-            }
+    for (load, call) in crate::common::every_nth(cells, 7, 0) {
+        let cell = format!("{} beside {}", call.name, load.name);
+        if !telling(|| cell.clone(), || ends_beside(load, call).unwrap()) {
+            starved.push(cell);
         }
     }
     assert!(starved.is_empty(), "these calls have outlasted their load: {starved:#?}");
-    let short_cells = SHORT_TABLE.iter().map(|(_, calls)| calls.len()).sum();
-    assert_eq!(cells, cases(short_cells, LOADS.len() * CALLS.len()));
 }

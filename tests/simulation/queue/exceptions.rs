@@ -181,7 +181,7 @@ fn due_timers_fire_from_inside_the_headroom() {
 
 #[test]
 fn timers_that_have_filled_the_disk_fire_as_the_first_write_after_a_restart() {
-    let mut site = site_with(3 * MIB, |options| options);
+    let mut site = site_with(crate::common::plain_or(2, 3) * MIB, |options| options);
     let timers = site.store.timers("later").unwrap();
     let set = |id: &usize| {
         timers.send_after(&id.to_string(), Duration::from_secs(1), Record::to("t").value(&[7; 4_000]))

@@ -350,7 +350,7 @@ fn run_schedules(count: usize) {
 
 #[test]
 fn interrupted_programs_give_the_results_of_uninterrupted_ones() {
-    run_schedules(crate::common::fewer(cases(6, 60)));
+    run_schedules(crate::common::plain_or(2, cases(6, 60)));
 }
 
 #[test]

@@ -144,6 +144,8 @@ fn claims_are_unique(spec: &GroupSpec) -> bool {
 }
 
 proptest! {
+    #![proptest_config(crate::cases::property_config())]
+
     #[test]
     fn range_assigns_consecutive_partitions_to_each_subscriber(changes in vec(change(false), 1..40)) {
         let mut world = World::default();
