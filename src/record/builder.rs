@@ -17,6 +17,7 @@ use crate::limits::{BATCH_BYTES_MAX, BATCH_HEADER_BYTES, HEADERS_MAX};
 pub(super) const HEADER_COUNT_BYTES: usize = 1;
 
 /// The size of a null key or value, which is only a length field.
+#[cfg(feature = "encryption")]
 const NULL_BYTES: usize = 1;
 
 /// The largest size of a record's length, attributes and deltas.
