@@ -32,6 +32,10 @@ const TEXT: RGBColor = RGBColor(0x76, 0x7d, 0x86);
 const OUR_BAR: RGBColor = RGBColor(0x1f, 0x7a, 0xe0);
 const PEER_BAR: RGBColor = RGBColor(0x9a, 0xa2, 0xab);
 
+const TITLE_SIZE: u32 = 19;
+const LABEL_SIZE: u32 = 17;
+const FOOTNOTE_SIZE: u32 = 16;
+
 const FOOTNOTE_HEIGHT: u32 = 26;
 const TITLE_HEIGHT: u32 = 34;
 const NAME_WIDTH: u32 = 104;
@@ -55,7 +59,9 @@ pub fn draw(dir: &Path, figures: &Figures) {
     for (panel, (figure, title)) in panels.split_evenly((2, 2)).iter().zip(WORKLOADS) {
         draw_panel(panel, title, &bars(tables::row_of(figure), figures));
     }
-    footer.draw_text(FOOTNOTE, &font(16, FontStyle::Normal, TEXT), (LABEL_GAP, LABEL_GAP)).unwrap();
+    footer
+        .draw_text(FOOTNOTE, &font(FOOTNOTE_SIZE, FontStyle::Normal, TEXT), (LABEL_GAP, LABEL_GAP))
+        .unwrap();
     page.present().unwrap();
 }
 
@@ -74,7 +80,7 @@ fn bars(row: &Row, figures: &Figures) -> Vec<Bar> {
 }
 
 fn draw_panel(panel: &Area<'_>, title: &str, bars: &[Bar]) {
-    panel.draw_text(title, &font(19, FontStyle::Bold, TEXT), (LABEL_GAP, LABEL_GAP)).unwrap();
+    panel.draw_text(title, &font(TITLE_SIZE, FontStyle::Bold, TEXT), (LABEL_GAP, LABEL_GAP)).unwrap();
     let lines_downwards = BARS_MAX as f64..0.0;
     let mut chart = ChartBuilder::on(panel)
         .margin_top(TITLE_HEIGHT)
@@ -84,9 +90,10 @@ fn draw_panel(panel: &Area<'_>, title: &str, bars: &[Bar]) {
         .build_cartesian_2d(0.0..bars[0].rate, lines_downwards)
         .unwrap();
     for (line, bar) in bars.iter().enumerate() {
-        let (fill, style) = match bar.is_ours {
-            true => (OUR_BAR, font(17, FontStyle::Bold, OUR_BAR)),
-            false => (PEER_BAR, font(17, FontStyle::Normal, TEXT)),
+        let (fill, style) = if bar.is_ours {
+            (OUR_BAR, font(LABEL_SIZE, FontStyle::Bold, OUR_BAR))
+        } else {
+            (PEER_BAR, font(LABEL_SIZE, FontStyle::Normal, TEXT))
         };
         let middle = line as f64 + 0.5;
         let corners = [(0.0, middle - BAR_THICKNESS / 2.0), (bar.rate, middle + BAR_THICKNESS / 2.0)];
