@@ -17,6 +17,9 @@ pub use role::TopicRole;
 /// The position of a record in its partition. As in Kafka, offsets start at 0.
 pub type Offset = i64;
 
+/// Kafka's value for a record without a timestamp, and for the largest timestamp of such records.
+pub(crate) const NO_TIMESTAMP: i64 = -1;
+
 /// When the records of a topic count as committed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Durability {

@@ -478,8 +478,8 @@ impl SubjectKeysInner {
         loop {
             self.catch_up()?;
             let end = self.cache.read().next;
-            // `keys` has those of the first subjects. Extend it up to the first subject that still has none.
-            keys.extend(subjects.iter().skip(keys.len()).map_while(|subject| self.key_of(subject)));
+            let remaining_subjects = subjects.iter().skip(keys.len());
+            keys.extend(remaining_subjects.map_while(|subject| self.key_of(subject)));
             if keys.len() == subjects.len() {
                 return Ok(keys);
             }

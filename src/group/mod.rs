@@ -284,7 +284,6 @@ impl Groups {
         self.check_writable()?;
         loop {
             let version = self.topics.version();
-            // `Ok(None)` means that a target has to be computed first, which happens outside of the lock.
             let step: std::result::Result<_, RemovalReason> =
                 self.with_state(&handle.cell, |state, now, _| {
                     let lookup_topic = |name: &str| self.lookup_topic(name);
@@ -309,6 +308,7 @@ impl Groups {
                 });
             match step {
                 Ok(Some(change)) => return Ok(change),
+                // The target is computed outside of the lock.
                 Ok(None) => self.plan(&handle.cell)?,
                 Err(removal_reason) => return Err(handle.error(removal_reason)),
             }

@@ -36,8 +36,8 @@ pub enum OrderBy {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PoolConfig {
-    /// In a pool with jobs, this is the number of slots: see [`PoolConfig::job_slots`].
-    pub(super) threads: usize,
+    /// How many tasks can run at a time: one on each thread, or one for each job that is out.
+    pub(super) slots: usize,
     pub(super) order: OrderBy,
     pub(super) on_error: OnError,
     pub(super) retries: u32,
@@ -76,7 +76,7 @@ pub(super) struct BatchLimits {
 impl Default for PoolConfig {
     fn default() -> Self {
         PoolConfig {
-            threads: 1,
+            slots: 1,
             order: OrderBy::Partition,
             on_error: OnError::Stop,
             retries: 3,
@@ -108,7 +108,7 @@ impl PoolConfig {
     /// commit. Default 1.
     #[must_use]
     pub fn threads(mut self, threads: usize) -> Self {
-        self.threads = threads;
+        self.slots = threads;
         self
     }
 
@@ -328,7 +328,7 @@ impl PoolConfig {
 
     /// Returns an error for the first setting that is out of its range, or that contradicts another one.
     pub(super) fn validate(&self) -> Result<()> {
-        check_positive("threads", self.threads)?;
+        check_positive("threads", self.slots)?;
         check_positive("buffered_records", self.buffered_records)?;
         check_positive("buffered_bytes", self.buffered_bytes)?;
         check_positive("batch_records", self.batch_records.unwrap_or(1))?;
@@ -373,11 +373,6 @@ impl PoolConfig {
             records: within(self.batch_records.unwrap_or(1), self.records_per_second),
             bytes: within(self.batch_bytes, self.bytes_per_second),
         }
-    }
-
-    /// Returns how many jobs can be out at a time, in a pool with jobs.
-    pub(super) fn job_slots(&self) -> usize {
-        self.threads
     }
 
     /// Returns the rank of a topic: its index among the preferred topics. All other topics share the rank after them.

@@ -125,7 +125,7 @@ impl PoolContext {
         let state = PoolState {
             // The current time is only the seed for the jitter of retries.
             scheduler: Scheduler::new(&config, clock.now_ms() as u64),
-            running: (0..config.threads).map(|_| None).collect(),
+            running: (0..config.slots).map(|_| None).collect(),
             receivers: Receivers::default(),
             watchers: 0,
             moves: 0,

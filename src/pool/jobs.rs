@@ -58,8 +58,7 @@ impl Group {
     /// Returns the errors of [`Group::run_with`].
     pub fn jobs_with(&self, consumer: Consumer, mut config: PoolConfig) -> Result<Jobs> {
         config.validate_for_single_records()?;
-        let slots = config.buffered_records.min(SLOTS_MAX);
-        config.threads = slots;
+        config.slots = config.buffered_records.min(SLOTS_MAX);
         config.has_jobs = true;
         let pool = WorkerPool::start(self, consumer, config, None, "logstead::pool::Job")?;
         Ok(Jobs(Arc::new(Shared { pool, process: Process::current(), suspect_checks: AtomicU32::new(0) })))

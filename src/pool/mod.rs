@@ -400,7 +400,7 @@ impl WorkerPool {
             threads.spawn("logstead-pool-1", move |_| worker::give_up_jobs(&thread_context))?;
             return Ok(WorkerPool { context, threads, topics });
         };
-        for thread in 0..context.config.threads {
+        for thread in 0..context.config.slots {
             let handler = Arc::clone(&handler);
             let thread_context = Arc::clone(&context);
             threads.spawn(&format!("logstead-pool-{thread}"), move |_| {

@@ -223,7 +223,7 @@ impl Run<'_> {
         let config = &self.case.config;
         let batch = if config.batch_records.is_none() { 0 } else { config.batch_bytes };
         let share = (config.buffered_bytes / PARTITIONS).max(2 * batch);
-        let in_hand = config.threads * batch.max(RECORD_BYTES_MAX);
+        let in_hand = config.slots * batch.max(RECORD_BYTES_MAX);
         let most = share + POLL_RECORDS * RECORD_BYTES_MAX + in_hand + config.waiting_bytes;
         let held: usize = self.held(partition).map(|at| bytes((partition, at))).sum();
         assert!(held <= most, "memory: {held} bytes of partition {partition}, and {most} are allowed");
@@ -384,7 +384,7 @@ impl Run<'_> {
                 self.poll();
             }
             let mut due = None;
-            while self.running.len() < self.case.config.threads {
+            while self.running.len() < self.case.config.slots {
                 if self.case.handler == Handler::Jobs && self.now.as_secs() % 5 == 4 {
                     // In every fifth second no receiver waits for a job, as if all their futures were dropped. So
                     // nothing begins until the next second.
@@ -445,15 +445,13 @@ impl Run<'_> {
     /// A call is its start time, its number of records and its bytes. `amount` selects the records or the bytes.
     fn check_rate(&self, rate: Option<u64>, amount: fn(&(Duration, usize, usize)) -> usize) {
         let Some(rate) = rate else { return };
-        // `used` is the time, in seconds, that the calls so far need at this rate. `spare` is the time that has passed
-        // beyond that, and `most_spare` its maximum so far. So a fall of `spare` is how far the calls since that
-        // maximum are ahead of the rate.
-        let mut used = 0.0;
+        let mut seconds_at_rate = 0.0;
         let mut most_spare = f64::MIN;
         for call in &self.calls {
-            let spare = call.0.as_secs_f64() - used;
-            assert!(most_spare - spare <= 0.020_1, "rate: too much until {:?}", call.0);
-            used += amount(call) as f64 / rate as f64;
+            let spare = call.0.as_secs_f64() - seconds_at_rate;
+            let ahead_of_rate = most_spare - spare;
+            assert!(ahead_of_rate <= 0.020_1, "rate: too much until {:?}", call.0);
+            seconds_at_rate += amount(call) as f64 / rate as f64;
             most_spare = most_spare.max(spare);
         }
     }

@@ -294,13 +294,13 @@ fn is_relative(outer: &BatchHeader, wrapped: bool) -> bool {
 fn convert(header: &BatchHeader, messages: &mut Vec<u8>, wrapped: bool) -> Result<(), Invalid> {
     let mut read_at = 0;
     let mut write_at = 0;
-    // `base` is the stored offset that gets the offset delta 0. Wrapped messages of format 1 store relative offsets, so
-    // there the loop takes it from the first message. All other messages store absolute offsets.
-    let mut base = if is_relative(header, wrapped) { None } else { Some(header.base_offset) };
+    // Wrapped messages of format 1 store relative offsets, so there the loop takes the base from the first message.
+    // All other messages store absolute offsets.
+    let mut stored_base = if is_relative(header, wrapped) { None } else { Some(header.base_offset) };
     while read_at < messages.len() {
         let Message { header: message, key, value, end } = Message::at(messages, read_at)?;
-        let base = *base.get_or_insert(message.base_offset);
-        let offset_delta = i32::try_from(message.base_offset - base).unwrap_or(i32::MAX);
+        let stored_base = *stored_base.get_or_insert(message.base_offset);
+        let offset_delta = i32::try_from(message.base_offset - stored_base).unwrap_or(i32::MAX);
         // With `LogAppendTime`, readers take the timestamp from the header of the batch, so the delta is 0.
         let timestamp_delta = match header.attributes & at::LOG_APPEND_TIME {
             0 => message.base_timestamp.wrapping_sub(header.base_timestamp),

@@ -8,14 +8,14 @@
 
 use std::ops::Range;
 
-use super::index::{Index, IndexBytes, NO_TIMESTAMP};
+use super::index::{Index, IndexBytes};
 use super::offset_index::OffsetIndex;
 use super::scan::ScanStep;
 use super::time_index::TimeIndex;
 use super::{BatchOrDamage, IndexDraft, Segment};
 use crate::error::Result;
 use crate::storage::{File, Open, ReadOnce};
-use crate::types::Offset;
+use crate::types::{NO_TIMESTAMP, Offset};
 
 /// The result of [`Segment::check`].
 #[derive(Debug, Default)]

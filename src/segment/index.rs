@@ -17,10 +17,7 @@ use crate::error::Result;
 use crate::record::BatchHeader;
 use crate::storage::{self, File, Open, Region};
 use crate::sync::{Arc, Ordering};
-use crate::types::Offset;
-
-/// The largest timestamp of records of which none has one.
-pub(super) const NO_TIMESTAMP: i64 = -1;
+use crate::types::{NO_TIMESTAMP, Offset};
 
 /// Writing the index takes a sync. So a bulk load, whose syncs cover many bytes each, writes the index only once in
 /// this many syncs.

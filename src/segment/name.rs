@@ -68,13 +68,12 @@ pub(crate) fn split_suffix(name: &str) -> Option<(Offset, &str, &str)> {
         None => (name, &KINDS[..]),
     };
     let first_dot = from_digits.find('.')?;
-    let (digits, extensions) = from_digits.split_at_checked(first_dot)?;
+    let (digits, kind_and_suffix) = from_digits.split_at_checked(first_dot)?;
     if !is_offset(digits) {
         return None;
     }
     let base = digits.parse().ok()?;
-    // `extensions` is the kind of the file, such as `.log`, and then nothing or a temporary suffix.
-    let mut after_each_kind = kinds.iter().filter_map(|kind| extensions.strip_prefix(*kind));
+    let mut after_each_kind = kinds.iter().filter_map(|kind| kind_and_suffix.strip_prefix(*kind));
     let suffix = after_each_kind.find(|suffix| suffix.is_empty() || suffix.starts_with('.'))?;
     let regular_name = name.strip_suffix(suffix)?;
     match suffix {

@@ -19,7 +19,7 @@ pub(super) struct Clock {
     pub(super) now: i64,
     /// The time up to which windows are closed. It is stored, so that a longer grace period opens none of them again.
     pub(super) closed_to: i64,
-    /// The time up to which closed windows have been emitted.
+    /// The time up to which closed windows have been emitted, or [`UNKNOWN`] before the first emission.
     pub(super) emitted_to: i64,
     /// In a join of streams, the timestamp of the unmatched record at which the last search for expired ones stopped.
     pub(super) oldest: Option<i64>,

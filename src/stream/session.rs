@@ -308,7 +308,6 @@ where
         if !self.on_close || closed_to <= clock.emitted_to {
             return Ok(Vec::new());
         }
-        // `emitted_to` is -1 before the first emission.
         let min_end = clock.emitted_to.max(0);
         clock.emitted_to = closed_to;
         let rows = self.rows.between(task, min_end, closed_to - 1)?.into_iter();

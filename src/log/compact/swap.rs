@@ -74,6 +74,11 @@ impl Cleaned {
     pub(crate) const UNKNOWN: Cleaned =
         Cleaned { sparse_below: Offset::MAX, needed_to: 0, exchanges: 0, swap: None };
 
+    /// Returns false if the file is damaged, so that any closed segment may have been compacted.
+    pub(crate) fn knows_compacted_segments(&self) -> bool {
+        self.sparse_below != Cleaned::UNKNOWN.sparse_below
+    }
+
     /// Reads `logstead-cleaned` in a partition's directory. If there was no compaction, returns the default. If the
     /// file is missing although there are compacted segments, returns an error, as for a damaged file.
     pub(crate) fn read(storage: &dyn Storage, dir: &Path) -> Result<Cleaned> {

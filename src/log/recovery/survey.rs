@@ -82,9 +82,8 @@ impl Opening<'_> {
             self.marks.logs.clear();
             return Ok(());
         }
-        if self.marks.cleaned.sparse_below == Offset::MAX {
-            // `Offset::MAX` means that `logstead-cleaned` is damaged, so it is not known which segments were compacted.
-            // Assume that all but the active one were.
+        if !self.marks.cleaned.knows_compacted_segments() {
+            // Only the active segment cannot have been compacted.
             self.marks.cleaned.sparse_below = self.marks.logs.last().map_or(0, |(base, _)| *base);
             if !self.env.is_read_only() {
                 self.marks.cleaned.write(storage.as_ref(), &self.dir)?;

@@ -406,7 +406,7 @@ impl Verifying<'_> {
     /// Returns true if a compaction has written this segment. It was durable before it got its name.
     fn was_exchanged(&self, base: Offset) -> bool {
         self.claims.hints.is_created_here
-            && self.cleaned.sparse_below != Offset::MAX
+            && self.cleaned.knows_compacted_segments()
             && base < self.cleaned.sparse_below
     }
 

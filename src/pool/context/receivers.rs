@@ -49,7 +49,7 @@ pub(super) struct Receivers {
 
 impl PoolContext {
     /// Hands the next record to a receiver: a thread or async task of the user that asks for a job. Returns the record
-    /// with a slot, a number below `config.threads` that the job occupies until it ends. Returns `None` if the pool
+    /// with a slot, a number below `config.slots` that the job occupies until it ends. Returns `None` if the pool
     /// stops. If no record can begin, it returns `Pending`, and `waiter` is notified later.
     pub(in crate::pool) fn receive(&self, waiter: Option<&Arc<Notify>>) -> Poll<Option<(usize, Task)>> {
         let now = self.now_or_fail();
@@ -58,8 +58,7 @@ impl PoolContext {
             return Poll::Ready(None);
         }
         let PoolState { receivers, scheduler, .. } = &mut *state;
-        let are_slots_taken =
-            receivers.free_slots.is_empty() && receivers.slots_used == self.config.job_slots();
+        let are_slots_taken = receivers.free_slots.is_empty() && receivers.slots_used == self.config.slots;
         let next = if now < receivers.paused_until {
             Next::Wait(Some(receivers.paused_until))
         } else if are_slots_taken {
@@ -113,7 +112,7 @@ impl PoolContext {
         // If all slots were taken, wake all receivers. They went to sleep without asking the scheduler, so they do not
         // know when the next retry is due.
         let was_full =
-            state.receivers.free_slots.is_empty() && state.receivers.slots_used == self.config.job_slots();
+            state.receivers.free_slots.is_empty() && state.receivers.slots_used == self.config.slots;
         state.receivers.free_slots.push(slot);
         let unblocks_others = self.end_attempt(&mut state, slot, task, outcome, now) || was_full;
         let receivers_to_wake =

@@ -6,14 +6,12 @@ use super::journal::Journal;
 use super::letter::{DeadLetter, Origin};
 use crate::producer::check_storable;
 use crate::sorted::SortedMap;
+use crate::types::NO_TIMESTAMP;
 use crate::workers::{OwnedHeaders, check_destination};
 use crate::{
     Compression, Error, ErrorKind, IsolationLevel, Offset, Partition, Producer, ProducerConfig, Record,
     Result, SharedRecord, Store, Topic, TopicConfig,
 };
-
-/// Kafka's value for a record without a timestamp.
-const NO_TIMESTAMP: i64 = -1;
 
 /// Records are sent when this many of them wait, or when they have this many bytes.
 const WAITING_MAX: usize = 1_000;

@@ -468,7 +468,7 @@ impl Schedule {
         self.tasks -= 1;
         self.has_suspect = false;
         task.items.clear();
-        if self.spare_tasks.len() < self.config.threads {
+        if self.spare_tasks.len() < self.config.slots {
             self.spare_tasks.push(task.items);
         }
     }
