@@ -13,9 +13,11 @@ use crate::logs::peer::{Follower, Mode, Peer};
 
 // ───────── LMDB
 
+type LmdbTable = heed::Database<'static, heed::types::U64<heed::byteorder::BigEndian>, heed::types::Bytes>;
+
 struct Lmdb {
     env: heed::Env,
-    table: heed::Database<heed::types::U64<heed::byteorder::BigEndian>, heed::types::Bytes>,
+    table: LmdbTable,
     next: Mutex<u64>,
 }
 
@@ -28,9 +30,10 @@ pub fn lmdb(dir: &Path, mode: Mode) -> Box<dyn Peer> {
     }
     // SAFETY: no other process has the file open.
     let env = unsafe { options.open(dir).unwrap() };
-    let mut txn = env.write_txn().unwrap();
-    let table = env.create_database(&mut txn, None).unwrap();
-    txn.commit().unwrap();
+    let created = env.create_databases_and_commit(env.write_txn().unwrap(), |opener, txn| {
+        opener.create_database(txn, None).map(heed::CommitOrAbort::<_, ()>::Commit)
+    });
+    let table: LmdbTable = created.unwrap().unwrap_commit();
     let next = {
         let txn = env.read_txn().unwrap();
         Lmdb::last(&table, &txn)
@@ -39,10 +42,7 @@ pub fn lmdb(dir: &Path, mode: Mode) -> Box<dyn Peer> {
 }
 
 impl Lmdb {
-    fn last(
-        table: &heed::Database<heed::types::U64<heed::byteorder::BigEndian>, heed::types::Bytes>,
-        txn: &heed::RoTxn<'_>,
-    ) -> u64 {
+    fn last(table: &LmdbTable, txn: &heed::RoTxn<'_>) -> u64 {
         table.last(txn).unwrap().map_or(0, |(key, _)| key + 1)
     }
 }
