@@ -141,8 +141,8 @@ format() {
 lint() {
   component clippy clippy
   cargo clippy --workspace --all-targets --all-features -- -D warnings
-  # `--all-targets` leaves out a program with `test = false`.
-  cargo clippy --workspace --test kafka --all-features -- -D warnings
+  # `--all-targets` leaves out the programs with `test = false` or `bench = false`.
+  cargo clippy --workspace --test kafka --bench '*' --all-features -- -D warnings
 }
 
 # each_feature [FEATURES]…: each argument compiles without the other features, and without a warning. Without arguments,

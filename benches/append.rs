@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use criterion::{Criterion, Throughput};
 use logstead::{Acks, Partition, Record, Topic};
 use support::limits::Prewritten;
-use support::{Bench, MIB, Payload, Side, page_cache, plain, rate, send};
+use support::{Bench, MIB, Payload, Side, appended, page_cache, plain, rate, send};
 
 /// A new log is started at this size, so that no run includes the start of a new segment.
 const LOG_BYTES: u64 = 256 * MIB;
@@ -52,23 +52,29 @@ impl Way {
 
 fn write(topic: &Topic, payload: &Payload, count: u64) -> Duration {
     let mut writer = topic.partition(0).unwrap().writer(plain(Acks::Leader)).unwrap();
+    let before = appended(topic);
     let mut values = payload.values();
     let start = Instant::now();
     for _ in 0..count {
         writer.send(Record::to(topic).value(values.next().unwrap_or_default())).unwrap();
     }
     writer.flush().unwrap();
-    start.elapsed()
+    let time = start.elapsed();
+    assert_eq!(appended(topic) - before, count);
+    time
 }
 
 fn append_batches(partition: &Partition, topic: &Topic, payload: &Payload, count: u64) -> Duration {
+    let before = appended(topic);
     let mut values = payload.values();
     let start = Instant::now();
     for _ in 0..count / BATCH {
         let records = values.by_ref().take(BATCH as usize).map(|value| Record::to(topic).value(value));
         partition.append(records, None, Acks::Leader).unwrap();
     }
-    start.elapsed()
+    let time = start.elapsed();
+    assert_eq!(appended(topic) - before, count / BATCH * BATCH);
+    time
 }
 
 fn measure(criterion: &mut Criterion, way: Way, payload: &Payload) {
@@ -136,6 +142,6 @@ fn main() {
             measure(&mut criterion, way, &payload);
         }
     }
-    criterion.final_summary();
     ratios();
+    support::finish(criterion);
 }

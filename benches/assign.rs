@@ -8,14 +8,15 @@
 
 mod support;
 
-use std::time::{Duration, Instant};
+use std::collections::HashSet;
 
-use criterion::Criterion;
+use criterion::{Criterion, Throughput};
 use logstead::{AssignmentStrategy, Assignor, GroupSpec, MemberSpec, TopicSpec};
 
 const MEMBERS: usize = 100;
 const TOPICS: usize = 10;
 const PARTITIONS: u32 = 100;
+const ALL_PARTITIONS: u64 = TOPICS as u64 * PARTITIONS as u64;
 
 /// The members `0..count`, which subscribe to all topics, or with `mixed` to three each.
 fn group(count: usize, mixed: bool) -> GroupSpec {
@@ -39,16 +40,11 @@ fn joined(mixed: bool) -> GroupSpec {
     now
 }
 
-fn time(strategy: AssignmentStrategy, spec: &GroupSpec) -> Duration {
-    let mut times: Vec<Duration> = (0..15)
-        .map(|_| {
-            let start = Instant::now();
-            std::hint::black_box(strategy.assign(std::hint::black_box(spec)));
-            start.elapsed()
-        })
-        .collect();
-    times.sort();
-    times[times.len() / 2]
+/// Checks that no partition has two members, and that most have one. A cooperative strategy leaves out those that move.
+fn check(strategy: AssignmentStrategy, spec: &GroupSpec) {
+    let assigned = Vec::from_iter(strategy.assign(spec).into_iter().flatten());
+    assert_eq!(HashSet::<_>::from_iter(&assigned).len(), assigned.len());
+    assert!(assigned.len() as u64 > ALL_PARTITIONS / 2);
 }
 
 fn main() {
@@ -60,12 +56,14 @@ fn main() {
         ("join", AssignmentStrategy::CooperativeSticky, joined(false)),
         ("mixed", AssignmentStrategy::CooperativeSticky, joined(true)),
     ];
+    let mut assignments = criterion.benchmark_group("assign");
+    assignments.throughput(Throughput::Elements(ALL_PARTITIONS));
     for (name, strategy, spec) in &cases {
-        let what = format!("assign/{strategy}/{name}");
-        criterion.bench_function(&what, |b| b.iter(|| strategy.assign(std::hint::black_box(spec))));
-        if support::wants(&what) {
-            println!("time {what} = {:?} for {MEMBERS} members and 1,000 partitions", time(*strategy, spec));
-        }
+        check(*strategy, spec);
+        assignments.bench_function(format!("{strategy}/{name}"), |bencher| {
+            bencher.iter(|| strategy.assign(std::hint::black_box(spec)));
+        });
     }
-    criterion.final_summary();
+    assignments.finish();
+    support::finish(criterion);
 }

@@ -54,7 +54,11 @@ fn main() {
             });
             let (_, bench) = write(&payload, codec, count);
             group.bench_function(format!("read/{}", payload.name), |b| {
-                b.iter_custom(|times| (0..times).map(|_| scan(&bench.store).2).sum());
+                support::iterate(b, || {
+                    let (found, _, time) = scan(&bench.store);
+                    assert_eq!(found, count);
+                    time
+                });
             });
             group.finish();
 
@@ -78,5 +82,5 @@ fn main() {
             }
         }
     }
-    criterion.final_summary();
+    support::finish(criterion);
 }

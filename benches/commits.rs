@@ -9,14 +9,13 @@
 
 mod support;
 
+use std::cell::{LazyCell, RefCell};
 use std::time::{Duration, Instant};
 
 use criterion::Throughput;
 use logstead::{Acks, Consumer, ConsumerConfig, Producer, Record, Store, Topic, TopicConfig};
-use support::{Payload, Side, plain, rate};
+use support::{Payload, Side, appended, plain, rate};
 use tempfile::TempDir;
-
-const INPUT_RECORDS: u64 = 20_000;
 
 #[derive(Clone, Copy)]
 enum Work {
@@ -60,9 +59,9 @@ impl Service {
         let (producer, payload) =
             (store.producer_with(plain(Acks::All)).unwrap(), Payload::incompressible(100));
         let mut service = Service { work, producer, consumer, input, output, payload, sent: 0, _dir };
-        service.flush(&service.input.clone(), INPUT_RECORDS);
+        service.flush(&service.input.clone(), support::size(200, 20_000));
         // With these commits the store makes its journal.
-        service.commit(500);
+        service.commit(support::size(1, 500));
         service
     }
 
@@ -98,6 +97,7 @@ impl Service {
     }
 
     fn commit(&mut self, count: u64) -> Duration {
+        let before = appended(&self.output);
         let start = Instant::now();
         for _ in 0..count {
             match self.work {
@@ -106,28 +106,34 @@ impl Service {
                 Work::Copy(_) => self.copy(),
             }
         }
-        start.elapsed()
+        let time = start.elapsed();
+        assert!(appended(&self.output) - before >= count);
+        time
     }
 }
 
 fn main() {
     let mut criterion = support::criterion();
     let count = if support::is_quick() { 200 } else { 1_000 };
+    let mut group = criterion.benchmark_group("commits");
+    group.throughput(Throughput::Elements(1));
     for (row, work, partitions) in ROWS {
+        // A service is made only if the filter has chosen its row.
+        let ours = LazyCell::new(|| RefCell::new(Service::new(work, partitions, true)));
+        group.bench_function(row, |bencher| {
+            let mut ours = ours.borrow_mut();
+            bencher.iter_custom(|count| ours.commit(count));
+        });
         let name = format!("commits/{row}");
-        if !support::wants(&name) {
-            continue;
+        if support::wants(&name) {
+            let mut without = Service::new(work, partitions, false);
+            let sides = vec![
+                Side::new("ours", || rate(count, ours.borrow_mut().commit(count))),
+                Side::new("without the journal", || rate(count, without.commit(count))),
+            ];
+            support::print_ratios(&name, "commits/s", 1.0, sides);
         }
-        let [mut ours, mut without] = [true, false].map(|journal| Service::new(work, partitions, journal));
-        let mut group = criterion.benchmark_group("commits");
-        group.throughput(Throughput::Elements(1));
-        group.bench_function(row, |bencher| bencher.iter_custom(|count| ours.commit(count)));
-        group.finish();
-        let sides = vec![
-            Side::new("ours", || rate(count, ours.commit(count))),
-            Side::new("without the journal", || rate(count, without.commit(count))),
-        ];
-        support::print_ratios(&name, "commits/s", 1.0, sides);
     }
-    criterion.final_summary();
+    group.finish();
+    support::finish(criterion);
 }

@@ -1,162 +1,116 @@
-//! Compares a compaction with reading and rewriting the same bytes.
+//! `Store::compact_now` on a log that is synced and in the page cache. Rates are in bytes of values before it.
 //!
-//! The benchmark writes 1 GiB of 1 KiB records (256 MiB with `--quick`) with 100,000 keys. It reads the
-//! closed segments and writes their bytes to a new file, which it syncs. Then it compacts the topic. It does
-//! this three times and prints the ratio of the medians. A compaction keeps only the last record of each key,
-//! so it writes less than the baseline, but it reads everything twice.
-//!
-//! A second benchmark appends 1,000 records of 1 KiB per second to another topic, one by one. It prints the
-//! 99.9th percentile of the time for an append, for six seconds before the compaction and while it runs.
+//! - `few-keys`: values of 1 KiB, of which a tenth stays. Most of the work is reading.
+//! - `many-keys`: values of 100 bytes, of which half stay. Most of the work is in the map of keys.
+//! - `rewrite`: the ratio of `few-keys` to reading the log, writing it to a new file and syncing that.
+//! - `beside`: the 99.9th percentile of the time of an append to another topic, with and without a compaction. It takes
+//!   half a minute, and runs only if the filter is `compact/beside`.
 #![allow(missing_docs, clippy::unwrap_used, reason = "a benchmark")]
-#![allow(
-    clippy::disallowed_types,
-    clippy::disallowed_methods,
-    reason = "the baseline accesses files directly"
-)]
 
 mod support;
 
-use std::fs::File;
-use std::io::{Read, Write};
-use std::path::Path;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use logstead::{Acks, Cleanup, Durability, Record, Store, TopicConfig};
-use support::{MIB, Random, is_quick, plain, rate, temp_dir, wants};
+use criterion::Throughput;
+use logstead::{Acks, CleanupPolicy, Maintenance, Record, Store};
+use support::{Bench, MIB, Payload, Side, TOPIC, limits, page_cache, plain, rate};
 
-const KEYS: u64 = 100_000;
-const RECORD_BYTES: usize = 1_024;
-const ROUNDS: usize = 3;
+/// The records of a log. Their keys take turns.
+struct Backlog {
+    payload: Payload,
+    records: u64,
+    keys: u64,
+}
+
+impl Backlog {
+    fn new(value_bytes: usize, keys: u64, records_per_key: u64) -> Backlog {
+        Backlog { payload: Payload::incompressible(value_bytes), records: keys * records_per_key, keys }
+    }
+
+    fn bytes(&self) -> u64 {
+        self.records * self.payload.mean_bytes as u64
+    }
+
+    /// Writes the records to a new store, which compacts nothing by itself.
+    fn write(&self) -> Bench {
+        let config = page_cache().segment_bytes(128 * MIB).cleanup_policy(CleanupPolicy::COMPACT);
+        let bench = Bench::with(Store::options().maintenance(Maintenance::Manual), config);
+        let producer = bench.producer(plain(Acks::Leader));
+        for (number, value) in (0..self.records).zip(self.payload.values()) {
+            let key = format!("key-{:012}", number % self.keys);
+            producer.send(Record::to(&bench.topic).key(&key).value(value)).unwrap();
+        }
+        producer.close().unwrap();
+        bench.store.sync().unwrap();
+        bench
+    }
+
+    /// Returns the time of the compaction, and checks that it has kept just the last record of each key.
+    fn compact(&self, bench: &Bench) -> Duration {
+        let start = Instant::now();
+        bench.store.compact_now(TOPIC).unwrap();
+        let time = start.elapsed();
+        let kept = bench.topic.partition(0).unwrap().range(..).unwrap();
+        let offsets = kept.map(|record| record.unwrap().record().offset() as u64);
+        assert!(offsets.eq(self.records - self.keys..self.records));
+        time
+    }
+}
+
+/// Appends a record each millisecond until `is_over`, and returns the 99.9th percentile of their times in seconds.
+fn slow_append(bench: &Bench, is_over: impl Fn() -> bool) -> f64 {
+    let topic = bench.store.open_topic("other", page_cache()).unwrap();
+    let partition = topic.partition(0).unwrap();
+    let mut times = Vec::new();
+    while times.is_empty() || !is_over() {
+        let start = Instant::now();
+        partition.append([Record::to(&topic).value(&[7; 1_024])], None, Acks::All).unwrap();
+        times.push(start.elapsed());
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    times.sort();
+    times[times.len() * 999 / 1_000].as_secs_f64()
+}
+
+fn beside() {
+    const ROUNDS: usize = 3;
+    const QUIET_TIME: Duration = Duration::from_secs(6);
+    let backlog = Backlog::new(1_024, 100_000, if support::is_quick() { 3 } else { 10 });
+    let round = |_| {
+        let bench = backlog.write();
+        let start = Instant::now();
+        let without = slow_append(&bench, || start.elapsed() >= QUIET_TIME);
+        std::thread::scope(|scope| {
+            let compaction = scope.spawn(|| bench.store.compact_now(TOPIC).unwrap());
+            slow_append(&bench, || compaction.is_finished()) / without
+        })
+    };
+    let ratio = support::median((0..ROUNDS).map(round).collect()).median;
+    println!("ratio compact/beside/p99.9: {ratio:.2} (budget 2)");
+}
 
 fn main() {
-    if wants("compact/beside") {
-        beside(if is_quick() { 256 * MIB } else { 1_024 * MIB });
+    let scale = if support::is_quick() { 1 } else { 4 };
+    let few_keys = Backlog::new(1_024, support::size(50, 3_200 * scale), 10);
+    let many_keys = Backlog::new(100, support::size(500, 50_000 * scale), 2);
+    let mut criterion = support::criterion();
+    let mut group = support::long_group(&mut criterion, "compact", Duration::from_secs(8));
+    for (name, backlog) in [("few-keys", &few_keys), ("many-keys", &many_keys)] {
+        group.throughput(Throughput::Bytes(backlog.bytes()));
+        group.bench_function(name, |bencher| support::iterate(bencher, || backlog.compact(&backlog.write())));
     }
-    if !wants("compact/rewrite") {
-        return;
+    group.finish();
+
+    let sides = vec![
+        Side::new("ours", || rate(few_keys.bytes(), few_keys.compact(&few_keys.write()))),
+        Side::new("reading and rewriting the log", || {
+            let bench = few_keys.write();
+            rate(few_keys.bytes(), limits::rewrite(&bench.segments(), &bench.beside("rewritten")))
+        }),
+    ];
+    support::print_ratios("compact/rewrite", "MB/s", 1e6, sides);
+    if support::wants("compact/beside") && support::operands() == ["compact/beside"] {
+        beside();
     }
-    let bytes = if is_quick() { 256 * MIB } else { 1_024 * MIB };
-    let mut ratios: Vec<(f64, f64, f64)> = (0..ROUNDS).map(|_| round(bytes)).collect();
-    ratios.sort_by(|a, b| a.0.total_cmp(&b.0));
-    let (ratio, ours, theirs) = ratios[ROUNDS / 2];
-    println!(
-        "ratio compact/{}-MiB/1-KiB-records/{KEYS}-keys: {ratio:.2} ({:.0} MB/s against {:.0} MB/s read and rewritten)",
-        bytes / MIB,
-        ours / 1e6,
-        theirs / 1e6
-    );
-}
-
-/// Returns the ratio, and both rates in input bytes per second.
-fn round(bytes: u64) -> (f64, f64, f64) {
-    let home = temp_dir();
-    let dir = home.path().join("data");
-    let store = Store::open(&dir).unwrap();
-    let config = TopicConfig::default()
-        .durability(Durability::PageCache)
-        .segment_bytes(128 * MIB)
-        .cleanup_policy(Cleanup::COMPACT);
-    let topic = store.create_topic("c", config).unwrap();
-    fill(&store, bytes);
-    drop(topic);
-    let before = log_bytes(&dir.join("c-0"));
-
-    let start = Instant::now();
-    rewrite(&dir.join("c-0"), &home.path().join("rewritten"));
-    let theirs = rate(before, start.elapsed());
-
-    let start = Instant::now();
-    let report = &store.compact_now("c").unwrap()[0];
-    let ours = rate(before, start.elapsed());
-    assert_eq!(report.records_after, KEYS.min(bytes / RECORD_BYTES as u64));
-    eprintln!(
-        "{} records, {} bytes in {:.2?} to {} records, {} bytes",
-        report.records_before, report.bytes_before, report.time, report.records_after, report.bytes_after
-    );
-    (ours / theirs, ours, theirs)
-}
-
-/// Measures the time of an append with and without a running compaction.
-fn beside(bytes: u64) {
-    let home = temp_dir();
-    let store = Store::open(home.path().join("data")).unwrap();
-    let config = TopicConfig::default().durability(Durability::PageCache).segment_bytes(128 * MIB);
-    store.create_topic("c", config.clone().cleanup_policy(Cleanup::COMPACT)).unwrap();
-    let other = store.create_topic("other", config).unwrap();
-    fill(&store, bytes);
-    let partition = other.partition(0).unwrap();
-    let value = [7; RECORD_BYTES];
-    let append_until = |over: &dyn Fn(Duration) -> bool| {
-        let (began, mut times) = (Instant::now(), Vec::new());
-        while !over(began.elapsed()) {
-            let start = Instant::now();
-            partition.append([Record::to(&other).value(&value)], None, Acks::All).unwrap();
-            times.push(start.elapsed());
-            std::thread::sleep(Duration::from_millis(1));
-        }
-        times.sort();
-        (times[times.len() * 999 / 1_000], times.len())
-    };
-    let mut ratios = Vec::new();
-    for _ in 0..ROUNDS {
-        let (without, _) = append_until(&|spent| spent >= Duration::from_secs(6));
-        let running = AtomicBool::new(true);
-        let (with, count) = std::thread::scope(|scope| {
-            scope.spawn(|| {
-                store.compact_now("c").unwrap();
-                running.store(false, Ordering::SeqCst);
-            });
-            append_until(&|_| !running.load(Ordering::SeqCst))
-        });
-        eprintln!("p99.9 of an append: {without:.0?} without, {with:.0?} with ({count} appends)");
-        ratios.push(with.as_secs_f64() / without.as_secs_f64());
-        fill(&store, bytes);
-    }
-    ratios.sort_by(f64::total_cmp);
-    println!("ratio compact/beside/p99.9: {:.2} (budget 2)", ratios[ROUNDS / 2]);
-}
-
-fn fill(store: &Store, bytes: u64) {
-    let producer = store.producer_with(plain(Acks::Leader)).unwrap();
-    let mut random = Random::new(5);
-    let mut value = vec![0; RECORD_BYTES - 30];
-    // First each key once, so that all of them exist. Then random keys.
-    for n in 0..bytes / RECORD_BYTES as u64 {
-        let key = if n < KEYS { n } else { random.next() % KEYS };
-        let word = random.next().to_le_bytes();
-        for chunk in value.chunks_mut(8) {
-            chunk.copy_from_slice(&word[..chunk.len()]);
-        }
-        producer.send(Record::to("c").key(&format!("key-{key:012}")).value(&value)).unwrap();
-    }
-    producer.flush().unwrap();
-}
-
-fn logs(dir: &Path) -> Vec<std::path::PathBuf> {
-    let mut logs: Vec<_> = std::fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
-    logs.retain(|path| path.extension().is_some_and(|extension| extension == "log"));
-    logs.sort();
-    logs
-}
-
-fn log_bytes(dir: &Path) -> u64 {
-    logs(dir).iter().map(|path| std::fs::metadata(path).unwrap().len()).sum()
-}
-
-/// Reads every log and writes its bytes to a new file, which is synced at the end.
-fn rewrite(dir: &Path, to: &Path) {
-    let mut piece = vec![0; 256 * 1024];
-    for path in logs(dir) {
-        let (mut from, mut into) = (File::open(path).unwrap(), File::create(to).unwrap());
-        loop {
-            let read = from.read(&mut piece).unwrap();
-            if read == 0 {
-                break;
-            }
-            into.write_all(&piece[..read]).unwrap();
-        }
-        into.sync_data().unwrap();
-    }
-    std::fs::remove_file(to).unwrap();
+    support::finish(criterion);
 }

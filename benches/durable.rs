@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
 use logstead::{Acks, Producer, Record, Topic, TopicConfig};
-use support::{Bench, Payload, Side, plain, rate};
+use support::{Bench, Payload, Side, appended, plain, rate};
 
 const IN_FLIGHT: usize = 64;
 
@@ -36,6 +36,7 @@ impl Load {
     /// Sends at least `count` records and waits for each. Returns their number and the time.
     fn run(self, bench: &Bench, payload: &Payload, count: u64) -> (u64, Duration) {
         let producer = bench.producer(plain(Acks::All));
+        let before = appended(&bench.topic);
         let start = Instant::now();
         let done = match self {
             Load::Threads(threads) => {
@@ -52,7 +53,9 @@ impl Load {
                 count
             }
         };
-        (done, start.elapsed())
+        let time = start.elapsed();
+        assert_eq!(appended(&bench.topic) - before, done);
+        (done, time)
     }
 }
 
@@ -92,7 +95,6 @@ fn main() {
         });
         group.finish();
     }
-    criterion.final_summary();
 
     let dir = support::temp_dir();
     let time = Duration::from_millis(if support::is_quick() { 150 } else { 500 });
@@ -116,4 +118,5 @@ fn main() {
         ];
         support::print_ratios(&name, "records/s", 1.0, sides);
     }
+    support::finish(criterion);
 }

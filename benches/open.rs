@@ -18,7 +18,7 @@ use std::cell::Cell;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use criterion::Criterion;
+use criterion::{Criterion, Throughput};
 use logstead::{Acks, Store, TopicConfig};
 use support::{Bench, Payload, Side, TOPIC, limits, page_cache, plain, rate, send};
 
@@ -88,6 +88,7 @@ fn main() {
     let segments = clean.segments();
     clean.store.clone().close().unwrap();
     let mut group = criterion.benchmark_group("open");
+    group.throughput(Throughput::Elements(1));
     group.bench_function("clean", |b| b.iter_custom(|count| (0..count).map(|_| open(&dir)).sum()));
 
     let killed = Killed::new(TopicConfig::default(), Acks::All);
@@ -99,7 +100,6 @@ fn main() {
         b.iter_custom(|count| (0..count).map(|_| unsynced.with_copy(open)).sum());
     });
     group.finish();
-    criterion.final_summary();
 
     let stored: u64 = segments.iter().map(|path| path.metadata().unwrap().len()).sum();
     let print = |name: &str, run: &mut dyn FnMut() -> Duration| {
@@ -141,4 +141,5 @@ fn main() {
         Side::new("a mapped scan with CRC-32C, all in the page cache", || limits::mapped_scan(&segments)),
     ];
     support::print_ratios("open/killed-unsynced", "MB/s", 1e6, sides);
+    support::finish(criterion);
 }

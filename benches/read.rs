@@ -1,5 +1,5 @@
 //! Reads from a warm page cache: a scan through a consumer, ranges of single records, random reads by offset, searches
-//! by time, and following a live log.
+//! by time and by key, and following a live log.
 //!
 //! The records have 100 random bytes and are in uncompressed batches of 16 KiB. Every batch is verified
 //! (CRC-32C and structure) when it is first read, and every record is visited. `active` is one growing segment,
@@ -14,6 +14,7 @@
 
 mod support;
 
+use std::cell::LazyCell;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
@@ -25,6 +26,7 @@ use support::{Bench, MIB, Payload, Random, Side, limits, page_cache, plain, rate
 /// The approximate size of a batch in the file, with the default `batch.size`.
 const BATCH_BYTES: usize = 16 * 1024;
 const RECORDS_PER_BATCH: u64 = 150;
+const RECORDS_PER_KEY: u64 = 100;
 const FIRST_TIME: i64 = 1_700_000_000_000;
 
 fn sealed() -> TopicConfig {
@@ -132,6 +134,7 @@ fn ranges(criterion: &mut Criterion) {
     scanned();
 
     let mut group = criterion.benchmark_group("read/range");
+    group.throughput(Throughput::Elements(10));
     group.bench_function("newest-ten/small", |b| b.iter_custom(|count| newest_ten(&small, count)));
     group.bench_function("newest-ten/large", |b| b.iter_custom(|count| newest_ten(&large, count)));
     group.throughput(Throughput::Elements(stored));
@@ -189,6 +192,7 @@ fn filled_by_time(config: TopicConfig) -> Bench {
 
 fn random_reads(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("read/random");
+    group.throughput(Throughput::Elements(1));
     let reads = if support::is_quick() { 50_000 } else { 200_000 };
     for (kind, config) in [("active", page_cache()), ("sealed", sealed())] {
         let bench = filled_by_time(config);
@@ -214,6 +218,45 @@ fn random_reads(criterion: &mut Criterion) {
         let ours = Side::new("ours", || rate(reads / 10, find_times(&partition, reads / 10)));
         support::print_ratios(&format!("read/random/by-time/{kind}"), "reads/s", 1.0, sides(ours));
     }
+    group.finish();
+}
+
+/// The keys `0..keys` take turns, so the records of each are spread over the whole log.
+fn filled_by_key(keys: u64) -> Bench {
+    let bench = Bench::new(page_cache().index_keys(true));
+    let producer = bench.producer(plain(Acks::Leader));
+    for (number, value) in (0..keys * RECORDS_PER_KEY).zip(payload(100).values()) {
+        producer.send(Record::to(&bench.topic).key(&(number % keys).to_be_bytes()).value(value)).unwrap();
+    }
+    producer.close().unwrap();
+    let bench = bench.reopen();
+    // The first search completes the index.
+    bench.topic.last_of(&0_u64.to_be_bytes()).unwrap().unwrap();
+    bench
+}
+
+fn keys(criterion: &mut Criterion) {
+    let keys = support::size(20, 5_000);
+    let bench = LazyCell::new(|| filled_by_key(keys));
+    let mut group = criterion.benchmark_group("read/key");
+    let mut measure = |name: &str, records: u64, search: &dyn Fn(&Partition, u64)| {
+        let mut random = Random::new(2);
+        group.throughput(Throughput::Elements(records));
+        group.bench_function(name, |bencher| {
+            let partition = bench.topic.partition(0).unwrap();
+            bencher.iter(|| search(&partition, random.below(keys)));
+        });
+    };
+    measure("last", 1, &|partition, key| {
+        let found = partition.last_of(&key.to_be_bytes()).unwrap().unwrap();
+        assert_eq!(found.record().offset() as u64, keys * (RECORDS_PER_KEY - 1) + key);
+    });
+    measure("missing", 1, &|partition, key| {
+        assert!(partition.last_of(&(keys + key).to_be_bytes()).unwrap().is_none());
+    });
+    measure("all", RECORDS_PER_KEY, &|partition, key| {
+        visit(partition.of_key(&key.to_be_bytes(), ..).unwrap().map(Result::unwrap), RECORDS_PER_KEY);
+    });
     group.finish();
 }
 
@@ -253,7 +296,9 @@ fn tail(wait: Duration, count: u64) -> Vec<u64> {
             }
             let_sleep(wait);
         }
-        reader.join().unwrap()
+        let delays = reader.join().unwrap();
+        assert_eq!(delays.len() as u64, count);
+        delays
     })
 }
 
@@ -272,6 +317,7 @@ fn pace(delays: Vec<u64>) -> f64 {
 
 fn tails(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("read/tail");
+    group.throughput(Throughput::Elements(1));
     for (kind, wait) in [("spinning", Duration::ZERO), ("blocked", Duration::from_secs(5))] {
         group.bench_function(kind, |bencher| {
             bencher.iter_custom(|count| Duration::from_nanos(tail(wait, count).iter().sum()));
@@ -305,6 +351,7 @@ fn main() {
     scans(&mut criterion);
     ranges(&mut criterion);
     random_reads(&mut criterion);
+    keys(&mut criterion);
     tails(&mut criterion);
-    criterion.final_summary();
+    support::finish(criterion);
 }

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
 use logstead::{Acks, Producer, Record, Topic, TopicConfig};
-use support::{Bench, Payload, Side, plain, rate};
+use support::{Bench, Payload, Side, appended, plain, rate};
 
 const PARTITIONS: u32 = 10;
 const THREADS: u64 = 64;
@@ -36,14 +36,12 @@ impl Ledger {
         (0..PARTITIONS as i32).zip(self.payload.values()).map(record)
     }
 
-    fn commit(&self, producer: &Producer, count: u64) -> Duration {
-        let start = Instant::now();
+    fn commit(&self, producer: &Producer, count: u64) {
         for _ in 0..count {
             let txn = producer.begin().unwrap();
             self.records().for_each(|record| drop(txn.send(record).unwrap()));
             txn.commit().unwrap();
         }
-        start.elapsed()
     }
 
     fn flush(&self, producer: &Producer, count: u64) -> Duration {
@@ -56,51 +54,53 @@ impl Ledger {
         start.elapsed()
     }
 
-    /// Returns the transactions per second of so many threads.
-    fn commit_in_threads(&self, threads: u64, each: u64) -> f64 {
-        let producers: Vec<_> = (0..threads).map(|_| self.bench.producer(plain(Acks::All))).collect();
+    /// Returns the time in which each producer commits `each` transactions, on a thread of its own.
+    fn commit_in_threads(&self, producers: &[Producer], each: u64) -> Duration {
+        let before = appended(&self.bench.topic);
         let start = Instant::now();
         std::thread::scope(|scope| {
-            for producer in &producers {
+            for producer in producers {
                 scope.spawn(|| self.commit(producer, each));
             }
         });
-        rate(threads * each, start.elapsed())
+        let time = start.elapsed();
+        // Markers have offsets too.
+        let records = producers.len() as u64 * each * u64::from(PARTITIONS);
+        assert!(appended(&self.bench.topic) - before > records);
+        time
     }
 }
 
 fn main() {
     let ledger = Ledger::new();
-    let producer = ledger.bench.producer(plain(Acks::All));
+    let many =
+        Vec::from_iter((0..support::size(4, THREADS)).map(|_| ledger.bench.producer(plain(Acks::All))));
+    let one = &many[..1];
     let mut criterion: Criterion = support::criterion();
     let mut group = criterion.benchmark_group("transactions");
-    group.throughput(Throughput::Elements(1));
-    group.bench_function("ten-partitions", |bencher| {
-        bencher.iter_custom(|count| ledger.commit(&producer, count));
-    });
+    for (name, producers) in [("ten-partitions", one), ("threads", &many)] {
+        group.throughput(Throughput::Elements(producers.len() as u64));
+        group.bench_function(name, |bencher| {
+            bencher.iter_custom(|each| ledger.commit_in_threads(producers, each));
+        });
+    }
     group.finish();
-    criterion.final_summary();
 
-    let time = if support::is_quick() { 0.15 } else { 0.5 };
-    // The first run warms up, and shows how many transactions fit into the time of a measurement.
-    let fitting = |run: &dyn Fn(u64) -> f64| ((run(20) * time) as u64).max(20);
-    if support::wants("transactions/ten-partitions") {
-        let count = fitting(&|count| rate(count, ledger.commit(&producer, count)));
-        let sides = vec![
-            Side::new("ours", || rate(count, ledger.commit(&producer, count))),
-            Side::new("a flush of the same records and one durable append", || {
-                rate(count, ledger.flush(&producer, count))
-            }),
-        ];
-        support::print_ratios("transactions/ten-partitions", "transactions/s", 1.0, sides);
-    }
-    if support::wants("transactions/threads") {
-        let one = fitting(&|count| ledger.commit_in_threads(1, count));
-        let each = (fitting(&|count| ledger.commit_in_threads(THREADS, count.div_ceil(10))) / THREADS).max(2);
-        let sides = vec![
-            Side::new("64 threads", || ledger.commit_in_threads(THREADS, each)),
-            Side::new("one thread", || ledger.commit_in_threads(1, one)),
-        ];
-        support::print_ratios("transactions/threads", "transactions/s", 1.0, sides);
-    }
+    let each = if support::is_quick() { 200 } else { 800 };
+    let commit_rate = |producers: &[Producer], each: u64| {
+        rate(producers.len() as u64 * each, ledger.commit_in_threads(producers, each))
+    };
+    let sides = vec![
+        Side::new("ours", || commit_rate(one, each)),
+        Side::new("a flush of the same records and one durable append", || {
+            rate(each, ledger.flush(&one[0], each))
+        }),
+    ];
+    support::print_ratios("transactions/ten-partitions", "transactions/s", 1.0, sides);
+    let sides = vec![
+        Side::new("64 threads", || commit_rate(&many, each / 10)),
+        Side::new("one thread", || commit_rate(one, each)),
+    ];
+    support::print_ratios("transactions/threads", "transactions/s", 1.0, sides);
+    support::finish(criterion);
 }

@@ -1,5 +1,5 @@
 //! Runs one operation repeatedly and nothing else, for profilers and for counting instructions: see
-//! `CONTRIBUTING.md`.
+//! `benches/README.md`.
 //!
 //! ```text
 //! cargo bench -p benches --bench walk -- PATH COUNT [sealed]

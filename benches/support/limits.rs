@@ -200,3 +200,18 @@ pub fn map(path: &Path) -> Mmap {
     // SAFETY: the file belongs to this benchmark. Nobody writes or truncates it while it is mapped.
     unsafe { Mmap::map(&file).unwrap() }
 }
+
+/// Reads the files and writes their bytes to a new file, which is synced. Returns the time.
+pub fn rewrite(paths: &[PathBuf], to: &Path) -> Duration {
+    let mut buffer = vec![0; BUFFER_BYTES];
+    let start = Instant::now();
+    let mut copy = File::create(to).unwrap();
+    for path in paths {
+        let mut file = File::open(path).unwrap();
+        while let read @ 1.. = file.read(&mut buffer).unwrap() {
+            copy.write_all(&buffer[..read]).unwrap();
+        }
+    }
+    copy.sync_data().unwrap();
+    start.elapsed()
+}

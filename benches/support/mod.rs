@@ -22,21 +22,63 @@ pub mod limits;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use criterion::Criterion;
-use logstead::{Acks, Compression, Durability, Producer, ProducerConfig, Record, Store, Topic, TopicConfig};
+use criterion::measurement::WallTime;
+use criterion::{Bencher, BenchmarkGroup, Criterion, SamplingMode};
+use logstead::{
+    Acks, Compression, Durability, Producer, ProducerConfig, Record, Store, StoreOptions, Topic, TopicConfig,
+};
 use tempfile::TempDir;
 
 pub const MIB: u64 = 1 << 20;
 pub const TOPIC: &str = "bench";
 
-/// The criterion settings of all groups. The times are short, because the ratios matter more.
+/// Criterion reports a smaller change as noise.
+const NOISE: f64 = 0.15;
+
+/// The criterion settings of all groups. A benchmark takes about two seconds with them.
 pub fn criterion() -> Criterion {
     Criterion::default()
         .sample_size(10)
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_secs(1))
-        .without_plots()
+        // With the default of 100,000, drawing the plots would take longer than the measurement.
+        .nresamples(10_000)
+        .noise_threshold(NOISE)
+        .output_directory(&criterion_home())
         .configure_from_args()
+}
+
+/// The directory of criterion's baselines and reports.
+fn criterion_home() -> PathBuf {
+    let in_target = || Path::new(env!("CARGO_TARGET_TMPDIR")).with_file_name("criterion");
+    std::env::var_os("CRITERION_HOME").map_or_else(in_target, PathBuf::from)
+}
+
+/// Writes the index of the HTML report, and says where it is.
+pub fn finish(criterion: Criterion) {
+    criterion.final_summary();
+    let index = criterion_home().join("report/index.html");
+    if is_measured() && index.exists() {
+        println!("{} is done. The report is {}", env!("CARGO_CRATE_NAME"), index.display());
+    }
+}
+
+/// A group for long iterations. Its 20 samples have the same number of them, and take `time` with their preparation.
+pub fn long_group<'c>(
+    criterion: &'c mut Criterion,
+    name: &str,
+    time: Duration,
+) -> BenchmarkGroup<'c, WallTime> {
+    let mut group = criterion.benchmark_group(name);
+    group.sampling_mode(SamplingMode::Flat).sample_size(20).warm_up_time(time / 10).measurement_time(time);
+    group
+}
+
+/// Measures an iteration that prepares its own input, checks its result, and returns the time of the work between.
+///
+/// Criterion chooses the number of iterations by their whole time. So make an input that they share before this call.
+pub fn iterate(bencher: &mut Bencher<'_>, mut iteration: impl FnMut() -> Duration) {
+    bencher.iter_custom(|count| (0..count).map(|_| iteration()).sum());
 }
 
 /// A new directory on the disk that is measured.
@@ -62,9 +104,8 @@ impl logstead::Clock for StdClock {
     }
 }
 
-/// Opens a store with default options. With `LOGSTEAD_BENCH_STD_CLOCK=1`, for valgrind, it uses [`StdClock`].
-fn open_store(dir: &Path) -> Store {
-    let mut options = Store::options();
+/// Opens a store. With `LOGSTEAD_BENCH_STD_CLOCK=1`, for valgrind, it uses [`StdClock`].
+fn open_store(dir: &Path, mut options: StoreOptions) -> Store {
     if std::env::var_os("LOGSTEAD_BENCH_STD_CLOCK").is_some() {
         options = options.clock(StdClock(Instant::now()));
     }
@@ -96,21 +137,21 @@ pub fn is_quick() -> bool {
     has_flag("--quick") || std::env::var_os("LOGSTEAD_FULL").is_none()
 }
 
+/// Chooses the size of an input: `once` if each benchmark only runs once, and otherwise `measured`.
+pub fn size(once: u64, measured: u64) -> u64 {
+    if is_measured() { measured } else { once }
+}
+
 /// The payload bytes of one run of a ratio.
 pub fn run_bytes() -> u64 {
-    match is_measured() {
-        false => MIB,
-        true if is_quick() => 64 * MIB,
-        true => 256 * MIB,
-    }
+    size(MIB, if is_quick() { 64 * MIB } else { 256 * MIB })
 }
 
 /// Whether to measure the ratio with this name. Criterion's filter applies, and nothing is measured with
 /// `--test` or `--list`.
 pub fn wants(name: &str) -> bool {
-    let is_chosen = |filter: &String| match has_flag("--exact") {
-        true => name == filter,
-        false => regex::Regex::new(filter).unwrap().is_match(name),
+    let is_chosen = |filter: &String| {
+        if has_flag("--exact") { name == filter } else { regex::Regex::new(filter).unwrap().is_match(name) }
     };
     is_measured() && !has_flag("--profile-time") && operands().iter().all(is_chosen)
 }
@@ -229,8 +270,12 @@ pub struct Bench {
 
 impl Bench {
     pub fn new(config: TopicConfig) -> Self {
+        Bench::with(Store::options(), config)
+    }
+
+    pub fn with(options: StoreOptions, config: TopicConfig) -> Self {
         let dir = temp_dir();
-        let store = open_store(&dir.path().join("store"));
+        let store = open_store(&dir.path().join("store"), options);
         // The generated timestamps can be old, and retention must not delete these records.
         let topic = store.create_topic(TOPIC, config.retention_ms(None)).unwrap();
         Bench { topic, store, dir }
@@ -243,11 +288,12 @@ impl Bench {
         bench.reopen()
     }
 
+    /// Closes the store, and opens it with the default options.
     pub fn reopen(self) -> Self {
         let Bench { store, dir, topic } = self;
         drop(topic);
         store.close().unwrap();
-        let store = open_store(&dir.path().join("store"));
+        let store = open_store(&dir.path().join("store"), Store::options());
         let topic = store.topic(TOPIC).unwrap();
         Bench { topic, store, dir }
     }
@@ -289,8 +335,14 @@ pub fn plain(acks: Acks) -> ProducerConfig {
     ProducerConfig::default().acks(acks).compression(Compression::None)
 }
 
+/// The offsets that all partitions of a topic have used.
+pub fn appended(topic: &Topic) -> u64 {
+    topic.iter_partitions().map(|partition| partition.try_log_end_offset().unwrap() as u64).sum()
+}
+
 /// Sends `count` records one by one and flushes. Returns the time, including the flush.
 pub fn send(producer: &Producer, topic: &Topic, payload: &Payload, count: u64) -> Duration {
+    let before = appended(topic);
     let mut values = payload.values();
     let start = Instant::now();
     for _ in 0..count {
@@ -298,7 +350,9 @@ pub fn send(producer: &Producer, topic: &Topic, payload: &Payload, count: u64) -
         producer.send(Record::to(topic).value(value)).unwrap();
     }
     producer.flush().unwrap();
-    start.elapsed()
+    let time = start.elapsed();
+    assert_eq!(appended(topic) - before, count);
+    time
 }
 
 /// Reads everything through a new consumer and looks at each record. Returns the number of records, their
