@@ -1,4 +1,4 @@
-//! Draws the README's bar chart of the four main workloads.
+//! Draws the README's bar chart of the main workloads.
 //!
 //! The background is transparent, and all colours have a medium brightness, so one file serves light and dark pages.
 
@@ -9,24 +9,40 @@ use plotters::prelude::*;
 use plotters::style::text_anchor::{HPos, Pos, VPos};
 
 use crate::figures::{Figures, median, short};
-use crate::tables::{self, Row};
+use crate::tables::{
+    APPEND, REPLAY, Row, SCAN, SEND, SYNCED_APPEND_1, SYNCED_APPEND_8, SYNCED_SEND_1, SYNCED_SEND_8,
+};
 
 const FILE: &str = "chart.svg";
-const SIZE: (u32, u32) = (840, 500);
+const SIZE: (u32, u32) = (900, 760);
 
-/// The figure and the title of each panel.
-const WORKLOADS: [(&str, &str); 4] = [
-    ("append-100", "Appending in batches of 100, without a sync"),
-    ("scan-100", "Reading a log in order"),
-    ("durable-1", "Durable appends, 1 thread"),
-    ("durable-8", "Durable appends, 8 threads"),
+/// A title, and the rows whose calls get a bar. All rows of a panel have the same peers.
+struct Panel {
+    title: &'static str,
+    calls: &'static [(&'static str, Row)],
+}
+
+const PANELS: [Panel; 6] = [
+    Panel { title: "Batches of 100, into process memory", calls: &[("Producer::send", SEND)] },
+    Panel { title: "Batches of 100, into the page cache", calls: &[("Partition::append", APPEND)] },
+    Panel {
+        title: "Synced appends, 1 thread",
+        calls: &[("Producer::send", SYNCED_SEND_1), ("Partition::append", SYNCED_APPEND_1)],
+    },
+    Panel {
+        title: "Synced appends, 8 threads",
+        calls: &[("Producer::send", SYNCED_SEND_8), ("Partition::append", SYNCED_APPEND_8)],
+    },
+    Panel { title: "Reading a log in order", calls: &[("Consumer::poll", SCAN)] },
+    Panel { title: "Replay of typed events", calls: &[("Events::read", REPLAY)] },
 ];
+const CALLS_MAX: usize = 2;
 /// A panel shows this many of the fastest peers, and the well-known ones wherever they rank.
 const FASTEST_PEERS: usize = 3;
 const WELL_KNOWN_PEERS: [&str; 3] = ["SQLite", "fjall", "redb"];
-const BARS_MAX: usize = 1 + FASTEST_PEERS + WELL_KNOWN_PEERS.len();
+const BARS_MAX: usize = CALLS_MAX + FASTEST_PEERS + WELL_KNOWN_PEERS.len();
 const FOOTNOTE: &str =
-    "Records per second, each with 100 bytes. A bar is the median of five rounds, or with * a single round.";
+    "Records per second, each about 100 bytes. A bar is a median, or with * a single round.";
 
 const TEXT: RGBColor = RGBColor(0x76, 0x7d, 0x86);
 const OUR_BAR: RGBColor = RGBColor(0x1f, 0x7a, 0xe0);
@@ -38,7 +54,7 @@ const FOOTNOTE_SIZE: u32 = 16;
 
 const FOOTNOTE_HEIGHT: u32 = 26;
 const TITLE_HEIGHT: u32 = 34;
-const NAME_WIDTH: u32 = 104;
+const NAME_WIDTH: u32 = 170;
 const VALUE_WIDTH: u32 = 72;
 const LABEL_GAP: i32 = 6;
 /// The part of its line that a bar fills.
@@ -56,8 +72,8 @@ pub fn draw(dir: &Path, figures: &Figures) {
     let path = dir.join(FILE);
     let page = SVGBackend::new(&path, SIZE).into_drawing_area();
     let (panels, footer) = page.split_vertically(SIZE.1 - FOOTNOTE_HEIGHT);
-    for (panel, (figure, title)) in panels.split_evenly((2, 2)).iter().zip(WORKLOADS) {
-        draw_panel(panel, title, &bars(tables::row_of(figure), figures));
+    for (area, panel) in panels.split_evenly((3, 2)).iter().zip(&PANELS) {
+        draw_panel(area, panel.title, &bars(panel, figures));
     }
     footer
         .draw_text(FOOTNOTE, &font(FOOTNOTE_SIZE, FontStyle::Normal, TEXT), (LABEL_GAP, LABEL_GAP))
@@ -65,13 +81,18 @@ pub fn draw(dir: &Path, figures: &Figures) {
     page.present().unwrap();
 }
 
-/// Returns the bars of a workload, the longest first.
-fn bars(row: &Row, figures: &Figures) -> Vec<Bar> {
-    let ours = row.ours(figures).unwrap_or_else(|| panic!("the figure {} is missing", row.figure));
-    let mut bars = vec![Bar { name: "logstead".to_owned(), rate: median(ours), is_ours: true }];
-    for (rank, (peer, rounds)) in row.peers(figures).enumerate() {
+/// Returns the bars of a panel, the longest first.
+fn bars(panel: &Panel, figures: &Figures) -> Vec<Bar> {
+    let ours =
+        |row: &Row| row.ours(figures).unwrap_or_else(|| panic!("the figure {} is missing", row.figure));
+    let mut bars = Vec::new();
+    for (call, row) in panel.calls {
+        bars.push(Bar { name: (*call).to_owned(), rate: median(ours(row)), is_ours: true });
+    }
+    let (_, row) = &panel.calls[0];
+    for (rank, (peer, rounds)) in row.peers(figures).into_iter().enumerate() {
         if rank < FASTEST_PEERS || WELL_KNOWN_PEERS.contains(&peer) {
-            let star = if rounds.len() < ours.len() { "*" } else { "" };
+            let star = if rounds.len() < ours(row).len() { "*" } else { "" };
             bars.push(Bar { name: format!("{peer}{star}"), rate: median(rounds), is_ours: false });
         }
     }

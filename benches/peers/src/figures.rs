@@ -8,10 +8,19 @@ const FILE: &str = "figures.tsv";
 
 #[derive(Default)]
 pub struct Figures {
-    /// The machine, and how the run went.
-    pub circumstances: String,
+    pub circumstances: Circumstances,
     /// For each figure and side, one value per round.
     rounds: BTreeMap<String, BTreeMap<String, Vec<f64>>>,
+}
+
+#[derive(Default)]
+pub struct Circumstances {
+    /// Sentences about the machine, and about the versions of logstead and its peers.
+    pub machine: String,
+    pub versions: String,
+    /// The number of steps, and of those that started while another program was running.
+    pub steps: usize,
+    pub disturbed: usize,
 }
 
 impl Figures {
@@ -43,7 +52,11 @@ impl Figures {
     }
 
     pub fn save(&self, dir: &Path) {
-        let mut text = format!("# {}\nfigure\tside\tone value for each round\n", self.circumstances);
+        let Circumstances { machine, versions, steps, disturbed } = &self.circumstances;
+        let mut text = format!(
+            "# machine: {machine}\n# versions: {versions}\n# steps: {steps}\n# disturbed: {disturbed}\n\
+             figure\tside\tone value for each round\n"
+        );
         for (figure, side, rounds) in self.rows() {
             let rounds: Vec<_> = rounds.iter().map(|value| format!("{value:.3}")).collect();
             let _ = writeln!(text, "{figure}\t{side}\t{}", rounds.join("\t"));
@@ -52,17 +65,48 @@ impl Figures {
         std::fs::write(dir.join(FILE), text).unwrap();
     }
 
-    pub fn load(dir: &Path) -> Figures {
+    pub fn load(dir: &Path) -> Result<Figures, String> {
         let path = dir.join(FILE);
-        let text = std::fs::read_to_string(&path).unwrap_or_else(|why| panic!("{}: {why}", path.display()));
-        let circumstances = text.lines().next().unwrap().trim_start_matches("# ").to_owned();
+        let text = std::fs::read_to_string(&path).map_err(|why| format!("{}: {why}", path.display()))?;
+        let mut lines = text.lines();
+        let mut comment = |name: &str| {
+            let text = lines.next().and_then(|line| line.strip_prefix(&format!("# {name}: ")));
+            text.ok_or_else(|| format!("{} lacks the line \"# {name}:\"; measure again", path.display()))
+        };
+        let circumstances = Circumstances {
+            machine: comment("machine")?.to_owned(),
+            versions: comment("versions")?.to_owned(),
+            steps: comment("steps")?.parse().unwrap(),
+            disturbed: comment("disturbed")?.parse().unwrap(),
+        };
         let mut figures = Figures { circumstances, ..Figures::default() };
-        for line in text.lines().skip(2) {
+        for line in lines.skip(1) {
             let mut words = line.split('\t');
-            let (figure, side) = (words.next().unwrap(), words.next().unwrap());
-            words.for_each(|value| figures.add(figure, side, value.parse().unwrap()));
+            let figure = words.next().unwrap();
+            let side = words.next().unwrap();
+            for value in words {
+                figures.add(figure, side, value.parse().unwrap());
+            }
         }
-        figures
+        Ok(figures)
+    }
+
+    /// Adds the figures of another run. A figure that both have is replaced with all its sides, so that a ratio never
+    /// compares two runs.
+    pub fn merge(&mut self, later: Figures) -> Result<(), String> {
+        let ours = &mut self.circumstances;
+        let theirs = later.circumstances;
+        for (one, other) in [(&ours.machine, &theirs.machine), (&ours.versions, &theirs.versions)] {
+            if one != other {
+                return Err(format!(
+                    "these runs do not belong on one page; repeat one of them:\n{one}\n{other}"
+                ));
+            }
+        }
+        ours.steps += theirs.steps;
+        ours.disturbed += theirs.disturbed;
+        self.rounds.extend(later.rounds);
+        Ok(())
     }
 }
 
@@ -77,14 +121,19 @@ pub fn median(values: &[f64]) -> f64 {
     if sorted.len().is_multiple_of(2) { (sorted[middle - 1] + sorted[middle]) / 2.0 } else { sorted[middle] }
 }
 
-/// Returns half the distance between the highest and the lowest value, in percent of the median. Of five values or
-/// more, the two extremes are left out first. A single value has no spread.
-pub fn spread(values: &[f64]) -> String {
+/// Returns the distance between the highest and the lowest value. Of five values or more, the two extremes are left
+/// out first. A single value has no range.
+pub fn range(values: &[f64]) -> Option<f64> {
     let sorted = sorted(values);
     match if sorted.len() < 5 { &sorted[..] } else { &sorted[1..sorted.len() - 1] } {
-        [low, .., high] => format!(" ±{:.0}%", (high - low) / median(values) * 50.0),
-        _ => String::new(),
+        [low, .., high] => Some(high - low),
+        _ => None,
     }
+}
+
+/// Returns half the range, in percent of the median.
+pub fn spread(values: &[f64]) -> String {
+    range(values).map(|range| format!(" ±{:.0}%", range / median(values) * 50.0)).unwrap_or_default()
 }
 
 /// Writes a number with two or three digits.

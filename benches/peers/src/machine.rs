@@ -66,7 +66,6 @@ fn processor_ticks() -> (u64, u64) {
 
 /// Returns a sentence about the processor, the memory and the file system of a directory.
 pub fn describe(home: &Path) -> String {
-    let read = |path: &str| std::fs::read_to_string(path).unwrap_or_default();
     let field = |text: &str, name: &str| {
         let line = text.lines().find(|line| line.starts_with(name)).unwrap_or_default();
         line.split(':').nth(1).unwrap_or("unknown").trim().to_owned()
@@ -74,10 +73,24 @@ pub fn describe(home: &Path) -> String {
     let cpu = read("/proc/cpuinfo");
     let cores = cpu.lines().filter(|line| line.starts_with("processor")).count();
     let family = format!("family {} model {}", field(&cpu, "cpu family"), field(&cpu, "model\t"));
+    let has_vaes = field(&cpu, "flags").split(' ').any(|flag| flag == "vaes");
+    let memory_kib: u64 = field(&read("/proc/meminfo"), "MemTotal").trim_end_matches(" kB").parse().unwrap();
+    format!(
+        "The machine has {cores} cores of an {} ({family}, {} VAES), {} GiB of memory, Linux {}, and {}.",
+        field(&cpu, "model name"),
+        if has_vaes { "with" } else { "without" },
+        memory_kib.div_ceil(1 << 20),
+        read("/proc/sys/kernel/osrelease").split('-').next().unwrap_or_default().trim(),
+        file_system(home),
+    )
+}
+
+/// Returns the kind and the options of the file system of a directory.
+pub fn file_system(dir: &Path) -> String {
     let mounts = read("/proc/mounts");
-    let home = home.canonicalize().unwrap_or_default();
+    let dir = dir.canonicalize().unwrap_or_default();
     let point =
-        |line: &&str| line.split(' ').nth(1).filter(|point| home.starts_with(point)).map_or(0, str::len);
+        |line: &&str| line.split(' ').nth(1).filter(|point| dir.starts_with(point)).map_or(0, str::len);
     let mount = mounts.lines().filter(|line| point(line) > 0).max_by_key(point).unwrap_or_default();
     let [device, kind, options] = [0, 2, 3].map(|at| mount.split(' ').nth(at).unwrap_or("unknown"));
     // The length of a file that grows is synced through the journal, which takes as long as syncing the data.
@@ -92,14 +105,9 @@ pub fn describe(home: &Path) -> String {
         true => " without a journal",
         false => "",
     };
-    let has_vaes = field(&cpu, "flags").split(' ').any(|flag| flag == "vaes");
-    let memory_kib: u64 = field(&read("/proc/meminfo"), "MemTotal").trim_end_matches(" kB").parse().unwrap();
-    format!(
-        "The machine has {cores} cores of an {} ({family}, {} VAES), {} GiB of memory, Linux {}, and \
-         {kind}{journal}, mounted with `{options}`.",
-        field(&cpu, "model name"),
-        if has_vaes { "with" } else { "without" },
-        memory_kib.div_ceil(1 << 20),
-        read("/proc/sys/kernel/osrelease").split('-').next().unwrap_or_default().trim(),
-    )
+    format!("{kind}{journal}, mounted with `{options}`")
+}
+
+fn read(path: &str) -> String {
+    std::fs::read_to_string(path).unwrap_or_default()
 }

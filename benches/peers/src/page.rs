@@ -1,22 +1,41 @@
-//! Replaces the chart and the tables in `docs/benchmarks/`. A table is between two comments, such as `<!-- logs -->`
-//! and `<!-- end -->`. The text around them stays as it is.
+//! Replaces the chart and the tables in `docs/benchmarks/` and in the README. A table is between two comments, such as
+//! `<!-- logs -->` and `<!-- end -->`. The text around them stays as it is.
 
 use std::fmt::Write;
 use std::path::Path;
 
-use crate::figures::{Figures, median, short, spread};
+use crate::figures::{Circumstances, Figures, median, short, spread};
 use crate::logs::peer;
-use crate::tables::{Cell, Row, TABLES, Table};
+use crate::ratio::Ratio;
+use crate::tables::{Cell, README, Row, TABLES, Table, WORST_LOSS};
+use crate::{ROUNDS, image};
 
-pub fn write(dir: &Path, figures: &Figures) {
+/// The directory of the page in the repository.
+pub const DIR: &str = "docs/benchmarks";
+
+/// Writes nothing if a figure is missing. Only those from the image are optional.
+pub fn write(repository: &Path, figures: &Figures) -> Result<(), String> {
+    let missing = rows().filter(|row| row.ours(figures).is_none() && !row.figure.starts_with(image::PREFIX));
+    let missing = Vec::from_iter(missing.map(|row| row.figure));
+    if !missing.is_empty() {
+        return Err(format!("the page was not written; measure these figures first: {}", missing.join(", ")));
+    }
+    let dir = repository.join(DIR);
     let page = dir.join("README.md");
-    replace(&page, "machine", &format!("{}\n", figures.circumstances));
+    replace(&page, "machine", &circumstances(&figures.circumstances));
     for table in TABLES {
         replace(&page, table.name, &markdown(table, figures));
     }
     replace(&dir.join("notes.md"), "guarantees", &guarantees());
-    crate::chart::draw(dir, figures);
-    eprintln!("The tables in {} are new. Check the text beside them.", page.display());
+    replace(&repository.join("README.md"), "speed", &summary(figures));
+    crate::chart::draw(&dir, figures);
+    warn_of_worse_losses(figures);
+    eprintln!("The tables in {DIR} and in the README are new. Check the text beside them.");
+    Ok(())
+}
+
+fn rows() -> impl Iterator<Item = &'static Row> {
+    TABLES.iter().flat_map(|table| table.rows)
 }
 
 fn replace(path: &Path, name: &str, new: &str) {
@@ -27,47 +46,101 @@ fn replace(path: &Path, name: &str, new: &str) {
     std::fs::write(path, format!("{before}{begin}{new}\n<!-- end -->{after}")).unwrap();
 }
 
+fn circumstances(Circumstances { machine, versions, steps, disturbed }: &Circumstances) -> String {
+    let load = match disturbed {
+        0 => "No step began while the machine was busy.".to_owned(),
+        _ => format!("{disturbed} of {steps} steps began while the machine was busy."),
+    };
+    format!("{versions}\n\n{machine} {load}\n")
+}
+
+/// Returns a table, or a sentence if it has no figures or most of its ratios are unsteady.
 fn markdown(table: &Table, figures: &Figures) -> String {
     let lines = "---:|".repeat(table.headings.len());
     let mut text = format!("| | logstead | {} |\n|---|---:|{lines}\n", table.headings.join(" | "));
+    let mut ratios = Vec::new();
+    let mut rounds = Vec::new();
     for row in table.rows {
-        let ours = row.ours(figures).unwrap_or_else(|| panic!("the figure {} is missing", row.figure));
-        let cells = row.cells.iter().map(|content| cell(*content, row, ours, figures).unwrap_or_default());
-        let _ = writeln!(
-            text,
-            "| {} | {} | {} |",
-            row.what,
-            value(ours, row),
-            cells.collect::<Vec<_>>().join(" | ")
-        );
+        let Some(ours) = row.ours(figures) else { continue };
+        rounds.push(ours.len());
+        let _ = write!(text, "| {} | {} |", row.what, value(ours, row));
+        for content in row.cells {
+            let (shown, ratio) = cell(*content, row, figures).unwrap_or_default();
+            let _ = write!(text, " {shown}{} |", ratio.as_ref().map_or("", Ratio::mark));
+            ratios.extend(ratio);
+        }
+        text.push('\n');
     }
-    text
+    let unsteady = ratios.iter().filter(|ratio| ratio.is_unsteady()).count();
+    if unsteady > ratios.len() / 2 {
+        eprintln!("The table {:?} is left out, because its rounds differ too much.", table.name);
+        return "This table is left out, because its rounds differ by more than most of its ratios show.\n"
+            .to_owned();
+    }
+    match rounds.into_iter().min() {
+        None => "These figures were not measured.\n".to_owned(),
+        Some(fewest @ ..ROUNDS) => {
+            format!("{text}\nThis table has figures from only {fewest} of {ROUNDS} rounds.\n")
+        }
+        Some(_) => text,
+    }
 }
 
 fn value(rounds: &[f64], row: &Row) -> String {
     format!("{} {}{}", short(median(rounds)), row.unit, spread(rounds))
 }
 
-/// Returns `None` if the side was not measured.
-fn cell(cell: Cell, row: &Row, ours: &[f64], figures: &Figures) -> Option<String> {
-    // The ratios are taken within each round, in which the machine was in the same state for both sides.
-    let ratios = |theirs: &[f64]| -> Vec<_> {
-        ours.iter().zip(theirs).map(|(ours, theirs)| row.ratio(*ours, *theirs)).collect()
-    };
-    let ratio = |theirs| format!("**{}**{}", short(median(&ratios(theirs))), spread(&ratios(theirs)));
+/// Returns the text of a cell and the comparison that it shows, or `None` if the side was not measured.
+fn cell(cell: Cell, row: &Row, figures: &Figures) -> Option<(String, Option<Ratio>)> {
+    let to = |figure, side| Ratio::of(row, figures, figures.of(figure, side)?);
+    let bold = |ratio: Ratio| (ratio.to_string(), Some(ratio));
     Some(match cell {
         Cell::Best(place) => {
-            let mut peers: Vec<_> =
-                row.peers(figures).filter(|(_, rounds)| rounds.len() == ours.len()).collect();
-            peers.sort_by(|(_, one), (_, other)| median(&ratios(one)).total_cmp(&median(&ratios(other))));
-            let (name, theirs) = *peers.get(place)?;
-            format!("{name} {}", ratio(theirs))
+            let (name, ratio) = ranking(row, figures).into_iter().nth(place)?;
+            (format!("{name} {ratio}"), Some(ratio))
         }
-        Cell::Ratio(side) => ratio(figures.of(row.figure, side)?),
-        Cell::RatioTo(figure, side) => ratio(figures.of(figure, side)?),
-        Cell::Value(side) => value(figures.of(row.figure, side)?, row),
-        Cell::Text(text) => text.to_owned(),
+        Cell::Ratio(side) => bold(to(row.figure, side)?),
+        Cell::RatioTo(figure, side) => bold(to(figure, side)?),
+        Cell::Value(side) => (value(figures.of(row.figure, side)?, row), to(row.figure, side)),
+        Cell::Text(text) => (text.to_owned(), None),
     })
+}
+
+/// Returns the ratios to the peers that ran in all rounds, the best peer first.
+fn ranking<'f>(row: &Row, figures: &'f Figures) -> Vec<(&'f str, Ratio)> {
+    let peers = row.peers(figures).into_iter();
+    let mut ratios =
+        Vec::from_iter(peers.filter_map(|(name, theirs)| Some((name, Ratio::of(row, figures, theirs)?))));
+    ratios.retain(|(_, ratio)| ratio.has_all_rounds);
+    ratios.sort_by(|(_, one), (_, other)| one.median().total_cmp(&other.median()));
+    ratios
+}
+
+/// Returns the table of the README.
+fn summary(figures: &Figures) -> String {
+    let mut text = String::from("| what | SQLite | the best peer |\n|---|---:|---|\n");
+    for row in README {
+        let peers = ranking(row, figures);
+        let sqlite = peers.iter().find(|(name, _)| *name == "SQLite").map(|(_, ratio)| ratio.in_words());
+        let best = peers.first().map(|(name, ratio)| format!("{} ({name})", ratio.in_words()));
+        let _ = writeln!(
+            text,
+            "| {} | {} | {} |",
+            row.what,
+            sqlite.unwrap_or_default(),
+            best.unwrap_or_default()
+        );
+    }
+    text
+}
+
+/// The README calls one row the worst loss, which new figures can make untrue.
+fn warn_of_worse_losses(figures: &Figures) {
+    let loss = |row: &Row| ranking(row, figures).first().map(|(_, ratio)| ratio.median());
+    let Some(worst) = loss(&WORST_LOSS) else { return };
+    for row in rows().filter(|row| loss(row).is_some_and(|ratio| ratio < worst)) {
+        eprintln!("{} is a worse loss than the README's worst. Change WORST_LOSS in tables.rs.", row.figure);
+    }
 }
 
 fn guarantees() -> String {

@@ -7,8 +7,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use crate::figures::Figures;
+use crate::image::{self, Image};
 use crate::step::{Group, Workload};
-use crate::{logs, machine, service, tables};
+use crate::{logs, machine, service, tables, versions};
 
 /// A step that takes longer is cancelled.
 const STEP_TIME_MAX: Duration = Duration::from_secs(600);
@@ -29,11 +30,38 @@ pub fn find(id: &str) -> Option<(&'static Group, &'static Workload)> {
 pub struct Plan<'a> {
     pub rounds: usize,
     pub quick: bool,
-    /// Only workloads whose name begins with this are measured.
-    pub only: &'a str,
+    /// Only workloads whose name begins with one of these are measured, or all if there is none.
+    pub only: &'a [&'a str],
+    /// Workloads whose name begins with one of these are left out.
+    pub skip: &'a [&'a str],
     /// All sides are measured if this is empty.
     pub sides: &'a [&'a str],
+    /// These sides are measured in the first round only.
+    pub once: &'a [&'a str],
+    pub has_image: bool,
     pub home: &'a Path,
+}
+
+/// A group on one file system, with the sides that it still measures.
+struct Job {
+    group: &'static Group,
+    is_on_image: bool,
+    sides: BTreeSet<&'static str>,
+}
+
+impl Job {
+    /// Returns the name that a workload or a figure has on this file system.
+    fn name(&self, id: &str) -> String {
+        if self.is_on_image { format!("{}{id}", image::PREFIX) } else { id.to_owned() }
+    }
+
+    fn names(&self) -> impl Iterator<Item = String> {
+        self.group.workloads.iter().map(|workload| self.name(workload.id))
+    }
+
+    fn matches(&self, beginnings: &[&str]) -> bool {
+        self.names().any(|name| beginnings.iter().any(|beginning| name.starts_with(beginning)))
+    }
 }
 
 /// The results of the steps that have run.
@@ -41,80 +69,93 @@ pub struct Plan<'a> {
 struct Run {
     figures: Figures,
     failures: Vec<String>,
-    /// The number of steps, and of those that started while another program was running.
-    steps: usize,
-    disturbed: usize,
 }
 
 impl Plan<'_> {
+    /// Returns all jobs, also those that `only` and `skip` leave out.
+    fn jobs(&self) -> Vec<Job> {
+        let is_chosen = |side: &&str| self.sides.is_empty() || self.sides.contains(side);
+        let job = |group: &'static Group, is_on_image| {
+            let sides = group.workloads.iter().flat_map(|workload| (workload.sides)());
+            Job { group, is_on_image, sides: sides.filter(is_chosen).collect() }
+        };
+        let on_image = groups().filter(|group| self.has_image && group.is_for_image);
+        groups().map(|group| job(group, false)).chain(on_image.map(|group| job(group, true))).collect()
+    }
+
     /// Returns an error if an argument names nothing.
-    pub fn check(&self) -> Result<(), String> {
-        let ids: Vec<_> = workloads().map(|(_, workload)| workload.id).collect();
-        if !ids.iter().any(|id| id.starts_with(self.only)) {
-            return Err(format!("no workload begins with {:?}; they are {}", self.only, ids.join(", ")));
+    fn check(&self) -> Result<(), String> {
+        let names = Vec::from_iter(self.jobs().iter().flat_map(Job::names));
+        for beginning in self.only.iter().chain(self.skip) {
+            if !names.iter().any(|name| name.starts_with(beginning)) {
+                return Err(format!("no workload begins with {beginning:?}; they are {}", names.join(", ")));
+            }
         }
         let sides: BTreeSet<_> = workloads().flat_map(|(_, workload)| (workload.sides)()).collect();
-        match self.sides.iter().find(|side| !sides.contains(*side)) {
+        match self.sides.iter().chain(self.once).find(|side| !sides.contains(*side)) {
             Some(side) => Err(format!("there is no side {side:?}; they are {sides:?}")),
             None => Ok(()),
         }
     }
 
-    /// Returns the figures, and a line for each step that has failed.
-    pub fn run(&self) -> (Figures, Vec<String>) {
-        let (start, mut run) = (Instant::now(), Run::default());
-        let is_chosen = |side: &&str| self.sides.is_empty() || self.sides.contains(side);
-        let mut groups: Vec<(&Group, BTreeSet<&str>)> = groups()
-            .filter(|group| group.workloads.iter().any(|workload| workload.id.starts_with(self.only)))
-            .map(|group| {
-                (group, group.workloads.iter().flat_map(|w| (w.sides)()).filter(is_chosen).collect())
-            })
-            .collect();
+    /// Returns the figures, and a line for each step that has failed. After an error nothing was measured.
+    pub fn run(&self) -> Result<(Figures, Vec<String>), String> {
+        self.check()?;
+        let mut jobs = self.jobs();
+        jobs.retain(|job| (self.only.is_empty() || job.matches(self.only)) && !job.matches(self.skip));
+        let needs_image = jobs.iter().any(|job| job.is_on_image);
+        let image = needs_image.then(|| Image::mount(self.home)).transpose()?;
+        let mut run = Run::default();
+        run.figures.circumstances.machine = machine::describe(self.home);
+        run.figures.circumstances.versions = versions::describe();
+        let start = Instant::now();
         for round in 1..=self.rounds {
-            for (group, sides) in &mut groups {
-                eprintln!("round {round}, {} s: {}", start.elapsed().as_secs(), group.workloads[0].id);
-                let measured = self.run_group(group, sides, &mut run);
+            for job in &mut jobs {
+                let name = job.name(job.group.workloads[0].id);
+                eprintln!("round {round}, {} s: {name}", start.elapsed().as_secs());
+                let home = match &image {
+                    Some(image) if job.is_on_image => image.mount_point(),
+                    _ => self.home,
+                };
+                let measured = self.run_job(job, home, &mut run);
                 if round == 1 && self.sides.is_empty() {
                     let needed = measured.iter().flat_map(|figure| tables::contenders(figure, &run.figures));
                     let needed: BTreeSet<_> = needed.collect();
-                    sides.retain(|side| needed.contains(side));
+                    job.sides.retain(|side| needed.contains(side));
                 }
+                job.sides.retain(|side| !self.once.contains(side));
             }
         }
-        let load = match run.disturbed {
-            0 => "No step began while the machine was busy.".to_owned(),
-            busy => format!("{busy} of {} steps began while the machine was busy.", run.steps),
-        };
-        run.figures.circumstances = format!("{} {load}", machine::describe(self.home));
-        (run.figures, run.failures)
+        Ok((run.figures, run.failures))
     }
 
     /// Returns the names of the figures. A side that fails is removed.
-    fn run_group(&self, group: &Group, sides: &mut BTreeSet<&str>, run: &mut Run) -> BTreeSet<String> {
-        let root = self.home.join(format!("logstead-peers-{}", std::process::id()));
+    fn run_job(&self, job: &mut Job, home: &Path, run: &mut Run) -> BTreeSet<String> {
+        let root = home.join(format!("logstead-peers-{}", std::process::id()));
         std::fs::create_dir_all(&root).unwrap();
         let mut measured = BTreeSet::new();
-        for workload in group.workloads {
+        for workload in job.group.workloads {
             for side in (workload.sides)() {
-                if !sides.contains(side) {
+                if !job.sides.contains(side) {
                     continue;
                 }
-                if group.before.is_some() {
+                if job.group.before.is_some() {
                     // This may end with a kill. If it fails in another way, so does the step.
                     let _ = self.spawn("before", workload.id, side, &root);
                 }
-                run.steps += 1;
-                run.disturbed += usize::from(!machine::settle(&root, group.cache));
+                run.figures.circumstances.steps += 1;
+                run.figures.circumstances.disturbed += usize::from(!machine::settle(&root, job.group.cache));
                 match self.spawn("step", workload.id, side, &root) {
                     Ok(results) => {
                         for (figure, value) in results {
+                            let figure = job.name(&figure);
                             run.figures.add(&figure, side, value);
                             measured.insert(figure);
                         }
                     }
                     Err(why) => {
-                        run.failures.push(format!("{} with {side}: {why}", workload.id));
-                        sides.remove(side);
+                        run.failures.push(format!("{} with {side}: {why}", job.name(workload.id)));
+                        job.sides.remove(side);
                     }
                 }
             }

@@ -37,6 +37,8 @@ pub struct Group {
     /// Writes the files in another process, if none of the workloads does.
     pub before: Option<fn(&Step<'_>)>,
     pub cache: Cache,
+    /// With `--ext4-image`, the workloads run there too.
+    pub is_for_image: bool,
 }
 
 /// How the caches are prepared before a step.
@@ -53,7 +55,7 @@ pub enum Cache {
 
 impl Group {
     pub const fn of(workloads: &'static [Workload]) -> Group {
-        Group { workloads, before: None, cache: Cache::Touched }
+        Group { workloads, before: None, cache: Cache::Touched, is_for_image: false }
     }
 
     pub const fn after(self, before: fn(&Step<'_>)) -> Group {
@@ -62,6 +64,10 @@ impl Group {
 
     pub const fn with(self, cache: Cache) -> Group {
         Group { cache, ..self }
+    }
+
+    pub const fn also_on_image(self) -> Group {
+        Group { is_for_image: true, ..self }
     }
 }
 

@@ -1,11 +1,16 @@
-//! Defines the rows and columns of the tables in `docs/benchmarks/README.md`.
+//! Defines the rows and columns of the tables in `docs/benchmarks/README.md`, and those of the README.
 
 use crate::figures::{Figures, median};
+use crate::logs::peer::{self, Place};
 
-/// The sides that are logstead. A row shows the better one, unless it names one.
-const OURS: [&str; 2] = ["logstead", "logstead-partition"];
+/// The names of all sides that are logstead begin with this. In the workloads for logs it calls `Producer::send`.
+const OURS: &str = "logstead";
+/// This side calls `Partition::append`.
+const PARTITION: &str = "logstead-partition";
 /// This side shows what the machine can do, and is no peer.
 const PLAIN_FILE: &str = "plain file";
+/// This peer keeps all records in the memory of its process, and reads no file.
+const IN_MEMORY: &str = "mrecordlog";
 /// So many of the best peers of the first round are also measured in the other rounds.
 const CONTENDERS: usize = 3;
 
@@ -22,8 +27,18 @@ pub struct Row {
     pub figure: &'static str,
     /// For a rate this is `/s`. With any other unit, less is better.
     pub unit: &'static str,
-    side: Option<&'static str>,
+    side: &'static str,
+    among: Among,
     pub cells: &'static [Cell],
+}
+
+/// The peers that do the same work as the call of a row.
+#[derive(Clone, Copy)]
+enum Among {
+    All,
+    /// Those whose append without a sync leaves the record in this place.
+    Leaving(Place),
+    ReadersOfFiles,
 }
 
 #[derive(Clone, Copy)]
@@ -42,28 +57,40 @@ pub enum Cell {
 use Cell::{Best, Ratio, RatioTo, Text, Value};
 
 const fn row(what: &'static str, figure: &'static str, unit: &'static str, cells: &'static [Cell]) -> Row {
-    Row { what, figure, unit, side: None, cells }
+    Row { what, figure, unit, side: OURS, among: Among::All, cells }
 }
 
 impl Row {
     const fn of(self, side: &'static str) -> Row {
-        Row { side: Some(side), ..self }
+        Row { side, ..self }
     }
 
-    /// Returns the sides that have this row's figure, the best one first.
-    fn ranking<'f>(&self, figures: &'f Figures) -> Vec<(&'f str, &'f [f64])> {
-        let mut sides: Vec<_> = figures.sides(self.figure).collect();
-        sides.sort_by(|(_, a), (_, b)| self.ratio(median(b), median(a)).total_cmp(&1.0));
-        sides
+    const fn among(self, among: Among) -> Row {
+        Row { among, ..self }
+    }
+
+    const fn named(self, what: &'static str) -> Row {
+        Row { what, ..self }
     }
 
     pub fn ours<'f>(&self, figures: &'f Figures) -> Option<&'f [f64]> {
-        let is_ours = |side| self.side.map_or(OURS.contains(&side), |named| named == side);
-        self.ranking(figures).into_iter().find(|(side, _)| is_ours(side)).map(|(_, rounds)| rounds)
+        figures.of(self.figure, self.side)
     }
 
-    pub fn peers<'f>(&self, figures: &'f Figures) -> impl Iterator<Item = (&'f str, &'f [f64])> {
-        self.ranking(figures).into_iter().filter(|(side, _)| !OURS.contains(side) && *side != PLAIN_FILE)
+    /// Returns the comparable peers that have this row's figure, the best one first.
+    pub fn peers<'f>(&self, figures: &'f Figures) -> Vec<(&'f str, &'f [f64])> {
+        let mut peers = Vec::from_iter(figures.sides(self.figure).filter(|(side, _)| self.is_peer(side)));
+        peers.sort_by(|(_, a), (_, b)| self.ratio(median(b), median(a)).total_cmp(&1.0));
+        peers
+    }
+
+    fn is_peer(&self, side: &str) -> bool {
+        let is_comparable = match self.among {
+            Among::All => true,
+            Among::Leaving(place) => peer::find(side).is_some_and(|peer| peer.place == place),
+            Among::ReadersOfFiles => side != IN_MEMORY,
+        };
+        is_comparable && !side.starts_with(OURS) && side != PLAIN_FILE
     }
 
     /// Returns how many times better one figure is than another.
@@ -72,20 +99,16 @@ impl Row {
     }
 }
 
-/// Returns the first row that shows this figure.
-pub fn row_of(figure: &str) -> &'static Row {
-    let mut rows = TABLES.iter().flat_map(|table| table.rows);
-    rows.find(|row| row.figure == figure).unwrap_or_else(|| panic!("no table shows the figure {figure}"))
-}
-
 /// Returns the sides that the tables may need for a figure, given the figures of the first round.
 pub fn contenders<'f>(figure: &str, figures: &'f Figures) -> Vec<&'f str> {
-    let mut sides = OURS.to_vec();
+    let mut sides = Vec::new();
     for row in TABLES.iter().flat_map(|table| table.rows).filter(|row| row.figure == figure) {
-        sides.extend(row.side);
+        sides.push(row.side);
         for cell in row.cells {
             match *cell {
-                Best(_) => sides.extend(row.peers(figures).take(CONTENDERS).map(|(side, _)| side)),
+                Best(_) => {
+                    sides.extend(row.peers(figures).into_iter().take(CONTENDERS).map(|(side, _)| side))
+                }
                 Ratio(side) | RatioTo(_, side) | Value(side) => sides.push(side),
                 Text(_) => {}
             }
@@ -95,6 +118,9 @@ pub fn contenders<'f>(figure: &str, figures: &'f Figures) -> Vec<&'f str> {
 }
 
 const LOGS: &[Cell] = &[Best(0), Best(1), Ratio("SQLite"), Ratio(PLAIN_FILE)];
+const BUFFERS: &[Cell] = &[Best(0), Best(1), Text(""), Text("")];
+const READS: &[Cell] = &[Best(0), Best(1), Ratio("SQLite"), Ratio(PLAIN_FILE), Ratio(IN_MEMORY)];
+const IMAGE: &[Cell] = &[Best(0), Ratio("SQLite")];
 const EVENTS: &[Cell] = &[Ratio("SQLite"), Ratio("tephra"), Ratio("umadb-core")];
 const STREAMS: &[Cell] = &[Ratio("Kafka Streams"), Ratio("by hand")];
 const COMMITS: &[Cell] =
@@ -102,33 +128,106 @@ const COMMITS: &[Cell] =
 const JOURNAL: &[Cell] = &[Ratio("logstead-no-journal")];
 const DELAYS: &[Cell] = &[Value("SQLite"), Value("fjall"), Value(PLAIN_FILE)];
 
+/// A row of `Producer::send` without a sync.
+const fn buffered(what: &'static str, figure: &'static str) -> Row {
+    row(what, figure, "/s", BUFFERS).among(Among::Leaving(Place::Process))
+}
+
+/// A row of `Partition::append` without a sync.
+const fn written(what: &'static str, figure: &'static str) -> Row {
+    row(what, figure, "/s", LOGS).of(PARTITION).among(Among::Leaving(Place::PageCache))
+}
+
+const fn read(what: &'static str, figure: &'static str) -> Row {
+    row(what, figure, "/s", READS).among(Among::ReadersOfFiles)
+}
+
+// The rows that the README or its chart has too.
+pub const SEND: Row = buffered("`Producer::send` of 100 records, into process memory", "append-100");
+pub const APPEND: Row = written("`Partition::append` of 100 records, into the page cache", "append-100");
+pub const SYNCED_SEND_1: Row = row("`Producer::send` and `wait`, 1 thread", "durable-1", "/s", LOGS);
+pub const SYNCED_SEND_8: Row = row("`Producer::send` and `wait`, 8 threads", "durable-8", "/s", LOGS);
+pub const SYNCED_APPEND_1: Row = SYNCED_SEND_1.of(PARTITION).named("`Partition::append`, 1 thread");
+pub const SYNCED_APPEND_8: Row = SYNCED_SEND_8.of(PARTITION).named("`Partition::append`, 8 threads");
+pub const SCAN: Row = read("`Consumer::poll`, first scan", "scan-100");
+pub const REPLAY: Row =
+    row("`Events::read`, typed replay of a million events", "events-replay", "/s", EVENTS);
+const COMMAND: Row = row("`Aggregates::execute`, durable, 1 thread", "events-command", "/s", EVENTS);
+const OPEN: Row = row("`Store::open` of 64 MB", "open-closed", "ms", LOGS);
+pub const WORST_LOSS: Row = row("the same after a kill", "open-killed", "ms", LOGS);
+
+pub const README: &[Row] = &[
+    SEND,
+    APPEND,
+    SYNCED_SEND_1.named("`Producer::send`, synced, 1 thread"),
+    SYNCED_APPEND_1.named("`Partition::append`, synced, 1 thread"),
+    SYNCED_SEND_8.named("`Producer::send`, synced, 8 threads"),
+    SYNCED_APPEND_8.named("`Partition::append`, synced, 8 threads"),
+    SCAN.named("`Consumer::poll`, reading a log in order"),
+    REPLAY.named("`Events::read`, a replay of typed events"),
+    COMMAND.named("`Aggregates::execute`, a durable command"),
+    OPEN,
+    WORST_LOSS.named("the worst loss: `Store::open` of 64 MB that were not synced, after a kill"),
+];
+
 #[rustfmt::skip]
 pub const TABLES: &[Table] = &[
     Table { name: "logs", headings: &["best peer", "second", "SQLite", "plain file"], rows: &[
-        row("append, batches of 100", "append-100", "/s", LOGS),
-        row("the same, 1 KiB", "append-1024", "/s", LOGS),
-        row("append, one by one", "append-single", "/s", LOGS),
-        row("durable append, 1 thread", "durable-1", "/s", LOGS),
-        row("durable append, 8 threads", "durable-8", "/s", LOGS),
-        row("durable append, 64 threads", "durable-64", "/s", LOGS),
-        row("first scan", "scan-100", "/s", LOGS),
-        row("the same, 1 KiB", "scan-1024", "/s", LOGS),
-        row("read by offset", "get", "/s", LOGS),
-        row("following a writer", "tail-rate", "/s", LOGS),
-        row("its delay at 100,000 /s", "tail-delay", "µs", LOGS),
-        row("opening 64 MB", "open-closed", "ms", LOGS),
-        row("the same after a kill", "open-killed", "ms", LOGS),
-        row("size of a record on disk", "bytes-on-disk", "B", LOGS),
+        SEND,
+        buffered("the same, 1 KiB", "append-1024"),
+        buffered("`Producer::send` of one record, into process memory", "append-single"),
+        APPEND,
+        written("the same, 1 KiB", "append-1024"),
+        written("`Partition::append` of one record, into the page cache", "append-single"),
+        row("size on disk of a record from `Producer::send`", "bytes-on-disk", "B", LOGS),
     ] },
+    Table { name: "durable", headings: &["best peer", "second", "SQLite", "plain file"], rows: &[
+        SYNCED_SEND_1,
+        SYNCED_SEND_8,
+        row("`Producer::send` and `wait`, 64 threads", "durable-64", "/s", LOGS),
+        SYNCED_APPEND_1,
+        SYNCED_APPEND_8,
+        row("`Partition::append`, 64 threads", "durable-64", "/s", LOGS).of(PARTITION),
+    ] },
+    Table { name: "reads", headings: &["best peer", "second", "SQLite", "plain file", "mrecordlog"], rows: &[
+        SCAN,
+        read("the same, 1 KiB", "scan-1024"),
+        read("`Partition::get`", "get"),
+    ] },
+    Table { name: "following", headings: &["best peer", "second", "SQLite", "plain file"], rows: &[
+        row("`Consumer::poll` follows `Producer::send` and `flush`", "tail-rate", "/s", LOGS),
+        row("its delay at 100,000 /s", "tail-delay", "µs", LOGS),
+        row("`Consumer::poll` follows `Partition::append`", "tail-rate", "/s", LOGS).of(PARTITION),
+        row("its delay at 100,000 /s", "tail-delay", "µs", LOGS).of(PARTITION),
+    ] },
+    Table { name: "opening", headings: &["best peer", "second", "SQLite", "plain file"], rows: &[OPEN, WORST_LOSS] },
     Table { name: "commits", headings: &["SQLite", "fjall", "raft-engine", "without the journal"], rows: &[
-        row("send 100 records with keys and flush, 1 partition", "commits-flush-1", "/s", COMMITS),
+        row("`Producer::send` of 100 records with keys and `flush`, 1 partition", "commits-flush-1", "/s", COMMITS),
         row("the same, 4 partitions", "commits-flush-4", "/s", COMMITS),
         row("the same, 16 partitions", "commits-flush-16", "/s", COMMITS),
         row("its delay, 99.9 %", "commits-delay-99.9", "ms", COMMITS),
         row("the same, 64 partitions", "commits-flush-64", "/s", COMMITS),
-        row("a transaction with one record in each of two topics", "commits-two-topics", "/s", COMMITS),
+        row("`Transaction::commit` of one record in each of two topics", "commits-two-topics", "/s", COMMITS),
         row("poll 1 record, send it, commit the offset, in a transaction", "commits-copy-1", "/s", COMMITS),
         row("the same with 100 records into 16 partitions", "commits-copy-100", "/s", COMMITS),
+    ] },
+    Table { name: "image", headings: &["best peer", "SQLite"], rows: &[
+        row("`Producer::send` and `wait`, 1 thread", "image-durable-1", "/s", IMAGE),
+        row("`Producer::send` and `wait`, 8 threads", "image-durable-8", "/s", IMAGE),
+        row("`Producer::send` and `wait`, 64 threads", "image-durable-64", "/s", IMAGE),
+        row("`Partition::append`, 1 thread", "image-durable-1", "/s", IMAGE).of(PARTITION),
+        row("`Partition::append`, 8 threads", "image-durable-8", "/s", IMAGE).of(PARTITION),
+        row("`Partition::append`, 64 threads", "image-durable-64", "/s", IMAGE).of(PARTITION),
+        row("`Events::append`, 1 thread", "image-events-durable-1", "/s", IMAGE),
+        row("`Events::append`, 8 threads", "image-events-durable-8", "/s", IMAGE),
+        row("`Aggregates::execute`, 1 thread", "image-events-command", "/s", IMAGE),
+        row("`Producer::send` of 100 records with keys and `flush`, 1 partition", "image-commits-flush-1", "/s", IMAGE),
+        row("the same, 4 partitions", "image-commits-flush-4", "/s", IMAGE),
+        row("the same, 16 partitions", "image-commits-flush-16", "/s", IMAGE),
+        row("the same, 64 partitions", "image-commits-flush-64", "/s", IMAGE),
+        row("`Transaction::commit` of one record in each of two topics", "image-commits-two-topics", "/s", IMAGE),
+        row("poll 1 record, send it, commit the offset, in a transaction", "image-commits-copy-1", "/s", IMAGE),
+        row("the same with 100 records into 16 partitions", "image-commits-copy-100", "/s", IMAGE),
     ] },
     Table { name: "journal", headings: &["without the journal"], rows: &[
         row("records of an exactly-once pool, 100 in a transaction", "commits-pool-1", "/s", JOURNAL),
@@ -147,14 +246,15 @@ pub const TABLES: &[Table] = &[
         row("durable, maximum", "delay-durable-max", "ms", DELAYS),
     ] },
     Table { name: "events", headings: &["SQLite", "tephra", "umadb-core"], rows: &[
-        row("durable append, 1 thread", "events-durable-1", "/s", EVENTS),
-        row("durable append, 8 threads", "events-durable-8", "/s", EVENTS),
-        row("append without a sync, 1 thread", "events-relaxed-1", "/s", EVENTS),
-        row("append without a sync, 8 threads", "events-relaxed-8", "/s", EVENTS),
-        row("reading a stream of 100 events", "events-read", "µs", EVENTS),
-        row("typed replay of a million events", "events-replay", "/s", EVENTS),
-        row("building a projection of 25,000 rows from them", "events-projection", "/s", EVENTS),
-        row("50 rows of a view of a million, in memory", "view-page", "µs", EVENTS),
+        row("`Events::append`, durable, 1 thread", "events-durable-1", "/s", EVENTS),
+        row("`Events::append`, durable, 8 threads", "events-durable-8", "/s", EVENTS),
+        COMMAND,
+        row("`Events::append`, into the page cache, 1 thread", "events-relaxed-1", "/s", EVENTS),
+        row("`Events::append`, into the page cache, 8 threads", "events-relaxed-8", "/s", EVENTS),
+        row("`Events::read_stream` of 100 events", "events-read", "µs", EVENTS),
+        REPLAY,
+        row("`TypedView::update`, a projection of 25,000 rows from them", "events-projection", "/s", EVENTS),
+        row("`TypedView::prefix`, 50 rows of a million, in memory", "view-page", "µs", EVENTS),
         row("the same in the database", "view-page", "µs", EVENTS).of("logstead-database"),
     ] },
     Table { name: "streams", headings: &["Kafka Streams", "a loop by hand"], rows: &[
@@ -167,22 +267,20 @@ pub const TABLES: &[Table] = &[
         row("q11: bids of each session", "nexmark-q11", "/s", STREAMS),
     ] },
     Table { name: "services", headings: &["compared with", "ratio"], rows: &[
-        row("read by offset, 1 KiB, not in memory", "cold-offset", "/s", &[Text("SQLite"), Ratio("SQLite")]),
+        row("`Partition::get`, 1 KiB, not in memory", "cold-offset", "/s", &[Text("SQLite"), Ratio("SQLite")]),
         row("bytes from the device for it", "cold-offset-bytes", "KiB", &[Text("SQLite"), Ratio("SQLite")]),
-        row("read by key, not in memory", "cold-key", "/s", &[Text("SQLite"), Ratio("SQLite")]),
+        row("`Partition::last_of`, not in memory", "cold-key", "/s", &[Text("SQLite"), Ratio("SQLite")]),
         row("`ReadCommitted` read after 20,000 aborts", "aborts-many", "/s",
             &[Text("no aborts"), RatioTo("aborts-few", "logstead")]),
         row("first update of a view, 250,000 streams", "view-update-many", "/s",
             &[Text("25,000 streams"), RatioTo("view-update-few", "logstead")]),
         row("`group_by` and `count` of JSON", "count", "/s", &[Text("a loop by hand"), Ratio("by hand")]),
         row("`count_by`", "count", "/s", &[Text("a loop by hand"), Ratio("by hand")]).of("logstead-count-by"),
-        row("`Partition::append` of one record", "append-single", "/s",
-            &[Text("commitlog"), Ratio("commitlog")]).of("logstead-partition"),
-        row("encrypted send", "cipher-send-100", "/s", &[Text("not encrypted"), Ratio("not encrypted")]),
+        row("encrypted `Producer::send`", "cipher-send-100", "/s", &[Text("not encrypted"), Ratio("not encrypted")]),
         row("the same, 1 KiB", "cipher-send-1024", "/s", &[Text("not encrypted"), Ratio("not encrypted")]),
-        row("encrypted scan", "cipher-scan-100", "/s", &[Text("not encrypted"), Ratio("not encrypted")]),
+        row("encrypted `Partition::scan`", "cipher-scan-100", "/s", &[Text("not encrypted"), Ratio("not encrypted")]),
         row("the same, 1 KiB", "cipher-scan-1024", "/s", &[Text("not encrypted"), Ratio("not encrypted")]),
-        row("transactions over two topics, 16 commits in flight", "transactions", "/s",
+        row("`Transaction::commit_async` over two topics, 16 in flight", "transactions", "/s",
             &[Text("SQLite"), Ratio("SQLite")]).of("logstead-async"),
     ] },
 ];

@@ -10,7 +10,7 @@ use krabka_protocol::DecodeBorrow;
 use krabka_protocol::records::{Record, RecordBatch, RecordBatchBorrowed};
 use krabka_units::prelude::{ByteSize, bytes, mebibytes};
 
-use crate::logs::peer::{ALL, About, Follower, Mode, Peer};
+use crate::logs::peer::{ALL, About, Follower, Mode, Peer, Place};
 
 struct Krabka(RwLock<Log>);
 
@@ -19,6 +19,7 @@ pub fn about() -> About {
         name: "krabka-log",
         open,
         checksum: "CRC-32C per batch, checked by us with its decoder",
+        place: Place::PageCache,
         relaxed: "page cache, one write per call",
         durable: "fdatasync of log and indexes per call, one at a time",
         index: "sparse, 4 KiB",

@@ -308,7 +308,7 @@ pub use with_rocksdb::about as rocksdb_about;
 #[cfg(feature = "rocksdb")]
 mod with_rocksdb {
     use super::{AtomicU64, Mode, Ordering, Path, Peer};
-    use crate::logs::peer::{ALL, About, Follower};
+    use crate::logs::peer::{ALL, About, Follower, Place};
 
     struct RocksDb {
         db: rocksdb::DB,
@@ -320,6 +320,7 @@ mod with_rocksdb {
             name: "rocksdb",
             open,
             checksum: "CRC-32C (log), XXH3 (blocks), checked on read",
+            place: Place::PageCache,
             relaxed: "page cache (write-ahead log)",
             durable: "fdatasync, grouped",
             index: "LSM",

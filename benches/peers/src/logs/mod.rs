@@ -49,11 +49,14 @@ pub const GROUPS: &[Group] = &[
         append(peer, &log(dir), 100, 1, size, End::Close)
     })]),
     Group::of(&[workload!("durable-1", syncs, |peer, dir, size| durables(peer, dir, 1, size))])
-        .with(Cache::AsIs),
+        .with(Cache::AsIs)
+        .also_on_image(),
     Group::of(&[workload!("durable-8", syncs, |peer, dir, size| durables(peer, dir, 8, size))])
-        .with(Cache::AsIs),
+        .with(Cache::AsIs)
+        .also_on_image(),
     Group::of(&[workload!("durable-64", syncs, |peer, dir, size| durables(peer, dir, 64, size))])
-        .with(Cache::AsIs),
+        .with(Cache::AsIs)
+        .also_on_image(),
     Group::of(&[workload!("tail-delay", follows, |peer, dir, size| tail(peer, dir, PACE, size).0)]),
     Group::of(&[workload!("tail-rate", follows, |peer, dir, size| tail(peer, dir, Duration::ZERO, size).1)]),
     Group::of(&[workload!("open-closed", any, open_time)]).after(|step| leave(step, End::Close)),

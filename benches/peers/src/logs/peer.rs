@@ -15,6 +15,16 @@ pub enum Mode {
     Durable,
 }
 
+/// The place of a record when a relaxed append returns.
+#[derive(Clone, Copy, PartialEq)]
+pub enum Place {
+    /// A kill loses it.
+    Process,
+    /// A power loss loses it.
+    PageCache,
+    Device,
+}
+
 /// Passes the payloads that were added since the last call to the given function.
 pub type Follower<'l> = Box<dyn FnMut(&mut dyn FnMut(&[u8])) + 'l>;
 
@@ -55,7 +65,8 @@ pub struct About {
     pub open: fn(&Path, Mode) -> Box<dyn Peer>,
     /// The checksum, and whether readers verify it.
     pub checksum: &'static str,
-    /// Where a record is when a relaxed append returns.
+    pub place: Place,
+    /// The details of `place`.
     pub relaxed: &'static str,
     pub durable: &'static str,
     /// How a record is found by its number.
@@ -84,6 +95,7 @@ pub fn all() -> Vec<About> {
             name: "logstead",
             open: ours::producer,
             checksum: "CRC-32C per batch, checked on read",
+            place: Place::Process,
             relaxed: "in the producer's memory for up to 5 ms, then the page cache",
             durable: "fdatasync, grouped",
             index: "sparse, 4 KiB",
@@ -93,6 +105,7 @@ pub fn all() -> Vec<About> {
             name: "logstead-partition",
             open: ours::partition,
             checksum: "CRC-32C per batch, checked on read",
+            place: Place::PageCache,
             relaxed: "page cache, one write per call",
             durable: "fdatasync, grouped",
             index: "sparse, 4 KiB",
@@ -102,6 +115,7 @@ pub fn all() -> Vec<About> {
             name: "plain file",
             open: raw::open,
             checksum: "CRC-32C per record, checked on read",
+            place: Place::PageCache,
             relaxed: "page cache, one write per call",
             durable: "fdatasync per call, one at a time",
             index: "computed, since all records have the same size",
@@ -111,6 +125,7 @@ pub fn all() -> Vec<About> {
             name: "commitlog",
             open: blocking::commitlog,
             checksum: "CRC-32C per message, checked by the benchmark on scan",
+            place: Place::PageCache,
             relaxed: "page cache, one write per call",
             durable: "none",
             index: "dense",
@@ -120,6 +135,7 @@ pub fn all() -> Vec<About> {
             name: "seglog",
             open: blocking::seglog,
             checksum: "CRC-32C per record, checked on read",
+            place: Place::Process,
             relaxed: "user-space buffer, lost on kill",
             durable: "fdatasync, one at a time",
             index: "none: the caller keeps byte offsets",
@@ -129,6 +145,7 @@ pub fn all() -> Vec<About> {
             name: "khata-rs",
             open: blocking::khata,
             checksum: "CRC-16 per message, not checked on scan",
+            place: Place::PageCache,
             relaxed: "page cache, through a map of fixed size",
             durable: "msync per call, one at a time",
             index: "sparse, in memory",
@@ -138,6 +155,7 @@ pub fn all() -> Vec<About> {
             name: "wal-db",
             open: blocking::wal_db,
             checksum: "CRC-32C per record, checked on read",
+            place: Place::PageCache,
             relaxed: "page cache, one write per record",
             durable: "fdatasync, grouped",
             index: "none: the caller keeps byte offsets",
@@ -147,6 +165,7 @@ pub fn all() -> Vec<About> {
             name: "logdb",
             open: blocking::logdb,
             checksum: "CRC-32C per record; damaged records are skipped",
+            place: Place::Process,
             relaxed: "ring buffer in memory, lost on kill; syncing is off",
             durable: "fdatasync, grouped",
             index: "sparse, read again for each get",
@@ -156,6 +175,7 @@ pub fn all() -> Vec<About> {
             name: "tephra",
             open: blocking::tephra,
             checksum: "CRC-32 per record, checked on read",
+            place: Place::Process,
             relaxed: "queue in memory, lost on kill; synced later, in groups",
             durable: "fdatasync, grouped",
             index: "dense in memory, and by type",
@@ -165,6 +185,7 @@ pub fn all() -> Vec<About> {
             name: "okaywal",
             open: blocking::okaywal,
             checksum: "CRC-32C per chunk",
+            place: Place::Device,
             relaxed: "none: every commit is synced",
             durable: "fsync, shared",
             index: "none: it reads only during recovery",
@@ -179,6 +200,7 @@ pub fn all() -> Vec<About> {
             name: "mrecordlog",
             open: tokio_logs::mrecordlog,
             checksum: "CRC-32 per frame, checked at open only",
+            place: Place::Process,
             relaxed: "user-space buffer, lost on kill; all records stay in memory",
             durable: "none: its sync does not reach the device",
             index: "all in memory, with the records",
@@ -188,6 +210,7 @@ pub fn all() -> Vec<About> {
             name: "kafko",
             open: tokio_logs::kafko,
             checksum: "CRC-32 per record, checked on read",
+            place: Place::PageCache,
             relaxed: "page cache, one write per call",
             durable: "fdatasync of log and index per call, one at a time",
             index: "sparse, 4 KiB; each read copies the rest of the segment",
@@ -201,6 +224,7 @@ pub fn all() -> Vec<About> {
             name: "raft-engine",
             open: blocking::raft_engine,
             checksum: "CRC-32 per batch, checked on read",
+            place: Place::PageCache,
             relaxed: "page cache",
             durable: "fdatasync, grouped",
             index: "all in memory",
@@ -210,6 +234,7 @@ pub fn all() -> Vec<About> {
             name: "LMDB",
             open: kv::lmdb,
             checksum: "none",
+            place: Place::PageCache,
             relaxed: "map, NOSYNC: a system crash can corrupt it",
             durable: "fdatasync per transaction",
             index: "B-tree",
@@ -219,6 +244,7 @@ pub fn all() -> Vec<About> {
             name: "redb",
             open: kv::redb,
             checksum: "per page, checked only at recovery",
+            place: Place::Process,
             relaxed: "memory until a durable commit",
             durable: "fsync per transaction",
             index: "B-tree",
@@ -228,6 +254,7 @@ pub fn all() -> Vec<About> {
             name: "fjall",
             open: kv::fjall,
             checksum: "XXH3, checked on read",
+            place: Place::PageCache,
             relaxed: "page cache (journal)",
             durable: "fdatasync, one at a time",
             index: "LSM",
@@ -237,6 +264,7 @@ pub fn all() -> Vec<About> {
             name: "SQLite",
             open: kv::sqlite,
             checksum: "write-ahead frames only",
+            place: Place::PageCache,
             relaxed: "page cache, synchronous=OFF",
             durable: "fsync per transaction, synchronous=FULL",
             index: "B-tree",

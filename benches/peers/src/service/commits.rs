@@ -16,7 +16,8 @@ pub const GROUP: Group = Group::of(&[Workload {
     sides: || vec!["logstead", "logstead-no-journal", "SQLite", "fjall", "raft-engine"],
     run,
 }])
-.with(Cache::AsIs);
+.with(Cache::AsIs)
+.also_on_image();
 
 pub const VALUE: &[u8] = &[7; 100];
 

@@ -1,14 +1,15 @@
-//! Event stores: appending with an expected version, and reading a stream.
+//! Event stores: appending with an expected version, commands, and reading a stream.
 //!
 //! Every store has the same 1,000 streams. Each thread appends to streams of its own, so that there are no conflicts,
 //! but every append checks the version.
 
 use std::path::Path;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use logstead::events::{Event, Events};
+use logstead::events::{Event, EventType, Events, TypedAggregate};
 use logstead::{Durability, TopicConfig};
+use serde::{Deserialize, Serialize};
 use tokio::sync::{mpsc, oneshot, watch};
 use umadb_core::db::UmaDb;
 use umadb_core::mvcc::{Mvcc, StorageOptions};
@@ -42,7 +43,16 @@ pub const DURABLE: Group = Group::of(&[Workload {
     sides: || vec!["logstead", "SQLite", "tephra", "umadb-core"],
     run: durable,
 }])
-.with(Cache::AsIs);
+.with(Cache::AsIs)
+.also_on_image();
+
+pub const COMMAND: Group = Group::of(&[Workload {
+    id: "events-command",
+    sides: || vec!["logstead", "SQLite", "tephra", "umadb-core"],
+    run: command,
+}])
+.with(Cache::AsIs)
+.also_on_image();
 
 /// tephra and umadb-core always sync.
 pub const RELAXED: Group =
@@ -255,6 +265,77 @@ fn append(step: &Step<'_>, durability: Durability, figure: &str) {
         });
         report(&format!("{figure}-{threads}"), rate);
     }
+}
+
+#[derive(Serialize, Deserialize)]
+enum Change {
+    Deposited { number: u64, cents: u64, reference: String },
+}
+
+impl EventType for Change {}
+
+#[derive(Clone, Default)]
+struct Account {
+    deposits: u64,
+}
+
+impl Account {
+    fn deposit(&self) -> Change {
+        let number = self.deposits + 1;
+        Change::Deposited { number, cents: 250, reference: format!("invoice-{number:016x}") }
+    }
+}
+
+impl TypedAggregate for Account {
+    type Event = Change;
+
+    fn apply(&mut self, Change::Deposited { number, .. }: &Change) {
+        assert_eq!(*number, self.deposits + 1, "a command has decided on an old state");
+        self.deposits = *number;
+    }
+}
+
+/// Reports the durable commands per second of one thread. A command decides on the state of a stream, and appends an
+/// event as JSON if the stream has not changed. `Aggregates` caches the states, so the peers keep them in memory too.
+fn command(step: &Step<'_>) {
+    let names = Vec::from_iter((0..STREAMS).map(name));
+    let rate = if step.side == "logstead" {
+        let events = Events::open(&::logstead::Store::open(step.dir).unwrap(), "events").unwrap();
+        let accounts = events.aggregates::<Account>();
+        command_rate(step, &Logstead(events), |stream| {
+            accounts
+                .execute(&names[stream], |account| Ok::<_, ::logstead::Error>([account.deposit()]))
+                .unwrap();
+        })
+    } else {
+        let store = &*open(step, Durability::Disk);
+        let mut accounts = vec![(Account::default(), End::default()); STREAMS];
+        command_rate(step, store, |stream| {
+            let (account, end) = &mut accounts[stream];
+            let change = account.deposit();
+            let position = store.append(&names[stream], *end, &serde_json::to_vec(&change).unwrap());
+            *end = End { version: end.version + 1, position };
+            account.apply(&change);
+        })
+    };
+    report("events-command", rate);
+}
+
+/// Runs commands on the streams in turn, and checks that each has stored an event. The first of each is not timed.
+fn command_rate(step: &Step<'_>, store: &dyn Store, mut execute: impl FnMut(usize)) -> f64 {
+    for stream in 0..STREAMS {
+        execute(stream);
+    }
+    let start = Instant::now();
+    let mut count = 0;
+    while start.elapsed() < step.size.time {
+        execute(count % STREAMS);
+        count += 1;
+    }
+    let rate = count as f64 / start.elapsed().as_secs_f64();
+    let stored: u64 = (0..STREAMS).map(|stream| store.read(&name(stream))).sum();
+    assert_eq!(stored as usize, STREAMS + count);
+    rate
 }
 
 /// Reports the microseconds for reading a stream.

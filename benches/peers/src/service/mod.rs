@@ -32,6 +32,7 @@ pub const GROUPS: &[Group] = &[
     transactions::GROUP,
     cipher::GROUP,
     events::DURABLE,
+    events::COMMAND,
     events::RELAXED,
     events::READ,
     replay::GROUP,
