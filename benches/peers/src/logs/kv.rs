@@ -13,9 +13,11 @@ use crate::logs::peer::{Follower, Mode, Peer};
 
 // ───────── LMDB
 
+type LmdbTable = heed::Database<'static, heed::types::U64<heed::byteorder::BigEndian>, heed::types::Bytes>;
+
 struct Lmdb {
     env: heed::Env,
-    table: heed::Database<heed::types::U64<heed::byteorder::BigEndian>, heed::types::Bytes>,
+    table: LmdbTable,
     next: Mutex<u64>,
 }
 
@@ -28,9 +30,10 @@ pub fn lmdb(dir: &Path, mode: Mode) -> Box<dyn Peer> {
     }
     // SAFETY: no other process has the file open.
     let env = unsafe { options.open(dir).unwrap() };
-    let mut txn = env.write_txn().unwrap();
-    let table = env.create_database(&mut txn, None).unwrap();
-    txn.commit().unwrap();
+    let created = env.create_databases_and_commit(env.write_txn().unwrap(), |opener, txn| {
+        opener.create_database(txn, None).map(heed::CommitOrAbort::<_, ()>::Commit)
+    });
+    let table: LmdbTable = created.unwrap().unwrap_commit();
     let next = {
         let txn = env.read_txn().unwrap();
         Lmdb::last(&table, &txn)
@@ -39,10 +42,7 @@ pub fn lmdb(dir: &Path, mode: Mode) -> Box<dyn Peer> {
 }
 
 impl Lmdb {
-    fn last(
-        table: &heed::Database<heed::types::U64<heed::byteorder::BigEndian>, heed::types::Bytes>,
-        txn: &heed::RoTxn<'_>,
-    ) -> u64 {
+    fn last(table: &LmdbTable, txn: &heed::RoTxn<'_>) -> u64 {
         table.last(txn).unwrap().map_or(0, |(key, _)| key + 1)
     }
 }
@@ -308,7 +308,7 @@ pub use with_rocksdb::about as rocksdb_about;
 #[cfg(feature = "rocksdb")]
 mod with_rocksdb {
     use super::{AtomicU64, Mode, Ordering, Path, Peer};
-    use crate::logs::peer::{ALL, About, Follower};
+    use crate::logs::peer::{ALL, About, Follower, Place};
 
     struct RocksDb {
         db: rocksdb::DB,
@@ -320,6 +320,7 @@ mod with_rocksdb {
             name: "rocksdb",
             open,
             checksum: "CRC-32C (log), XXH3 (blocks), checked on read",
+            place: Place::PageCache,
             relaxed: "page cache (write-ahead log)",
             durable: "fdatasync, grouped",
             index: "LSM",
