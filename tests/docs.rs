@@ -62,8 +62,14 @@ fn no_page_shows_a_dead_link_or_a_hidden_line() {
 #[test]
 fn rustdoc_leads_each_link_to_a_guide_to_its_module() {
     let module = |guide: &str| guide.replace('-', "_");
-    let expected: BTreeMap<_, _> =
-        guides().iter().map(|guide| (guide.clone(), format!("crate::guide::{}", module(guide)))).collect();
+    let mut expected = BTreeMap::new();
+    for guide in guides() {
+        let page = Page::read(&read(format!("docs/{guide}.md")));
+        for label in page.definitions.into_keys().chain([guide]) {
+            let (guide, anchor) = split_label(&label);
+            expected.insert(label.clone(), format!("crate::guide::{}{anchor}", module(guide)));
+        }
+    }
     assert_eq!(Page::read(&read("docs/rustdoc-links.txt")).definitions, expected);
 
     let lib = read("src/lib.rs");
@@ -154,7 +160,10 @@ fn faults(name: &str, text: &str, guides: &BTreeSet<String>) -> Vec<String> {
         if ["https://", "http://", "mailto:"].iter().any(|scheme| target.starts_with(scheme)) {
             continue;
         }
-        let to_guide = label.is_some_and(|label| guides.contains(label) && *target == format!("{label}.md"));
+        let to_guide = label.is_some_and(|label| {
+            let (guide, anchor) = split_label(label);
+            guides.contains(guide) && *target == format!("{guide}.md{anchor}")
+        });
         if let Some(why) = dead(name, &page, target) {
             found.push(format!("{line}: {target} {why}"));
         } else if in_rustdoc && !target.starts_with('#') && !to_guide {
@@ -177,6 +186,11 @@ fn faults(name: &str, text: &str, guides: &BTreeSet<String>) -> Vec<String> {
         }
     }
     found
+}
+
+/// Splits the label of a link into the guide and the anchor with its `#`, which is empty for a whole guide.
+fn split_label(label: &str) -> (&str, &str) {
+    label.split_at(label.find('#').unwrap_or(label.len()))
 }
 
 /// Why a relative link on this page leads nowhere.
@@ -417,6 +431,8 @@ fn each_kind_of_fault_is_found_with_its_line() {
         (GUIDE, "[a](groups.md)", "1: groups.md is dead in rustdoc"),
         (GUIDE, "[a][design]\n\n[design]: design.md", "1: design.md is dead in rustdoc"),
         (GUIDE, "[a][groups]\n\n[groups]: keys.md", "1: keys.md is dead in rustdoc"),
+        (GUIDE, "[a][keys#b]\n\n[keys#b]: keys.md#b", "1: keys.md#b names no heading"),
+        (GUIDE, "[a][keys]\n\n[keys]: keys.md#what-it-costs", "1: keys.md#what-it-costs is dead in rustdoc"),
         (GUIDE, "```rust\nfn f() {\n    # let a = 1;\n}\n```", "3: only rustdoc hides"),
         (GUIDE, "```rust,ignore\n```", "1: the code is not compiled"),
         (GUIDE, "```\n```", "1: the code has no language"),
@@ -431,6 +447,7 @@ fn what_works_in_both_places_is_accepted() {
     for (name, text) in [
         (PAGE, "[a](../README.md#logstead) [`b`](../src/lib.rs)"),
         (GUIDE, "[a\nb][groups], [Groups][], [groups]\n\n[groups]: groups.md"),
+        (GUIDE, "[a][keys#what-it-costs]\n\n[keys#what-it-costs]: keys.md#what-it-costs"),
         (GUIDE, "## A `b`: c\n\n## A `b`: c\n\n[a](#a-b-c) [b](#a-b-c-1) [c](https://docs.rs)"),
         (GUIDE, "`f([a])` `g\n[b]` \\[c\\]"),
         (GUIDE, "```rust\n#[derive(Clone)]\nstruct A([u8; 1]);\n```\n\n```sh\n# a comment\n```"),
