@@ -268,6 +268,9 @@ pub mod guide {
     #[doc = include_str!("../docs/compaction.md")]
     pub mod compaction {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/cookbook.md")]
+    pub mod cookbook {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[cfg_attr(any(not(doctest), all(feature = "encryption", feature = "events")), doc = include_str!("../docs/encryption.md"))]
     pub mod encryption {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
@@ -280,9 +283,6 @@ pub mod guide {
     #[cfg_attr(any(not(doctest), all(feature = "events", feature = "serde")), doc = include_str!("../docs/events.md"))]
     pub mod events {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
-    #[doc = include_str!("../docs/exactly-once.md")]
-    pub mod exactly_once {}
-    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/glossary.md")]
     pub mod glossary {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
@@ -292,14 +292,8 @@ pub mod guide {
     #[doc = include_str!("../docs/inbox.md")]
     pub mod inbox {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
-    #[doc = include_str!("../docs/job-recipes.md")]
-    pub mod job_recipes {}
-    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/kafka.md")]
     pub mod kafka {}
-    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
-    #[doc = include_str!("../docs/kafka-streams.md")]
-    pub mod kafka_streams {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/keys.md")]
     pub mod keys {}
@@ -310,14 +304,8 @@ pub mod guide {
     #[doc = include_str!("../docs/metrics.md")]
     pub mod metrics {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
-    #[doc = include_str!("../docs/outbox.md")]
-    pub mod outbox {}
-    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/platforms.md")]
     pub mod platforms {}
-    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
-    #[doc = include_str!("../docs/recipes.md")]
-    pub mod recipes {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/retention.md")]
     pub mod retention {}
@@ -325,14 +313,8 @@ pub mod guide {
     #[cfg_attr(any(not(doctest), all(feature = "database", feature = "events")), doc = include_str!("../docs/running.md"))]
     pub mod running {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
-    #[doc = include_str!("../docs/stores.md")]
-    pub mod stores {}
-    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[cfg_attr(any(not(doctest), feature = "stream"), doc = include_str!("../docs/streams.md"))]
     pub mod streams {}
-    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
-    #[doc = include_str!("../docs/table.md")]
-    pub mod table {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[cfg_attr(any(not(doctest), all(feature = "events", feature = "serde")), doc = include_str!("../docs/timers.md"))]
     pub mod timers {}
@@ -351,6 +333,29 @@ pub mod guide {
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/writing-and-reading.md")]
     pub mod writing_and_reading {}
+
+    // These guides are now parts of others. Their paths stay, so that programs which name them keep compiling.
+    /// See [`transactions`].
+    #[doc(hidden)]
+    pub mod exactly_once {}
+    /// See [`cookbook`].
+    #[doc(hidden)]
+    pub mod job_recipes {}
+    /// See [`kafka`].
+    #[doc(hidden)]
+    pub mod kafka_streams {}
+    /// See [`cookbook`].
+    #[doc(hidden)]
+    pub mod outbox {}
+    /// See [`cookbook`].
+    #[doc(hidden)]
+    pub mod recipes {}
+    /// See [`writing_and_reading`] and [`running`].
+    #[doc(hidden)]
+    pub mod stores {}
+    /// See [`cookbook`].
+    #[doc(hidden)]
+    pub mod table {}
 }
 
 #[cfg(all(doctest, feature = "events", feature = "serde"))]

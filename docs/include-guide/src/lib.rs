@@ -6,7 +6,7 @@ use std::path::Path;
 
 use proc_macro::{TokenStream, TokenTree};
 
-/// `program!("docs/table.md", "struct Table")` expands to the one block of Rust code in that file that contains the
+/// `program!("docs/cookbook.md", "struct Table")` expands to the one block of Rust code in that file that contains the
 /// text. The path is relative to the crate that is compiled.
 #[proc_macro]
 pub fn program(arguments: TokenStream) -> TokenStream {

@@ -2,7 +2,7 @@
 
 #![allow(dead_code, reason = "the program comes with its `main`, which runs as a doc test")]
 
-include_guide::program!("docs/table.md", "struct Table");
+include_guide::program!("docs/cookbook.md", "struct Table");
 
 use std::time::Duration;
 

@@ -72,7 +72,7 @@ pub(super) mod readme {
 }
 
 pub(super) mod import {
-    include_guide::program!("docs/exactly-once.md", "fn import");
+    include_guide::program!("docs/transactions.md", "fn import");
 
     use crate::guides::site::{Outcome, Program, Site, Started, piece_of};
 
@@ -119,7 +119,7 @@ pub(super) mod import {
 }
 
 pub(super) mod outbox {
-    include_guide::program!("docs/outbox.md", "trait Database");
+    include_guide::program!("docs/cookbook.md", "trait Database");
 
     use std::collections::BTreeMap;
 
@@ -302,7 +302,7 @@ pub(super) mod outbox {
 }
 
 pub(super) mod table {
-    include_guide::program!("docs/table.md", "struct Table");
+    include_guide::program!("docs/cookbook.md", "struct Table");
 
     use std::time::Duration;
 

@@ -20,7 +20,7 @@ fn until(is_so: impl Fn() -> bool) {
 }
 
 pub(super) mod uploads {
-    include_guide::program!("docs/recipes.md", "fn start_uploads");
+    include_guide::program!("docs/cookbook.md", "fn start_uploads");
 
     use std::collections::BTreeSet;
 
@@ -82,7 +82,7 @@ pub(super) mod uploads {
 }
 
 pub(super) mod job_queue {
-    include_guide::program!("docs/recipes.md", "fn start_workers");
+    include_guide::program!("docs/cookbook.md", "fn start_workers(store");
 
     use crate::guides::site::{Outcome, Program, Site, Started, unreachable_server};
 
@@ -116,7 +116,7 @@ pub(super) mod job_queue {
 }
 
 pub(super) mod job_book {
-    include_guide::program!("docs/job-recipes.md", "struct JobBook");
+    include_guide::program!("docs/cookbook.md", "struct JobBook");
 
     use crate::guides::site::{Outcome, Program, Site, Started, Trouble, piece_of};
 
@@ -188,7 +188,7 @@ pub(super) mod job_book {
 }
 
 pub(super) mod reports {
-    include_guide::program!("docs/job-recipes.md", "fn start_reports");
+    include_guide::program!("docs/cookbook.md", "fn start_reports");
 
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU64, Ordering};
@@ -268,7 +268,7 @@ pub(super) mod reports {
 }
 
 pub(super) mod on_tokio {
-    include_guide::program!("docs/recipes.md", "async fn bill");
+    include_guide::program!("docs/cookbook.md", "async fn bill");
 
     use crate::guides::site::{Outcome, Program, Site, Started, Trouble, piece_of};
 
