@@ -310,6 +310,9 @@ pub mod guide {
     #[doc = include_str!("../docs/retention.md")]
     pub mod retention {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[doc = include_str!("../docs/rules.md")]
+    pub mod rules {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[cfg_attr(any(not(doctest), all(feature = "database", feature = "events")), doc = include_str!("../docs/running.md"))]
     pub mod running {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]

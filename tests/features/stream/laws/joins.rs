@@ -86,7 +86,7 @@ fn check(random: &mut Random, place: Place) {
                         let sentence = "is emitted at once without one, however long the grace period is";
                         let is_due = now > alone.time + reach + grace
                             || lags[alone.number] > reach
-                                && is_stated(include_str!("../../../../docs/streams.md"), sentence);
+                                && is_stated(include_str!("../../../../docs/rules.md"), sentence);
                         assert!(is_due, "a record is unmatched too early");
                     }
                     _ => unreachable!(),
