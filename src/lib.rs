@@ -30,7 +30,7 @@
 //! [`Group::catch_up`] handles what waits and returns, [`Group::consume`] gives a consumer that waits for more, and
 //! [`Partition::range`] iterates over offsets. All three begin at the first record, and leave out aborted transactions.
 //!
-//! Begin with the [tutorial](guide::tutorial) or the [recipes](guide::recipes). For event sourcing, with aggregates,
+//! Begin with the [tutorial](guide::tutorial) or the [recipes](guide::cookbook). For event sourcing, with aggregates,
 //! commands and projections, there is a [second tutorial](guide::event_tutorial). The module [`guide`] has all guides.
 //!
 //! This page lists the types that most programs need. The others are in modules by subject. Settings have the names of

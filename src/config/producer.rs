@@ -141,7 +141,7 @@ impl ProducerConfig {
     ///
     /// A store allows one producer per name at a time. Opening another one ends the earlier one, which then
     /// fails with [`ErrorKind::ProducerFenced`](crate::ErrorKind::ProducerFenced). The guide to [exactly
-    /// once](crate::guide::exactly_once) describes what a name guarantees.
+    /// once](crate::guide::transactions#named-producers) describes what a name guarantees.
     #[doc(alias = "producer.name")]
     #[must_use]
     pub fn producer_name(mut self, name: &str) -> Self {

@@ -82,7 +82,7 @@ impl Producer {
     /// committed when this returns. Records of transactions do not count, because these write under ids of their own.
     ///
     /// A producer with a name stores its records in each partition without gaps. So after a crash, this tells
-    /// the program where to resume: see [exactly once](crate::guide::exactly_once). It also helps if a
+    /// the program where to resume: see [exactly once](crate::guide::transactions#named-producers). It also helps if a
     /// delivery returned an error that does not tell whether the record is stored ([`ErrorKind::Poisoned`]).
     /// In that case, call this after [`Store::recover`](crate::Store::recover).
     ///

@@ -205,7 +205,8 @@ struct OwnedResources {
 /// the store open.
 ///
 /// After a `fork()`, the child process cannot write to the store ([`ErrorKind::LockLost`]) and does not
-/// change its files. Its reads can block for ever. So [fork before you open a store](crate::guide::stores).
+/// change its files. Its reads can block for ever. So [fork before you open a
+/// store](crate::guide::running#the-directory).
 ///
 /// A child of a `fork()` cannot open another store either, but it can drop its handles. An inherited store in memory
 /// refuses only `close` there.

@@ -277,7 +277,7 @@ impl StoreOptions {
     /// jobs and compactions use the space that is kept free. With less than the default, they can find the disk full.
     ///
     /// The default does not refuse a topic whose own size limit fits on the disk, and leaves a margin for the work on a
-    /// backlog: see [`guide::retention`](crate::guide::retention). An amount that you set has neither exception.
+    /// backlog: see [`guide::rules`](crate::guide::rules#the-headroom). An amount that you set has neither exception.
     ///
     /// With 0 the store writes until the file system refuses. So it does if the file system does not tell its free
     /// space, or if a disk quota of the account is reached first. Set `max_store_bytes` below such a quota.

@@ -329,7 +329,7 @@ fn run_schedules(schedules: usize) {
     eprintln!("{schedules} schedules");
 }
 
-/// The example of `docs/exactly-once.md`, with a crash at every possible moment.
+/// The example of `docs/transactions.md`, with a crash at every possible moment.
 #[test]
 fn a_file_that_is_sent_again_after_any_crash_is_stored_once() {
     let lines: Vec<String> = (1..=40).map(|number| format!("line {number}")).collect();

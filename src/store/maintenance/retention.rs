@@ -632,7 +632,7 @@ impl Store {
     /// settings that keep records for groups have no effect here.
     ///
     /// Other partitions keep their records. Only in a compacted topic that has got more partitions can this first
-    /// remove the values that the deleted records have replaced: see [compaction](crate::guide::compaction).
+    /// remove the values that the deleted records have replaced: see the [rules](crate::guide::rules#added-partitions).
     ///
     /// ```
     /// use logstead::{Acks, ErrorKind, Record, Store, TopicConfig};
