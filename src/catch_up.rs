@@ -43,10 +43,11 @@ impl Group {
     ///   a member while it runs.
     /// - [`ErrorKind::UnknownTopic`] if a topic does not exist, and [`ErrorKind::TopicDeleted`] if it is deleted
     ///   meanwhile
-    /// - [`ErrorKind::Corrupt`] at damaged records. To go on without them, pass [`Error::resume_at`] to
+    /// - [`ErrorKind::Corrupt`] at corrupt records. To go on without them, pass [`Error::resume_at`] to
     ///   [`Group::commit_offsets`].
     /// - [`ErrorKind::ReadOnly`], and the errors of [`Consumer::poll`](crate::Consumer::poll) and
     ///   [`Consumer::commit`](crate::Consumer::commit)
+    #[doc(alias = "at-least-once")]
     pub fn catch_up<'t>(
         &self,
         topics: impl IntoIterator<Item = &'t str>,

@@ -35,7 +35,7 @@ const LOGGER_WAIT: Duration = Duration::from_secs(1);
 pub enum Work {
     /// Using a partition: it cannot be opened, or accepts no more records.
     Partition,
-    /// Reading a partition that has damaged records.
+    /// Reading a partition that has corrupt records.
     Reading,
     /// Appending the batches of producers to a partition.
     Delivery,
@@ -339,7 +339,7 @@ impl Failures {
         state.current.values().map(|current| current.failure.clone()).collect()
     }
 
-    /// Returns `None` in the child of a `fork()`, where the lock may be held for ever.
+    /// Returns `None` in the child of a `fork()`, where the lock may be held forever.
     fn lock(&self) -> Option<MutexGuard<'_, FailureState>> {
         if self.0.process.is_current() { Some(self.0.state.lock()) } else { None }
     }

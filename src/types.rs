@@ -21,12 +21,13 @@ pub type Offset = i64;
 pub(crate) const NO_TIMESTAMP: i64 = -1;
 
 /// When the records of a topic count as committed.
+#[doc(alias = "fsync", alias = "power loss")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Durability {
     /// When they are written to the operating system's page cache. They survive a crash of the process, but
     /// not of the machine.
     PageCache,
-    /// When they are synced to the device. They survive a power failure.
+    /// When they are synced to the device. They survive a power loss.
     #[default]
     Disk,
 }

@@ -38,12 +38,13 @@ const PRUNE_ATTEMPTS: u32 = 3;
 const WAIT_MAX: Duration = Duration::from_secs(86_400);
 
 impl Store {
-    /// Starts to copy the store to an archive: what is new every second, with a history of 30 days.
+    /// Starts a continuous backup of the store. By default, it copies what is new to the archive every second, and
+    /// keeps a history of 30 days. Each such increment is called a [round](crate::archive::Round).
     ///
     /// Each round has what a kill of the process would have left at one instant. It syncs the topics with
     /// [`Durability::PageCache`](crate::Durability::PageCache) too. Appends never wait for the archive. If it is slow
-    /// or away, [`Archiver::stats`] shows its age and the error, and the archiver catches up later. This also works for
-    /// a store that was opened read-only, so a second process can do the archiving.
+    /// or unreachable, [`Archiver::stats`] shows its age and the error, and the archiver catches up later. This also
+    /// works for a store that was opened read-only, so a second process can do the archiving.
     ///
     /// Each round checks that the last one still exists, and every ten minutes the archiver looks for all objects that
     /// the last round needs. It sends again what is missing, and [`Archiver::stats`] reports the loss.
@@ -51,13 +52,13 @@ impl Store {
     /// The archiver has threads of its own, also with [`Maintenance::Manual`](crate::admin::Maintenance::Manual). It
     /// runs until the store is closed or [`Archiver::stop`] is called, even if its handle is dropped.
     ///
-    /// A damaged partition stops the rounds until it is repaired, so that the archive keeps its good state. An archiver
+    /// A corrupt partition stops the rounds until it is repaired, so that the archive keeps its good state. An archiver
     /// in a second process opens every partition for each round, so give it a longer interval if there are many. It
     /// begins its round again when the writer has deleted more than 8 MiB that were not sent.
     ///
     /// A round that has failed, also in an earlier process, sends only the parts of segments that have not arrived.
-    /// Segments that retention deletes before they are sent stay open, and count for `max_store_bytes`. When an append
-    /// needs their space, the round begins again. If that keeps happening, no round succeeds.
+    /// Segments that retention deletes before they are sent stay open, and count towards `max_store_bytes`. When an
+    /// append needs their space, the round begins again. If that keeps happening, no round succeeds.
     ///
     /// After a loss of objects, the statistics show `ErrorKind::ArchiveDamaged` for one day. A new process cannot tell
     /// a deleted archive from a new one, and a restore cannot notice that the newest rounds are lost.
@@ -85,6 +86,7 @@ impl Store {
     /// - [`ErrorKind::ArchiveDiverged`] if the archive has the history of another store, or records that this one lacks
     /// - [`ErrorKind::ArchiveRefused`] if the objects can be overwritten, are inside the store, or may not be written
     /// - [`ErrorKind::InvalidConfig`], [`ErrorKind::Closed`] or [`ErrorKind::WouldWaitForItself`]
+    #[doc(alias = "continuous backup")]
     pub fn archive_to(&self, objects: impl Objects, config: ArchiveConfig) -> Result<Archiver> {
         callback::check_outside("Store::archive_to")?;
         config.validate()?;
@@ -148,7 +150,8 @@ fn is_permanent(error: &Error) -> bool {
     )
 }
 
-/// The handle of an archiver, from [`Store::archive_to`]. It is cheap to clone, and keeps the store open.
+/// The handle of a continuous backup, which [`Store::archive_to`] has started. It is cheap to clone, and keeps the
+/// store open.
 #[derive(Clone)]
 pub struct Archiver {
     store: Store,
@@ -211,13 +214,14 @@ struct Control {
 }
 
 impl Archiver {
-    /// Waits until the archive has everything that was committed before the call, and returns the round with it.
+    /// Waits until the archive has everything that was committed before the call, and returns the
+    /// [round](crate::archive::Round) with it.
     ///
     /// This begins a round at once. All callers that wait at the same time share it.
     ///
     /// This is the counterpart of `acks=all` with `min.insync.replicas=2`. But consumers see a record before the
-    /// archive has it, and a write succeeds while the archive is away. So after an error, wait again, and do not send
-    /// the record again.
+    /// archive has it, and a write succeeds while the archive is unreachable. So after an error, wait again, and do not
+    /// send the record again.
     ///
     /// # Errors
     /// After an error the records are still in the store, and a later round archives them.
@@ -230,7 +234,8 @@ impl Archiver {
         self.wait_timeout(Duration::MAX)
     }
 
-    /// Like [`Archiver::wait`], with a limit for the whole call. The round continues after that.
+    /// Like [`Archiver::wait`], with a limit for the whole call. The [round](crate::archive::Round) continues after
+    /// that.
     ///
     /// # Errors
     /// Returns [`ErrorKind::ArchiveUnavailable`] if the time is up, and the errors of [`Archiver::wait`].
@@ -239,7 +244,7 @@ impl Archiver {
     }
 
     /// Like [`Archiver::wait`], for an async task. It works with any runtime. If the future is dropped after its first
-    /// poll, the round is made nevertheless.
+    /// poll, the [round](crate::archive::Round) is made nevertheless.
     ///
     /// # Errors
     /// Returns the errors of [`Archiver::wait`].
@@ -253,16 +258,18 @@ impl Archiver {
         self.shared.stats(self.store.clock().monotonic())
     }
 
-    /// Makes a round, and deletes the history that is older than [`ArchiveConfig::keep`]. An archiver with an
+    /// Archives what is new, and deletes the history that is older than [`ArchiveConfig::keep`]. An archiver with an
     /// [interval](ArchiveConfig::interval) does this after its first round, and then every ten minutes.
     ///
-    /// Once a day this round builds on no other, so that older ones can expire. If the archive is full, the history is
-    /// deleted first. [`Archiver::stats`] tells how many rounds were deleted.
+    /// Once a day it makes a full [round](crate::archive::Round), which depends on no earlier one, so that those can
+    /// expire. If the archive is full, the history is deleted first. [`Archiver::stats`] tells how many rounds were
+    /// deleted.
     ///
-    /// At least the last 3,600 rounds are kept, and every 60th of the last 86,400. So is the last round before each
-    /// pause: of a minute within the last day, and of an hour before that. Only objects with the names of an archive
-    /// are deleted. To keep calls from cron short, an archiver's first pruning deletes at most eight expired rounds,
-    /// unless one of them expired more than six hours ago.
+    /// Older history is thinned out. Within the time to keep, the archive has at least each of the last 3,600 rounds,
+    /// and every 60th of the last 86,400. It also has the last round before each gap between rounds, if the gap was at
+    /// least a minute long and is within the last day, or else at least an hour long. Only objects with the names of an
+    /// archive are deleted. To keep calls from cron short, an archiver's first pruning deletes at most eight expired
+    /// rounds, unless one of them expired more than six hours ago.
     ///
     /// The last round is deleted only after the next full one has arrived. So the storage must hold both.
     ///
@@ -272,8 +279,8 @@ impl Archiver {
         self.round_and_prune(RoundKind::Daily)
     }
 
-    /// Makes a round that needs no earlier one, and deletes all earlier ones. Then the archive has nothing that was
-    /// erased, compacted or deleted in the store before the call.
+    /// Archives the current state of the store as a full [round](crate::archive::Round), and deletes all earlier
+    /// rounds. Then the archive has nothing that was erased, compacted or deleted in the store before the call.
     ///
     /// # Errors
     /// Returns the errors of [`Archiver::wait`]. Call it again then.
@@ -281,8 +288,8 @@ impl Archiver {
         self.round_and_prune(RoundKind::Full)
     }
 
-    /// Makes a round that sends the whole store again, and keeps the history. Call this after [`Archive::verify`] or a
-    /// restore has found a damaged object: later rounds would go on using it.
+    /// Sends the whole store to the archive again, and keeps the history. Call this after [`Archive::verify`] or a
+    /// restore has found a corrupt object: later [rounds](crate::archive::Round) would go on using it.
     ///
     /// # Errors
     /// Returns the errors of [`Archiver::wait`]. Call it again then.
@@ -290,8 +297,8 @@ impl Archiver {
         self.round(RoundKind::Resent, Duration::MAX).map(|header| Round::of(&header))
     }
 
-    /// Makes a last round and ends the archiver, as closing the store does. It waits at most for
-    /// [`ArchiveConfig::close_timeout`]. After the store was closed, it returns the outcome of the round made then.
+    /// Makes a last [round](crate::archive::Round) and ends the archiver, as closing the store does. It waits at most
+    /// for [`ArchiveConfig::close_timeout`]. After the store was closed, it returns the outcome of the round made then.
     ///
     /// # Errors
     /// Returns the error of that round. The archiver has ended nevertheless.

@@ -36,7 +36,8 @@ impl Default for ArchiveConfig {
 }
 
 impl ArchiveConfig {
-    /// Sets the time between two rounds. The default is one second. A round in which nothing has changed puts nothing.
+    /// Sets the time between two [rounds](crate::archive::Round). The default is one second. A round in which nothing
+    /// has changed writes nothing to the archive.
     ///
     /// With `None` the archiver works only when it is asked to: call [`wait`](super::Archiver::wait) for a round, and
     /// [`prune`](super::Archiver::prune) to delete old history.
@@ -46,7 +47,7 @@ impl ArchiveConfig {
         self
     }
 
-    /// Sets how far back the store can be restored. The last round is always kept.
+    /// Sets how far back the store can be restored. The last [round](crate::archive::Round) is always kept.
     ///
     /// The archive remembers this time, and an archiver without the setting uses it. If it was never set, it is 30
     /// days.
@@ -56,24 +57,28 @@ impl ArchiveConfig {
         self
     }
 
-    /// Sets how long the archiver waits for the answer to one request, which carries up to 8 MiB. Then the round
-    /// fails, and the next one continues with what has arrived. The default is one minute.
+    /// Sets how long the archiver waits for the answer to one request, which carries up to 8 MiB. Then the
+    /// [round](crate::archive::Round) fails, and the next one continues with what has arrived. The default is one
+    /// minute.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
-    /// Sets how long closing the store waits for the last round, and for the first pruning if that has not ended yet.
-    /// The default is ten seconds.
+    /// Sets how long closing the store waits for the last [round](crate::archive::Round), and for the first pruning if
+    /// that has not ended yet. The default is ten seconds.
     #[must_use]
     pub fn close_timeout(mut self, timeout: Duration) -> Self {
         self.close_timeout = timeout;
         self
     }
 
-    /// Lets the first round continue an archive that has the history of another store, such as the one from which this
-    /// store was restored. That history stays until it expires. Only what differs is sent.
+    /// Allows this store to write to an archive that another store has filled. Set it after a restore, to go on using
+    /// the archive from which you restored. Without it the archiver refuses, because it cannot tell that from a wrong
+    /// path.
+    ///
+    /// The backups of the other store stay until they expire, and only data that differs from them is sent.
     ///
     /// If the old store still runs, its archiver gets `ErrorKind::ArchiveTaken` with its next change.
     #[must_use]
@@ -82,7 +87,8 @@ impl ArchiveConfig {
         self
     }
 
-    /// Sets a function that is called during a round, with the bytes that were read for it and all that it has to read.
+    /// Sets a function that is called during a [round](crate::archive::Round), with the bytes that were read for it and
+    /// all that it has to read.
     #[must_use]
     pub fn progress(mut self, function: impl Fn(u64, u64) + Send + Sync + 'static) -> Self {
         self.progress = Progress::new(function);

@@ -163,7 +163,7 @@ impl Inner {
         }
     }
 
-    /// Removes an object durably. Also syncs the folder of temporary files, because a power cut could bring back the
+    /// Removes an object durably. Also syncs the folder of temporary files, because a power loss could bring back the
     /// object's temporary name.
     fn delete(&self, folder: &Path, path: &Path) -> Result<()> {
         self.storage.remove_file(path)?;

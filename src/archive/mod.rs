@@ -1,8 +1,8 @@
 //! A continuous copy of a store in another place, with its history: archive, restore and repair.
 //!
 //! [`Store::archive_to`](crate::Store::archive_to) starts an [`Archiver`], which adds a round to the archive every
-//! second. [`Archive::restore`] makes a new store of any round, and [`Repair`] puts damaged bytes back. The archive is
-//! a [`Directory`], or other [`Objects`]. See [`guide::backup`](crate::guide::backup).
+//! second. [`Archive::restore`] makes a new store of any round, and [`Repair`] replaces corrupt bytes. The archive is a
+//! [`Directory`], or other [`Objects`]. See [`guide::backup`](crate::guide::backup).
 //!
 //! # What an archive contains
 //!

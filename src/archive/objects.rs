@@ -19,7 +19,7 @@ pub trait Objects: Send + Sync + 'static {
     /// Creates an object. Others see all of it or nothing, and it is durable when this returns.
     ///
     /// # Errors
-    /// Must return [`io::ErrorKind::AlreadyExists`] and change nothing if the name exists, also if two calls race.
+    /// Must return [`io::ErrorKind::AlreadyExists`] and change nothing if the name exists, even if two calls race.
     fn put_new(&self, name: &str, bytes: &[u8]) -> io::Result<()>;
 
     /// Returns the bytes of an object in a range that is not empty, as far as the object reaches.

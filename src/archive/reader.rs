@@ -36,11 +36,14 @@ pub struct Archive {
     pub(super) pauses: bool,
 }
 
-/// A state of a store that an archive has.
+/// One increment of a continuous backup, and so a point in time to which the store can be restored.
+///
+/// An archiver works in rounds. In each one it copies what has changed since an earlier one.
+#[doc(alias = "increment", alias = "incremental backup", alias = "restore point")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Round {
-    /// Later rounds have higher numbers. The first one is 1.
+    /// The sequence number of this increment in the archive. Later rounds have higher numbers. The first one is 1.
     pub number: u64,
     /// When the store had this state, in milliseconds since 1970.
     pub time_ms: i64,
@@ -58,14 +61,14 @@ impl Round {
 #[derive(Clone, Debug, Default)]
 #[non_exhaustive]
 pub struct History {
-    /// The rounds, oldest first.
+    /// The [rounds](crate::archive::Round), oldest first.
     pub rounds: Vec<Round>,
-    /// An [`ErrorKind::ArchiveDamaged`] for each round that is left out: its header is damaged, or it lacks a round
-    /// on which it builds.
+    /// An [`ErrorKind::ArchiveDamaged`] for each [round](crate::archive::Round) that is left out: its header is
+    /// corrupt, or it lacks a round on which it builds.
     pub damaged: Vec<Error>,
 }
 
-/// A partition in a round.
+/// A partition in a [round](crate::archive::Round).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ArchivedPartition {
@@ -96,7 +99,7 @@ impl Archive {
         &self.location
     }
 
-    /// Returns the last round.
+    /// Returns the last [round](crate::archive::Round).
     ///
     /// # Errors
     /// Like all calls that read an archive: [`ErrorKind::ArchiveUnavailable`] if a request fails,
@@ -106,10 +109,10 @@ impl Archive {
         self.last_header().map(|header| Round::of(&header))
     }
 
-    /// Returns the rounds to which the store can be restored. This reads only their headers.
+    /// Returns the [rounds](crate::archive::Round) to which the store can be restored. This reads only their headers.
     ///
     /// # Errors
-    /// Returns the errors of [`Archive::latest`], except for damage, which is part of the result.
+    /// Returns the errors of [`Archive::latest`], except for corruption, which is part of the result.
     pub fn history(&self) -> Result<History> {
         let mut history = History::default();
         let mut usable = SortedSet::new();
@@ -142,7 +145,7 @@ impl Archive {
         Ok(history)
     }
 
-    /// Returns the partitions that a round has.
+    /// Returns the partitions that a [round](crate::archive::Round) has.
     ///
     /// # Errors
     /// Returns the errors of [`Archive::latest`].

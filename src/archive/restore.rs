@@ -58,25 +58,27 @@ enum RestorePoint {
 }
 
 impl Restore {
-    /// Restores the last round.
+    /// Restores the last [round](crate::archive::Round).
     pub fn latest() -> Restore {
         Restore::default()
     }
 
-    /// Restores the last round at or before a time, in milliseconds since 1970.
+    /// Restores the last [round](crate::archive::Round) at or before a time, in milliseconds since 1970.
     ///
     /// A round has the time of the wall clock. If that was wrong, find the round by its number.
+    #[doc(alias = "point-in-time recovery", alias = "PITR")]
     pub fn at_ms(time_ms: i64) -> Restore {
         Restore { point: RestorePoint::Time(time_ms), ..Restore::default() }
     }
 
-    /// Restores the round with this number.
+    /// Restores the [round](crate::archive::Round) with this number.
     pub fn round(number: u64) -> Restore {
         Restore { point: RestorePoint::Round(number), ..Restore::default() }
     }
 
-    /// Restores only this topic, and those of other such calls. Transactions end in it as in the whole store. The
-    /// positions of groups are left out. An encrypted topic comes with the topic `passphrase-key`, if the store has it.
+    /// Restores only this topic. Call it again to add further topics. Each transaction has the same outcome as in a
+    /// restore of the whole store. The positions of groups are left out. An encrypted topic comes with the topic
+    /// `passphrase-key`, if the store has it.
     #[must_use]
     pub fn topic(mut self, name: &str) -> Restore {
         self.topics.push(name.to_owned());
@@ -84,17 +86,17 @@ impl Restore {
     }
 
     /// Removes `retention.ms` and `retention.bytes` from the restored topics. Otherwise retention deletes the records
-    /// that have become too old since, as soon as a program opens the store. Queues and buffers keep their sizes,
-    /// within which they keep their unread records anyway, and lose [`hold_max`](crate::TopicConfig::hold_max).
+    /// that have become too old since, as soon as a program opens the store. Queues and buffers keep their size limits,
+    /// because these delete no unread record that fits. They only lose [`hold_max`](crate::TopicConfig::hold_max).
     #[must_use]
     pub fn keep_all(mut self, keep_all: bool) -> Restore {
         self.keep_all = keep_all;
         self
     }
 
-    /// Restores what can be read if objects are damaged or missing, and gives up the rest as [`Repair::accept_loss`]
-    /// does. [`RestoreReport::lost`] lists these records. If a round itself cannot be read, the last one before it that
-    /// can is restored, unless it was named by its number.
+    /// Restores what can be read if objects are corrupt or missing, and leaves out the rest, as [`Repair::accept_loss`]
+    /// does. [`RestoreReport::lost`] lists these records. If a [round](crate::archive::Round) itself cannot be read,
+    /// the last one before it that can is restored, unless it was named by its number.
     #[must_use]
     pub fn accept_loss(mut self, accept: bool) -> Restore {
         self.accept_loss = accept;
@@ -120,7 +122,7 @@ impl Restore {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestoreReport {
-    /// The round that was restored.
+    /// The [round](crate::archive::Round) that was restored.
     pub round: Round,
     /// The number of partitions.
     pub partitions: u64,
@@ -129,15 +131,16 @@ pub struct RestoreReport {
     /// The topics in which **retention deletes records as soon as a program opens the store**: see
     /// [`Restore::keep_all`].
     pub expiring: Vec<String>,
-    /// With [`Restore::accept_loss`]: the records of the round that were given up.
+    /// With [`Restore::accept_loss`]: the records of the [round](crate::archive::Round) that could not be restored.
     pub lost: Vec<Loss>,
-    /// With [`Restore::accept_loss`]: the later rounds that could not be read. What only they have is lost too.
+    /// With [`Restore::accept_loss`]: the later [rounds](crate::archive::Round) that could not be read. What only they
+    /// have is lost too.
     pub skipped_rounds: Vec<u64>,
 }
 
 impl Archive {
     /// Makes a new store in a directory that is empty or does not exist. It has what a kill of the process would have
-    /// left at the time of the round, and is closed and durable when this returns.
+    /// left at the time of the [round](crate::archive::Round), and is closed and durable when this returns.
     ///
     /// If this is interrupted, the directory cannot be opened. Call it again: what has arrived is not fetched again.
     ///

@@ -7,8 +7,8 @@ use crate::error::{Error, Result};
 use crate::sorted::{SortedMap, SortedSet};
 
 impl Archive {
-    /// Reads every byte that a round or the pruning needs, and returns an
-    /// [`ErrorKind::ArchiveDamaged`](crate::ErrorKind::ArchiveDamaged) for each object that is damaged, cut or missing.
+    /// Reads every byte that a [round](crate::archive::Round) or the pruning needs, and returns an
+    /// [`ErrorKind::ArchiveDamaged`](crate::ErrorKind::ArchiveDamaged) for each object that is corrupt, cut or missing.
     /// `progress` gets the number of rounds that are done, and that of all rounds.
     ///
     /// # Errors

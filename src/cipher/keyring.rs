@@ -86,8 +86,9 @@ pub trait Keyring: Send + Sync + 'static {
     }
 
     /// Returns a number that changes whenever a key is deleted, or `None` if the keyring does not track that, which is
-    /// the default. Only with a number does an event store cache the states of commands over queries, and only then
-    /// does a deletion reach the records that consumers, worker pools and subscriptions have read ahead.
+    /// the default. The number lets caches notice a deletion. Without it, an event store does not cache the states of
+    /// commands over queries, and consumers, worker pools and subscriptions still return the records that they had read
+    /// ahead.
     fn deletions(&self) -> Result<Option<u64>, KeyringError> {
         Ok(None)
     }

@@ -184,9 +184,9 @@ impl ConsumerConfig {
     /// all these cases.
     ///
     /// With `latest`, a partition still starts at its first record if it was created while a member was subscribed and
-    /// polling. By default it also does if it was created while the program was stopped, and the group had subscribed
-    /// to its name or to a pattern that it matches. A seek before the first `poll` chooses the start of a new group,
-    /// for the partitions that the consumer has then.
+    /// polling. Without this setting, the same holds for a partition that was created while the program was stopped,
+    /// and the group had subscribed to its name or to a pattern that it matches. A seek before the first `poll` chooses
+    /// the start of a new group, for the partitions that the consumer has then.
     ///
     /// The stored start of a [group](crate::guide::groups) is no committed offset: `Group::committed` does not return
     /// it, and a later consumer with `auto.offset.reset=earliest` still reads everything. Kafka's tools show it as an
@@ -233,7 +233,7 @@ impl ConsumerConfig {
     /// 5 minutes, and no limit in a [`WorkerPool`](crate::WorkerPool).
     ///
     /// Unlike in Kafka, the default does not apply while the group has no other member, because no consumer could take
-    /// over the partitions, and a slow program would repeat the same records for ever. A value that you set always
+    /// over the partitions, and a slow program would repeat the same records forever. A value that you set always
     /// applies.
     ///
     /// Consumers send no heartbeats, because they end with their process. A consumer that is waiting in

@@ -139,9 +139,10 @@ impl ProducerConfig {
     /// `producer.name` (not in Kafka): identifies the producer across restarts of the program. A name has 1
     /// to 249 characters of `[a-zA-Z0-9._-]`. Default: no name.
     ///
-    /// A store allows one producer per name at a time. Opening another one ends the earlier one, which then
-    /// fails with [`ErrorKind::ProducerFenced`](crate::ErrorKind::ProducerFenced). The guide to [exactly
-    /// once](crate::guide::transactions#named-producers) describes what a name guarantees.
+    /// A store allows one producer per name at a time. Opening another one ends the earlier one, which then fails with
+    /// [`ErrorKind::ProducerFenced`](crate::ErrorKind::ProducerFenced). The guide to [named
+    /// producers](crate::guide::transactions#named-producers) describes what a name guarantees.
+    #[doc(alias = "idempotent producer", alias = "exactly-once")]
     #[doc(alias = "producer.name")]
     #[must_use]
     pub fn producer_name(mut self, name: &str) -> Self {

@@ -53,7 +53,7 @@ impl Consumer {
     /// The awaited form of `commit` is [`Consumer::commit_durable_async`].
     ///
     /// It commits the same offsets as [`Consumer::commit`]. When it returns, the commit is written to the page cache.
-    /// It survives a crash of the process at once, and a power failure after `flush.ms` (1000) or after the next commit
+    /// It survives a crash of the process at once, and a power loss after `flush.ms` (1000) or after the next commit
     /// that waits.
     ///
     /// # Errors
@@ -63,7 +63,7 @@ impl Consumer {
         self.commit_all(&self.positions(), CommitWait::Written)
     }
 
-    /// Commits like [`Consumer::commit`], and awaits the sync. After its first poll the offsets are committed, also if
+    /// Commits like [`Consumer::commit`], and awaits the sync. After its first poll the offsets are committed, even if
     /// the future is dropped. In a store without threads, that poll blocks: see
     /// [`Transaction::commit_async`](crate::Transaction::commit_async).
     ///

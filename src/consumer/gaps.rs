@@ -25,8 +25,9 @@ pub struct Gap {
 impl Gap {
     /// Returns the number of offsets. This is the number of records, unless the topic has compaction or transactions.
     ///
-    /// The offsets that [`Partition::skip_to`](crate::Partition::skip_to) has passed do not count, until records behind
-    /// them are deleted too. Then the store no longer knows them.
+    /// The offsets that [`Partition::skip_to`](crate::Partition::skip_to) has passed are left out of the count, because
+    /// they never had records. Once later records are deleted too, the store no longer knows which offsets these were,
+    /// and counts them.
     pub fn count(&self) -> u64 {
         self.offsets.end.abs_diff(self.offsets.start).saturating_sub(self.without_records)
     }

@@ -432,7 +432,7 @@ impl Consumer {
     /// The store's timestamps can be a few milliseconds behind `SystemTime::now`, so subtract a margin from that.
     ///
     /// # Errors
-    /// Returns an error if a topic or partition does not exist, or if damaged records prevent the search.
+    /// Returns an error if a topic or partition does not exist, or if corrupt records prevent the search.
     pub fn offsets_for_times<'t>(
         &self,
         times: impl IntoIterator<Item = (&'t str, i32, i64)>,
@@ -522,8 +522,8 @@ impl Consumer {
     /// - [`ErrorKind::FencedInstance`], [`ErrorKind::InconsistentStrategies`],
     ///   [`ErrorKind::InvalidAssignment`] or [`ErrorKind::OffsetsDamaged`] if the consumer cannot take part
     ///   in its group
-    /// - [`ErrorKind::Corrupt`] if the next records are damaged. The position does not change. Seek to
-    ///   [`Error::resume_at`] to continue after the damage.
+    /// - [`ErrorKind::Corrupt`] if the next records are corrupt. The position does not change. Seek to
+    ///   [`Error::resume_at`] to continue after the corruption.
     /// - [`ErrorKind::OffsetOutOfRange`] if the position no longer exists, and [`ErrorKind::NoPosition`] if
     ///   there is none. Both occur only if `auto.offset.reset` is `none`.
     /// - the error of the [`RebalanceListener`]

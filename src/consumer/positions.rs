@@ -104,12 +104,13 @@ impl Consumer {
     /// deleted and created again. Topics that are not in the file keep their positions. If the record at a
     /// saved position was deleted, reading continues at the oldest one: see [`Consumer::take_gaps`].
     ///
-    /// A restored store is noticed by the last record before each position. That fails if this record was compacted,
-    /// erased or deleted, or if the file has no checksum of it.
+    /// To notice that the store was restored from a backup, the last record before each position is compared with a
+    /// checksum in the file. That is not possible if this record was compacted, erased or deleted, or if the file has
+    /// no checksum of it.
     ///
     /// # Errors
     /// Returns [`ErrorKind::InvalidConfig`] if no partition is assigned, or if the file is in the store's directory or
-    /// in one that does not exist, [`ErrorKind::BadFile`] if the file is damaged, contains something else, or has a
+    /// in one that does not exist, [`ErrorKind::BadFile`] if the file is corrupt, contains something else, or has a
     /// position after records that the store has lost, and the errors of the disk. No position is changed then.
     pub fn load_positions(&mut self, file: impl AsRef<Path>) -> Result<bool> {
         let (env, path) = self.positions_file(file.as_ref())?;

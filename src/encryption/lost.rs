@@ -3,7 +3,7 @@
 use super::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 use crate::sorted::SortedSet;
 
-/// Another keyring, and the ids of keys that are lost for good. Their records count as erased, so readers continue
+/// Another keyring, and the ids of keys that are lost permanently. Their records count as erased, so readers continue
 /// after them instead of returning [`ErrorKind::KeyNotFound`](crate::ErrorKind::KeyNotFound). The records stay in the
 /// store, so they can be read again if a key is found. Views and snapshots are then computed again.
 ///

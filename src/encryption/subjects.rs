@@ -55,12 +55,13 @@ type SubjectOf = dyn Fn(&str, Option<&[u8]>) -> Vec<u8> + Send + Sync;
 /// The keys are in a store of their own, which has a main key. Do not copy it together with the data, because an old
 /// copy of the keys can decrypt old copies of the data.
 ///
-/// All keys are kept in memory. A forgotten subject keeps about 52 bytes there for ever, by which its records are told
-/// from those whose key is lost.
+/// All keys are kept in memory. A forgotten subject keeps about 52 bytes there forever, so that its records can be
+/// distinguished from those whose key is lost.
 ///
 /// If the keys were restored from an older backup than the data, the records of the newest subjects return
-/// `ErrorKind::KeyNotFound`, and queries by tag, views and subscriptions stop there. `SubjectKeys::forget` gives them
-/// up. If a subject was forgotten before, the records of its lost new key count as forgotten at once.
+/// `ErrorKind::KeyNotFound`, and queries by tag, views and subscriptions stop there. To let readers pass these records,
+/// call `SubjectKeys::forget` for their subjects. If a subject was forgotten before, the records of its lost new key
+/// count as forgotten at once.
 ///
 /// ```
 /// use logstead::encryption::{Key, SubjectKeys};
@@ -86,6 +87,7 @@ type SubjectOf = dyn Fn(&str, Option<&[u8]>) -> Vec<u8> + Send + Sync;
 /// ```
 ///
 /// The keys are in memory: about 200 bytes for each subject.
+#[doc(alias = "crypto-shredding")]
 #[derive(Clone)]
 pub struct SubjectKeys {
     inner: Arc<SubjectKeysInner>,

@@ -399,7 +399,8 @@ pub enum ErrorKind {
     },
 
     // ───────── Files
-    /// Bytes of a log are damaged.
+    /// Bytes of a log are corrupt.
+    #[doc(alias = "corruption", alias = "checksum mismatch")]
     #[error("{} is damaged at byte {position} (offsets {}..{}): {why}; run \"logstead repair\", or continue reading at offset {resume_at}", file.display(), offsets.start, offsets.end)]
     Corrupt {
         /// The file.
@@ -410,10 +411,10 @@ pub enum ErrorKind {
         offsets: Range<i64>,
         /// The next offset that can be read. [`Error::resume_at`](crate::Error::resume_at) also has the partition.
         resume_at: i64,
-        /// A description of the damage.
+        /// A description of the corruption.
         why: String,
     },
-    /// A file other than a log is damaged, or not the expected one.
+    /// A file other than a log is corrupt, or not the expected one.
     #[error("{} cannot be used: {why}", file.display())]
     BadFile {
         /// The file.
@@ -465,6 +466,7 @@ pub enum ErrorKind {
         why: String,
     },
     /// The files of a partition cannot be used.
+    #[doc(alias = "corruption")]
     #[error(
         "{topic}-{partition} is damaged: {why}; close the store and run \"logstead repair\", or restore its files and call Store::recover"
     )]
@@ -603,7 +605,7 @@ pub enum ErrorKind {
         /// Where the archive is.
         archive: String,
     },
-    /// An object of an archive is damaged, cut or missing.
+    /// An object of an archive is corrupt, cut or missing.
     #[error(
         "the object {object} of the archive {archive} cannot be used: {why}; use another round or another backup, and if the store still exists, send it again with \"logstead archive --resend\""
     )]
@@ -726,7 +728,7 @@ pub enum ErrorKind {
         /// The length of the metadata.
         bytes: usize,
     },
-    /// The offset that a group committed for a partition is unknown, because its record is or may be damaged.
+    /// The offset that a group committed for a partition is unknown, because its record is or may be corrupt.
     #[error("{}, because {} is damaged at byte {position} ({why}); run \"logstead repair\", seek and commit, or reset the group", unknown_offsets(group, topic, *partition), file.display())]
     OffsetsDamaged {
         /// The group.
@@ -739,7 +741,7 @@ pub enum ErrorKind {
         file: PathBuf,
         /// The position in the file.
         position: u64,
-        /// A description of the damage.
+        /// A description of the corruption.
         why: String,
     },
     /// An assignor returned an invalid assignment.

@@ -52,7 +52,7 @@ impl Error {
     }
 
     /// Returns the partition and the offset at which reading can continue, if a read has failed because records are
-    /// damaged ([`ErrorKind::Corrupt`]) or were changed after their encryption ([`ErrorKind::Forged`]). Continuing
+    /// corrupt ([`ErrorKind::Corrupt`]) or were changed after their encryption ([`ErrorKind::Forged`]). Continuing
     /// there skips these records. For all other errors this returns `None`.
     ///
     /// ```
@@ -222,7 +222,7 @@ impl Error {
         )
     }
 
-    /// Returns true if data on the disk is damaged.
+    /// Returns true if data on the disk is corrupt.
     pub fn is_corrupt(&self) -> bool {
         matches!(
             self.kind(),

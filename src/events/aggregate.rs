@@ -176,9 +176,10 @@ pub fn given<A: Aggregate>(events: impl IntoIterator<Item = A::Event>) -> A {
 
 /// Loads aggregates of one type and executes commands on them. Created by [`Events::aggregates`].
 ///
-/// It caches the states that were used last, so that only new events have to be read. Clones share them. From 256
-/// events on it keeps two states of a stream, and applies each event to both instead of cloning one. A command still
-/// clones the state if the program holds on to earlier results, or if the aggregate has its own `decode`.
+/// It caches the states that were used last, so that only new events have to be read. Clones share them. A large state
+/// is expensive to clone. So for a stream with 256 events or more it keeps two copies of the state, and applies each
+/// event to both. A command still clones the state if the program holds on to earlier results, or if the aggregate has
+/// its own `decode`.
 #[doc(alias = "aggregate", alias = "repository")]
 pub struct Aggregates<A> {
     pub(super) events: Events,
@@ -538,8 +539,9 @@ impl<A: Aggregate> Aggregates<A> {
     /// Stores snapshots like [`Aggregates::snapshots`], but encodes them with a codec such as `Json`. A state that
     /// the codec would not give back is not stored, and a snapshot that it cannot decode is replaced by the events.
     ///
-    /// `Json` also notices a new field with `#[serde(skip_serializing_if)]`, except in or beside a flattened struct.
-    /// A field with `#[serde(skip)]` is not stored, and has its default value when the snapshot is loaded.
+    /// `Json` also notices a new field with `#[serde(skip_serializing_if)]`, except in a flattened struct, or in a
+    /// struct that has one. A field with `#[serde(skip)]` is not stored, and has its default value when the snapshot is
+    /// loaded.
     ///
     /// # Errors
     /// Returns the errors of [`Aggregates::snapshots`].
@@ -652,7 +654,7 @@ impl<A: Aggregate> Aggregates<A> {
     /// Applies the committed events that follow `cached`, up to `limit`.
     ///
     /// Returns `None` if `cached` is the state of a stream and its last event no longer exists. That happens if the
-    /// stream's encryption key was deleted, or if a power cut has removed events of a `PageCache` topic.
+    /// stream's encryption key was deleted, or if a power loss has removed events of a `PageCache` topic.
     pub(super) fn catch_up(
         &self,
         scope: &Scope,

@@ -131,6 +131,7 @@ impl Append {
 
     /// Adds a condition: the append fails if an event that matches `query` was appended after position `after`. Pass
     /// the position of the last event that the decision is based on. `None` forbids such events at any position.
+    #[doc(alias = "dynamic consistency boundary", alias = "append condition")]
     #[must_use]
     pub fn unless(mut self, query: Query, after: impl Into<Option<Offset>>) -> Append {
         self.conditions.push(Condition { query, from: first_after(after) });

@@ -110,8 +110,8 @@ impl<A: Aggregate> Aggregates<A> {
     ///
     /// # Errors
     /// Returns the error of `decide`, and the errors of [`Aggregates::load`] and
-    /// [`Events::append`](super::Events::append). It returns [`ErrorKind::VersionConflict`] only beside plain appends,
-    /// after 100 conflicts in a row.
+    /// [`Events::append`](super::Events::append). It returns [`ErrorKind::VersionConflict`] only if concurrent calls of
+    /// `Events::append` or `Events::commit` have caused 100 conflicts in a row.
     pub fn execute<D, E>(&self, stream: &str, decide: impl FnMut(&A) -> Result<D, E>) -> Result<Loaded<A>, E>
     where
         D: IntoIterator<Item = A::Event>,
@@ -124,10 +124,10 @@ impl<A: Aggregate> Aggregates<A> {
 /// A command with its options. Created by [`Aggregates::command`] and [`Aggregates::command_over`]. The
 /// [tutorial](crate::guide::event_tutorial) and the [guide](crate::guide::events) have examples.
 ///
-/// Commands on the same stream or query take turns, so each one is usually decided once. A turn lasts until the
-/// events are committed. After a second, a waiting thread goes ahead, because the command may be waiting for that
-/// thread. If this outdates the command, it is decided again in a turn that is long enough. Plain appends, and commands
-/// over other queries, wait for no turn.
+/// Commands on the same stream or query run one at a time: each waits until the events of the one before are committed.
+/// So `decide` is usually called only once. To prevent a deadlock, a thread waits for at most a second, because the
+/// running command may be waiting for that thread. If it then changes the stream, the running command is decided again,
+/// and this time the others wait long enough for it. Direct appends and commands over other queries do not wait.
 #[must_use = "a command does nothing until `run` or `execute` is called"]
 pub struct Command<'a, A> {
     aggregates: &'a Aggregates<A>,
@@ -224,9 +224,9 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// before, this one is not decided, and returns the outcome of that one. This holds after a restart too, and if
     /// both run concurrently.
     ///
-    /// An id counts for one stream or for one query, so a repeated request must use the same one. It is stored with the
-    /// events, as the tag `once:<id>` or `once-over:<hash of the query>:<id>`. So a request that was refused or had no
-    /// events is decided again. It still counts after a kind of the query was renamed.
+    /// An id is valid within one stream or one query, so a repeated request must use the same stream or query. It is
+    /// stored with the events, as the tag `once:<id>` or `once-over:<hash of the query>:<id>`. So a request that was
+    /// refused or had no events is decided again. It still counts after a kind of the query was renamed.
     ///
     /// A repeated request returns the state as it was after the first attempt, computed from the nearest earlier state
     /// in memory or in a snapshot. Without one, the stream is read from its first event. If only `upgrade` renames a
@@ -267,7 +267,8 @@ impl<'a, A: Aggregate> Command<'a, A> {
     ///
     /// If the future is dropped, the command has happened completely or not at all, as described for
     /// [`Events::commit_async`](super::Events::commit_async). Repeat it with the same [id](Command::once) to make sure
-    /// that it happens once. A future that is kept and no longer polled keeps its turn, so other tasks wait for it.
+    /// that it happens once. A future that is kept and no longer polled still counts as the running command of its
+    /// stream or query, so other tasks wait for it.
     ///
     /// # Errors
     /// Returns the errors of [`Command::execute`].
@@ -279,9 +280,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
         self.run_with(move |state, _| decide(state), Wait::Task).await
     }
 
-    /// Executes the command like [`Command::execute`], and lets `decide` load and append to [`OtherStreams`] of any
-    /// type. All events are appended together or not at all, and the [id](Command::once) counts for all of them. The
-    /// [guide](crate::guide::events) has an example.
+    /// Executes the command like [`Command::execute`], and lets `decide` load and append to further streams of any
+    /// aggregate type, through [`OtherStreams`]. All events are appended together or not at all, and a repeated request
+    /// with the same [id](Command::once) appends to none of the streams. The [guide](crate::guide::events) has an
+    /// example.
     ///
     /// The outcome has the state and the events of the command's own stream or query, and the positions of all events.
     ///

@@ -49,7 +49,7 @@ impl Events {
     }
 
     /// Returns a checksum of the record at `position - 1`, or `None` if it is missing or erased. The checksum detects
-    /// that a power cut has removed the record and another one has taken its offset.
+    /// that a power loss has removed the record and another one has taken its offset.
     pub(super) fn sum_before(&self, position: Offset) -> Result<Option<u32>> {
         let last = self.inner.partition.get(position - 1)?.filter(|last| !last.record().is_erased());
         Ok(last.map(|last| {

@@ -99,7 +99,7 @@ impl Events {
         Ok(Epoch { generation, erasures, deleted_keys: 0, snapshots: None })
     }
 
-    /// Erases all events of these streams for good, for example those of a customer who wants to be forgotten. After
+    /// Erases all events of these streams permanently, for example those of a customer who wants to be forgotten. After
     /// this the streams do not exist, and all other events have the same positions and versions as before. Events
     /// without a stream are erased if one of these names is their [subject](super::Event::subject).
     ///
@@ -110,7 +110,7 @@ impl Events {
     /// Commands and loads can run meanwhile. When this returns, the data is in no snapshot of these streams, in no
     /// snapshot of a query, and in no state that a load returns. A snapshot that the program has saved under another
     /// key keeps the data. The first erasure after the event store was opened reads all snapshots. It also erases the
-    /// snapshots that earlier versions of this crate have written, because these can have data that was erased before.
+    /// snapshots whose records lack the header `format`, because these can have data that was erased before.
     ///
     /// [`guide::erasing`](crate::guide::erasing) has the steps for the other places that can have the data, such as
     /// views, timers, dead letters and backups.
@@ -120,7 +120,7 @@ impl Events {
     /// version that you read before the erasure.
     ///
     /// **It deletes all files named `quarantine-…`** of the events, their snapshots and their views, because nothing
-    /// tells whose data a damaged file has. It also appends one record without key, value and headers. Only a plain
+    /// tells whose data a corrupt file has. It also appends one record without key, value and headers. Only a plain
     /// consumer or [`Partition`] returns that record; typed topics, worker pools and stream applications skip it.
     ///
     /// After all steps of the guide, these places can still have the data:
@@ -146,8 +146,9 @@ impl Events {
     ///
     /// # Errors
     /// Returns [`ErrorKind::InvalidConfig`] and erases nothing if a name is empty, because all events without a stream
-    /// have the empty name. Returns [`ErrorKind::Corrupt`] if a segment with events to erase is damaged, and the errors
+    /// have the empty name. Returns [`ErrorKind::Corrupt`] if a segment with events to erase is corrupt, and the errors
     /// of [`Events::append`]. Some of the events may be erased then.
+    #[doc(alias = "right to be forgotten")]
     pub fn erase<'s>(&self, streams: impl IntoIterator<Item = &'s str>) -> Result<()> {
         let streams: Vec<&str> = streams.into_iter().collect();
         if streams.contains(&"") {

@@ -78,10 +78,11 @@ impl Query {
         Query { items: vec![QueryItem { prefix: prefix.into(), ..QueryItem::default() }] }
     }
 
-    /// Matches the events that have one of these kinds. Without kinds, all events match.
+    /// Matches the events that have one of these kinds (event types). Without kinds, all events match.
     ///
     /// This includes events that were stored with another kind, and are one of these today: see
     /// [`guide::changing_events`](crate::guide::changing_events).
+    #[doc(alias = "event type")]
     pub fn kinds(kinds: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
         Query::all().with_kinds(kinds)
     }
@@ -91,8 +92,8 @@ impl Query {
         Query::all().with_tags(tags)
     }
 
-    /// Matches the events that have one of these kinds and all of these tags. Without kinds, events of every kind
-    /// match; without tags, the tags do not matter.
+    /// Matches the events that have one of these kinds (event types) and all of these tags. Without kinds, events of
+    /// every kind match; without tags, the tags do not matter.
     pub fn matching<'a>(
         kinds: impl IntoIterator<Item = &'a str>,
         tags: impl IntoIterator<Item = &'a str>,

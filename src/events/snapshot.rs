@@ -43,9 +43,9 @@ const CURRENT_FORMAT: &str = "2";
 /// The last snapshot of each stream, or of any other key, for programs that build their state without
 /// [`Aggregates`](super::Aggregates). Created by [`Events::snapshots`].
 ///
-/// Snapshots are disposable: nothing waits for a sync, and a power cut can take the last ones. [`Events::erase`] erases
-/// those whose key is the name of the stream. The store cannot know which events your program has read: drop the states
-/// that it has computed before an erasure has returned, and do not save them afterwards.
+/// Snapshots are disposable: nothing waits for a sync, and a power loss can take the last ones. [`Events::erase`]
+/// erases those whose key is the name of the stream. The store cannot know which events your program has read: drop the
+/// states that it has computed before an erasure has returned, and do not save them afterwards.
 ///
 /// ```
 /// use logstead::events::{Event, Events};
@@ -210,8 +210,9 @@ impl Snapshots {
         Some(Snapshot { version, next, state, omitted })
     }
 
-    /// Stores the state of a key, which follows from events that are committed. Returns `false` and stores nothing if
-    /// [`Snapshots::load`] returns a snapshot with this version or a later one, or if events are being erased.
+    /// Stores a snapshot of the state under a key, usually the name of its stream. Compute the state only from
+    /// committed events. Returns `false` and stores nothing if [`Snapshots::load`] returns a snapshot with this version
+    /// or a later one, or if events are being erased.
     ///
     /// # Errors
     /// Returns the errors of [`Partition::append`].

@@ -1,7 +1,7 @@
 //! Finds and erases the snapshots that can have the data of erased events.
 //!
 //! These are the snapshots of the erased streams, those of queries, and those whose last event no longer exists: a
-//! power cut can have removed events that they include, and the streams of these events are unknown. Snapshots without
+//! power loss can have removed events that they include, and the streams of these events are unknown. Snapshots without
 //! the header [`FORMAT`] are erased too, because they can include events that an earlier erasure has removed.
 //!
 //! Invariants:

@@ -44,8 +44,8 @@ const SEARCHED_BYTES: usize = 1 << 20;
 /// A catch-up subscription. It follows the events that match a query: first those that exist, then new ones as they are
 /// committed. Created by [`Events::subscribe`] and [`Events::follow`].
 ///
-/// As an iterator it waits for events. It ends when its [`Waker`] is used, also if more events are waiting, or when the
-/// store is closed. Asking for the next event says that the previous one is handled. Async code uses
+/// As an iterator it waits for events. It ends when its [`Waker`] is used, even if more events are waiting, or when the
+/// store is closed. Asking for the next event marks the previous one as handled. Async code uses
 /// [`Subscription::into_async`].
 #[doc(alias = "catch-up subscription")]
 pub struct Subscription {
@@ -507,7 +507,7 @@ impl Subscription {
         Ok(self.ready.pop_front())
     }
 
-    /// Stores that all events that were returned are handled, including the last one. After this, not even a power cut
+    /// Stores that all events that were returned are handled, including the last one. After this, not even a power loss
     /// makes the subscription return them again. Does nothing if the subscription has no name, or while it still waits
     /// to take over the position from another subscription of the same name.
     ///

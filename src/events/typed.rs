@@ -154,8 +154,9 @@ impl<A: TypedAggregate> Aggregate for A {
 }
 
 impl Events {
-    /// Tells the store about a type of its events. From now on, queries by kind also match the events that this type
-    /// reads as one of their kinds, in all handles of the event store that exist together with this one.
+    /// Registers a Rust type of events, so that queries know its renamed and converted kinds (event types). From now
+    /// on, queries by kind also match the events that this type reads as one of their kinds, in all handles of the
+    /// event store that are open at the same time as this one.
     ///
     /// [`Events::aggregates`] does this for the events of an aggregate. Call one of them before you read, subscribe or
     /// open a view. A reader that has left out such events gets an error when the type becomes known, at the latest

@@ -31,8 +31,8 @@ use crate::types::TopicPartition;
 /// restored from an older copy. The recovery report lists this only for partitions that were opened together with the
 /// store.
 ///
-/// If `__consumer_offsets` is damaged, groups that have never committed get `ErrorKind::OffsetsDamaged` too, because
-/// their commits could be the lost ones. That ends a week after the damaged records were written, or after
+/// If `__consumer_offsets` is corrupt, groups that have never committed get `ErrorKind::OffsetsDamaged` too, because
+/// their commits could be the lost ones. That ends a week after the corrupt records were written, or after
 /// `offsets.retention.minutes` if it is set.
 ///
 /// ```
@@ -152,8 +152,8 @@ impl Group {
         Ok(cell)
     }
 
-    /// Returns the members, their partitions, and the state of the group. An unknown group is returned as
-    /// empty. A read-only store beside a writer lists no members, and returns
+    /// Returns the members, their partitions, and the state of the group. An unknown group is returned as empty. While
+    /// another process writes to the store, a read-only store lists no members, and returns
     /// [`GroupState::Unknown`](crate::groups::GroupState::Unknown).
     ///
     /// # Errors

@@ -6,7 +6,7 @@
 //! - From the request to commit until the transaction has ended, reading offsets of the group waits. Otherwise a
 //!   rebalance, or a task that has dropped its commit, would get the old offset and handle records twice.
 //! - A commit is written after those of the group that were queued before it, so none of these moves an offset back.
-//! - No call waits for a commit that was requested after it, so a busy group cannot block a reader for ever.
+//! - No call waits for a commit that was requested after it, so a busy group cannot block a reader forever.
 
 use std::collections::HashSet;
 

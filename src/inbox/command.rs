@@ -41,7 +41,7 @@ pub enum Stay {
     /// Until [`Inbox::is_wanted`].
     UntilWanted,
     /// Like `UntilWanted`, but does not ask another command for the store. Two commands that never end would otherwise
-    /// take it from each other for ever.
+    /// take it from each other forever.
     UntilWantedIfFree,
     /// Until the command closes it.
     Long,

@@ -55,7 +55,8 @@ fn unexpected() -> Error {
         .into()
 }
 
-/// Hands requests to the process that has a store open. If there is none, each call opens the store itself.
+/// Lets another process write to a store: it passes each request to the process that has the store open. If there is
+/// none, each call opens the store itself.
 ///
 /// The handle is cheap to clone, and threads can share it. Like a store, it must not be open at a `fork()`.
 ///
@@ -137,7 +138,7 @@ impl Inbox {
     }
 
     /// Sets how long a call waits for its answer. Default 30 seconds. A request that nobody has taken by then is never
-    /// carried out, also if its caller has died. A call that has opened the store itself takes as long as it needs.
+    /// carried out, even if its caller has died. A call that has opened the store itself takes as long as it needs.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -261,7 +262,7 @@ impl Inbox {
     /// consumer continues at its offset.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::TopicDeleted`] if a topic that the consumer has read was deleted, also if there is a new
+    /// Returns [`ErrorKind::TopicDeleted`] if a topic that the consumer has read was deleted, even if there is a new
     /// one with its name, and [`ErrorKind::NoGroup`] if the consumer belongs to no group. See also [`Inbox`].
     pub fn commit(&self, consumer: &mut Consumer) -> Result<()> {
         consumer.commit_through(|group, advances| {
@@ -308,7 +309,7 @@ impl Inbox {
         self.apply_reset(plan, false)
     }
 
-    /// Like [`Inbox::reset`], also if the group has members. With their next poll they give the partitions back as in a
+    /// Like [`Inbox::reset`], even if the group has members. With their next poll they give the partitions back as in a
     /// rebalance, and continue at the new offsets. What they commit for these partitions before that has no effect.
     ///
     /// # Errors
@@ -377,8 +378,8 @@ impl Inbox {
     /// Deletes the records below an offset and returns the new start, like [`Store::delete_records`].
     ///
     /// # Errors
-    /// Returns [`ErrorKind::RequestRefused`] for a negative offset: the end of a partition is different for a repeat.
-    /// See also [`Inbox`].
+    /// Returns [`ErrorKind::RequestRefused`] for a negative offset: it means the end of the partition, so a repeated
+    /// request would delete more. See also [`Inbox`].
     pub fn delete_records(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
         if before < 0 {
             return Err(refused("the offset is negative; name the first offset that is to stay"));

@@ -8,7 +8,7 @@
 //! entries     12 bytes each: offset minus the first one, the other 32 bits of the hash, position of the batch
 //! checksums   CRC-32C of each 4 KiB of directory and entries
 //! ```
-//! All numbers are little-endian. A new file is not synced. If a power cut leaves it incomplete, the checksums detect
+//! All numbers are little-endian. A new file is not synced. If a power loss leaves it incomplete, the checksums detect
 //! that, and the caller indexes the records again.
 
 use std::ops::Range;

@@ -32,7 +32,7 @@ pub enum AgeBasis {
         /// That timestamp, in milliseconds since 1970.
         claimed_ms: i64,
     },
-    /// The time of the last write to its file, because it is damaged and not all timestamps are known.
+    /// The time of the last write to its file, because it is corrupt and not all timestamps are known.
     FileSinceDamaged,
     /// The time when the store was opened, because the records, the file and all later files claim to be from the
     /// future.

@@ -190,7 +190,7 @@ impl PendingSnapshot {
     }
 
     /// Commits and syncs the captured records, whatever the topic's durability, and completes the snapshot. Without the
-    /// sync, a power cut could remove records that a copy has, and other records would get their offsets.
+    /// sync, a power loss could remove records that a copy has, and other records would get their offsets.
     pub(crate) fn finish(self) -> Result<LogSnapshot> {
         let PendingSnapshot {
             log,

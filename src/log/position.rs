@@ -99,7 +99,7 @@ pub(crate) fn still_has(log: &Log, offset: Offset, is_same: &dyn Fn(&RecordRef<'
     }
 }
 
-/// Makes the records below `position` durable, so that their offsets cannot be reused after a power cut.
+/// Makes the records below `position` durable, so that their offsets cannot be reused after a power loss.
 pub(crate) fn sync_below(log: &Arc<Log>, position: Offset) -> Result<()> {
     match log.follower() {
         Some(follower) => retried(log, || follower.sync()),

@@ -18,7 +18,8 @@ pub enum OrderBy {
     ///
     /// If a key has moved because the topic got more partitions, its records in the old partition come first. If
     /// another member has that partition, the key waits until that member has committed all records from before the
-    /// growth. This does not hold for partitions that a broker or an earlier version has added.
+    /// partitions were added. This needs the file `logstead-growth` to record that addition, which it does not if a
+    /// broker has added them.
     Key,
 }
 
@@ -118,7 +119,7 @@ impl PoolConfig {
     ///    [`HandlerError::retry_after`], and the time on a full disk, do not count.
     /// 4. Dead letters are kept whole in the topic `<group>.dead`, which the pool creates. You can
     ///    [send them back](super::DeadLetterTopic::send_back) from there.
-    /// 5. Damaged records are [skipped and counted](PoolConfig::skip_damaged).
+    /// 5. Corrupt records are [skipped and counted](PoolConfig::skip_damaged).
     ///
     /// ```
     /// use std::time::Duration;
@@ -142,9 +143,9 @@ impl PoolConfig {
     /// # Ok::<(), logstead::Error>(())
     /// ```
     ///
-    /// Order is kept and no record is lost, which has a price. In a single partition in order, a bad record looks like
-    /// an outage, and holds up the others for 36 hours. And if only one customer's server is down, its records become
-    /// dead letters after an hour, unless the handler returns `retry_after`.
+    /// Order is kept and no record is lost, which has a price. With one partition and the default order, a bad record
+    /// looks like an outage, and holds up the others for 36 hours. And if only one customer's server is down, its
+    /// records become dead letters after an hour, unless the handler returns `retry_after`.
     ///
     /// The other setters still apply. [`PoolConfig::retries`] is an upper bound for each run, and
     /// [`PoolConfig::on_error`] replaces the topic. [`guide::worker_pool`](crate::guide::worker_pool) has the details.
@@ -168,12 +169,14 @@ impl PoolConfig {
         self
     }
 
-    /// Which records are handled one after another. Default [`OrderBy::Partition`].
+    /// Sets which records must be handled in order, one at a time. All others are handled concurrently. Default
+    /// [`OrderBy::Partition`].
     ///
-    /// With `OrderBy::Key`, the metadata of a committed offset says which later records are done, so the next pool
-    /// leaves them out after a stop or a rebalance. If hundreds of records wait in a partition, the list goes to the
-    /// topic `__logstead_done`. If that fails, as in a full store, and after a reset of the group, the later records
-    /// are handled again.
+    /// With `OrderBy::Key`, later records can be done while an earlier one still waits, and the committed offset cannot
+    /// move past that one. So the pool lists the done records in the metadata of the offset, and the next pool leaves
+    /// them out after a stop or a rebalance. If hundreds of records wait in a partition, the list is too long for that,
+    /// and goes to the topic `__logstead_done`. If it cannot be written, as in a full store, or if the group is reset,
+    /// the done records are handled again.
     #[must_use]
     pub fn order_by(mut self, order: OrderBy) -> Self {
         self.order = order;
@@ -244,9 +247,9 @@ impl PoolConfig {
         self.breaker_pause_max_ms(to_ms(duration))
     }
 
-    /// How often the offsets of what is done are committed. After the start the pause begins at 100 ms and
-    /// doubles up to this. They are also committed when partitions are given back and when the pool stops.
-    /// Default 5 s, as `auto.commit.interval.ms`.
+    /// How often the offsets of the finished records are committed. The first commit comes 100 ms after the start, and
+    /// the interval then doubles until it reaches this value. The offsets are also committed when partitions are given
+    /// back and when the pool stops. Default 5 s, as `auto.commit.interval.ms`.
     #[doc(alias = "commit_interval_ms")]
     #[must_use]
     pub fn commit_interval(self, duration: Duration) -> Self {
@@ -342,9 +345,10 @@ impl PoolConfig {
         self
     }
 
-    /// A record is given up when the process has ended this often while the handler had it, without the handler
-    /// returning in between. The first crash is not counted, because the pool watches single records only after it. The
-    /// limit is at least 2, or 0 to count nothing. The default is 3 with [`OnError::DeadLetter`], and 0 otherwise.
+    /// Protects against a record that crashes the process. If the process has ended this often while the handler had
+    /// the record, and the handler has not returned in between, the record is given up. The first crash is not counted,
+    /// because the pool watches single records only after it. The limit is at least 2, or 0 to count nothing. The
+    /// default is 3 with [`OnError::DeadLetter`], and 0 otherwise.
     ///
     /// With the limit 3, the next pool does this after each crash:
     ///
@@ -354,7 +358,7 @@ impl PoolConfig {
     /// 3. It does that again, with the one record that the handler had.
     /// 4. It gives that record up, without calling the handler.
     ///
-    /// So one ordinary kill or power cut blames no record. If something else ends the program at each start, a slow
+    /// So one ordinary kill or power loss blames no record. If something else ends the program at each start, a slow
     /// record can be blamed wrongly; send it back then. The pool keeps these notes in the metadata of the group's
     /// offsets. In normal operation it writes one note for every 10,000 records of a partition.
     #[must_use]
@@ -363,7 +367,7 @@ impl PoolConfig {
         self
     }
 
-    /// Whether the pool continues after records that are damaged on the disk, at
+    /// Whether the pool continues after records that are corrupt on the disk, at
     /// [`Error::resume_at`](crate::Error::resume_at). It counts them in
     /// [`PoolProgress::missed`](super::PoolProgress::missed), and reports the error as its last one, in
     /// [`Store::stats`](crate::Store::stats) and to the logger. The group does not get these records after a repair.

@@ -10,7 +10,7 @@
 //! 3. Records that have such a number are *suspects*, and are handled alone. So only the first crash can be shared by
 //!    several records, and a number above 1 belongs to one record.
 //!
-//! Notes are not synced. They survive the end of the process, and a power cut is not the fault of a record.
+//! Notes are not synced. They survive the end of the process, and a power loss is not the fault of a record.
 
 use std::fmt::Write;
 

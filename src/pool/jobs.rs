@@ -169,7 +169,7 @@ impl Jobs {
         context.signal().result()
     }
 
-    /// Like [`Jobs::stop`], without blocking the thread. After its first poll the pool stops, also if the future is
+    /// Like [`Jobs::stop`], without blocking the thread. After its first poll the pool stops, even if the future is
     /// dropped.
     ///
     /// # Errors
@@ -358,11 +358,11 @@ impl Drop for Waiter<'_> {
     }
 }
 
-/// One attempt for a record. It can be sent to another thread or task. A job that is dropped counts as a failed
-/// attempt, for example after a panic, after a `?`, or when its task is cancelled.
+/// One attempt to handle a record, received from [`Jobs`]. It can be sent to another thread or task. A job that is
+/// dropped counts as a failed attempt, for example after a panic, after a `?`, or when its task is cancelled.
 ///
 /// Once the pool was told to stop, a job that is dropped or fails is left to the next pool, as after [`Job::release`].
-/// Only [`Job::reject`] still gives it up.
+/// Only [`Job::reject`] still [gives it up](crate::pool::OnError).
 #[must_use = "a job that is dropped counts as a failed attempt"]
 pub struct Job {
     /// `None` once it has an outcome.
@@ -408,8 +408,9 @@ impl Job {
     /// Marks the record as done. The pool commits that after [`PoolConfig::commit_interval`], or when it stops. After a
     /// crash before that commit, the record is received again.
     ///
-    /// Such a commit can list several hundred ranges of done records behind unfinished ones in each partition. A crash
-    /// repeats the records beyond that. A queue frees no space behind its first unfinished record.
+    /// Jobs can finish out of order, so a commit also lists the done records that follow unfinished ones, up to several
+    /// hundred ranges in each partition. After a crash, done records that did not fit into the list are received again.
+    /// A queue frees no space behind its first unfinished record.
     pub fn ack(mut self) {
         self.end(Ending::Done);
     }
@@ -419,8 +420,9 @@ impl Job {
         self.end(Ending::Released);
     }
 
-    /// Ends the attempt as a handler does that returns this error. The record is tried again after a pause, or given up
-    /// if it has no retry left.
+    /// Ends the attempt as a handler does that returns this error. The record is tried again after a pause, or [given
+    /// up](crate::pool::OnError) if it has no retry left.
+    #[doc(alias = "nack")]
     pub fn fail(mut self, error: impl Into<HandlerError>) {
         self.end(Ending::Failed(error.into()));
     }
@@ -430,7 +432,8 @@ impl Job {
         self.fail(HandlerError::retry_after(wait, error));
     }
 
-    /// Gives the record up without retries. [`PoolConfig::on_error`] says what follows; by default the pool stops.
+    /// Fails the record permanently, without retries. [`PoolConfig::on_error`] says what follows; by default the pool
+    /// stops.
     pub fn reject(self, error: impl Into<Box<dyn std::error::Error + Send + Sync>>) {
         self.fail(HandlerError::permanent(error));
     }

@@ -130,7 +130,7 @@ impl Group {
     ///
     /// A batch that fails is tried again as a whole. When its retries are used up, or at once after a
     /// [permanent](HandlerError::permanent) error, it is split until the records that fail are alone. Only those are
-    /// given up.
+    /// [given up](crate::pool::OnError).
     ///
     /// ```
     /// use std::time::Duration;
@@ -331,6 +331,7 @@ impl Group {
 /// assert_eq!(why, Some(b"invalid digit found in string".as_slice()));
 /// # Ok::<(), logstead::Error>(())
 /// ```
+#[doc(alias = "job queue", alias = "at-least-once")]
 #[must_use = "a pool that is dropped stops at once, also with `let _ =`; keep it in a named variable"]
 pub struct WorkerPool {
     context: Arc<PoolContext>,

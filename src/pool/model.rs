@@ -402,7 +402,7 @@ impl Run<'_> {
         assert!(always_fails || has_failed_before_outage, "policy: the good record {id:?} is given up");
     }
 
-    /// Returns the partitions that must be finished: those that are not blocked by a record which is retried for ever.
+    /// Returns the partitions that must be finished: those that are not blocked by a record which is retried forever.
     fn must_end(&self) -> Vec<usize> {
         let holds_up = |partition: usize, ((other, _), fault): &(Id, Fault)| {
             let shares_batches =

@@ -29,7 +29,7 @@ pub struct PoolProgress {
     /// It includes `damaged`, and records that the pool had read ahead when they were deleted.
     pub missed: u64,
     /// Offsets that the pool has skipped because of [`PoolConfig::skip_damaged`](super::PoolConfig::skip_damaged).
-    /// After damage at the end of a log, this can include offsets that never had a record.
+    /// After corruption at the end of a log, this can include offsets that never had a record.
     pub damaged: u64,
     /// The state of the circuit breaker.
     pub breaker: BreakerState,

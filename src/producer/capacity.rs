@@ -38,7 +38,8 @@ impl Producer {
     /// ```
     ///
     /// # Errors
-    /// Returns the errors of [`Producer::send`], also if the queue is still full after `max.block.ms`.
+    /// Returns the errors of [`Producer::send`]. As there, it is an error if the queue is still full after
+    /// `max.block.ms`.
     pub async fn send_async(&self, record: Record<'_>) -> Result<Delivery> {
         let shared = &self.0.shared;
         let began = Instant::now();

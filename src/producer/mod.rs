@@ -266,7 +266,8 @@ impl Producer {
         self.wait_all(records.into_iter().map(|record| self.send(record)))
     }
 
-    /// Like [`Producer::send_all`], for an iterator that sends. So a record can borrow what the iterator computes.
+    /// Waits for all deliveries that an iterator returns, and returns their receipts like [`Producer::send_all`]. The
+    /// iterator calls `send` itself, so each record can borrow data that lives only for one step of the iteration.
     ///
     /// ```
     /// # use logstead::{Record, Store, TopicConfig};
@@ -369,7 +370,7 @@ impl Producer {
         self.flush_until(None)
     }
 
-    /// Like [`Producer::flush`], without blocking the thread. After its first poll the records are committed, also if
+    /// Like [`Producer::flush`], without blocking the thread. After its first poll the records are committed, even if
     /// the future is dropped. Then the next flush returns their errors. In a store without threads, that poll blocks:
     /// see [`Transaction::commit_async`](crate::Transaction::commit_async).
     ///

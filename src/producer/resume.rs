@@ -150,8 +150,8 @@ impl Producer {
     /// ```
     ///
     /// # Errors
-    /// Returns [`ErrorKind::UnknownTopic`], [`ErrorKind::InvalidTopic`] for the topic of committed offsets,
-    /// or [`ErrorKind::BadFile`] if `logstead-growth` is damaged.
+    /// Returns [`ErrorKind::UnknownTopic`], [`ErrorKind::InvalidTopic`] for the topic of committed offsets, or
+    /// [`ErrorKind::BadFile`] if `logstead-growth` is corrupt.
     pub fn partition_for_key<K: AsRef<[u8]> + ?Sized>(&self, topic: &str, key: &K) -> Result<i32> {
         let topic = self.0.topics.get(topic)?;
         let shared = &self.0.shared;

@@ -43,24 +43,26 @@ impl StateStorage {
     }
 
     /// Keeps the rows in a database, so they can be larger than memory. It uses about `memory_bytes` for its cache and
-    /// for rows that are not written yet, and at least 1 MiB. The tables of an application share this memory, but
-    /// each partition of a table gets at least 256 KiB. The rows that an application has changed since its last commit
-    /// take up to half of `memory_bytes` in addition, or 8 MiB if that is more. Then it commits early.
+    /// for rows that are not written yet, and at least 1 MiB. The tables of an application share this memory, but each
+    /// partition of a table gets at least 256 KiB. The rows that an application has changed since its last commit take
+    /// up to half of `memory_bytes` in addition, or 8 MiB if that is more. When they reach that size, the application
+    /// commits early.
     ///
     /// Two steps of a stream application need more, because they hold all rows that they affect in memory at once:
     /// closing a window, and changing a row that many others name in a join by foreign key. Each takes 0.5 to 0.9 kB
     /// for each of these rows.
     ///
     /// The database is the file `logstead-state` in each partition of the rows' topic. It is built again from that
-    /// topic if it is missing, is damaged, or does not match. It needs the feature `database`.
+    /// topic if it is missing, is corrupt, or does not match. It needs the feature `database`.
     ///
-    /// You can delete the file while the store is closed. It counts for `max_store_bytes`, and stays when a program
+    /// You can delete the file while the store is closed. It counts towards `max_store_bytes`, and stays when a program
     /// changes back to memory. It is checked when it is opened, and not again. Backups leave it out, and a read-only
-    /// store keeps the rows in memory. That of an encrypted view has keys and offsets, but no values.
+    /// store keeps the rows in memory. The database of an encrypted view has keys and offsets, but no values.
     ///
-    /// After `Events::erase`, the next read builds a new file without a trace of old rows. An open database is kept
-    /// only if no row in it was deleted or replaced, and no crash has interrupted it. On a full disk, a read that needs
-    /// to build or commit it returns `ErrorKind::Full`. The handles of a view share its database.
+    /// After `Events::erase`, the next read builds a new file without a trace of old rows. An erasure keeps an open
+    /// database only if its file cannot contain old rows: none was deleted or replaced, and no crash has interrupted
+    /// it. On a full disk, a read that needs to build or commit it returns `ErrorKind::Full`. The handles of a view
+    /// share its database.
     #[cfg(feature = "database")]
     pub fn database(memory_bytes: usize) -> Self {
         StateStorage { database_bytes: Some(memory_bytes.max(1 << 20)), allows_plain_values: false }

@@ -3,7 +3,7 @@
 //!
 //! The first line identifies the last record before the position. A compaction can remove that record. In that case the
 //! second line is used, which has the checksums of the records just before it: those that the compaction has left must
-//! match. It is written only when the last record is durable, so that no power cut gives its offset to another one.
+//! match. It is written only when the last record is durable, so that no power loss gives its offset to another one.
 
 use crate::sync::callback;
 use crate::{IsolationLevel, Offset, Partition, RecordRef, Result};

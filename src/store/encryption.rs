@@ -62,6 +62,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns the errors of [`Store::reencrypt`].
+    #[doc(alias = "key rotation")]
     pub fn reencrypt_all(&self) -> Result<()> {
         callback::check_outside("Store::reencrypt_all")?;
         self.shared().check_writable()?;

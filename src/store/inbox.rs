@@ -2,7 +2,7 @@
 //! call. The requests are in the module `inbox`.
 //!
 //! Invariants:
-//! - Nothing in the folder is synced, so a power cut can bring back a request that was withdrawn. Therefore a writer
+//! - Nothing in the folder is synced, so a power loss can bring back a request that was withdrawn. Therefore a writer
 //!   removes the files that it finds at its start, and carries out none of them.
 //! - Only regular files with the names of this module are read or removed.
 

@@ -60,7 +60,7 @@ pub(super) fn add_to(env: &LogEnv, report: &mut RecoveryReport) -> bool {
     true
 }
 
-/// Removes the saved report. If that fails, or a power cut undoes it, the next start reports its events again.
+/// Removes the saved report. If that fails, or a power loss undoes it, the next start reports its events again.
 pub(super) fn remove(env: &LogEnv) {
     env.failures.report(
         Work::Files,

@@ -5,7 +5,7 @@
 //! - A close refuses new work, then finishes or aborts the running work, then closes the logs. Only then does it check
 //!   whether a transaction is still open.
 //! - The mark of a clean stop is written last, and only if every partition was closed without an error and every
-//!   transaction has ended. It is not synced: if a power cut takes it or its content, the next open only checks more.
+//!   transaction has ended. It is not synced: if a power loss takes it or its content, the next open only checks more.
 
 mod archivers;
 mod attached;
@@ -88,8 +88,8 @@ pub(crate) use stop_mark::LEFT_OPEN;
 pub(crate) use transactions::Deferred;
 pub use transactions::{Transaction, TransactionDescription, TransactionState};
 
-/// What opening a store found, cut off or moved. Indexes that were rebuilt are not included, nor is anything
-/// found in partitions that are opened later.
+/// What opening a store found, truncated or moved. Indexes that were rebuilt are not included, nor is anything found in
+/// partitions that are opened later.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
     /// `true` if the store had been closed cleanly, or is new.
@@ -97,7 +97,7 @@ pub struct RecoveryReport {
     /// The partitions in which something was found. After a clean shutdown, and in a read-only store,
     /// partitions are opened and checked only when they are first used.
     pub partitions: Vec<PartitionReport>,
-    /// Files of the store itself that are missing or damaged. They are treated as absent.
+    /// Files of the store itself that are missing or corrupt. They are treated as absent.
     pub unreadable_files: Vec<PathBuf>,
 }
 
@@ -204,9 +204,8 @@ struct OwnedResources {
 /// the last handle closes it too, but ignores errors. Producers, consumers, topics and partitions also keep
 /// the store open.
 ///
-/// After a `fork()`, the child process cannot write to the store ([`ErrorKind::LockLost`]) and does not
-/// change its files. Its reads can block for ever. So [fork before you open a
-/// store](crate::guide::running#the-directory).
+/// After a `fork()`, the child process cannot write to the store ([`ErrorKind::LockLost`]) and does not change its
+/// files. Its reads can block forever. So [fork before you open a store](crate::guide::running#the-directory).
 ///
 /// A child of a `fork()` cannot open another store either, but it can drop its handles. An inherited store in memory
 /// refuses only `close` there.
@@ -288,8 +287,7 @@ impl Store {
     /// Opens the store in a directory. Creates it if the directory does not exist or is empty.
     ///
     /// This also opens a directory that a Kafka broker created. After a crash it repairs the files, and
-    /// [`Store::recovery_report`] tells what was found. A damaged partition does not prevent the use of the
-    /// others.
+    /// [`Store::recovery_report`] tells what was found. A corrupt partition does not prevent the use of the others.
     ///
     /// A store leaves files and directories of other programs alone, also those with names such as `orders-2024`. A
     /// directory counts as a partition only if it has the files of one. Deleting a topic deletes everything in the
@@ -341,7 +339,7 @@ impl Store {
     /// it is closed. For that reason a [`Receipt`](crate::Receipt) of such a store has no durability.
     ///
     /// # Errors
-    /// Callers cannot cause an error.
+    /// Nothing that the caller does can make this fail.
     pub fn in_memory() -> Result<Store> {
         StoreOptions::default().in_memory().open("/")
     }
@@ -451,10 +449,13 @@ impl Store {
         Ok(store)
     }
 
-    /// Returns what was found when the store was opened. In a store that is open for writing, this includes what
-    /// commands and calls of an [`Inbox`](crate::inbox::Inbox) have found since a program last opened it.
+    /// Returns what recovery found and repaired when the store was opened, such as the end of a log that a crash has
+    /// torn. The command `logstead` and an [`Inbox`](crate::inbox::Inbox) also recover a store when they open it. So
+    /// that their findings are not lost, the next program that opens the store for writing gets them here.
     ///
-    /// Damage to the journal is in the report of each start, until a store that is open for writing has returned it.
+    /// Corruption of the journal is reported again at each start, until this call has returned it in a store that is
+    /// open for writing.
+    #[doc(alias = "crash recovery", alias = "torn write")]
     pub fn recovery_report(&self) -> &RecoveryReport {
         self.shared().forget_journal_damage();
         &self.shared().report
@@ -498,17 +499,16 @@ impl Store {
         Consumer::new(config, &self.shared().topics, &self.shared().groups, None, self.keep())
     }
 
-    /// Reopens a partition from what the device holds. Use this after a failed sync
-    /// ([`ErrorKind::Poisoned`]), or after the files of a damaged partition ([`ErrorKind::Damaged`]) were
-    /// repaired.
+    /// Reopens a partition from what the device holds. Use this after a failed sync ([`ErrorKind::Poisoned`]), or after
+    /// the files of a corrupt partition ([`ErrorKind::Damaged`]) were repaired.
     ///
     /// Records that were not committed may be lost. The result tells what was found. Calls that use the
     /// partition at the same time can return [`ErrorKind::Closed`], although the store stays open. A transaction
     /// that fails in this way is aborted, and the same producer can begin the next one.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::Damaged`] if the partition is still damaged, and [`ErrorKind::Full`] if there is
-    /// no space to save the data that has to be cut off. Other errors are [`ErrorKind::UnknownTopic`],
+    /// Returns [`ErrorKind::Damaged`] if the partition is still corrupt, and [`ErrorKind::Full`] if there is no space
+    /// to save the data that has to be truncated. Other errors are [`ErrorKind::UnknownTopic`],
     /// [`ErrorKind::UnknownPartition`], [`ErrorKind::ReadOnly`] and [`ErrorKind::Closed`].
     pub fn recover(&self, topic: &str, partition: i32) -> Result<Option<PartitionReport>> {
         self.shared().recover(topic, partition)
@@ -525,6 +525,7 @@ impl Store {
     /// Returns the first error of a partition, such as [`ErrorKind::Poisoned`]. The others are synced nevertheless.
     /// Returns [`ErrorKind::Closed`], [`ErrorKind::ReadOnly`], and [`ErrorKind::WouldWaitForItself`] if a delivery hook
     /// calls this.
+    #[doc(alias = "fsync")]
     pub fn sync(&self) -> Result<()> {
         callback::check_outside("Store::sync")?;
         self.shared().check_writable()?;
@@ -559,8 +560,8 @@ impl Store {
         report
     }
 
-    /// Commits everything and closes the store for all handles. Their calls then return
-    /// [`ErrorKind::Closed`]. An [archiver](Store::archive_to) makes a last round, and ends.
+    /// Commits everything and closes the store for all handles. Their calls then return [`ErrorKind::Closed`]. An
+    /// [archiver](Store::archive_to) makes a last [round](crate::archive::Round), and ends.
     ///
     /// Other threads may be using the store. The close waits for transactions that are being committed, and aborts the
     /// other open ones. It refuses all senders at once, except [delivery hooks](crate::Producer::on_delivery): these

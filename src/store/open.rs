@@ -3,7 +3,7 @@
 //!
 //! The order matters. Only the [`RecoveryMark`] is written before the lock is held. The mark of a clean stop is durably
 //! removed before anything else is changed, so that a crash from then on is detected. What a killed writer has left in
-//! the root is synced before it is read, so that a power cut takes back nothing that this run relies on.
+//! the root is synced before it is read, so that a power loss takes back nothing that this run relies on.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};

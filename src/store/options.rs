@@ -133,7 +133,8 @@ impl StoreOptions {
     /// returns [`ErrorKind::Locked`]. Default: it does not wait.
     ///
     /// Set this if a new process can start before the old one has closed the store. If several processes wait, any of
-    /// them can be next. For a command or a call of an [inbox](crate::guide::inbox) it waits at least 30 seconds.
+    /// them can be next. If the command `logstead` or a call of an [inbox](crate::guide::inbox) has the store, which is
+    /// only for a short time, it waits at least 30 seconds.
     #[must_use]
     pub fn lock_timeout(mut self, timeout: Duration) -> Self {
         self.lock_timeout = timeout;
@@ -157,10 +158,10 @@ impl StoreOptions {
     /// minute, and when it is closed. A journal that a crash has left is replayed whatever this setting is. The guide
     /// to [acks](crate::guide::acks) says what else changes.
     ///
-    /// It is made when it would have saved 250 syncs in five seconds, if 256 MiB are free and `max_store_bytes` is not
-    /// below that. It is removed when the disk is full. These sync their own files instead: a commit to one partition,
-    /// one that writes more than 64 KiB to a partition, topics that a broker has created, and partitions on another
-    /// device. Each partition keeps up to 64 KiB of its unsynced data in memory for the journal.
+    /// The journal is made when it would have saved 250 syncs in five seconds, if 256 MiB are free and
+    /// `max_store_bytes` is not below that. It is removed when the disk is full. These sync their own files instead: a
+    /// commit to one partition, one that writes more than 64 KiB to a partition, topics that a broker has created, and
+    /// partitions on another device. Each partition keeps up to 64 KiB of its unsynced data in memory for the journal.
     ///
     /// Records that retention or `Store::delete_records` have removed can stay in the journal for five seconds. A
     /// compaction, an erasure and the deletion of a topic remove them before they return.
@@ -169,6 +170,7 @@ impl StoreOptions {
     /// minute. If the sync of a partition fails, its committed records in the journal are written again until that
     /// works. Until then, reading them returns `ErrorKind::Poisoned`. If a replay finds no space for a partition, that
     /// partition returns `ErrorKind::Full` until there is some.
+    #[doc(alias = "write-ahead log")]
     #[must_use]
     pub fn journal(mut self, on: bool) -> Self {
         self.uses_journal = Some(on);
@@ -252,8 +254,9 @@ impl StoreOptions {
     /// uncompressed size of its record, so the limit refuses no record later. A store that is above its limit opens,
     /// and can be read.
     ///
-    /// Such a compaction is put off while it cannot gain a fiftieth of its partition. Meanwhile the topic may
-    /// exceed the limit by the rows that it has replaced, and by its tombstones up to another fiftieth.
+    /// So that a full store does not rewrite a topic for each write, such a compaction is postponed while it cannot
+    /// free 2 % of its partition. Meanwhile the topic may exceed the limit by the rows that it has replaced, and by its
+    /// tombstones up to another 2 %.
     ///
     /// Records count until their files are removed, and so do indexes, the databases of views and tables, and the
     /// reserve for a full disk. The directory exceeds the limit by at most 10 % and a fixed part: 600 KiB, 100 KiB for
@@ -279,8 +282,8 @@ impl StoreOptions {
     /// The default does not refuse a topic whose own size limit fits on the disk, and leaves a margin for the work on a
     /// backlog: see [`guide::rules`](crate::guide::rules#the-headroom). An amount that you set has neither exception.
     ///
-    /// With 0 the store writes until the file system refuses. So it does if the file system does not tell its free
-    /// space, or if a disk quota of the account is reached first. Set `max_store_bytes` below such a quota.
+    /// With 0 the store writes until the file system refuses. The same happens if the file system does not report its
+    /// free space, or if a disk quota of the account is reached first. Set `max_store_bytes` below such a quota.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -288,6 +291,7 @@ impl StoreOptions {
     /// let store = logstead::Store::options().keep_free_bytes(2 << 30).open(dir.path())?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
+    #[doc(alias = "headroom")]
     #[must_use]
     pub fn keep_free_bytes(mut self, bytes: u64) -> Self {
         self.keep_free_bytes = Some(bytes);
@@ -319,10 +323,9 @@ impl StoreOptions {
     /// The maximum size of the uncompressed records of one compressed batch, in bytes. At least 256 MiB (less
     /// counts as that), at most 4 GiB. Default 256 MiB.
     ///
-    /// A few compressed bytes can expand to any size, so there has to be a limit. Kafka has none. A batch
-    /// above the limit is not treated as damaged: reading it returns [`ErrorKind::UnpackedTooLarge`], which
-    /// tells the required size. The limit applies to the whole process. It is the highest value of all stores
-    /// that were opened.
+    /// A few compressed bytes can expand to any size, so there has to be a limit. Kafka has none. A batch above the
+    /// limit is not treated as corrupt: reading it returns [`ErrorKind::UnpackedTooLarge`], which tells the required
+    /// size. The limit applies to the whole process. It is the highest value of all stores that were opened.
     #[must_use]
     pub fn max_unpacked_bytes(mut self, bytes: usize) -> Self {
         self.max_unpacked_bytes = bytes;
@@ -493,16 +496,16 @@ impl StoreOptions {
     /// [`Maintenance::Manual`] there is no such thread. A waiting `poll` then checks every 10 ms, and
     /// [`Store::maintain`] wakes the tasks of [`Consumer::poll_ready`](crate::Consumer::poll_ready).
     ///
-    /// **Which records are returned.** By default, topics with [`Durability::Disk`](crate::Durability::Disk)
-    /// return what the writer has committed. Other topics, and those that a broker created, return every
-    /// complete batch. A power failure can remove such records, and a broker can truncate them. A reader
-    /// whose position is beyond the new end then gets [`ErrorKind::OffsetOutOfRange`], as for deleted
-    /// records. [`StoreOptions::read_only`] changes which records are returned.
+    /// **Which records are returned.** By default, topics with [`Durability::Disk`](crate::Durability::Disk) return
+    /// what the writer has committed. Other topics, and those that a broker created, return every complete batch. A
+    /// power loss can remove such records, and a broker can truncate them. A reader whose position is beyond the new
+    /// end then gets [`ErrorKind::OffsetOutOfRange`], as for deleted records. [`StoreOptions::read_only`] changes which
+    /// records are returned.
     ///
-    /// **Topics.** [`Store::topic`] and [`Store::topic_names`] notice topics that were created or deleted.
-    /// The handles and consumers of a deleted topic return [`ErrorKind::TopicDeleted`], also if the topic was created
-    /// again. For a broker's topic that takes its id, which Kafka writes since version 2.8. If an older broker has
-    /// created a topic again, open the store again.
+    /// **Topics.** [`Store::topic`] and [`Store::topic_names`] notice topics that were created or deleted. The handles
+    /// and consumers of a deleted topic return [`ErrorKind::TopicDeleted`], even if the topic was created again. For a
+    /// broker's topic that takes its id, which Kafka writes since version 2.8. If an older broker has created a topic
+    /// again, open the store again.
     ///
     /// **Backup.** [`Store::checkpoint`] works here too, while the writer appends, deletes and compacts.
     ///

@@ -2,7 +2,7 @@
 //! partitions, and its reserve. Also tells the rules for space what they need to know about a whole topic.
 //!
 //! Invariant: index entries count only while their records exist. They are removed much later, so a full store could
-//! otherwise stay full for ever.
+//! otherwise stay full forever.
 
 use crate::key_index::range_of;
 use crate::log::env::hooks::{Scan, TopicSize};

@@ -80,21 +80,23 @@ pub struct FailedPool {
 pub struct ArchiveStats {
     /// Where the archive is.
     pub location: String,
-    /// The number of the last round that this archiver has made or confirmed.
+    /// The number of the last [round](crate::archive::Round) that this archiver has made or confirmed.
     pub round: Option<u64>,
     /// How long ago the archive was last known to have everything. What was committed since then can be missing. In an
-    /// idle store this stays small too. `None` until the first round of this archiver has succeeded.
+    /// idle store this stays small too. `None` until the first [round](crate::archive::Round) of this archiver has
+    /// succeeded.
     pub age: Option<Duration>,
-    /// Why the last round has failed, or else the last attempt to delete old history.
+    /// Why the last [round](crate::archive::Round) has failed, or else the last attempt to delete old history.
     ///
     /// Otherwise it is an [`ArchiveDamaged`](crate::ErrorKind::ArchiveDamaged) if the archive has lost objects. The
     /// archiver has sent again what the store still has, but earlier rounds cannot be restored. This error stays for a
     /// day, or until [`resend`](crate::archive::Archiver::resend) or
     /// [`drop_history`](crate::archive::Archiver::drop_history) has succeeded.
     pub failure: Option<Error>,
-    /// How many rounds this archiver has deleted.
+    /// How many [rounds](crate::archive::Round) this archiver has deleted.
     pub rounds_removed: u64,
-    /// The time of the oldest round, in milliseconds since 1970. `None` until this archiver has pruned.
+    /// The time of the oldest [round](crate::archive::Round), in milliseconds since 1970. `None` until this archiver
+    /// has pruned.
     pub oldest_ms: Option<i64>,
     /// The size of the segments that the store has deleted, and that stay on its disk until they are sent or the store
     /// needs the space. `None` in a read-only store, which is not told what its writer deletes.

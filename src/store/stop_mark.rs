@@ -27,7 +27,7 @@ pub(super) enum StopMark {
     Plain,
     /// The logs were closed cleanly, and every transaction whose outcome is known has ended.
     TransactionsEnded,
-    /// A broker has written the mark, or a power cut has lost its content.
+    /// A broker has written the mark, or a power loss has lost its content.
     Foreign,
 }
 

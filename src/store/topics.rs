@@ -128,8 +128,8 @@ impl Store {
         }
     }
 
-    /// Changes the settings that `config` names, and leaves the others as they are. More partitions than there are
-    /// get added. [`TopicConfig::unset`] returns a setting to its default.
+    /// Changes the settings that `config` names, and leaves the others as they are. If it names more partitions than
+    /// the topic has, the missing ones are added. [`TopicConfig::unset`] returns a setting to its default.
     ///
     /// A configuration names the settings whose methods were called. [`TopicConfig::default`] names none, and
     /// [`Topic::config`] all. New limits of retention also apply to the records that exist.
@@ -163,12 +163,12 @@ impl Store {
     /// Nothing is changed if this returns an error:
     ///
     /// - [`ErrorKind::UnknownTopic`]
-    /// - [`ErrorKind::InvalidConfig`], also if there would be fewer partitions than now
+    /// - [`ErrorKind::InvalidConfig`], for example if there would be fewer partitions than now
     /// - [`ErrorKind::InvalidTopic`] if the topic has the keys of a keyring, and could lose them
     /// - [`ErrorKind::Full`]
     /// - [`ErrorKind::Poisoned`] if a partition could not be synced
     /// - [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this
-    #[doc(alias = "alter_topic")]
+    #[doc(alias = "alter_topic", alias = "add partitions")]
     pub fn update_topic(&self, name: &str, config: TopicConfig) -> Result<()> {
         self.change_topic("Store::update_topic", name, &|before| before.updated(&config))
     }
@@ -302,9 +302,9 @@ impl Store {
     }
 }
 
-/// Returns the settings that a topic actually gets. The topics of offsets and of transactions always use
-/// compaction, as in Kafka, because retention would delete positions of groups and decisions. They are always
-/// synced, because a commit that has returned must survive a power failure.
+/// Returns the settings that a topic actually gets. The topics of offsets and of transactions always use compaction, as
+/// in Kafka, because retention would delete positions of groups and decisions. They are always synced, because a commit
+/// that has returned must survive a power loss.
 fn effective_config(name: &TopicName, config: TopicConfig) -> TopicConfig {
     if [OFFSETS_TOPIC, STATE_TOPIC].contains(&name.as_str()) {
         config.cleanup_policy(CleanupPolicy::COMPACT).durability(Durability::Disk)

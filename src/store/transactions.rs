@@ -30,20 +30,20 @@ const STATES_BYTES: u64 = 4 * 1024;
 /// [transactions](crate::guide::transactions) describes what is promised.
 ///
 /// One `poll` returns a transaction from all partitions of the consumer or from none, unless it reaches a limit of its
-/// size, or an earlier transaction is still open in a partition. A read-only store sees the same outcomes, also after a
+/// size, or an earlier transaction is still open in a partition. A read-only store sees the same outcomes, even after a
 /// crash of the writer. It learns of the crash from the writer's lock. On a file system without locks, it waits at an
 /// open transaction until the store is opened for writing.
 ///
 /// The *decision* is the record in the topic `__transaction_state` that commits or aborts a transaction. After it, each
 /// partition gets a *marker* with the outcome. A crash alone never loses a decision. A transaction can end up
-/// incomplete if two things come together: a crash before all its markers were synced, and damage to its decision in
-/// `__transaction_state`. Its records and offsets then count only in the partitions that have a marker.
+/// incomplete if two things come together: a crash before all its markers were synced, and corruption of its decision
+/// in `__transaction_state`. Its records and offsets then count only in the partitions that have a marker.
 /// `Store::recovery_report` tells which of two cases applies:
 ///
-/// - The report names damage in that topic. The transaction stays open in the other partitions. `Store::transactions`
-///   lists it, and `Store::abort_transaction` aborts it there.
-/// - The report says that the end of that topic was cut off. After a power cut, damage to the newest records looks like
-///   an interrupted write. The transaction is aborted in the other partitions.
+/// - The report names corruption in that topic. The transaction stays open in the other partitions.
+///   `Store::transactions` lists it, and `Store::abort_transaction` aborts it there.
+/// - The report says that the end of that topic was truncated. After a power loss, corruption of the newest records
+///   looks like an interrupted write. The transaction is aborted in the other partitions.
 ///
 /// On a full disk, a committed transaction counts even without space for its markers. An abort needs space for its
 /// markers, and for 34 bytes in an index of each partition. If a partition returns `ErrorKind::Poisoned` after an
@@ -64,6 +64,7 @@ const STATES_BYTES: u64 = 4 * 1024;
 /// txn.commit()?;
 /// # Ok::<(), logstead::Error>(())
 /// ```
+#[doc(alias = "atomic", alias = "exactly-once")]
 pub struct Transaction {
     /// `None` once the transaction has ended.
     session: Option<Session>,

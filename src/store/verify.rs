@@ -22,8 +22,8 @@ use crate::txn::STATE_TOPIC;
 use crate::types::TopicName;
 
 impl Store {
-    /// Reads all records of a store, of a checkpoint, or of a directory that a broker created, and reports
-    /// what is damaged.
+    /// Reads all records of a store, of a checkpoint, or of a directory that a broker created, and reports what is
+    /// corrupt.
     ///
     /// This checks the catalog, the names of producers, the offset files and the small files of each partition. For
     /// every batch it checks the checksum, the header fields that Kafka's checksum does not cover (by comparison with
@@ -32,20 +32,21 @@ impl Store {
     /// close does not sync them, and they are built again from the log. A store that was not closed is judged as its
     /// recovery would leave it.
     ///
-    /// Nothing is changed, and no lock is taken. So this works while another process writes to the store, on
-    /// a read-only file system, and for a store that does not open. Data after the committed end, which a
-    /// crash or an active writer leaves, does not count as damaged. In a
-    /// [`Durability::PageCache`](crate::Durability::PageCache) topic, where that end is not recorded, this applies
-    /// to bytes that no complete batch follows, and to the gaps that a power cut leaves in the unsynced part. The
-    /// data is read from the device. On Linux, what was not in the page cache before does not stay there, if the
-    /// process owns the files or may write to them. Memory use is limited to one batch and one index.
+    /// Nothing is changed, and no lock is taken. So this works while another process writes to the store, on a
+    /// read-only file system, and for a store that does not open. Data after the committed end, which a crash or an
+    /// active writer leaves, does not count as corrupt. In a [`Durability::PageCache`](crate::Durability::PageCache)
+    /// topic, where that end is not recorded, this applies to bytes that no complete batch follows, and to the gaps
+    /// that a power loss leaves in the unsynced part. The data is read from the device. On Linux, what was not in the
+    /// page cache before does not stay there, if the process owns the files or may write to them. Memory use is limited
+    /// to one batch and one index.
     ///
     /// Opening the store does not repair what this reports. [`Repair`](crate::archive::Repair) does. The exception is a
-    /// transaction that the close of version 0.1.6 or earlier has left open: the next open for writing ends it.
+    /// transaction that is still open in a store with a clean-shutdown marker: the next open for writing ends it.
     ///
     /// # Errors
-    /// Returns [`NotAStore`](crate::ErrorKind::NotAStore) if the directory is empty or contains something else,
-    /// or an error if it cannot be read. Damage is not an error, but part of the report.
+    /// Returns [`NotAStore`](crate::ErrorKind::NotAStore) if the directory is empty or contains something else, or an
+    /// error if it cannot be read. Corruption is not an error, but part of the report.
+    #[doc(alias = "fsck", alias = "check_integrity", alias = "corruption")]
     pub fn verify(dir: impl AsRef<Path>) -> Result<VerifyReport> {
         StoreOptions::default().verify(dir)
     }

@@ -59,10 +59,11 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
     ///
     /// Time advances only with records. So the last windows wait until a later record of any key arrives.
     ///
-    /// After a left or an outer join of two windowed tables, a window is emitted again, completed, if its row in one of
-    /// them comes late: that table is behind the other and has not closed the window yet. For one result only, use an
-    /// inner join, or merge the two streams and aggregate them in one step. The same happens to a change that
-    /// [`Table::suppress_for`] has held back beyond the close of its window, so do not put that step before this one.
+    /// After a left or an outer join of two windowed tables, a window can be emitted twice. If one table lags behind
+    /// the other, its row arrives after the first result, and the window is then emitted again with both rows. For one
+    /// result only, use an inner join, or merge the two streams and aggregate them in one step. The same happens to a
+    /// change that [`Table::suppress_for`] has held back beyond the close of its window, so do not put that step before
+    /// this one.
     pub fn suppress_until_window_closes(&self) -> Table<'b, Windowed<K>, V> {
         // A window that was emitted must accept no more records, whichever task has closed it. So in each windowed
         // state upstream of this step, all tasks share one stream time. The search upstream continues through internal

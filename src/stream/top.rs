@@ -52,16 +52,18 @@ impl<K: Stored, V: Stored> Stored for Ranking<K, V> {
 }
 
 impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
-    /// Keeps, for each tumbling or hopping window, the `count` rows for which `rank` returns the greatest values. Rows
-    /// of the same rank are sorted by the bytes of their keys.
+    /// Computes a top-N list for each tumbling or hopping window, such as the ten most visited pages of each minute.
+    /// The list has the `count` rows for which `rank` returns the greatest values. Rows of the same rank are sorted by
+    /// the bytes of their keys.
     ///
     /// The result changes with each row that enters the ranking or changes in it. For one result per window, call
     /// [`Table::suppress_until_window_closes`] after this step.
     ///
-    /// One task ranks all rows. When a row falls to the end of a ranking, that task reads all rows of the window. A
-    /// change counts as late if it comes after the retention of its window, as measured in all partitions together.
-    /// That can happen to a table that an outer join has combined with one that is ahead of it. A longer retention of
-    /// the windows prevents it.
+    /// The ranking is not parallel: one task does it for all partitions. When a row drops to the last place, a row
+    /// outside the list may have overtaken it, so the task then reads all rows of the window. A change of a row is
+    /// dropped as late if the retention of its window is over, judged by the newest time in any partition. That can
+    /// happen after an outer join of two tables, if one of them lags behind the other. A longer retention of the
+    /// windows prevents it.
     ///
     /// ```
     /// use logstead::stream::{Builder, Ranking, TestDriver, Tumbling, Windowed};
@@ -78,6 +80,7 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
     /// assert_eq!(popular[0].value.rows, [("/c".to_owned(), 3), ("/b".to_owned(), 2)]);
     /// # Ok::<(), logstead::Error>(())
     /// ```
+    #[doc(alias = "top-N")]
     pub fn top<R: Ord>(
         &self,
         count: usize,

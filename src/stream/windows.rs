@@ -6,11 +6,11 @@ use super::fault::Refusal;
 use super::serde::{Serde, Stored};
 use crate::HandlerError;
 
-/// A key together with a window.
+/// The key of a windowed result: the key of the records, and the time window in which they were aggregated.
 ///
-/// In a topic such a key has the bytes that Kafka's own serializers write: the key and the start of the
-/// window, or, for sessions, the key, the end and the start, with 8 bytes for each time. These bytes have no size,
-/// and do not say whether the window is a session. So read such a topic with
+/// In a topic such a key has the bytes that Kafka's own serializers write: the key and the start of the window, or, for
+/// sessions, the key, the end and the start, with 8 bytes for each time. These bytes say neither how long a time window
+/// is nor whether it is a session, so a reader must be told. Read such a topic with
 /// [`Builder::stream_of_windows`](super::Builder::stream_of_windows) or
 /// [`Builder::stream_of_sessions`](super::Builder::stream_of_sessions).
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -1,9 +1,9 @@
 //! Detects that the current process is the child of a `fork()`.
 //!
 //! The child has only the thread that called `fork()`. A mutex that another thread held at that moment stays locked
-//! for ever, so the child must not take it, not even to drop a value. And `parking_lot` has one table for all
-//! sleeping threads of a process. The child inherits entries of threads that it does not have, so a store of its own
-//! could hang or crash when it waits for any lock.
+//! forever, so the child must not take it, not even to drop a value. And `parking_lot` has one table for all sleeping
+//! threads of a process. The child inherits entries of threads that it does not have, so a store of its own could hang
+//! or crash when it waits for any lock.
 //!
 //! The child is recognized by a page of memory that the system clears in it. A process also counts its open stores. A
 //! child that inherits a count above zero refuses to open a store.

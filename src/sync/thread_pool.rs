@@ -115,7 +115,7 @@ impl ThreadPool {
         extra_threads(self.threads_max, 2) > 0 && self.send(work, 1)
     }
 
-    /// Returns true if work waits for a thread. A task that could go on for ever ends then, and queues itself again.
+    /// Returns true if work waits for a thread. A task that could go on forever ends then, and queues itself again.
     pub(crate) fn has_queued_work(&self) -> bool {
         !self.receiver.is_empty()
     }

@@ -57,7 +57,7 @@ impl Store {
     ///
     /// # Errors
     /// Returns the errors of [`Store::open_topic`] and of reading the topic, and [`ErrorKind::InvalidTopic`] if it has
-    /// several partitions or another `cleanup.policy` than `compact`. Damaged records are no error here: see
+    /// several partitions or another `cleanup.policy` than `compact`. Corrupt records are no error here: see
     /// [`TimersStatus::damage`].
     pub fn timers(&self, name: &str) -> Result<Timers> {
         self.timers_with(name, TopicConfig::default())
@@ -126,37 +126,40 @@ fn check_has_timers(topic: &crate::Topic) -> Result<()> {
     }
 }
 
-/// Records that wait for their time. Created by [`Store::timers`].
+/// Durable timers: records that are sent to a topic at a later time, even after a restart. Created by
+/// [`Store::timers`].
 ///
 /// When a timer is due, one transaction sends its record and deletes the timer. So consumers with
 /// [`IsolationLevel::ReadCommitted`](crate::IsolationLevel::ReadCommitted) get the record exactly once.
 ///
 /// The handle is cheap to clone, and keeps the store open.
 ///
-/// Timers with equal times fire in the order in which they were set. While a commit that may change a timer is under
-/// way, later timers wait for it. Timers follow the wall clock. If it jumps back, they wait longer, and none fires
-/// twice. If it jumps forward, those that it has passed fire within five seconds. That includes timers of
-/// `Timers::send_after`, which only adds the delay to the current time. Only the time and a hash of the id of each
-/// timer are in memory.
+/// Timers with equal times fire in the order in which they were set. To keep the order, a due timer waits while a
+/// transaction that may change an earlier timer is being committed. Timers follow the wall clock. If it jumps back,
+/// they wait longer, and none fires twice. If it jumps forward, those that it has passed fire within five seconds. That
+/// includes timers of `Timers::send_after`, which only adds the delay to the current time. The records stay on the disk
+/// until they are due. Memory holds only the due time and a hash of the id of each timer.
 ///
-/// | what has happened | the timers |
+/// | failure | what happens to the timers |
 /// |---|---|
-/// | Their record's topic is gone or full, refuses it, or has failed. | These are tried again within a minute. |
-/// | A transaction in their topic cannot be ended. | Calls wait up to a second, and then return the cause. |
-/// | A sync of their topic or of `__transaction_state` has failed. | All wait for `Store::recover` or the next start. |
+/// | The target topic is gone, full or has failed, or refuses the record. | Those for that topic are retried within a minute. |
+/// | A transaction in the timers' own topic cannot be ended. | Calls wait up to a second, then return the cause. |
+/// | A sync of that topic or of `__transaction_state` has failed. | All wait for `Store::recover` or the next start. |
 /// | The store is restored from a backup. | Those that were waiting at the backup fire again. |
 ///
 /// With `max_store_bytes`, setting a timer fails with `ErrorKind::StoreFull` if less than a sixteenth of the limit
 /// would stay free, and on a nearly full disk with `ErrorKind::Full`. If other records take that space, the timers wait
 /// for free space. They can still be cancelled.
 ///
-/// If records in the topic of [timers](crate::guide::timers) are damaged, the timers in these records are lost. Timers
-/// that were set before them count as failing, because the damaged records may have cancelled or fired them. Set these
-/// again with `Timer::record`, or cancel them. The first item of `Timers::list` is then the error for the damage, so
-/// skip errors there instead of using `?`. Timers of [`Timers::repeat`] are set again without you.
+/// If records in the topic of [timers](crate::guide::timers) are corrupt, the timers in these records are lost. Timers
+/// that were set before the corruption do not fire, because a lost record may have cancelled them or marked them as
+/// fired. [`Timers::status`] counts them as failing. Set them again with `Timer::record`, or cancel them. The first
+/// item of `Timers::list` is then the error for the corruption, so skip errors there instead of using `?`. Timers of
+/// [`Timers::repeat`] are set again automatically.
 ///
-/// The timers `deadlines` are in the compacted topic `deadlines.timers`. The key of a record is the id, and a tombstone
-/// deletes the timer. The value and the headers are those of the record to send, followed by these headers:
+/// Timers that were opened with the name `deadlines` are stored in the compacted topic `deadlines.timers`. The key of a
+/// record is the id, and a tombstone deletes the timer. The value and the headers are those of the record to send,
+/// followed by these headers:
 ///
 /// | header | value |
 /// |---|---|
@@ -164,6 +167,7 @@ fn check_has_timers(topic: &crate::Topic) -> Result<()> {
 /// | `__timer.topic` | the topic of the record |
 /// | `__timer.key`, `__timer.partition`, `__timer.timestamp` | these parts of the record, if it has them |
 /// | `__timer.tombstone` | `true` if the record has no value |
+#[doc(alias = "delayed message", alias = "scheduled message")]
 #[derive(Clone)]
 #[must_use = "timers fire only while they have a handle"]
 pub struct Timers {
@@ -200,9 +204,9 @@ impl Timers {
     /// of the id.
     ///
     /// # Errors
-    /// Returns the errors of [`Partition::append`](crate::Partition::append), also if the record's topic would refuse
-    /// it now. [`ErrorKind::InvalidTopic`] means that this topic is an event store, or that it is encrypted and the
-    /// timers are not.
+    /// Returns the errors of [`Partition::append`](crate::Partition::append), both for the timers' own topic and for
+    /// the record's topic, if that would refuse it now. [`ErrorKind::InvalidTopic`] means that this topic is an event
+    /// store, or that it is encrypted and the timers are not.
     pub fn send_at(&self, id: &str, due: impl Into<DueTime>, record: Record<'_>) -> Result<()> {
         let shared = self.writable("Timers::send_at")?;
         let change = Change::set(&shared.store, &shared.topic, id, due.into(), record)?;
@@ -313,8 +317,9 @@ impl Timers {
     /// Returns how many timers wait and how many cannot fire, and the last error.
     ///
     /// # Errors
-    /// Returns the errors of reading the topic. If a transaction hides the last changes and cannot be ended, returns
-    /// the reason, such as [`ErrorKind::Full`], or [`ErrorKind::TimersUnknown`] after a second.
+    /// Returns the errors of reading the topic. The state of the timers is unknown while a transaction that has changed
+    /// them can be neither committed nor aborted. This call then returns the reason, such as [`ErrorKind::Full`], or
+    /// [`ErrorKind::TimersUnknown`] after it has waited for a second.
     pub fn status(&self) -> Result<TimersStatus> {
         self.shared.catch_up_fully()?;
         let state = self.shared.state();

@@ -46,8 +46,8 @@ impl Timers {
     /// a handle**. Call it at each start. Runs that were missed meanwhile become one, which is sent at once.
     ///
     /// An ordinary timer with this id waits for the next run, and the transaction that fires it sets the next one. It
-    /// is also set again if it is missing, damaged, or more than a period away. So a run can come twice if the clock is
-    /// set back over its time.
+    /// is also set again if it is missing, corrupt, or more than a period away. So if the clock is set back to before a
+    /// run that has fired, that run can come again.
     ///
     /// A further call replaces the period and the record. [`Timers::send_at`] replaces only the next run, and only with
     /// a time that is at most a period away. A later one is discarded, so cancel first. [`Timers::cancel`] ends the

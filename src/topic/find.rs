@@ -62,7 +62,7 @@ impl Partition {
     /// ```
     ///
     /// # Errors
-    /// Returns the errors of [`Partition::last_of`]. If the iterator returns an error about damaged records, it can
+    /// Returns the errors of [`Partition::last_of`]. If the iterator returns an error about corrupt records, it can
     /// continue after them.
     pub fn of_key<K: AsRef<[u8]> + ?Sized>(
         &self,
@@ -159,8 +159,8 @@ impl Topic {
 
     /// Returns the records with this key, from the partition of the key: see [`Partition::of_key`].
     ///
-    /// If the topic has got more partitions, the records come from several of them, and those from before a growth come
-    /// first. `offsets` applies to each partition.
+    /// If the topic has got more partitions, the records come from several of them, and those from before the
+    /// partitions were added come first. `offsets` applies to each partition.
     ///
     /// # Errors
     /// Returns the errors of [`Partition::of_key`].

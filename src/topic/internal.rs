@@ -134,7 +134,7 @@ impl Partition {
         Ok(log.compaction.cleaned().sparse_below.max(log.compaction.cleaned_to().unwrap_or(0)))
     }
 
-    /// Makes the records below a position durable, so that their offsets cannot be reused after a power cut.
+    /// Makes the records below a position durable, so that their offsets cannot be reused after a power loss.
     #[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
     pub(crate) fn sync_below(&self, position: Offset) -> Result<()> {
         crate::log::sync_below(&self.log()?, position)

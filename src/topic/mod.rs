@@ -649,7 +649,7 @@ impl Topic {
     /// partition 0.
     ///
     /// # Errors
-    /// Returns an error if there is no such partition, if it is damaged, or if the store is closed.
+    /// Returns an error if there is no such partition, if it is corrupt, or if the store is closed.
     #[doc(alias = "append", alias = "get", alias = "iter", alias = "range")]
     pub fn partition(&self, partition: i32) -> Result<Partition> {
         self.inner.log(partition)?;
@@ -672,7 +672,7 @@ impl Topic {
         (0..self.partitions() as i32).map(move |number| Partition::new(topic.clone(), number))
     }
 
-    /// Syncs all records that were appended before the call, so that they survive a power failure even in a
+    /// Syncs all records that were appended before the call, so that they survive a power loss even in a
     /// [`PageCache`](crate::Durability::PageCache) topic. Flush your producers first.
     ///
     /// # Errors

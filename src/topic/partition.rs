@@ -156,6 +156,7 @@ impl Partition {
     ///
     /// With [`ErrorKind::Poisoned`], and with [`ErrorKind::TooManyOpenFiles`] from a sync, the records may or
     /// may not be stored.
+    #[doc(alias = "compare-and-append")]
     pub fn append<'r>(
         &self,
         records: impl IntoIterator<Item = Record<'r>>,
@@ -277,8 +278,8 @@ impl Partition {
     /// end of the log the result is empty. To continue, pass [`Records::next_offset`] as `from`.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::OffsetOutOfRange`] if `from` does not exist, and [`ErrorKind::Corrupt`] if the
-    /// records are damaged. [`Error::resume_at`] tells where reading can continue.
+    /// Returns [`ErrorKind::OffsetOutOfRange`] if `from` does not exist, and [`ErrorKind::Corrupt`] if the records are
+    /// corrupt. [`Error::resume_at`] tells where reading can continue.
     pub fn read(&self, from: Offset, max_bytes: usize) -> Result<Records> {
         self.log()?.read(from, self.read_options(max_bytes))
     }

@@ -37,9 +37,10 @@ impl Partition {
     /// newest first.
     ///
     /// It passes over offsets without a record, and ends where the committed records ended at this call. It leaves out
-    /// the records of aborted transactions and ends before the first open one, unless the handle has another
-    /// [isolation level](Partition::isolation_level). An open start is the oldest record. A range that is reversed or
-    /// beyond the end is empty. Each end of the iterator holds about 256 KiB of records, or one larger batch.
+    /// the records of aborted transactions and ends before the first open one, unless the handle has another [isolation
+    /// level](Partition::isolation_level). A range without a lower bound begins at the oldest record. A range that is
+    /// reversed or beyond the end is empty. Each end of the iterator holds about 256 KiB of records, or one larger
+    /// batch.
     ///
     /// ```
     /// use logstead::{Acks, Record, Store, TopicConfig};
@@ -61,9 +62,10 @@ impl Partition {
     /// Returns [`ErrorKind::OffsetOutOfRange`](crate::ErrorKind::OffsetOutOfRange) if the start of the range was
     /// deleted, and the errors of [`Partition::try_log_start_offset`].
     ///
-    /// The iterator returns one error in the place of damaged records, and continues after them. After any other error
-    /// it ends. One of those is `OffsetOutOfRange`, if a deletion overtakes it. But an open start moves to the new
-    /// oldest record as long as nothing was taken from the front, so `range(..)?.rev()` just ends there.
+    /// The iterator returns one error in the place of corrupt records, and continues after them. After any other error
+    /// it ends. For example, it ends with `OffsetOutOfRange` if records are deleted before it has read them. The
+    /// exception is a range without a lower bound from whose front nothing was taken yet. It then begins at the new
+    /// oldest record, so `range(..)?.rev()` just ends there.
     #[doc(alias = "iter", alias = "tail")]
     pub fn range<R: RangeBounds<Offset>>(
         &self,

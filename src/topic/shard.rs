@@ -7,8 +7,9 @@ use crate::sync::callback;
 use crate::types::Offset;
 
 impl Partition {
-    /// Says that the program no longer needs the records before `offset`, so that retention may delete them. This
-    /// returns at once, and writes nothing. After a restart or [`Store::recover`](crate::Store::recover), say it again.
+    /// Tells the store that the program no longer needs the records before `offset`, so that retention may delete them.
+    /// This returns at once, and writes nothing. After a restart or [`Store::recover`](crate::Store::recover), call it
+    /// again.
     ///
     /// Retention deletes whole segments, so released records stay readable for a while. A
     /// [hold](crate::TopicConfig::hold_for) keeps them too, and so does a topic that becomes append-only. To delete

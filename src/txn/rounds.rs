@@ -154,7 +154,7 @@ impl Coordinator {
     }
 
     /// After a panic of the leader, gives an outcome to the transactions of the round that have none, so that their
-    /// threads do not wait for ever. They fail if the panic came before the write of the decisions began, and are in
+    /// threads do not wait forever. They fail if the panic came before the write of the decisions began, and are in
     /// doubt if it came later.
     #[cold]
     fn end_after_panic(&self, round: &[Arc<Commit>], progress: RoundProgress) {

@@ -11,9 +11,9 @@
 //! - A slot keeps its id until its markers are synced, and writes them again if a partition loses them. Without an
 //!   abort marker, the next commit under this id would also commit the records of the aborted transaction.
 //! - `CompleteCommit` is written only when every marker is synced. If it came earlier, the sync of the next commit
-//!   could make it durable first, and a power cut would lose a committed transaction. The id takes its next transaction
-//!   only when that record is synced, so that recovery cannot mistake records of the next transaction for those of the
-//!   committed one.
+//!   could make it durable first, and a power loss would lose a committed transaction. The id takes its next
+//!   transaction only when that record is synced, so that recovery cannot mistake records of the next transaction for
+//!   those of the committed one.
 
 use std::fmt;
 use std::time::Duration;

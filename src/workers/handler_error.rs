@@ -35,8 +35,8 @@ pub struct HandlerError {
 }
 
 impl HandlerError {
-    /// Creates an error for a failure that every attempt would repeat. The record is given up without
-    /// retries, and the circuit breaker does not count the failure.
+    /// Creates an error for a failure that every attempt would repeat. The record is [given up](crate::pool::OnError)
+    /// without retries, and the circuit breaker does not count the failure.
     pub fn permanent<E: Into<Box<dyn Error + Send + Sync>>>(error: E) -> Self {
         HandlerError { permanent: true, ..HandlerError::from(error) }
     }

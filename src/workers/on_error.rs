@@ -1,6 +1,8 @@
 //! The policy for records that cannot be processed.
 
-/// The policy of a pool for a record that still fails after all retries.
+/// What a pool does when it *gives up* a record, because the record still fails after all retries: stop, skip the
+/// record, or send it to a dead-letter topic.
+#[doc(alias = "poison message")]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum OnError {

@@ -39,16 +39,16 @@ use backup::Backup;
 use partition::{PartitionRepair, is_exchanging};
 use survey::PartitionFacts;
 
-/// Repairs a store that is not open: puts damaged bytes back from an archive or a checkpoint, and builds damaged
-/// indexes again. Records that are newer than the backup stay. This needs no keys.
+/// Repairs a store that is not open: replaces corrupt bytes with those of an archive or a checkpoint, and builds
+/// corrupt indexes again. Records that are newer than the backup stay. This needs no keys.
 ///
 /// `Repair::default()` has no backup. It repairs only what can be computed.
 ///
-/// Of an archive, only the last round is used. To use an earlier one, restore it and repair from that directory. A
-/// backup from before a compaction is compacted again, and used only where that gives exactly the bytes that the
-/// segment had. So a repair brings back nothing that was erased or compacted. That needs the `seg-<base>.sum` of the
-/// segment. It fails for a batch with tombstones whose header is damaged, unless another batch has the same delete
-/// horizon. A lost segment of a broker's topic is not brought back.
+/// Of an archive, only the last [round](crate::archive::Round) is used. To use an earlier one, restore it and repair
+/// from that directory. A backup from before a compaction is compacted again, and used only where that gives exactly
+/// the bytes that the segment had. So a repair brings back nothing that was erased or compacted. That needs the
+/// `seg-<base>.sum` of the segment. It fails for a batch with tombstones whose header is corrupt, unless another batch
+/// has the same delete horizon. A lost segment of a broker's topic is not brought back.
 ///
 /// ```
 /// use logstead::archive::Repair;
@@ -68,6 +68,7 @@ use survey::PartitionFacts;
 /// assert!(Store::verify(&data)?.is_sound());
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+#[doc(alias = "corruption")]
 #[derive(Clone, Debug, Default)]
 pub struct Repair {
     source: Option<Source>,
@@ -121,15 +122,15 @@ impl fmt::Display for Loss {
 pub struct RepairReport {
     /// The places that are repaired. `why` says how.
     pub repaired: Vec<Finding>,
-    /// The records that no source has. They are given up only with [`Repair::accept_loss`].
+    /// The records that no source has. Readers get past them only after [`Repair::accept_loss`].
     pub lost: Vec<Loss>,
-    /// The damage that stays. After [`Repair::execute`] this includes all that [`Store::verify`](crate::Store::verify)
-    /// still finds.
+    /// The corruption that stays. After [`Repair::execute`] this includes all that
+    /// [`Store::verify`](crate::Store::verify) still finds.
     pub remaining: Vec<Finding>,
 }
 
 impl RepairReport {
-    /// Returns true if nothing is lost, and no damage stays.
+    /// Returns true if nothing is lost, and no corruption stays.
     pub fn is_complete(&self) -> bool {
         self.lost.is_empty() && self.remaining.is_empty()
     }
@@ -141,23 +142,23 @@ impl RepairReport {
 }
 
 impl Repair {
-    /// Takes the bytes from the last round of an archive.
+    /// Takes the bytes from the last [round](crate::archive::Round) of an archive.
     pub fn from_archive(archive: &Archive) -> Repair {
         Repair { source: Some(Source::Archive(archive.clone())), ..Repair::default() }
     }
 
     /// Takes the bytes from a checkpoint, or from another copy of the store. Segments that it shares with the store as
-    /// hard links have the same damage there.
+    /// hard links have the same corruption there.
     pub fn from_checkpoint(dir: impl AsRef<Path>) -> Repair {
         Repair { source: Some(Source::Checkpoint(dir.as_ref().to_owned())), ..Repair::default() }
     }
 
-    /// Gives up the records in [`RepairReport::lost`], so that readers pass them without an error, as after a
-    /// compaction. Their offsets are not used again. The damaged file is kept as `quarantine-…`.
+    /// Accepts the loss of the records in [`RepairReport::lost`], so that readers pass them without an error, as after
+    /// a compaction. Their offsets are not used again. The corrupt file is kept as `quarantine-…`.
     ///
     /// A lost marker of a transaction is written again if its outcome can be proven. Otherwise the transaction counts
-    /// as aborted in this partition, and is listed as lost. This also gives up what a damaged journal has lost, which
-    /// cannot be listed.
+    /// as aborted in this partition, and is listed as lost. This also accepts the loss of records that were only in a
+    /// corrupt journal. These cannot be listed.
     #[must_use]
     pub fn accept_loss(mut self, accept: bool) -> Repair {
         self.accept_loss = accept;

@@ -7,10 +7,10 @@ use crate::error::Result;
 pub(super) const APPEND_ONLY: &str = "logstead.append.only";
 
 impl TopicConfig {
-    /// `logstead.append.only`: the topic keeps all records for ever, and refuses every setting and call that
-    /// deletes records: retention, compaction and [`Store::delete_records`](crate::Store::delete_records).
-    /// This cannot be switched off again. [`Store::delete_topic`](crate::Store::delete_topic) still deletes
-    /// the whole topic. Default: off.
+    /// `logstead.append.only`: the topic keeps all records forever, and refuses every setting and call that deletes
+    /// records: retention, compaction and [`Store::delete_records`](crate::Store::delete_records). This cannot be
+    /// switched off again. [`Store::delete_topic`](crate::Store::delete_topic) still deletes the whole topic. Default:
+    /// off.
     ///
     /// ```
     /// use logstead::{Store, TopicConfig};

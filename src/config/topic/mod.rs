@@ -186,6 +186,7 @@ impl TopicConfig {
     /// store.open_topic("readings", TopicConfig::buffer_for("upload", 20_000_000))?;
     /// # Ok::<(), logstead::Error>(())
     /// ```
+    #[doc(alias = "ring buffer")]
     pub fn buffer_for(group: &str, max_bytes: u64) -> Self {
         let mut config =
             TopicConfig::keep_all().retention_bytes(0).hold_for([group]).hold_max_bytes(max_bytes / 5 * 4);
@@ -268,7 +269,8 @@ impl TopicConfig {
     ///
     /// With the default, segments are smaller where that frees space sooner. Their size then follows from the limits of
     /// the topic and the store, and from what compaction leaves. With any other value, segments are filled up to it.
-    /// With the default, the lowest of these sizes counts:
+    /// Space is freed only in whole segments, so with the default a segment is closed at the lowest of these sizes that
+    /// applies:
     ///
     /// - With `retention.bytes` or `logstead.hold.max.bytes`, a quarter of the lower limit, and at least 16 KiB. With a
     ///   hold, segments grow with the unread records, up to a sixteenth of the hold's limit, and in a
@@ -278,10 +280,11 @@ impl TopicConfig {
     /// - With compaction, a quarter of the closed segments, at least 1 MiB and at most 64 MiB.
     /// - In a queue, and in an append-only topic such as an event store, 64 MiB.
     ///
-    /// A segment takes at least one batch, so these sizes do not limit a record. It is also closed `segment.ms` after
-    /// its first write, or when its timestamps would span more than that. With the default `segment.ms`, the topic's
-    /// limits decide that time. With `retention.ms` it is a quarter of that, and at least a second. With compaction it
-    /// is `max.compaction.lag.ms`, and at most 7 days. With neither it is 7 days, if the segment has 1 MiB.
+    /// A segment takes at least one batch, so these sizes do not limit a record. A segment is also closed `segment.ms`
+    /// after its first write, or when its timestamps would span more than that. With the default `segment.ms`, the
+    /// topic's limits decide that time. With `retention.ms` it is a quarter of that, and at least a second. With
+    /// compaction it is `max.compaction.lag.ms`, and at most 7 days. With neither, a segment is closed after 7 days,
+    /// but only once it has 1 MiB.
     #[doc(alias = "segment.bytes")]
     #[must_use]
     pub fn segment_bytes(mut self, bytes: u64) -> Self {
@@ -355,7 +358,7 @@ impl TopicConfig {
     ///
     /// A partition is also synced as soon as it has 8 MiB of unsynced data. Writes continue during a sync, until the
     /// unsynced data of the partition would exceed 16 MiB plus two batches of `max.message.bytes`. Then they wait for a
-    /// sync. After a crash, recovery uses this limit to tell the effects of a power cut from damage.
+    /// sync. After a crash, recovery uses this limit to tell the effects of a power loss from corruption.
     #[doc(alias = "flush.ms")]
     #[must_use]
     pub fn flush_interval(self, duration: Duration) -> Self {

@@ -59,7 +59,7 @@ impl TopicConfig {
     /// producer.send(job)?.wait()?;
     /// # Ok::<(), logstead::Error>(())
     /// ```
-    #[doc(alias = "logstead.queue.max.bytes")]
+    #[doc(alias = "logstead.queue.max.bytes", alias = "backpressure")]
     pub fn queue_for(group: &str, max_bytes: u64) -> Self {
         let mut config = TopicConfig::keep_all().retention_bytes(0).hold_for([group]);
         config.retention.queue_bytes = Some(within_range(max_bytes));

@@ -48,9 +48,9 @@ pub(super) const HOLD_MAX_BYTES: &str = "logstead.hold.max.bytes";
 pub(super) const HOLD_MAX_MS: &str = "logstead.hold.max.ms";
 
 impl TopicConfig {
-    /// `retention.ms`: a segment is deleted when its newest record is older than this. `None`, or -1 as a
-    /// property, means no limit. Default 7 days. A topic that was created by an older version or by a broker
-    /// has no limit. A warning is logged if a topic is created with the default, without this call.
+    /// `retention.ms`: a segment is deleted when its newest record is older than this. `None`, or -1 as a property,
+    /// means no limit. Default 7 days. A topic whose stored settings lack this one, such as a broker's topic, has no
+    /// limit. A warning is logged if a topic is created with the default, without this call.
     ///
     /// A record with an old timestamp counts as old as soon as it is written. The first batch that arrives older than
     /// this limit is logged as a warning. [`guide::retention`] explains how the age is determined.
@@ -107,9 +107,10 @@ impl TopicConfig {
         self.name(FILE_DELETE_DELAY_MS)
     }
 
-    /// `logstead.hold.groups`: retention keeps records that one of these groups has not read, beyond the
-    /// other limits. This needs a limit of its own: [`TopicConfig::hold_max_bytes`],
-    /// [`TopicConfig::hold_max`] or both, or that of [`TopicConfig::queue_for`]. Default: none.
+    /// `logstead.hold.groups`: retention keeps records that one of these groups has not read, beyond the other limits.
+    /// This is called a *hold*. So that a group that has stopped cannot fill the disk, it needs a limit of its own:
+    /// [`TopicConfig::hold_max_bytes`], [`TopicConfig::hold_max`] or both, or that of [`TopicConfig::queue_for`].
+    /// Default: none.
     ///
     /// A group that has never committed an offset has read nothing, and begins at the first record unless
     /// `auto.offset.reset` is set. The offsets of these groups in the topic do not expire.

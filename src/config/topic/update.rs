@@ -20,7 +20,7 @@ impl TopicConfig {
     /// Returns the setting with this name to its default, so that [`TopicConfig::is_set`] is false for it.
     /// [`Store::update_topic`](crate::Store::update_topic) then does the same in the topic.
     ///
-    /// The default of `retention.ms` is 7 days. To keep records for ever, use `retention(None)`.
+    /// The default of `retention.ms` is 7 days. To keep records forever, use `retention(None)`.
     ///
     /// ```
     /// use logstead::{Store, TopicConfig};

@@ -167,8 +167,8 @@ struct Cursor {
 
 impl Events {
     /// Opens a view: values by key, which `apply` calculates from the events that match `query`. The store keeps them,
-    /// so a program that starts again continues where the view was. Each event takes effect exactly once, also after a
-    /// crash, and also if several handles of the view are used at the same time.
+    /// so a program that starts again continues where the view was. Each event takes effect exactly once, even after a
+    /// crash, and even if several handles of the view are used at the same time.
     ///
     /// `apply` is called with each event and with the [`Rows`] of the view, to read, put and delete values. It must
     /// depend on nothing else: after a crash or a conflict it is called again for events whose changes were not stored.
@@ -199,8 +199,8 @@ impl Events {
     /// the view is built from the first event. The values are in the topic `<event store>.view.<name>`. Delete it with
     /// [`Store::delete_topic`](crate::Store::delete_topic) when no program uses the view any more.
     ///
-    /// A power cut can take the last events of an event store with [`Durability::PageCache`], and a checkpoint can have
-    /// fewer events than its views. Such a view is built again, too.
+    /// A power loss can take the last events of an event store with [`Durability::PageCache`], and a checkpoint can
+    /// have fewer events than its views. Such a view is built again, too.
     ///
     /// In a [read-only store](crate::Store::open_read_only) a view has the values that the writer has stored, and
     /// `apply` is not called.
@@ -208,6 +208,7 @@ impl Events {
     /// # Errors
     /// Returns the errors of [`Store::open_topic`](crate::Store::open_topic) and [`Events::read`]. A read-only store
     /// returns [`ErrorKind::InvalidTopic`] if the writer has stored another version of the view.
+    #[doc(alias = "projection", alias = "read model")]
     pub fn view<F>(&self, name: &str, query: Query, apply: F) -> Result<View>
     where
         F: FnMut(&RecordedEvent, &mut Rows) -> Result<(), Box<dyn StdError + Send + Sync>> + Send + 'static,

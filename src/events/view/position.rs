@@ -84,8 +84,8 @@ impl Position {
         self.seen == 0 || self.version == version
     }
 
-    /// Returns whether the event store still has the events before this position. A power cut can have removed the last
-    /// ones of a `PageCache` topic, and new events can have their offsets now. Erased events do not count as lost.
+    /// Returns whether the event store still has the events before this position. A power loss can have removed the
+    /// last ones of a `PageCache` topic, and new events can have their offsets now. Erased events do not count as lost.
     pub(super) fn is_in_event_store(&self, events: &Events) -> Result<bool> {
         let is_same = |record: &RecordRef<'_>| self.last.is_none_or(|last| last == record_sum(record));
         Ok(self.seen == 0 || events.inner.partition.still_has(self.seen - 1, &is_same)?)

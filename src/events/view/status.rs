@@ -13,8 +13,9 @@ pub struct ViewStatus {
     pub version: u32,
     /// The position up to which it has applied all events, or `None` if it has stored nothing.
     pub position: Option<Offset>,
-    /// The number of positions after that. It is 0 after [`View::update`](super::View::update). Reads store the
-    /// position only with a change or after 10,000 events, so these can be events that change nothing.
+    /// The number of positions in the event store after the one that the view has stored. It is 0 after
+    /// [`View::update`](super::View::update). Reads store the position only with a change or after 10,000 events, so
+    /// these can be events that change nothing.
     pub lag: u64,
 }
 

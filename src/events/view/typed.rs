@@ -90,6 +90,7 @@ impl Events {
     ///
     /// # Errors
     /// Returns the errors of [`Events::view`].
+    #[doc(alias = "projection", alias = "read model")]
     pub fn view_with<K: 'static, V: 'static, F>(
         &self,
         name: &str,

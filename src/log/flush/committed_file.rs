@@ -142,7 +142,7 @@ fn is_from_before_restart(storage: &dyn Storage, dir: &Path) -> Result<bool> {
 }
 
 /// For a reader that has found `segments` up to `end`: syncs the segments from the recovery point on, unless the end in
-/// `logstead-committed` proves that they are durable. Without the sync, a power cut could remove records that were
+/// `logstead-committed` proves that they are durable. Without the sync, a power loss could remove records that were
 /// read, and other records would get their offsets.
 pub(in crate::log) fn sync_unproven(
     storage: &dyn Storage,

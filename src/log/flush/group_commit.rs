@@ -442,7 +442,7 @@ impl Log {
         })
     }
 
-    /// Syncs the truncation that has undone a failed write, so that a power cut cannot bring the refused batches back.
+    /// Syncs the truncation that has undone a failed write, so that a power loss cannot bring the refused batches back.
     /// It waits for no leader, so a thread that drains a producer's queue may call it.
     #[cold]
     pub(in crate::log) fn sync_cuts(&self) -> Result<()> {

@@ -61,7 +61,7 @@ pub(super) fn create(
     Ok(files)
 }
 
-/// Overwrites the frames up to `end` with zeros, durably. A power cut during that can leave any subset of the frames,
+/// Overwrites the frames up to `end` with zeros, durably. A power loss during that can leave any subset of the frames,
 /// and recovery takes a gap between frames for damage. So a trailer at `trailer_at`, which says that the file is being
 /// emptied, is made durable before the first byte of a frame changes.
 pub(super) fn clear(file: &dyn File, mark: Mark, end: usize, trailer_at: usize) -> Result<()> {

@@ -27,7 +27,7 @@ const VERSION: u32 = 3;
 /// The header has a block of its own, so no write of a frame can damage it.
 pub(super) const FIRST_FRAME: usize = 4096;
 
-/// The trailer has a block of its own too, so a power cut during its write can damage no frame.
+/// The trailer has a block of its own too, so a power loss during its write can damage no frame.
 pub(super) const TRAILER_BYTES: usize = 4096;
 
 pub(super) const ALIGNMENT: usize = 512;

@@ -428,7 +428,7 @@ impl Producers {
 
     /// Returns what must be kept of each producer when the segments before `end` are rewritten.
     ///
-    /// These segments are durable, but a power cut can lose what follows. So a named producer keeps its last batch
+    /// These segments are durable, but a power loss can lose what follows. So a named producer keeps its last batch
     /// before `end`, even if it has written later ones.
     pub(crate) fn last_of_each(&self, end: Offset) -> Result<HashMap<i64, LastOfProducer>> {
         let names = &self.env.producers.names;

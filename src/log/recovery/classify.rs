@@ -2,10 +2,10 @@
 //! damage to committed data (rot).
 //!
 //! An invalid byte in the synced part is damage. So is one that is followed by more valid batches than a crash can
-//! leave unsynced. A `PageCache` topic has no such limit, so there the kind of damage decides. A power cut leaves pages
-//! that were never written: they have zeros, or the file ends before them. The log then ends at the first gap, whatever
-//! the time of the file, which a copy does not keep. Other wrong bytes before valid batches are damage, unless the
-//! machine is known to have rebooted since: some file systems then expose the old content of a block.
+//! leave unsynced. A `PageCache` topic has no such limit, so there the kind of damage decides. A power loss leaves
+//! pages that were never written: they have zeros, or the file ends before them. The log then ends at the first gap,
+//! whatever the time of the file, which a copy does not keep. Other wrong bytes before valid batches are damage, unless
+//! the machine is known to have rebooted since: some file systems then expose the old content of a block.
 //!
 //! Bytes that cannot be read are never cut, because `logstead-committed` can be behind the committed end. A failed
 //! write can leave such bytes, so the thread whose sync fails cuts the log at its committed end
@@ -38,19 +38,19 @@ pub enum RecoveryEvent {
         /// The file where the bytes were put, if they contained a whole batch.
         quarantine: Option<PathBuf>,
     },
-    /// A segment was set aside. Its records do not follow the remaining ones after a cut, or the log ended
-    /// below the start that a broker's offset file gives it.
+    /// A segment was taken out of the log. Its records no longer follow the remaining ones after the log was truncated,
+    /// or the log ended below the start that a broker's offset file gives it.
     SegmentSetAside {
         /// The segment.
         file: PathBuf,
         /// Its new name, or `None` if it was empty and was removed.
         quarantine: Option<PathBuf>,
     },
-    /// Committed bytes are damaged. Nothing was cut, and reads report the damage and continue after it.
+    /// Committed bytes are corrupt. Nothing was cut, and reads report the corruption and continue after it.
     Rot {
         /// The segment.
         file: PathBuf,
-        /// Where the damage begins.
+        /// Where the corruption begins.
         position: u64,
         /// What is wrong there.
         why: String,
@@ -186,10 +186,10 @@ pub(in crate::log) enum Verdict {
     Rot,
 }
 
-/// Decides whether invalid bytes are damage to committed records (`Rot`) or were left by a crash (`Residue`). They are
-/// damage if `expected`, the offset that should be there, is below the synced end `proven`. They are also damage if
-/// valid batches reach further after them (`valid_after`, in bytes) than a crash can leave unsynced (`window`, which is
-/// `None` without a limit).
+/// Decides whether invalid bytes are corruption of committed records (`Rot`) or were left by a crash (`Residue`). They
+/// are corruption if `expected`, the offset that should be there, is below the synced end `proven`. They are also
+/// corruption if valid batches reach further after them (`valid_after`, in bytes) than a crash can leave unsynced
+/// (`window`, which is `None` without a limit).
 pub(in crate::log) fn classify(
     expected: Offset,
     proven: Offset,
@@ -227,7 +227,7 @@ pub(in crate::log) fn crash_window(
     Ok(Some(0))
 }
 
-/// Returns true if the batch at the start of `bad` looks like the result of a power cut: the file ends inside it at a
+/// Returns true if the batch at the start of `bad` looks like the result of a power loss: the file ends inside it at a
 /// page boundary, or its part of some page is all zeros.
 fn lacks_page(file: &dyn File, bad: Range<u64>, expected: Offset) -> Result<bool> {
     /// Every larger page size is a multiple of this one.

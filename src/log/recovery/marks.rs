@@ -379,7 +379,7 @@ impl Marks {
     }
 
     /// Returns true if `end` lies in the last segment, and only preallocated zeros follow it. If other bytes follow,
-    /// `end` need not be the end of the log: a power cut can leave an older value in `logstead-committed`.
+    /// `end` need not be the end of the log: a power loss can leave an older value in `logstead-committed`.
     fn is_last_byte(&self, storage: &dyn Storage, end: Committed) -> Result<bool> {
         let position = u64::from(end.position);
         let Some(&(base, len)) = self.logs.last() else { return Ok(false) };

@@ -10,7 +10,7 @@ use crate::record::ControlType::{self, Abort, Commit};
 use crate::segment::AbortedTxn;
 use crate::storage::{FaultKind, FaultOp};
 
-/// Returns a log directory whose name survives a power cut.
+/// Returns a log directory whose name survives a power loss.
 fn on_sim(seed: u64) -> (SimDisk, Bench) {
     let disk = SimDisk::new(seed);
     let bench = Bench::new(Arc::new(disk.clone()), None);

@@ -8,7 +8,7 @@ use crate::error::{Error, Result};
 /// How many places a report lists. Others are only counted.
 const FINDINGS_MAX: usize = 1_000;
 
-/// A place where something is wrong.
+/// A problem that a verification has found, with its place in the files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// The file, or the directory that is missing.
@@ -45,16 +45,16 @@ pub struct VerifyReport {
     pub bytes: u64,
     /// The number of bytes after the committed ends, which were not verified.
     pub uncommitted_bytes: u64,
-    /// The first 1,000 damaged places.
+    /// The first 1,000 corrupt places.
     pub damaged: Vec<Finding>,
-    /// The number of other damaged places.
+    /// The number of other corrupt places.
     pub damaged_more: u64,
     /// The first 1,000 batches that could not be verified, for example because this build lacks their codec.
     pub unchecked: Vec<Finding>,
 }
 
 impl VerifyReport {
-    /// Returns true if nothing is damaged. Check `unchecked` too: it lists what could not be verified.
+    /// Returns true if nothing is corrupt. Check `unchecked` too: it lists what could not be verified.
     pub fn is_sound(&self) -> bool {
         self.damaged.is_empty()
     }

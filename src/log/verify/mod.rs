@@ -415,12 +415,12 @@ impl Verifying<'_> {
         self.cleaned.swap.is_some_and(|swap| (swap.base..swap.end).contains(&base))
     }
 
-    /// Returns true if a power cut can have taken records from a segment that is not the last one.
+    /// Returns true if a power loss can have taken records from a segment that is not the last one.
     fn may_have_gaps(&self) -> bool {
         self.claims.hints.is_created_here && !self.claims.hints.clean
     }
 
-    /// Returns true if a recovery ends the log with this segment, because a power cut has taken its last records.
+    /// Returns true if a recovery ends the log with this segment, because a power loss has taken its last records.
     fn ends_before_gap(&self, segment: ListedSegment<'_>, file: &dyn File) -> Result<bool> {
         // The batches end before the next segment begins, at an offset that is not proven to be synced.
         let (Some(next_base), Some(expected)) = (segment.next_base, self.expected) else { return Ok(false) };

@@ -11,7 +11,8 @@ const ERRORS: &str = "__connect.errors.";
 /// The headers of the latest failure begin at the last header with this name. Earlier ones belong to the record.
 const FIRST: &[u8] = b"__connect.errors.topic";
 
-/// The record that has failed. Several letters have the same origin after a crash, or if several groups failed.
+/// The place of the original record of a dead letter. Several dead letters have the same origin after a crash, or if
+/// several groups failed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub struct Origin {

@@ -18,7 +18,8 @@ use sent::SentRecords;
 const SMALL_JOURNAL_BYTES: u64 = 1 << 20;
 
 impl Store {
-    /// Returns a topic to which worker pools or stream applications send the records that they give up.
+    /// Returns a dead-letter topic: one to which worker pools or stream applications send the records that keep
+    /// failing.
     ///
     /// ```
     /// # use logstead::{Store, TopicConfig};
@@ -37,6 +38,7 @@ impl Store {
 }
 
 /// A topic with dead letters. Created by [`Store::dead_letters`].
+#[doc(alias = "DLQ", alias = "dead-letter queue")]
 #[derive(Clone, Debug)]
 pub struct DeadLetterTopic {
     store: Store,
@@ -55,8 +57,8 @@ impl DeadLetterTopic {
         Ok(DeadLetterTopic { partitions: Some(partitions), ..self })
     }
 
-    /// Returns the committed letters that exist now, including those that were sent back. If records cannot be read, an
-    /// item is an error, and the remaining letters follow.
+    /// Returns the committed dead letters that exist now, including those that were sent back. If records cannot be
+    /// read, an item is an error, and the remaining letters follow.
     ///
     /// # Errors
     /// Returns an error if it cannot be read which letters were sent back.
@@ -66,22 +68,25 @@ impl DeadLetterTopic {
         Ok(letters(&ends).map(move |letter| letter.map(|letter| with_state(letter, &journal))))
     }
 
-    /// Stores the record of each letter again in the partition from which it came, where all groups read it. The record
-    /// has its own headers, and none of those that describe the failure.
+    /// Sends the dead letters back for another attempt. Each failed record is appended again to the partition from
+    /// which it came, so all groups read it again. The record has its own headers, and none of those that describe the
+    /// failure.
     ///
-    /// Each record is sent once, also if it has several letters, or if the call is repeated or interrupted. The topic
-    /// `<name>.sent-back` remembers them, and the letters stay. A record that fails again becomes a new letter, which
-    /// the next call sends. A record keeps its timestamp, unless its topic would refuse it or delete it at once for
-    /// that. In a compacted topic, a record is refused unless it is still the last one of its key.
+    /// Each record is sent once, even if it has several dead letters, or if the call is repeated or interrupted. The
+    /// topic `<name>.sent-back` remembers them, and the letters stay. A record that fails again becomes a new letter,
+    /// which the next call sends. A record keeps its timestamp, unless that is so old that its topic would refuse the
+    /// record or delete it at once. In a compacted topic, a record is refused unless it is still the last one of its
+    /// key.
     ///
     /// # Errors
     /// Returns the errors of [`Producer::flush`](crate::Producer::flush), and an error if the keys of an encrypted
     /// dead-letter topic are missing. The report has the errors of single letters.
+    #[doc(alias = "redrive")]
     pub fn send_back(&self) -> Result<SendBackReport> {
         self.send_back_if(|_| true)
     }
 
-    /// Like [`DeadLetterTopic::send_back`], for the letters for which `is_chosen` returns `true`.
+    /// Like [`DeadLetterTopic::send_back`], for the dead letters for which `is_chosen` returns `true`.
     ///
     /// # Errors
     /// Returns the errors of [`DeadLetterTopic::send_back`].

@@ -1,5 +1,5 @@
-//! The states that a power cut can leave: any of the unsynced changes may be lost, torn, reordered or
-//! replaced by garbage.
+//! The states that a power loss can leave: any of the unsynced changes may be lost, torn, reordered or replaced by
+//! garbage.
 
 use std::collections::HashSet;
 use std::fmt;
@@ -19,14 +19,15 @@ const EXHAUSTIVE_MAX: usize = 6;
 /// How many random plans are tried in addition to the systematic ones.
 const RANDOM_PLANS: u64 = 64;
 
-/// A disk between two operations. It can produce the disks that a power cut at that moment can leave.
+/// A disk between two operations. It can produce the disks that a power loss at that moment can leave.
+#[doc(alias = "power loss")]
 #[derive(Clone)]
 pub struct CrashPoint {
     pub(super) op: u64,
     pub(super) state: DiskState,
 }
 
-/// The effect of a power cut on one unsynced operation. The first two variants apply to any operation, and the others
+/// The effect of a power loss on one unsynced operation. The first two variants apply to any operation, and the others
 /// only to writes.
 #[derive(Clone, Copy, Debug)]
 enum CrashEffect {
@@ -79,9 +80,9 @@ impl CrashPoint {
         SimDisk::of(self.state.killed(), mix(seed, self.op))
     }
 
-    /// Returns different disks that a power cut at this moment can leave, at most `limit`. The first one has
-    /// lost everything that was not synced, and the second one has kept all of it. If few operations are
-    /// unsynced, every subset of them is included; otherwise `seed` selects some.
+    /// Returns different disks that a power loss at this moment can leave, at most `limit`. The first one has lost
+    /// everything that was not synced, and the second one has kept all of it. If few operations are unsynced, every
+    /// subset of them is included; otherwise `seed` selects some.
     pub fn states(&self, limit: usize, seed: u64) -> impl Iterator<Item = SimDisk> {
         let unsynced_ops = self.unsynced_ops();
         let mut plans = self.plans(&unsynced_ops, seed).into_iter();

@@ -1,9 +1,9 @@
-//! A disk in memory. It either just stores files, or simulates what real disks lose in a power cut.
+//! A disk in memory. It either just stores files, or simulates what real disks lose in a power loss.
 //!
 //! - `files`: implements [`Storage`](super::Storage) and [`File`](super::File); `inner` has the operations
 //! - `image`: the content of a file, in shared pages
 //! - `state`: files and names, and which of their changes are durable
-//! - `crash`: the states that a power cut can leave
+//! - `crash`: the states that a power loss can leave
 //! - `fault`: errors on request
 //! - `windows`: what Windows refuses while files are in use
 
@@ -117,7 +117,7 @@ impl SimDisk {
         points
     }
 
-    /// Returns one of the disks that a power cut can leave, chosen by `seed`. This disk is not affected.
+    /// Returns one of the disks that a power loss can leave, chosen by `seed`. This disk is not affected.
     pub fn crash(&self, seed: u64) -> SimDisk {
         let inner = self.0.lock();
         let point = CrashPoint { op: inner.ops, state: inner.state.clone() };
@@ -126,8 +126,8 @@ impl SimDisk {
         point.any(seed)
     }
 
-    /// Simulates the death of the process. The returned disk has everything that was written, and no locks
-    /// are held. A later power cut can still lose what was not synced. This disk is not affected.
+    /// Simulates the death of the process. The returned disk has everything that was written, and no locks are held. A
+    /// later power loss can still lose what was not synced. This disk is not affected.
     pub fn kill(&self) -> SimDisk {
         let (disk, limits) = {
             let inner = self.0.lock();
@@ -170,7 +170,7 @@ impl SimDisk {
     }
 
     /// Makes each file take whole blocks of this size, and each directory one block, as on a real file system. These
-    /// blocks count for [`set_capacity`](Self::set_capacity).
+    /// blocks count towards [`set_capacity`](Self::set_capacity).
     pub fn set_block_size(&self, bytes: u64) {
         self.0.lock().limits.block_bytes = Some(bytes.max(1));
     }
@@ -180,7 +180,7 @@ impl SimDisk {
         self.0.lock().limits.inodes = count;
     }
 
-    /// Returns the space that counts for [`set_capacity`](Self::set_capacity), also that of removed files that are
+    /// Returns the space that counts towards [`set_capacity`](Self::set_capacity), also that of removed files that are
     /// still open.
     pub fn used_bytes(&self) -> u64 {
         let inner = self.0.lock();

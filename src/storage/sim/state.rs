@@ -69,7 +69,7 @@ pub(super) struct DiskState {
     pub(super) can_crash: bool,
     /// Whether a failed sync may have lost data that a program wrote.
     pub(super) lossy: bool,
-    /// When the last power cut was, or 0. Files that were written before it may have lost data, too.
+    /// When the last power loss was, or 0. Files that were written before it may have lost data, too.
     pub(super) restart_ms: i64,
     pub(super) has_windows_rules: bool,
 }
@@ -192,7 +192,7 @@ impl DiskState {
         }
     }
 
-    /// Returns the disk that a power cut leaves, with these files and directories.
+    /// Returns the disk that a power loss leaves, with these files and directories.
     pub(super) fn after_power_cut(
         &self,
         files: SortedMap<u64, Arc<FileNode>>,

@@ -85,8 +85,8 @@ impl Store {
     /// - [`ErrorKind::TransferRefused`](crate::ErrorKind::TransferRefused) if the broker's topic does not
     ///   exist, has a different number of partitions, has ever contained records, or has a name that collides
     ///   with another one in Kafka's metrics, or if a partition there is left from a deleted topic
-    /// - [`ErrorKind::TransferRefused`](crate::ErrorKind::TransferRefused) if a batch of the topic is
-    ///   damaged, or if a transaction is open
+    /// - [`ErrorKind::TransferRefused`](crate::ErrorKind::TransferRefused) if a batch of the topic is corrupt, or if a
+    ///   transaction is open
     /// - [`ErrorKind::Locked`](crate::ErrorKind::Locked) if the broker is running
     /// - [`ErrorKind::UnknownTopic`](crate::ErrorKind::UnknownTopic)
     ///

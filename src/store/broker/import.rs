@@ -76,7 +76,7 @@ impl Store {
     ///
     /// - [`TransferRefused`](crate::ErrorKind::TransferRefused) if the directory does not belong to a broker, the
     ///   broker was not stopped cleanly, the topic or some of its partitions are missing, a partition is left from a
-    ///   deleted topic, or a batch is damaged
+    ///   deleted topic, or a batch is corrupt
     /// - [`Locked`](crate::ErrorKind::Locked) if the broker is running
     /// - [`TopicExists`](crate::ErrorKind::TopicExists), [`InvalidTopic`](crate::ErrorKind::InvalidTopic),
     ///   [`InvalidConfig`](crate::ErrorKind::InvalidConfig), [`ReadOnly`](crate::ErrorKind::ReadOnly) or

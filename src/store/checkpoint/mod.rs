@@ -96,19 +96,19 @@ impl Store {
     /// the backup. It cannot stop the writer, so the partitions are copied as they were at slightly different times.
     /// Transactions are still whole, and a group that continues in the copy misses no record.
     ///
-    /// Opening the copy read-only does not change it. Opening it for writing turns it into an independent
-    /// store, which can no longer be updated. Changes in the copy do not affect the source, nor the other way
-    /// round. But **a hard link is not a second copy of the data**: damage to a segment affects both. For a
-    /// backup that survives the loss of the device, use a directory on another device. [`Store::verify`]
-    /// checks both. Other programs do not know which files are shared, so give them a copy made with `cp -r`
-    /// if they write to it.
+    /// Opening the copy read-only does not change it. Opening it for writing turns it into an independent store, which
+    /// can no longer be updated. Changes in the copy do not affect the source, nor the other way round. But **a hard
+    /// link is not a second copy of the data**: corruption of a segment affects both. For a backup that survives the
+    /// loss of the device, use a directory on another device. [`Store::verify`] checks both. Other programs do not know
+    /// which files are shared, so give them a copy made with `cp -r` if they write to it.
     ///
-    /// If the store is lost and the copy is refused as not finished, a repair of the copy completes it. A damaged copy
+    /// If the store is lost and the copy is refused as not finished, a repair of the copy completes it. A corrupt copy
     /// can be repaired from the store.
     ///
     /// A refresh removes a topic only if the store has noted its deletion, so a store that was set back to an older
-    /// state is refused. There are no such notes for the first refresh of a copy that an earlier version has made,
-    /// after 2,000 deletions between two refreshes, and for the topics of a broker that have no settings here.
+    /// state is refused. That check is not possible if the copy's file `logstead-checkpoint` has no count of deleted
+    /// topics yet, after 2,000 deletions between two refreshes, and for the topics of a broker that have no settings
+    /// here.
     ///
     /// ```
     /// # let dir = tempfile::tempdir().unwrap();
@@ -127,21 +127,22 @@ impl Store {
     /// ```
     ///
     /// # Errors
-    /// - [`ErrorKind::NotACheckpoint`] if the directory contains something else or a damaged copy, or is
-    ///   inside the store. Nothing was changed there.
+    /// - [`ErrorKind::NotACheckpoint`] if the directory contains something else or a corrupt copy, or is inside the
+    ///   store. Nothing was changed there.
     /// - [`ErrorKind::NotAStore`] if the store is an empty directory that was opened read-only
     /// - [`ErrorKind::Locked`] if the directory is open as a store, or if another call is copying to it
     /// - [`ErrorKind::Full`] if there is not enough space
     /// - [`ErrorKind::TransactionsInCopy`] if the store was opened read-only, and the writer commits
     ///   [transactions](crate::Transaction) or deletes records without a pause
     /// - [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this
-    /// - [`ErrorKind::Damaged`] or [`ErrorKind::Poisoned`] if a partition is damaged or has failed. The error names the
+    /// - [`ErrorKind::Damaged`] or [`ErrorKind::Poisoned`] if a partition is corrupt or has failed. The error names the
     ///   first one. **Everything else is in the copy**, which can be opened. The partition and the offsets of groups
-    ///   keep their state from the previous copy. A first copy has the partition with its damage, or lacks it if it
+    ///   keep their state from the previous copy. A first copy has the partition with its corruption, or lacks it if it
     ///   cannot be opened. Each refresh returns the error again until the store is repaired.
     /// - [`ErrorKind::Damaged`] if the store lacks a topic of the copy and seems to be set back to an older state: it
     ///   has not deleted the topic, also lacks records of another one, or its list of topics is older than before. Then
     ///   nothing was changed.
+    #[doc(alias = "backup", alias = "hot backup")]
     pub fn checkpoint(&self, dir: impl AsRef<Path>) -> Result<Checkpoint> {
         Checkpointer::new(self.shared()).checkpoint(dir.as_ref())
     }

@@ -116,8 +116,8 @@ impl Store {
     /// Returns one report for each pass that changed something. A partition needs several passes if its keys
     /// do not fit into [`StoreOptions::cleaner_dedupe_buffer_bytes`](crate::StoreOptions::cleaner_dedupe_buffer_bytes).
     ///
-    /// In a topic whose number of partitions has grown, a record also replaces the older records of its key in the
-    /// partitions to which the key belonged before. The reports do not count the records that are removed there.
+    /// In a topic to which partitions were added, a record also replaces the older records of its key in the partitions
+    /// to which the key belonged before. The reports do not count the records that are removed there.
     ///
     /// Keys are compared by a 128-bit hash (SipHash, with new random keys for each pass).
     ///
@@ -156,7 +156,8 @@ impl Store {
     /// - [`ErrorKind::InvalidConfig`] if the topic's `cleanup.policy` does not contain `compact`
     /// - [`ErrorKind::Full`] if there is not enough space. Segments that were compacted stay compacted, and
     ///   the others are unchanged.
-    /// - [`ErrorKind::Corrupt`] if a partition is damaged. It is not compacted until it is reopened.
+    /// - [`ErrorKind::Corrupt`] if a partition is corrupt. It is not compacted until it is reopened.
+    #[doc(alias = "log cleaner")]
     pub fn compact_now(&self, topic: &str) -> Result<Vec<CompactionReport>> {
         callback::check_outside("Store::compact_now")?;
         let shared = self.shared();

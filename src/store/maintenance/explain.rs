@@ -26,8 +26,8 @@ pub struct RetentionReport {
     pub retention_bytes: Option<u64>,
     /// The current time with which ages were calculated, in milliseconds since 1970.
     pub now_ms: i64,
-    /// How far the wall clock is ahead of that. This is not zero if the wall clock jumped and is not trusted.
-    /// See [`Store::trust_clock`].
+    /// How far the wall clock is ahead of the time by which the ages were measured. This is not zero if the wall clock
+    /// jumped and is not trusted. See [`Store::trust_clock`].
     pub clock_ahead: Duration,
     /// The partitions, sorted by number.
     pub partitions: Vec<PartitionRetention>,
@@ -36,7 +36,7 @@ pub struct RetentionReport {
     pub failure: Option<Error>,
 }
 
-/// The state of a partition's segments.
+/// What retention keeps in one partition, and why: a part of a [`RetentionReport`].
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PartitionRetention {
@@ -48,7 +48,7 @@ pub struct PartitionRetention {
     pub segments: Vec<SegmentRetention>,
 }
 
-/// The state of a segment.
+/// Whether retention deletes one segment (a file of a partition) or keeps it, why, and until when.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct SegmentRetention {

@@ -577,8 +577,9 @@ fn plan(log: &Arc<Log>, held: Option<&Held>, time: CheckedTime) -> Result<Option
 
 impl Store {
     /// Returns how many bytes the store uses. With
-    /// [`StoreOptions::max_store_bytes`](crate::StoreOptions::max_store_bytes) this is what counts for that limit, read
-    /// from a counter. Otherwise it is the size of all records, for which each partition that is not open is listed.
+    /// [`StoreOptions::max_store_bytes`](crate::StoreOptions::max_store_bytes) this is what counts towards that limit,
+    /// read from a counter. Otherwise it is the size of all records, for which each partition that is not open is
+    /// listed.
     ///
     /// # Errors
     /// Returns [`ErrorKind::Closed`], or the error of listing a directory.
@@ -658,6 +659,7 @@ impl Store {
     /// - [`ErrorKind::WouldWaitForItself`] if a delivery hook calls this
     ///
     /// After any other error the records may or may not be deleted. Call this again to make sure.
+    #[doc(alias = "truncate", alias = "trim")]
     pub fn delete_records(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
         self.shared().env.retried_after_skip(|| self.delete_records_once(topic, partition, before))
     }
@@ -708,7 +710,7 @@ impl Store {
     ///
     /// If the clock jumps back by more than an hour, the active segment is closed, and earlier records count as from
     /// the future. If it returns while the store is open, the records from in between count with their real times,
-    /// until the store is closed. That needs a check of retention that has seen the wrong time. A tombstone that was
+    /// until the store is closed. This works only if retention has run while the clock was wrong. A tombstone that was
     /// first compacted in between can be removed early, by as much as the clock was behind.
     pub fn trust_clock(&self) {
         self.shared().env.trust_clock();

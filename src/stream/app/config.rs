@@ -11,7 +11,7 @@ use crate::{ErrorKind, HandlerError, IsolationLevel, OnError, Result};
 
 type OpenState = dyn Fn(&str, i32) -> Result<Box<dyn StateStore>, HandlerError> + Send + Sync;
 
-/// The settings of a [`RunningApp`](super::RunningApp) application.
+/// The settings of a stream application, for [`Builder::start_with`](super::Builder::start_with).
 ///
 /// ```
 /// use logstead::pool::OnError;
@@ -88,8 +88,8 @@ impl AppConfig {
     ///
     /// After a crash, the records since the last commit are processed again.
     ///
-    /// After a start, the pause begins at 100 ms and doubles up to this. With an encrypted input the application also
-    /// commits whenever it has caught up.
+    /// The first commit comes 100 ms after a start, and the interval then doubles until it reaches this value. With an
+    /// encrypted input the application also commits whenever it has caught up.
     #[doc(alias = "commit.interval.ms")]
     #[must_use]
     pub fn commit_interval(self, duration: Duration) -> Self {

@@ -166,7 +166,7 @@ impl Drop for NameGuard {
     }
 }
 
-/// An application that runs: see [`Builder::start`].
+/// A running stream application: see [`Builder::start`].
 ///
 /// **Tasks.** The first start makes a task for each partition of the topics that the application reads. Each task
 /// has the rows of some keys, and gets all records of these keys. The results do not depend on the number of
@@ -202,10 +202,10 @@ impl Drop for NameGuard {
 /// The results of a processor can have new keys, so they are repartitioned before a window. The row of a joined table
 /// moves to the task of the stream's partition.
 ///
-/// **After a growth**, a key takes its rows to the task of its new partition, at the latest with its first record that
-/// is newer than all from before the growth. A window that had closed before the growth stays closed for the keys that
-/// it can include. These keys are read from the last 100,000 records of each partition before the growth; for any other
-/// key, only the time of its own partition counts.
+/// **After partitions were added**, the rows of a key move to the task of its new partition, at the latest with its
+/// first record that is newer than all records from before the addition. A window that had closed before the addition
+/// stays closed for the keys that it can include. These keys are read from the last 100,000 records that each partition
+/// had then. For any other key, only the time of its own partition counts.
 ///
 /// The hash of a key always chooses its processor. Records whose windows are in another task than their processor are
 /// processed one at a time, with any number of threads. `Stream::repartition` before the processor avoids that.

@@ -151,7 +151,7 @@ impl Layout {
         !matches!(self, Layout::Plain | Layout::Spans { of: SpansOf::Records, .. })
     }
 
-    /// How long rows stay after the newest one. `None` if they stay for ever.
+    /// How long rows stay after the newest one. `None` if they stay forever.
     pub(in crate::stream) fn retention(self) -> Option<i64> {
         match self {
             Layout::Plain => None,
