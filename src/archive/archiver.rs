@@ -217,6 +217,22 @@ impl Archiver {
     /// Waits until the archive has everything that was committed before the call, and returns the
     /// [round](crate::archive::Round) with it.
     ///
+    /// ```
+    /// # use logstead::archive::{Archive, ArchiveConfig, Directory};
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir.join("data"))?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let on_request = ArchiveConfig::default().interval(None);
+    /// # let archiver = store.archive_to(Directory::new(dir.join("archive")), on_request)?;
+    /// # let archive = Archive::new(Directory::new(dir.join("archive")));
+    /// store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// let round = archiver.wait()?; // the order now survives the loss of the store's disk
+    /// assert_eq!(archive.latest()?.number, round.number);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// This begins a round at once. All callers that wait at the same time share it.
     ///
     /// This is the counterpart of `acks=all` with `min.insync.replicas=2`. But consumers see a record before the
@@ -254,6 +270,22 @@ impl Archiver {
     }
 
     /// Returns the age of the archive and the last error, as in [`Stats::archives`](crate::stats::Stats::archives).
+    ///
+    /// ```
+    /// # use logstead::archive::{Archive, ArchiveConfig, Directory};
+    /// # use logstead::{Store, TopicConfig};
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir.join("data"))?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let on_request = ArchiveConfig::default().interval(None);
+    /// # let archiver = store.archive_to(Directory::new(dir.join("archive")), on_request)?;
+    /// # let archive = Archive::new(Directory::new(dir.join("archive")));
+    /// archiver.wait()?;
+    /// let stats = archiver.stats();
+    /// assert!(stats.age.is_some() && stats.failure.is_none());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn stats(&self) -> ArchiveStats {
         self.shared.stats(self.store.clock().monotonic())
     }
@@ -281,6 +313,23 @@ impl Archiver {
 
     /// Archives the current state of the store as a full [round](crate::archive::Round), and deletes all earlier
     /// rounds. Then the archive has nothing that was erased, compacted or deleted in the store before the call.
+    ///
+    /// ```
+    /// # use logstead::archive::{Archive, ArchiveConfig, Directory};
+    /// # use logstead::{Store, TopicConfig};
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir.join("data"))?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let on_request = ArchiveConfig::default().interval(None);
+    /// # let archiver = store.archive_to(Directory::new(dir.join("archive")), on_request)?;
+    /// # let archive = Archive::new(Directory::new(dir.join("archive")));
+    /// # archiver.wait()?;
+    /// store.delete_topic("orders")?;
+    /// archiver.drop_history()?; // no restore can bring the orders back
+    /// assert_eq!(archive.history()?.rounds.len(), 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Archiver::wait`]. Call it again then.

@@ -41,6 +41,14 @@ impl ArchiveConfig {
     ///
     /// With `None` the archiver works only when it is asked to: call [`wait`](super::Archiver::wait) for a round, and
     /// [`prune`](super::Archiver::prune) to delete old history.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::archive::ArchiveConfig;
+    ///
+    /// let every_minute = ArchiveConfig::default().interval(Duration::from_secs(60));
+    /// let on_request = ArchiveConfig::default().interval(None);
+    /// ```
     #[must_use]
     pub fn interval(mut self, interval: impl Into<Option<Duration>>) -> Self {
         self.interval = interval.into();
@@ -51,6 +59,14 @@ impl ArchiveConfig {
     ///
     /// The archive remembers this time, and an archiver without the setting uses it. If it was never set, it is 30
     /// days.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::archive::ArchiveConfig;
+    ///
+    /// let week = Duration::from_secs(7 * 24 * 60 * 60);
+    /// let config = ArchiveConfig::default().keep(week);
+    /// ```
     #[must_use]
     pub fn keep(mut self, history: Duration) -> Self {
         self.keep = Some(history);
@@ -77,6 +93,28 @@ impl ArchiveConfig {
     /// Allows this store to write to an archive that another store has filled. Set it after a restore, to go on using
     /// the archive from which you restored. Without it the archiver refuses, because it cannot tell that from a wrong
     /// path.
+    ///
+    /// ```
+    /// # use logstead::archive::Archive;
+    /// # use logstead::{Store, TopicConfig};
+    /// use logstead::archive::{ArchiveConfig, Directory, Restore};
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir.join("data"))?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let on_request = ArchiveConfig::default().interval(None);
+    /// # let archiver = store.archive_to(Directory::new(dir.join("archive")), on_request)?;
+    /// # let archive = Archive::new(Directory::new(dir.join("archive")));
+    /// # archiver.wait()?;
+    /// # store.close()?;
+    /// archive.restore(dir.join("restored"), Restore::latest())?;
+    /// let store = Store::open(dir.join("restored"))?;
+    /// let config = ArchiveConfig::default().take_over(true);
+    /// store.archive_to(Directory::new(dir.join("archive")), config)?.wait()?;
+    /// # store.close()?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// The backups of the other store stay until they expire, and only data that differs from them is sent.
     ///

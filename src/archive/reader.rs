@@ -111,6 +111,24 @@ impl Archive {
 
     /// Returns the [rounds](crate::archive::Round) to which the store can be restored. This reads only their headers.
     ///
+    /// ```
+    /// # use logstead::archive::{Archive, ArchiveConfig, Directory};
+    /// # use logstead::{Store, TopicConfig};
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir.join("data"))?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let on_request = ArchiveConfig::default().interval(None);
+    /// # let archiver = store.archive_to(Directory::new(dir.join("archive")), on_request)?;
+    /// # let archive = Archive::new(Directory::new(dir.join("archive")));
+    /// # archiver.wait()?;
+    /// # store.close()?;
+    /// for round in archive.history()?.rounds {
+    ///     println!("round {} has the state at {} ms", round.number, round.time_ms);
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Archive::latest`], except for corruption, which is part of the result.
     pub fn history(&self) -> Result<History> {

@@ -59,6 +59,25 @@ enum RestorePoint {
 
 impl Restore {
     /// Restores the last [round](crate::archive::Round).
+    ///
+    /// ```
+    /// # use logstead::archive::{Archive, ArchiveConfig, Directory};
+    /// # use logstead::{Store, TopicConfig};
+    /// use logstead::archive::Restore;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir.join("data"))?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let on_request = ArchiveConfig::default().interval(None);
+    /// # let archiver = store.archive_to(Directory::new(dir.join("archive")), on_request)?;
+    /// # let archive = Archive::new(Directory::new(dir.join("archive")));
+    /// # archiver.wait()?;
+    /// # store.close()?;
+    /// archive.restore(dir.join("restored"), Restore::latest())?;
+    /// assert_eq!(Store::open(dir.join("restored"))?.topic("orders")?.name(), "orders");
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn latest() -> Restore {
         Restore::default()
     }
@@ -66,12 +85,51 @@ impl Restore {
     /// Restores the last [round](crate::archive::Round) at or before a time, in milliseconds since 1970.
     ///
     /// A round has the time of the wall clock. If that was wrong, find the round by its number.
+    ///
+    /// ```
+    /// # use logstead::archive::{Archive, ArchiveConfig, Directory};
+    /// # use logstead::{Store, TopicConfig};
+    /// use logstead::archive::Restore;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir.join("data"))?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let on_request = ArchiveConfig::default().interval(None);
+    /// # let archiver = store.archive_to(Directory::new(dir.join("archive")), on_request)?;
+    /// # let archive = Archive::new(Directory::new(dir.join("archive")));
+    /// # archiver.wait()?;
+    /// # store.close()?;
+    /// # let mistake_ms = archive.latest()?.time_ms + 1;
+    /// let report = archive.restore(dir.join("restored"), Restore::at_ms(mistake_ms - 1))?;
+    /// assert!(report.round.time_ms < mistake_ms);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[doc(alias = "point-in-time recovery", alias = "PITR")]
     pub fn at_ms(time_ms: i64) -> Restore {
         Restore { point: RestorePoint::Time(time_ms), ..Restore::default() }
     }
 
     /// Restores the [round](crate::archive::Round) with this number.
+    ///
+    /// ```
+    /// # use logstead::archive::{Archive, ArchiveConfig, Directory};
+    /// # use logstead::{Store, TopicConfig};
+    /// use logstead::archive::Restore;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir.join("data"))?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let on_request = ArchiveConfig::default().interval(None);
+    /// # let archiver = store.archive_to(Directory::new(dir.join("archive")), on_request)?;
+    /// # let archive = Archive::new(Directory::new(dir.join("archive")));
+    /// # archiver.wait()?;
+    /// # store.close()?;
+    /// let report = archive.restore(dir.join("restored"), Restore::round(1))?;
+    /// assert_eq!(report.round.number, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn round(number: u64) -> Restore {
         Restore { point: RestorePoint::Round(number), ..Restore::default() }
     }
@@ -79,6 +137,12 @@ impl Restore {
     /// Restores only this topic. Call it again to add further topics. Each transaction has the same outcome as in a
     /// restore of the whole store. The positions of groups are left out. An encrypted topic comes with the topic
     /// `passphrase-key`, if the store has it.
+    ///
+    /// ```
+    /// use logstead::archive::Restore;
+    ///
+    /// let orders_and_payments = Restore::latest().topic("orders").topic("payments");
+    /// ```
     #[must_use]
     pub fn topic(mut self, name: &str) -> Restore {
         self.topics.push(name.to_owned());
@@ -97,6 +161,27 @@ impl Restore {
     /// Restores what can be read if objects are corrupt or missing, and leaves out the rest, as [`Repair::accept_loss`]
     /// does. [`RestoreReport::lost`] lists these records. If a [round](crate::archive::Round) itself cannot be read,
     /// the last one before it that can is restored, unless it was named by its number.
+    ///
+    /// ```
+    /// # use logstead::archive::{Archive, ArchiveConfig, Directory};
+    /// # use logstead::{Store, TopicConfig};
+    /// use logstead::archive::Restore;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir.join("data"))?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let on_request = ArchiveConfig::default().interval(None);
+    /// # let archiver = store.archive_to(Directory::new(dir.join("archive")), on_request)?;
+    /// # let archive = Archive::new(Directory::new(dir.join("archive")));
+    /// # archiver.wait()?;
+    /// # store.close()?;
+    /// let report = archive.restore(dir.join("restored"), Restore::latest().accept_loss(true))?;
+    /// for loss in &report.lost {
+    ///     eprintln!("records of {} are lost", loss.topic);
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[must_use]
     pub fn accept_loss(mut self, accept: bool) -> Restore {
         self.accept_loss = accept;

@@ -66,6 +66,15 @@ struct Secret {
 
 impl Key {
     /// Creates a key from 32 secret bytes, which should be random.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// use logstead::encryption::Key;
+    ///
+    /// # let secret_from_keychain = [7; 32];
+    /// let key = Key::from_bytes(secret_from_keychain);
+    /// let options = Store::options().keyring(key);
+    /// ```
     pub fn from_bytes(secret: [u8; 32]) -> Key {
         let bytes = Zeroizing::new(secret);
         let mut id = [0; KeyId::BYTES];
@@ -74,6 +83,13 @@ impl Key {
     }
 
     /// Creates a random key.
+    ///
+    /// ```
+    /// use logstead::encryption::Key;
+    ///
+    /// assert_ne!(Key::random()?.id(), Key::random()?.id());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns [`ErrorKind::KeyringFailed`] if the system has no random numbers.

@@ -162,6 +162,14 @@ impl ConsumerConfig {
 
     /// `isolation.level`: which records of transactions are read. Default
     /// [`IsolationLevel::ReadUncommitted`], and `ReadCommitted` for a consumer that is given to a worker pool.
+    ///
+    /// ```
+    /// # use logstead::{ConsumerConfig, IsolationLevel, Store};
+    /// # let store = Store::in_memory()?;
+    /// let config = ConsumerConfig::default().isolation_level(IsolationLevel::ReadCommitted);
+    /// let consumer = store.group("billing").consumer_with(config)?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[doc(alias = "isolation.level")]
     #[must_use]
     pub fn isolation_level(mut self, level: IsolationLevel) -> Self {

@@ -142,6 +142,18 @@ impl ProducerConfig {
     /// A store allows one producer per name at a time. Opening another one ends the earlier one, which then fails with
     /// [`ErrorKind::ProducerFenced`](crate::ErrorKind::ProducerFenced). The guide to [named
     /// producers](crate::guide::transactions#named-producers) describes what a name guarantees.
+    ///
+    /// ```
+    /// # use logstead::{ProducerConfig, Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// let config = ProducerConfig::default().producer_name("import");
+    /// store.producer_with(config.clone())?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    ///
+    /// // After a restart, the producer knows how far it had come.
+    /// assert_eq!(store.producer_with(config)?.last_offset("orders", 0)?, Some(0));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[doc(alias = "idempotent producer", alias = "exactly-once")]
     #[doc(alias = "producer.name")]
     #[must_use]
@@ -285,6 +297,12 @@ impl ProducerConfig {
     /// `transaction.timeout.ms`: how long a transaction may stay open, counted from its first write to a
     /// partition. Then it is aborted, because consumers that read only committed records wait for its end.
     /// Default one minute. It must be from 1 to 2,147,483,647 ms, and that largest value means no limit.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::ProducerConfig;
+    /// let config = ProducerConfig::default().transaction_timeout(Duration::from_secs(300));
+    /// ```
     #[doc(alias = "transaction.timeout.ms")]
     #[must_use]
     pub fn transaction_timeout(self, duration: Duration) -> Self {

@@ -56,6 +56,20 @@ impl Consumer {
     /// It survives a crash of the process at once, and a power loss after `flush.ms` (1000) or after the next commit
     /// that waits.
     ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// let mut consumer = store.group("billing").consume(["orders"])?;
+    /// let records = consumer.poll(Duration::from_secs(1))?;
+    /// // Handle the records, and then:
+    /// consumer.commit_async()?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Consumer::commit`]. If a later sync fails, the next commit that waits returns
     /// the error.
@@ -66,6 +80,22 @@ impl Consumer {
     /// Commits like [`Consumer::commit`], and awaits the sync. After its first poll the offsets are committed, even if
     /// the future is dropped. In a store without threads, that poll blocks: see
     /// [`Transaction::commit_async`](crate::Transaction::commit_async).
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+    /// let mut consumer = store.group("billing").consume(["orders"])?;
+    /// let records = consumer.recv_async().await?;
+    /// // Handle the records, and then:
+    /// consumer.commit_durable_async().await?;
+    /// # Ok::<(), logstead::Error>(())
+    /// # })?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Consumer::commit`].
@@ -180,6 +210,20 @@ impl Consumer {
 
     /// This is no future: it commits like [`Consumer::commit_offsets`], but does not wait for the disk. See
     /// [`Consumer::commit_async`].
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// let mut consumer = store.group("billing").consume(["orders"])?;
+    /// for record in &consumer.poll(Duration::from_secs(1))? {
+    ///     consumer.commit_offsets_async([(record.topic(), record.partition(), record.offset() + 1)])?;
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Consumer::commit_offsets`].

@@ -92,6 +92,19 @@ pub trait RebalanceListener: Send {
     /// their offsets here. Other threads that process their records must finish before this returns.
     /// Otherwise another consumer reads the same records again.
     ///
+    /// ```
+    /// # use logstead::{Consumer, TopicPartition};
+    /// use logstead::groups::RebalanceListener;
+    ///
+    /// struct CommitFirst;
+    ///
+    /// impl RebalanceListener for CommitFirst {
+    ///     fn revoked(&mut self, consumer: &mut Consumer, _: &[TopicPartition]) -> logstead::Result<()> {
+    ///         consumer.commit()
+    ///     }
+    /// }
+    /// ```
+    ///
     /// # Errors
     /// `poll` returns the error of this method.
     fn revoked(&mut self, consumer: &mut Consumer, partitions: &[TopicPartition]) -> Result<()> {

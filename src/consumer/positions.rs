@@ -100,6 +100,20 @@ impl Consumer {
     /// Continues in all assigned partitions at the positions that [`Consumer::save_positions`] saved. Returns `false`
     /// if the file does not exist, which is the case in the first run of a program.
     ///
+    /// ```
+    /// # use logstead::{Store, TopicConfig};
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir.join("data"))?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// let mut consumer = store.consumer()?;
+    /// consumer.assign_all(["orders"])?;
+    /// if !consumer.load_positions(dir.join("report.position"))? {
+    ///     consumer.seek_to_beginning()?; // the first run
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// A partition that was added to a saved topic later starts with its first record, and so does a topic that was
     /// deleted and created again. Topics that are not in the file keep their positions. If the record at a
     /// saved position was deleted, reading continues at the oldest one: see [`Consumer::take_gaps`].

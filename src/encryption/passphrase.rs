@@ -124,6 +124,21 @@ impl PassphraseKey {
     /// old passphrase until they are refreshed, and such a backup with the old passphrase still gives the key of the
     /// store.
     ///
+    /// ```
+    /// # use logstead::Store;
+    /// use logstead::encryption::PassphraseKey;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// let key = PassphraseKey::new();
+    /// # let key = key.cost(32, 1);
+    /// let store = Store::options().keyring(key.clone()).open(dir)?;
+    /// key.unlock(&store, "old words")?;
+    /// key.change(&store, "old words", "new words")?;
+    /// assert!(key.unlock(&store, "old words").is_err());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`PassphraseKey::unlock`], which is called with `old`. After an error of an append or
     /// after a crash, one of the two passphrases is valid.

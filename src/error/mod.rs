@@ -47,6 +47,14 @@ impl Details {
 
 impl Error {
     /// Returns what happened.
+    ///
+    /// ```
+    /// # use logstead::{ErrorKind, Store};
+    /// # let store = Store::in_memory()?;
+    /// let error = store.topic("odrers").unwrap_err();
+    /// assert!(matches!(error.kind(), ErrorKind::UnknownTopic { .. }));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn kind(&self) -> &ErrorKind {
         &self.0.kind
     }
@@ -204,6 +212,19 @@ impl Error {
 
     /// Returns true if the disk, the store or a [queue](crate::TopicConfig::queue_for) is full. The same call can
     /// succeed when there is free space again.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let producer = store.producer()?;
+    /// match producer.send(Record::to("orders").value("2 apples")).and_then(|delivery| delivery.wait()) {
+    ///     Ok(receipt) => println!("201 Created: {}", receipt.offset),
+    ///     Err(error) if error.is_full() => println!("503 Service Unavailable"),
+    ///     Err(error) => return Err(error),
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn is_full(&self) -> bool {
         matches!(
             self.kind(),
@@ -213,6 +234,18 @@ impl Error {
 
     /// Returns true if an append was refused because of records or events that the caller did not know. Read them and
     /// decide again.
+    ///
+    /// ```
+    /// # use logstead::{Acks, Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// // The log has records, but this append expects an empty one.
+    /// let late = orders.partition(0)?.append([Record::to("orders").value("first")], Some(0), Acks::All);
+    /// assert!(late.unwrap_err().is_conflict());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn is_conflict(&self) -> bool {
         matches!(
             self.kind(),

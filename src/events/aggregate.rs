@@ -479,6 +479,26 @@ impl Events {
     ///
     /// From now on, a query by kind also matches an event that was stored with another kind, if this type reads it as
     /// one of the kinds that the query names: see [`guide::changing_events`](crate::guide::changing_events).
+    ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Event, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>();
+    /// counters.execute("visits", |_| Ok::<_, logstead::Error>([Counted]))?;
+    /// assert_eq!(counters.load("visits")?.count, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn aggregates<A: Aggregate>(&self) -> Aggregates<A> {
         self.inner.types.add(A::changes());
         let states = Arc::new(Mutex::new(RecentCache::new(CACHED_STATES)));
@@ -543,6 +563,29 @@ impl<A: Aggregate> Aggregates<A> {
     /// struct that has one. A field with `#[serde(skip)]` is not stored, and has its default value when the snapshot is
     /// loaded.
     ///
+    /// ```
+    /// # #[cfg(feature = "serde")] {
+    /// # use logstead::events::{Event, Events};
+    /// # use logstead::Store;
+    /// use logstead::codec::Json;
+    ///
+    /// # use logstead::events::{EventType, TypedAggregate};
+    /// # #[derive(serde::Serialize, serde::Deserialize)]
+    /// # struct Counted {}
+    /// # impl EventType for Counted {}
+    /// # impl TypedAggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// struct Counter { count: u64 }
+    ///
+    /// let counters = events.aggregates::<Counter>().snapshots_with("counter-v1", 1_000, Json)?;
+    /// # }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Aggregates::snapshots`].
     pub fn snapshots_with(self, name: &str, every: u64, codec: impl Codec<A>) -> Result<Self> {
@@ -550,6 +593,29 @@ impl<A: Aggregate> Aggregates<A> {
     }
 
     /// Returns the current state of a stream. If there are no events, this is the default.
+    ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// use logstead::events::Event;
+    ///
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>(); // a Counter counts its events
+    /// events.append("visits", 0, [Event::new("counted", ""), Event::new("counted", "")])?;
+    /// let counter = counters.load("visits")?;
+    /// assert_eq!((counter.count, counter.version()), (2, 2));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent) if an event cannot be decoded, and the
@@ -565,6 +631,28 @@ impl<A: Aggregate> Aggregates<A> {
     /// Returns the state that a stream had at a version. If it has fewer events, this is the current state, as
     /// [`Loaded::version`] shows.
     ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// use logstead::events::Event;
+    ///
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>(); // a Counter counts its events
+    /// events.append("visits", 0, [Event::new("counted", ""), Event::new("counted", "")])?;
+    /// assert_eq!(counters.load_at_version("visits", 1)?.count, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Aggregates::load`].
     pub fn load_at_version(&self, stream: &str, version: u64) -> Result<Loaded<A>> {
@@ -573,6 +661,28 @@ impl<A: Aggregate> Aggregates<A> {
 
     /// Returns the state that a stream had at a time, in milliseconds since 1970: the state before its first event with
     /// a later timestamp. This reads the stream from its first event.
+    ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// use logstead::events::Event;
+    ///
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>(); // a Counter counts its events
+    /// events.append("visits", 0, [1_000, 2_000].map(|time| Event::new("counted", "").timestamp_ms(time)))?;
+    /// assert_eq!(counters.load_at_time("visits", 1_500)?.count, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Aggregates::load`].

@@ -196,6 +196,26 @@ impl<'a, A: Aggregate> Command<'a, A> {
     }
 
     /// Adds metadata to each event of the command. See [`Event::header`].
+    ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Event, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>(); // a Counter counts its events
+    /// counters.command("visits").header("user", "ada").execute(|_| Ok::<_, logstead::Error>([Counted]))?;
+    /// assert_eq!(events.get(0)?.unwrap().header("user"), Some(b"ada".as_slice()));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
         self.headers.push((name.into(), value.into()));
         self
@@ -223,6 +243,28 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// Sets the id of the request, which makes the command idempotent. If a command with this id has appended events
     /// before, this one is not decided, and returns the outcome of that one. This holds after a restart too, and if
     /// both run concurrently.
+    ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Event, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>(); // a Counter counts its events
+    /// for _attempt in 0..2 {
+    ///     counters.command("visits").once("request-17").execute(|_| Ok::<_, logstead::Error>([Counted]))?;
+    /// }
+    /// assert_eq!(counters.load("visits")?.count, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// An id is valid within one stream or one query, so a repeated request must use the same stream or query. It is
     /// stored with the events, as the tag `once:<id>` or `once-over:<hash of the query>:<id>`. So a request that was
@@ -270,6 +312,29 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// that it happens once. A future that is kept and no longer polled still counts as the running command of its
     /// stream or query, so other tasks wait for it.
     ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Event, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>(); // a Counter counts its events
+    /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+    /// let counter = counters.command("visits").run(|_| Ok::<_, logstead::Error>([Counted])).await?;
+    /// assert_eq!(counter.count, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// # })?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Command::execute`].
     pub async fn run<D, E>(self, mut decide: impl FnMut(&A) -> Result<D, E>) -> Result<Outcome<A>, E>
@@ -286,6 +351,29 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// example.
     ///
     /// The outcome has the state and the events of the command's own stream or query, and the positions of all events.
+    ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Event, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>(); // a Counter counts its events
+    /// counters.command("visits/home").execute_across(|_, others| {
+    ///     others.append(&counters, "visits/all", [Counted])?;
+    ///     Ok::<_, logstead::Error>([Counted])
+    /// })?;
+    /// assert_eq!((events.version("visits/home")?, events.version("visits/all")?), (1, 1));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Command::execute`].

@@ -136,6 +136,20 @@ impl Events {
     /// Appends like [`Events::append`], from a task of any async runtime. If the future is dropped, either all events
     /// are committed or none: see [`Events::commit_async`].
     ///
+    /// ```
+    /// # use logstead::events::Events;
+    /// # use logstead::Store;
+    /// use logstead::events::Event;
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+    /// let positions = events.append_async("order-1", 0, [Event::new("placed", "2 apples")]).await?;
+    /// assert_eq!(positions, 0..1);
+    /// # Ok::<(), logstead::Error>(())
+    /// # })?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Events::append`].
     pub async fn append_async(

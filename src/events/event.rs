@@ -90,6 +90,19 @@ impl Event {
     /// Says to whom an event without a stream belongs. The subject takes the place of a stream's name for the keyring
     /// of an [encrypted](crate::guide::encryption) event store, and for [`Events::erase`](super::Events::erase). Like
     /// that name it is not encrypted. An event for a stream cannot have one.
+    ///
+    /// ```
+    /// # use logstead::events::Events;
+    /// # use logstead::Store;
+    /// use logstead::events::{Append, Event};
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let event = Event::new("subscribed", "ada@example.com").subject("customer-7");
+    /// events.commit(Append::new().without_stream([event]))?;
+    /// events.erase(["customer-7"])?;
+    /// assert!(events.get(0)?.is_none());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[must_use]
     pub fn subject(mut self, subject: impl Into<String>) -> Event {
         self.subject = Some(subject.into());

@@ -209,6 +209,18 @@ impl Events {
 
     /// Returns the version of a stream, which is the number of its events. It is 0 if the stream does not exist.
     ///
+    /// ```
+    /// # use logstead::events::Events;
+    /// # use logstead::Store;
+    /// use logstead::events::Event;
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// assert_eq!(events.version("order-1")?, 0);
+    /// events.append("order-1", 0, [Event::new("placed", "2 apples"), Event::new("paid", "")])?;
+    /// assert_eq!(events.version("order-1")?, 2);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Events::read`].
     pub fn version(&self, stream: &str) -> Result<u64> {

@@ -152,6 +152,18 @@ impl Events {
 
     /// Returns the position of the last committed event, or `None` if there is none.
     ///
+    /// ```
+    /// # use logstead::events::Events;
+    /// # use logstead::Store;
+    /// use logstead::events::Event;
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// assert_eq!(events.last_position()?, None);
+    /// events.append("order-1", 0, [Event::new("placed", "2 apples")])?;
+    /// assert_eq!(events.last_position()?, Some(0));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Events::read`].
     pub fn last_position(&self) -> Result<Option<Offset>> {
@@ -159,6 +171,17 @@ impl Events {
     }
 
     /// Returns the committed event at a position, or `None` if there is none.
+    ///
+    /// ```
+    /// # use logstead::events::Events;
+    /// # use logstead::Store;
+    /// use logstead::events::Event;
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let positions = events.append("order-1", 0, [Event::new("placed", "2 apples")])?;
+    /// assert_eq!(events.get(positions.start)?.unwrap().kind(), "placed");
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Events::read`].

@@ -93,6 +93,15 @@ pub struct Snapshot {
 impl Events {
     /// Opens the snapshots with this name. See [`Aggregates::snapshots`](super::Aggregates::snapshots) for their topic.
     ///
+    /// ```
+    /// # use logstead::events::Events;
+    /// # use logstead::Store;
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let snapshots = events.snapshots("totals-v1")?;
+    /// assert!(snapshots.load("order-1").is_none()); // so replay the stream from its first event
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Store::open_topic`](crate::Store::open_topic).
     pub fn snapshots(&self, name: &str) -> Result<Snapshots> {

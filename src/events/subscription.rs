@@ -162,6 +162,20 @@ impl Events {
     /// Follows the events after a bookmark like [`Events::follow`], if the event store still has the event of the
     /// bookmark. `None` begins with the first event. See [`Bookmark`].
     ///
+    /// ```
+    /// # use logstead::events::Events;
+    /// # use logstead::Store;
+    /// use logstead::events::{Event, Query};
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// events.append("order-1", 0, [Event::new("placed", "2 apples"), Event::new("paid", "")])?;
+    /// let bookmark = events.get(0)?.unwrap().bookmark();
+    ///
+    /// let mut subscription = events.follow_from(Query::all(), bookmark)?;
+    /// assert_eq!(subscription.next().unwrap()?.kind(), "paid");
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns [`ErrorKind::UnknownBookmark`] if the event is lost, and the errors of [`Events::get`] and
     /// [`Events::follow`].
@@ -370,6 +384,21 @@ impl Subscription {
     }
 
     /// Returns the subscription in the form that async code awaits.
+    ///
+    /// ```
+    /// # use logstead::events::{Event, Events};
+    /// # use logstead::Store;
+    /// use logstead::events::Query;
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// # events.append("order-1", 0, [Event::new("placed", "2 apples")])?;
+    /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+    /// let mut subscription = events.subscribe("emails", Query::all())?.into_async();
+    /// assert_eq!(subscription.next().await.unwrap()?.kind(), "placed");
+    /// # Ok::<(), logstead::Error>(())
+    /// # })?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn into_async(self) -> AsyncSubscription {
         AsyncSubscription { inner: self, consecutive_events: 0, committing: None }
     }
@@ -510,6 +539,21 @@ impl Subscription {
     /// Stores that all events that were returned are handled, including the last one. After this, not even a power loss
     /// makes the subscription return them again. Does nothing if the subscription has no name, or while it still waits
     /// to take over the position from another subscription of the same name.
+    ///
+    /// ```
+    /// # use logstead::events::{Event, Events};
+    /// # use logstead::Store;
+    /// use logstead::events::Query;
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// # events.append("order-1", 0, [Event::new("placed", "2 apples")])?;
+    /// let mut subscription = events.subscribe("emails", Query::all())?;
+    /// let event = subscription.next().unwrap()?;
+    /// // Send the email, and then:
+    /// subscription.commit()?;
+    /// assert_eq!(events.subscription_position("emails")?, Some(event.position()));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Consumer::commit`](crate::Consumer::commit).

@@ -90,6 +90,27 @@ pub trait EventType: Serialize + DeserializeOwned {
     /// Returns the events that take the place of a stored one: several, or none to skip it. With `None` the event is
     /// decoded as usual. Queries by kind call this like [`EventType::upgrade`].
     ///
+    /// ```
+    /// # use logstead::events::Events;
+    /// # use logstead::Store;
+    /// use logstead::codec::CodecError;
+    /// use logstead::events::{Event, EventType};
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+    /// enum Order { Placed, Paid }
+    ///
+    /// impl EventType for Order {
+    ///     fn split(kind: &str, _: &[u8]) -> Result<Option<Vec<Self>>, CodecError> {
+    ///         Ok((kind == "PlacedAndPaid").then(|| vec![Order::Placed, Order::Paid]))
+    ///     }
+    /// }
+    ///
+    /// events.append("order-1", 0, [Event::new("PlacedAndPaid", "{}")])?;
+    /// assert_eq!(events.get(0)?.unwrap().decode_all::<Order>()?, [Order::Placed, Order::Paid]);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Return an error if the data cannot be read. The caller gets
     /// [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent).
@@ -157,6 +178,25 @@ impl Events {
     /// Registers a Rust type of events, so that queries know its renamed and converted kinds (event types). From now
     /// on, queries by kind also match the events that this type reads as one of their kinds, in all handles of the
     /// event store that are open at the same time as this one.
+    ///
+    /// ```
+    /// # use logstead::events::Events;
+    /// # use logstead::Store;
+    /// use logstead::events::{Event, EventType, Query};
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// #[derive(serde::Serialize, serde::Deserialize)]
+    /// struct Placed {}
+    ///
+    /// impl EventType for Placed {
+    ///     const RENAMED: &'static [(&'static str, &'static str)] = &[("Ordered", "Placed")];
+    /// }
+    ///
+    /// events.append("order-1", 0, [Event::new("Ordered", "{}")])?;
+    /// let events = events.with_type::<Placed>();
+    /// assert_eq!(events.read(&Query::kinds(["Placed"]), ..)?.count(), 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// [`Events::aggregates`] does this for the events of an aggregate. Call one of them before you read, subscribe or
     /// open a view. A reader that has left out such events gets an error when the type becomes known, at the latest

@@ -212,6 +212,19 @@ impl Group {
     /// Returns how many bytes of a topic follow the durable offsets of the group, in whole batches as they are stored.
     /// A partition without an offset counts completely. This needs one search in each partition, and no sync.
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// let billing = store.group("billing");
+    /// assert!(billing.unread_bytes("orders")? > 0);
+    /// billing.catch_up(["orders"], |_| Ok(()))?;
+    /// assert_eq!(billing.unread_bytes("orders")?, 0);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns [`ErrorKind::UnknownTopic`], [`ErrorKind::OffsetsDamaged`], or the error of opening a partition.
     pub fn unread_bytes(&self, topic: &str) -> Result<u64> {

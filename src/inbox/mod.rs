@@ -139,6 +139,20 @@ impl Inbox {
 
     /// Sets how long a call waits for its answer. Default 30 seconds. A request that nobody has taken by then is never
     /// carried out, even if its caller has died. A call that has opened the store itself takes as long as it needs.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// use logstead::inbox::Inbox;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir)?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// let inbox = Inbox::open(dir)?.timeout(Duration::from_secs(5));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -189,6 +203,21 @@ impl Inbox {
     /// group that has committed again, a change of settings that the topic does not have now, the creation of a topic
     /// that may have been deleted, the cancelling of a timer, and the abort of a transaction. Look at the store then,
     /// and make a new call if it is needed. Records keep the partitions of the first attempt.
+    ///
+    /// ```
+    /// # use logstead::{ErrorKind, Record};
+    /// use logstead::inbox::Inbox;
+    ///
+    /// fn send_once(inbox: &Inbox, record: Record<'_>) -> logstead::Result<()> {
+    ///     match inbox.send_all([record]) {
+    ///         // A second `send_all` could store the record twice.
+    ///         Err(error) if matches!(error.kind(), ErrorKind::RequestInDoubt { .. }) => {
+    ///             inbox.ask_again(&error).map(drop)
+    ///         }
+    ///         result => result.map(drop),
+    ///     }
+    /// }
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of that call. For an error of another kind it returns that error.

@@ -551,6 +551,22 @@ impl<'a> RecordRef<'a> {
 
     /// Returns `true` if the key with which the record was encrypted has been deleted. Such a record has neither value
     /// nor headers. It is not a tombstone, although a reader that only looks at values treats it like one.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// for record in &orders.partition(0)?.last(10)? {
+    ///     match record.value() {
+    ///         Some(value) => println!("{} bytes", value.len()),
+    ///         None if record.is_erased() => println!("the encryption key was deleted"),
+    ///         None => println!("a tombstone"),
+    ///     }
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn is_erased(&self) -> bool {
         let erased = self.part.keys.as_ref().map(|keys| &keys.erased);
         erased.is_some_and(|erased| erased.binary_search(&self.raw.offset_delta).is_ok())
@@ -600,6 +616,19 @@ impl<'a> RecordRef<'a> {
     }
 
     /// Returns this record as an owned value, without copying it. Its batch stays in memory.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// let records = orders.partition(0)?.last(1)?;
+    /// let record = records.iter().next().unwrap().share();
+    /// drop(records);
+    /// assert_eq!(record.value(), Some(b"1 pear".as_slice()));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn share(&self) -> SharedRecord {
         let offset = self.offset();
         let (_, from_here) = self.part.clone().split(|record| record.offset() < offset);

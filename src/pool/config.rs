@@ -302,6 +302,14 @@ impl PoolConfig {
     /// How long a record waits for more records while its batch is not full. The time counts from when the pool has
     /// read it. Default zero: a batch has the records that are buffered. No batch waits while a
     /// [queue](crate::TopicConfig::queue_for) of the pool is more than half full, or has refused a record.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// // Upload 100 records at once, or those that have arrived within five seconds.
+    /// let config = PoolConfig::service().batch_records(100).batch_wait(Duration::from_secs(5));
+    /// ```
     #[must_use]
     pub fn batch_wait(mut self, wait: Duration) -> Self {
         self.batch_wait = wait;

@@ -93,6 +93,22 @@ struct Shared {
 impl Jobs {
     /// Waits for the next job. Returns `None` once the pool was told to stop.
     ///
+    /// ```
+    /// # use logstead::pool::PoolConfig;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # let jobs = store.group("billing").from_beginning().jobs(["orders"], PoolConfig::service())?;
+    /// while let Some(job) = jobs.recv()? {
+    ///     println!("{:?}", job.record().value());
+    ///     job.ack();
+    /// #   jobs.stop()?;
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the error that has ended the pool: see [`WorkerPool::join`].
     pub fn recv(&self) -> Result<Option<Job>> {
@@ -109,6 +125,25 @@ impl Jobs {
     }
 
     /// Like [`Jobs::recv`], without blocking the thread. A future that is dropped has taken no job.
+    ///
+    /// ```
+    /// # use logstead::pool::PoolConfig;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # let jobs = store.group("billing").from_beginning().jobs(["orders"], PoolConfig::service())?;
+    /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+    /// while let Some(job) = jobs.recv_async().await? {
+    ///     println!("{:?}", job.record().value());
+    ///     job.ack();
+    /// #   jobs.stop_async().await?;
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// # })?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Jobs::recv`].
@@ -148,6 +183,27 @@ impl Jobs {
 
     /// Like [`Jobs::try_recv`], without blocking the thread. A future that is dropped has taken no job.
     ///
+    /// ```
+    /// # use logstead::pool::PoolConfig;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// use logstead::pool::Received;
+    ///
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # let jobs = store.group("billing").from_beginning().jobs(["orders"], PoolConfig::service())?;
+    /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+    /// // Work through the backlog, and return.
+    /// while let Received::Job(job) = jobs.try_recv_async().await? {
+    ///     job.ack();
+    /// }
+    /// jobs.stop_async().await?;
+    /// # Ok::<(), logstead::Error>(())
+    /// # })?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Jobs::recv`].
     pub async fn try_recv_async(&self) -> Result<Received> {
@@ -157,6 +213,20 @@ impl Jobs {
 
     /// Stops the pool for all clones. It waits for the jobs that were received, commits what is done, and leaves the
     /// group. A job that has no outcome after [`PoolConfig::revoke_timeout`] is left to the next pool.
+    ///
+    /// ```
+    /// # use logstead::pool::PoolConfig;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # let jobs = store.group("billing").from_beginning().jobs(["orders"], PoolConfig::service())?;
+    /// jobs.recv()?.unwrap().ack();
+    /// jobs.stop()?;
+    /// assert!(jobs.recv()?.is_none());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`WorkerPool::stop`].
@@ -389,6 +459,22 @@ impl Job {
     /// limit of a full [queue](crate::TopicConfig::queue_for) of the group, which could not drain while its jobs wait
     /// for free space.
     ///
+    /// ```
+    /// # use logstead::pool::PoolConfig;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # let jobs = store.group("billing").from_beginning().jobs(["orders"], PoolConfig::service())?;
+    /// let job = jobs.recv()?.unwrap();
+    /// # store.create_topic("invoices", TopicConfig::keep_all())?;
+    /// # let producer = store.producer()?;
+    /// job.send(&producer, Record::to("invoices").value("3 euros"))?.wait()?;
+    /// job.ack();
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Producer::send`].
     pub fn send(&self, producer: &Producer, record: Record<'_>) -> Result<Delivery> {
@@ -411,29 +497,103 @@ impl Job {
     /// Jobs can finish out of order, so a commit also lists the done records that follow unfinished ones, up to several
     /// hundred ranges in each partition. After a crash, done records that did not fit into the list are received again.
     /// A queue frees no space behind its first unfinished record.
+    ///
+    /// ```
+    /// # use logstead::pool::PoolConfig;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # let jobs = store.group("billing").from_beginning().jobs(["orders"], PoolConfig::service())?;
+    /// let job = jobs.recv()?.unwrap();
+    /// job.ack();
+    /// jobs.stop()?;
+    /// assert_eq!(store.group("billing").lag()?.total, 1); // of two orders
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn ack(mut self) {
         self.end(Ending::Done);
     }
 
     /// Gives the job back without using an attempt. It is the next one that a receiver gets, or goes to the next pool.
+    ///
+    /// ```
+    /// # use logstead::pool::PoolConfig;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # let jobs = store.group("billing").from_beginning().jobs(["orders"], PoolConfig::service())?;
+    /// let job = jobs.recv()?.unwrap();
+    /// let offset = job.record().offset();
+    /// job.release();
+    /// assert_eq!(jobs.recv()?.unwrap().record().offset(), offset);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn release(mut self) {
         self.end(Ending::Released);
     }
 
     /// Ends the attempt as a handler does that returns this error. The record is tried again after a pause, or [given
     /// up](crate::pool::OnError) if it has no retry left.
+    ///
+    /// ```
+    /// # use logstead::pool::PoolConfig;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # let jobs = store.group("billing").from_beginning().jobs(["orders"], PoolConfig::service())?;
+    /// let job = jobs.recv()?.unwrap();
+    /// # fn charge(_: Option<&[u8]>) -> Result<(), &'static str> { Err("the bank does not answer") }
+    /// match charge(job.record().value()) {
+    ///     Ok(()) => job.ack(),
+    ///     Err(error) => job.fail(error),
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[doc(alias = "nack")]
     pub fn fail(mut self, error: impl Into<HandlerError>) {
         self.end(Ending::Failed(error.into()));
     }
 
     /// Fails with [`HandlerError::retry_after`], so that the record is tried again after `wait`. That uses up a retry.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::pool::PoolConfig;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # let jobs = store.group("billing").from_beginning().jobs(["orders"], PoolConfig::service())?;
+    /// let job = jobs.recv()?.unwrap();
+    /// job.retry_after(Duration::from_secs(30), "429 Too Many Requests");
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn retry_after(self, wait: Duration, error: impl Into<Box<dyn std::error::Error + Send + Sync>>) {
         self.fail(HandlerError::retry_after(wait, error));
     }
 
     /// Fails the record permanently, without retries. [`PoolConfig::on_error`] says what follows; by default the pool
     /// stops.
+    ///
+    /// ```
+    /// # use logstead::pool::PoolConfig;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # let jobs = store.group("billing").from_beginning().jobs(["orders"], PoolConfig::service())?;
+    /// let job = jobs.recv()?.unwrap();
+    /// job.reject("no such product"); // with PoolConfig::service, it becomes a dead letter
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn reject(self, error: impl Into<Box<dyn std::error::Error + Send + Sync>>) {
         self.fail(HandlerError::permanent(error));
     }

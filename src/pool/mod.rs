@@ -346,6 +346,19 @@ pub struct StopHandle(Arc<PoolContext>);
 
 impl StopHandle {
     /// Signals the pool to stop, without waiting for it.
+    ///
+    /// ```
+    /// # use logstead::pool::PoolConfig;
+    /// # use logstead::{Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let group = store.group("billing");
+    /// # let pool = group.run_with(group.consume(["orders"])?, PoolConfig::default(), |_| Ok(()))?;
+    /// let handle = pool.stopper();
+    /// std::thread::spawn(move || handle.stop());
+    /// pool.join()?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn stop(&self) {
         self.0.stop();
     }
@@ -426,6 +439,22 @@ impl WorkerPool {
     }
 
     /// Waits until the pool ends, because a [`StopHandle`] stopped it or because of an error.
+    ///
+    /// ```
+    /// # use logstead::{ErrorKind, Record, Store, TopicConfig};
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// let group = store.group("billing");
+    /// let pool = group.run_with(group.consume(["orders"])?, PoolConfig::default().retries(0), |_| {
+    ///     Err("the bank does not answer".into())
+    /// })?;
+    /// assert!(matches!(pool.join().unwrap_err().kind(), ErrorKind::HandlerFailed { .. }));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// - [`ErrorKind::HandlerFailed`] if a record was given up and the pool uses [`OnError::Stop`]

@@ -214,6 +214,18 @@ impl Delivery {
     /// This does not wait for `linger.ms`. It appends the batch itself, and starts a sync if no other thread
     /// does.
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let producer = store.producer()?;
+    /// let first = producer.send(Record::to("orders").value("2 apples"))?;
+    /// let second = producer.send(Record::to("orders").value("1 pear"))?;
+    /// // Waiting after both sends lets the records share one sync.
+    /// assert_eq!((first.wait()?.offset, second.wait()?.offset), (0, 1));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the reason if the batch was not appended ([`ErrorKind::Full`] and others) or not committed
     /// ([`ErrorKind::Poisoned`]), and [`ErrorKind::TimedOut`] if the result is not known after

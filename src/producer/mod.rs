@@ -374,6 +374,22 @@ impl Producer {
     /// the future is dropped. Then the next flush returns their errors. In a store without threads, that poll blocks:
     /// see [`Transaction::commit_async`](crate::Transaction::commit_async).
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let producer = store.producer()?;
+    /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+    /// for order in ["2 apples", "1 pear"] {
+    ///     producer.send_async(Record::to("orders").value(order)).await?;
+    /// }
+    /// producer.flush_async().await?;
+    /// assert_eq!(orders.partition(0)?.try_high_watermark()?, 2);
+    /// # Ok::<(), logstead::Error>(())
+    /// # })?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Producer::flush`].
     pub async fn flush_async(&self) -> Result<()> {

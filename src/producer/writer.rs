@@ -64,6 +64,16 @@ impl Partition {
     /// Creates a writer for this partition. It uses the settings `acks`, `enable.idempotence`, `batch.size`,
     /// `compression`, `max.block.ms` and `max.request.size`. A writer cannot have a name.
     ///
+    /// ```
+    /// # use logstead::{ProducerConfig, Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// let mut writer = orders.partition(0)?.writer(ProducerConfig::default())?;
+    /// writer.send(Record::without_topic().value("2 apples"))?;
+    /// assert_eq!(writer.flush()?, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns [`ErrorKind::InvalidConfig`] if the settings are invalid or contain a name,
     /// [`ErrorKind::InvalidTopic`] for the topics of committed offsets and of transaction states,

@@ -48,6 +48,12 @@ impl StateStorage {
     /// up to half of `memory_bytes` in addition, or 8 MiB if that is more. When they reach that size, the application
     /// commits early.
     ///
+    /// ```
+    /// use logstead::state::StateStorage;
+    ///
+    /// let storage = StateStorage::database(64 * 1024 * 1024); // for ViewConfig::storage or AppConfig::storage
+    /// ```
+    ///
     /// Two steps of a stream application need more, because they hold all rows that they affect in memory at once:
     /// closing a window, and changing a row that many others name in a join by foreign key. Each takes 0.5 to 0.9 kB
     /// for each of these rows.

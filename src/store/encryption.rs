@@ -60,6 +60,20 @@ impl Store {
     /// Does what [`Store::reencrypt`] does, for all encrypted topics. After that, and after a refresh of each
     /// checkpoint, the older keys are not needed any more.
     ///
+    /// ```
+    /// # use logstead::Store;
+    /// use logstead::encryption::Key;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let old = Key::random()?;
+    /// let new = Key::random()?;
+    /// let store = Store::options().keyring(vec![new, old.clone()]).open(dir)?;
+    /// store.reencrypt_all()?;
+    /// assert!(!store.keys_in_use()?.contains_key(&old.id()));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Store::reencrypt`].
     #[doc(alias = "key rotation")]

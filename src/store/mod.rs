@@ -328,6 +328,19 @@ impl Store {
     /// Opens a store for reading, without a lock and without changing any file. See
     /// [`StoreOptions::open_read_only`].
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir)?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// // Another process can have the store open for writing.
+    /// let reader = Store::open_read_only(dir)?;
+    /// assert_eq!(reader.topic("orders")?.partition(0)?.range(..)?.count(), 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns [`ErrorKind::NotAStore`] if the directory does not exist or contains something else, or an
     /// error if it cannot be read.
@@ -337,6 +350,15 @@ impl Store {
 
     /// Creates a store in memory. It supports everything that a store on disk does, but its data is lost when
     /// it is closed. For that reason a [`Receipt`](crate::Receipt) of such a store has no durability.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// let store = Store::in_memory()?;
+    /// store.create_topic("orders", TopicConfig::keep_all())?;
+    /// let receipt = store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// assert_eq!((receipt.offset, receipt.durability), (0, None));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Nothing that the caller does can make this fail.
@@ -455,6 +477,17 @@ impl Store {
     ///
     /// Corruption of the journal is reported again at each start, until this call has returned it in a store that is
     /// open for writing.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// let store = Store::open(dir)?;
+    /// for report in &store.recovery_report().partitions {
+    ///     eprintln!("{}: {:?}", report.partition, report.events);
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[doc(alias = "crash recovery", alias = "torn write")]
     pub fn recovery_report(&self) -> &RecoveryReport {
         self.shared().forget_journal_damage();
@@ -506,6 +539,19 @@ impl Store {
     /// partition at the same time can return [`ErrorKind::Closed`], although the store stays open. A transaction
     /// that fails in this way is aborted, and the same producer can begin the next one.
     ///
+    /// ```
+    /// # use logstead::{ErrorKind, Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let producer = store.producer()?;
+    /// let result = producer.send(Record::to("orders").value("2 apples")).and_then(|delivery| delivery.wait());
+    /// if result.is_err_and(|error| matches!(error.kind(), ErrorKind::Poisoned { .. })) {
+    ///     // The order may or may not be stored, so look for it before you send it again.
+    ///     store.recover("orders", 0)?;
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns [`ErrorKind::Damaged`] if the partition is still corrupt, and [`ErrorKind::Full`] if there is no space
     /// to save the data that has to be truncated. Other errors are [`ErrorKind::UnknownTopic`],
@@ -520,6 +566,18 @@ impl Store {
     /// With the [journal](StoreOptions::journal), which a store makes after about ten such calls within five
     /// seconds, all partitions share one sync. So a program can append to many partitions with
     /// [`Acks::Leader`](crate::Acks::Leader), and then call this once.
+    ///
+    /// ```
+    /// # use logstead::{Acks, Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// let shards = store.create_topic("shards", TopicConfig::keep_all().partitions(4))?;
+    /// for shard in shards.iter_partitions() {
+    ///     shard.append([Record::without_topic().value("a change")], None, Acks::Leader)?;
+    /// }
+    /// store.sync()?;
+    /// assert_eq!(shards.partition(3)?.try_high_watermark()?, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the first error of a partition, such as [`ErrorKind::Poisoned`]. The others are synced nevertheless.
@@ -538,6 +596,18 @@ impl Store {
     /// This neither opens partitions nor waits for them. The counters are always active and cost nothing per
     /// record. The first call lists the directories of partitions that were not used yet; in a read-only store
     /// every call does.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// let stats = store.stats();
+    /// assert_eq!(stats.topic("orders").unwrap().total().records, 2);
+    /// assert!(stats.failures.is_empty());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn stats(&self) -> Stats {
         self.shared().stats()
     }

@@ -135,6 +135,13 @@ impl StoreOptions {
     /// Set this if a new process can start before the old one has closed the store. If several processes wait, any of
     /// them can be next. If the command `logstead` or a call of an [inbox](crate::guide::inbox) has the store, which is
     /// only for a short time, it waits at least 30 seconds.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::Store;
+    /// // At a deployment, wait for the old process to close the store.
+    /// let options = Store::options().lock_timeout(Duration::from_secs(30));
+    /// ```
     #[must_use]
     pub fn lock_timeout(mut self, timeout: Duration) -> Self {
         self.lock_timeout = timeout;
@@ -153,6 +160,12 @@ impl StoreOptions {
 
     /// Whether a commit over several partitions may use a journal, so that it needs one sync instead of one for each
     /// partition. Default `true`, except with [`Maintenance::Manual`], where only [`Store::maintain`] would empty it.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// // Each commit syncs the files of its partitions, so a broker can take them over even after a crash.
+    /// let options = Store::options().journal(false);
+    /// ```
     ///
     /// The store makes the journal, which takes 16 MiB, when such commits are frequent. It removes it after an idle
     /// minute, and when it is closed. A journal that a crash has left is replayed whatever this setting is. The guide
@@ -211,6 +224,12 @@ impl StoreOptions {
     /// group can read), `0o644` (everybody can read). Only the bits for reading and writing are allowed.
     /// Directories also get the corresponding search permissions.
     ///
+    /// ```
+    /// # use logstead::Store;
+    /// // Processes of the same Unix group can read the store.
+    /// let options = Store::options().file_mode(0o640);
+    /// ```
+    ///
     /// The mode applies to all files, including existing ones, and regardless of the umask. A reader with
     /// another user account needs it for [`StoreOptions::open_read_only`], as well as search permission for
     /// the parent directories.
@@ -246,6 +265,11 @@ impl StoreOptions {
     }
 
     /// The maximum size of the store, in bytes. Default: no limit.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// let options = Store::options().max_store_bytes(500 * 1024 * 1024);
+    /// ```
     ///
     /// When little space is left, everything that may be deleted is deleted at once, without waiting for the next
     /// retention check, and topics with compaction are compacted, including their active segments. If that is not
@@ -304,6 +328,12 @@ impl StoreOptions {
     ///
     /// The memory is allocated during a compaction, as it finds keys: 27 to 64 bytes for each. If a partition has more
     /// new keys than fit, it is compacted in several passes.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// // For a small device: more passes, but less memory.
+    /// let options = Store::options().cleaner_dedupe_buffer_bytes(8 * 1024 * 1024);
+    /// ```
     #[must_use]
     #[doc(alias = "log.cleaner.dedupe.buffer.size")]
     pub fn cleaner_dedupe_buffer_bytes(mut self, bytes: usize) -> Self {
@@ -313,6 +343,12 @@ impl StoreOptions {
 
     /// `log.cleaner.io.max.bytes.per.second`: how much data a compaction reads and writes per second.
     /// Default: no limit.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// // Leave most of a slow disk to the producers.
+    /// let options = Store::options().cleaner_bytes_per_second(10_000_000);
+    /// ```
     #[must_use]
     #[doc(alias = "log.cleaner.io.max.bytes.per.second")]
     pub fn cleaner_bytes_per_second(mut self, bytes: u64) -> Self {
@@ -387,6 +423,11 @@ impl StoreOptions {
     ///
     /// A record needs about 32 bytes for its key and for each indexed header, until 65,536 of them are written to a
     /// file. If more partitions are written to than there is memory for, their index files are written earlier.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// let options = Store::options().index_memory_bytes(4 * 1024 * 1024);
+    /// ```
     #[must_use]
     pub fn index_memory_bytes(mut self, bytes: usize) -> Self {
         self.index_memory_bytes = bytes;
@@ -395,6 +436,17 @@ impl StoreOptions {
 
     /// Where the keys of encrypted topics come from. [`TopicConfig::encrypted`](crate::TopicConfig::encrypted) says
     /// which topics these are. Default: none.
+    ///
+    /// ```
+    /// # use logstead::encryption::Key;
+    /// # use logstead::{Store, TopicConfig};
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let key = Key::random()?;
+    /// let store = Store::options().keyring(key).open(dir)?;
+    /// store.open_topic("notes", TopicConfig::keep_all().encrypted())?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[cfg(feature = "encryption")]
     #[must_use]
     pub fn keyring(mut self, keyring: impl crate::cipher::Keyring) -> Self {
@@ -403,6 +455,19 @@ impl StoreOptions {
     }
 
     /// Sets the source of time. The default is the system's clock.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// use logstead::clock::ManualClock;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// let store = Store::options().clock(ManualClock::new(1_800_000_000_000)).open(dir)?;
+    /// store.create_topic("orders", TopicConfig::keep_all())?;
+    /// let receipt = store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// assert_eq!(receipt.timestamp_ms, 1_800_000_000_000);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[must_use]
     pub fn clock(mut self, clock: impl Clock + 'static) -> Self {
         self.clock = Arc::new(UserClock(clock));

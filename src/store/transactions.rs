@@ -99,6 +99,19 @@ impl Producer {
     /// Begins a transaction. A producer can have several at the same time, in any threads. Records that it sends
     /// outside of them are not affected.
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.create_topic("payments", TopicConfig::keep_all())?;
+    /// # let producer = store.producer()?;
+    /// let transaction = producer.begin()?;
+    /// transaction.send(Record::to("orders").value("2 apples"))?;
+    /// transaction.send(Record::to("payments").value("3 euros"))?;
+    /// transaction.commit()?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// The transaction uses the settings of this producer, except `acks` and the delivery hook.
     ///
     /// Each open transaction has a transactional id and buffers of its own, which the producer keeps for later

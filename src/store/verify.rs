@@ -25,6 +25,18 @@ impl Store {
     /// Reads all records of a store, of a checkpoint, or of a directory that a broker created, and reports what is
     /// corrupt.
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir)?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// let report = Store::verify(dir)?;
+    /// assert!(report.is_sound(), "{report}");
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// This checks the catalog, the names of producers, the offset files and the small files of each partition. For
     /// every batch it checks the checksum, the header fields that Kafka's checksum does not cover (by comparison with
     /// neighboring batches), and the uncompressed records. It also compares the indexes of closed segments with the

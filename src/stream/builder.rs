@@ -62,6 +62,13 @@ impl Builder {
     /// Results that come later than their records get none: those of timers, of windows that close, of `suppress` and
     /// `count_by`, and those for which a join has found no partner in time. Headers whose names begin with `logstead.`
     /// or `logstead-` are not passed on.
+    ///
+    /// ```
+    /// use logstead::stream::Builder;
+    ///
+    /// let app = Builder::new("shipping").pass_headers();
+    /// app.stream::<String, String>("orders").to("parcels"); // a parcel has the trace id of its order
+    /// ```
     #[must_use]
     pub fn pass_headers(self) -> Self {
         self.graph().passes_headers = true;

@@ -29,6 +29,18 @@ impl<K, V> fmt::Debug for GroupedStream<'_, K, V> {
 
 impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// Groups the records by their keys, for an aggregation. Records without a key are left out.
+    ///
+    /// ```
+    /// use logstead::stream::{Builder, TestDriver};
+    ///
+    /// let app = Builder::new("statistics");
+    /// app.stream::<String, u64>("orders").group_by_key().count().named("counts");
+    ///
+    /// let mut driver = TestDriver::new(app)?;
+    /// driver.push("orders", "ada".to_owned(), 20_u64, 0)?;
+    /// assert_eq!(driver.table::<String, u64>("counts")?.get(&"ada".to_owned())?, Some(1));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn group_by_key(&self) -> GroupedStream<'b, K, V> {
         if !self.is_rekeyed() {
             return GroupedStream::of(self.clone(), None);

@@ -130,6 +130,14 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
     ///
     /// If only the value changes, use [`Stream::map_values`]: after a change of the key, a later group or join
     /// has to repartition the records.
+    ///
+    /// ```
+    /// use logstead::stream::Builder;
+    ///
+    /// let app = Builder::new("index");
+    /// let customers_by_order = app.stream::<u64, String>("orders");
+    /// customers_by_order.map(|order, customer| (customer.clone(), *order)).to("orders-by-customer");
+    /// ```
     pub fn map<K2: 'static, V2: 'static>(
         &self,
         map: impl Fn(&K, &V) -> (K2, V2) + Send + Sync + 'static,

@@ -58,6 +58,19 @@ impl TableWindows {
 impl Builder {
     /// Reads a topic as a table, in which each record replaces the row of its key. A record without a value
     /// deletes the row. Records without a key are ignored.
+    ///
+    /// ```
+    /// use logstead::stream::{Builder, TestDriver};
+    ///
+    /// let app = Builder::new("shop");
+    /// app.table::<String, u64>("prices").named("current");
+    ///
+    /// let mut driver = TestDriver::new(app)?;
+    /// driver.push("prices", "apple".to_owned(), 40_u64, 0)?;
+    /// driver.push("prices", "apple".to_owned(), 45_u64, 1)?;
+    /// assert_eq!(driver.table::<String, u64>("current")?.get(&"apple".to_owned())?, Some(45));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn table<K: Serde, V: Serde>(&self, topic: &str) -> Table<'_, K, V> {
         let records = self.stream::<Option<K>, Option<V>>(topic);
         TableNode::source(&records, "KTABLE-SOURCE", StepKind::TableOfTopic)
@@ -288,6 +301,14 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
     /// The name of the table's changelog topic contains the name. Without one it contains the number of the step,
     /// which changes when steps are added or removed. So name the tables of an application whose topology will
     /// change. Otherwise a new version has to compute them again, or refuses to start if it cannot.
+    ///
+    /// ```
+    /// use logstead::stream::Builder;
+    ///
+    /// let app = Builder::new("shop");
+    /// // The changelog is the topic shop-counts-changelog.
+    /// app.stream::<String, u64>("orders").group_by_key().count().named("counts");
+    /// ```
     pub fn named(self, name: &str) -> Self {
         if self.node.state.get().is_none() {
             self.node.keep_rows(self.app, self.step);
@@ -417,6 +438,14 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
 
     /// Returns the changes as a stream. A record without a value means that the row was deleted. Use
     /// [`Stream::flatten`] to leave these out.
+    ///
+    /// ```
+    /// use logstead::stream::Builder;
+    ///
+    /// let app = Builder::new("shop");
+    /// let counts = app.stream::<String, u64>("orders").group_by_key().count();
+    /// counts.to_stream().to("orders-by-customer");
+    /// ```
     pub fn to_stream(&self) -> Stream<'b, K, Option<V>> {
         let out = Edge::new();
         let next: Arc<super::edge::Records<K, Option<V>>> = Arc::clone(&out);

@@ -44,6 +44,22 @@ impl<K, V> fmt::Debug for TimeWindowedStream<'_, K, V> {
 
 impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
     /// Aggregates the records in tumbling, hopping or sliding windows.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::stream::{Builder, TestDriver, Tumbling, Windowed};
+    ///
+    /// let app = Builder::new("pages");
+    /// let minutes = Tumbling::of(Duration::from_secs(60));
+    /// app.stream::<String, ()>("visits").group_by_key().windowed_by(minutes).count().named("counts");
+    ///
+    /// let mut driver = TestDriver::new(app)?;
+    /// driver.push("visits", "/home".to_owned(), (), 61_000)?;
+    /// driver.push("visits", "/home".to_owned(), (), 62_000)?;
+    /// let rows = driver.table::<Windowed<String>, u64>("counts")?.rows()?;
+    /// assert_eq!((rows[0].key.start, rows[0].value), (60_000, 2));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn windowed_by(&self, windows: impl Into<TimeWindows>) -> TimeWindowedStream<'b, K, V>
     where
         K::Inner: Serde,

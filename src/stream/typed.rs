@@ -21,6 +21,16 @@ impl Builder {
     ///
     /// A record without a value cannot be decoded, unless the values are
     /// [optional](TypedTopic::optional_values).
+    ///
+    /// ```
+    /// use logstead::codec::Plain;
+    /// use logstead::stream::Builder;
+    /// use logstead::typed::TypedTopic;
+    ///
+    /// let amounts = TypedTopic::<String, u64>::new("amounts", Plain, Plain);
+    /// let app = Builder::new("alerts");
+    /// app.stream_of(&amounts).filter(|_, euros| *euros > 10_000).to("large-amounts");
+    /// ```
     pub fn stream_of<K: 'static, V: 'static>(&self, topic: &TypedTopic<K, V>) -> Stream<'_, K, V> {
         let id = self.graph().topic(topic.name());
         let topic = topic.clone();

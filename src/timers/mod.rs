@@ -69,6 +69,14 @@ impl Store {
     /// The ids of timers are not encrypted, because they are the keys of the records. With `SubjectKeys`, a timer
     /// belongs to the subject that its id names, and does not fire once that subject is forgotten.
     ///
+    /// ```
+    /// # use logstead::{Durability, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// // These timers survive a crash of the process, but a power loss can remove the last ones.
+    /// let timers = store.timers_with("reminders", TopicConfig::default().durability(Durability::PageCache))?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Store::timers`].
     pub fn timers_with(&self, name: &str, mut config: TopicConfig) -> Result<Timers> {
@@ -203,6 +211,18 @@ impl Timers {
     /// A record without a timestamp gets the time of firing. One without a key and a partition goes to the partition
     /// of the id.
     ///
+    /// ```
+    /// # use std::time::{Duration, SystemTime};
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// let timers = store.timers("deadlines")?;
+    /// let tomorrow = SystemTime::now() + Duration::from_secs(24 * 60 * 60);
+    /// timers.send_at("order-7", tomorrow, Record::to("orders").key("7").value("cancel"))?;
+    /// assert!(timers.get("order-7")?.is_some());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Partition::append`](crate::Partition::append), both for the timers' own topic and for
     /// the record's topic, if that would refuse it now. [`ErrorKind::InvalidTopic`] means that this topic is an event
@@ -225,6 +245,18 @@ impl Timers {
 
     /// Cancels a timer. Returns `true` if it was waiting, and then it never fires. Returns `false` if it has fired
     /// already, or if there was none. A timer of [`Timers::repeat`] is not set again.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// let timers = store.timers("deadlines")?;
+    /// timers.send_after("order-7", Duration::from_secs(900), Record::to("orders").value("cancel"))?;
+    /// assert!(timers.cancel("order-7")?);
+    /// assert!(!timers.cancel("order-7")?);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Timers::status`], and then nothing is cancelled, or those of
@@ -315,6 +347,18 @@ impl Timers {
     }
 
     /// Returns how many timers wait and how many cannot fire, and the last error.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// let timers = store.timers("deadlines")?;
+    /// timers.send_after("order-7", Duration::from_secs(900), Record::to("orders").value("cancel"))?;
+    /// let status = timers.status()?;
+    /// assert_eq!((status.waiting, status.failing), (1, 0));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of reading the topic. The state of the timers is unknown while a transaction that has changed

@@ -135,6 +135,16 @@ impl Topic {
     /// that a producer put into another partition, use [`Partition::last_of`]. Records of aborted transactions are left
     /// out, and [`Topic::isolation_level`] decides about those of open ones.
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// let prices = store.create_topic("prices", TopicConfig::keep_all().index_keys(true))?;
+    /// store.producer()?.send_all(["40", "45"].map(|cents| Record::to("prices").key("apple").value(cents)))?;
+    /// assert_eq!(prices.last_of("apple")?.unwrap().value(), Some(b"45".as_slice()));
+    /// assert!(prices.last_of("pear")?.is_none());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Partition::last_of`].
     pub fn last_of<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> Result<Option<SharedRecord>> {
@@ -161,6 +171,16 @@ impl Topic {
     ///
     /// If the topic has got more partitions, the records come from several of them, and those from before the
     /// partitions were added come first. `offsets` applies to each partition.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// let prices = store.create_topic("prices", TopicConfig::keep_all().index_keys(true))?;
+    /// store.producer()?.send_all(["40", "45"].map(|cents| Record::to("prices").key("apple").value(cents)))?;
+    /// let newest_first = prices.of_key("apple", ..)?.rev().collect::<Result<Vec<_>, _>>()?;
+    /// assert_eq!(newest_first[1].value(), Some(b"40".as_slice()));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Partition::of_key`].

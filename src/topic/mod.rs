@@ -675,6 +675,15 @@ impl Topic {
     /// Syncs all records that were appended before the call, so that they survive a power loss even in a
     /// [`PageCache`](crate::Durability::PageCache) topic. Flush your producers first.
     ///
+    /// ```
+    /// # use logstead::{Durability, Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// let clicks = store.create_topic("clicks", TopicConfig::keep_all().durability(Durability::PageCache))?;
+    /// store.producer()?.send(Record::to("clicks").value("/home"))?.wait()?;
+    /// clicks.sync()?; // only now does the click survive a power loss
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns an error if the store is closed or read-only, if the topic was deleted, or if a partition cannot be
     /// opened or synced.

@@ -354,6 +354,16 @@ impl Partition {
     /// Returns the last `count` records, or all if there are fewer, the oldest first. [`Partition::range`] with `rev()`
     /// returns the newest first.
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// store.producer()?.send_all(["a", "b", "c"].map(|value| Record::to("orders").value(value)))?;
+    /// let offsets: Vec<_> = orders.partition(0)?.last(2)?.iter().map(|record| record.offset()).collect();
+    /// assert_eq!(offsets, [1, 2]);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Partition::read`].
     pub fn last(&self, count: usize) -> Result<Records> {
@@ -436,6 +446,15 @@ impl Partition {
     }
 
     /// Returns the high watermark: one past the last committed record.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// let receipt = store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// assert_eq!(orders.partition(0)?.try_high_watermark()?, receipt.offset + 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Partition::try_log_start_offset`].

@@ -37,6 +37,18 @@ impl Partition {
     /// Returns the size of the batches with records that are neither deleted nor [released](Self::release_before). It
     /// includes those that are not committed yet. [`Partition::try_size_bytes`] has the size of the files.
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// let shard = orders.partition(0)?;
+    /// shard.release_before(shard.try_high_watermark()?)?;
+    /// assert_eq!(shard.live_bytes()?, 0);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Partition::try_log_start_offset`].
     pub fn live_bytes(&self) -> Result<u64> {

@@ -44,6 +44,19 @@ impl HandlerError {
     /// Creates an error for a failure that will last for `wait`, such as an HTTP answer with `Retry-After`. A worker
     /// pool tries the record again after this time instead of its own pause. That uses up one of the record's retries,
     /// but the circuit breaker does not count the failure.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::pool::HandlerError;
+    ///
+    /// fn check(status: u16) -> Result<(), HandlerError> {
+    ///     match status {
+    ///         200..300 => Ok(()),
+    ///         429 => Err(HandlerError::retry_after(Duration::from_secs(30), "too many requests")),
+    ///         _ => Err(format!("status {status}").into()),
+    ///     }
+    /// }
+    /// ```
     pub fn retry_after<E: Into<Box<dyn Error + Send + Sync>>>(wait: Duration, error: E) -> Self {
         HandlerError { wait: Some(wait), ..HandlerError::from(error) }
     }

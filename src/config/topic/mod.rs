@@ -597,6 +597,11 @@ impl TopicConfig {
     /// `compression.type`: the codec of this topic's batches, whatever the producers' settings are. By
     /// default (`producer`) each producer decides, so a log can contain batches of several codecs, and
     /// `Partition::append` does not compress.
+    ///
+    /// ```
+    /// # use logstead::{Compression, TopicConfig};
+    /// let config = TopicConfig::keep_all().compression(Compression::Lz4);
+    /// ```
     #[doc(alias = "compression.type")]
     #[must_use]
     pub fn compression(mut self, compression: Compression) -> Self {
@@ -658,6 +663,13 @@ impl TopicConfig {
 
     /// Creates a configuration from properties with Kafka's names. Settings that are not named keep their
     /// defaults.
+    ///
+    /// ```
+    /// # use logstead::TopicConfig;
+    /// let config = TopicConfig::from_properties([("cleanup.policy", "compact"), ("num.partitions", "4")])?;
+    /// assert!(TopicConfig::from_properties([("retention.ms", "soon")]).is_err());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) if a name is unknown or a value

@@ -115,6 +115,17 @@ impl TopicConfig {
     /// A group that has never committed an offset has read nothing, and begins at the first record unless
     /// `auto.offset.reset` is set. The offsets of these groups in the topic do not expire.
     /// [`Store::delete_records`](crate::Store::delete_records) ignores this setting.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// // Keep records for a day, and up to 1 GB of older ones that billing has not read.
+    /// let day = Duration::from_secs(24 * 60 * 60);
+    /// let config = TopicConfig::default().retention(day).hold_for(["billing"]).hold_max_bytes(1_000_000_000);
+    /// store.create_topic("orders", config)?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[doc(alias = "logstead.hold.groups")]
     #[must_use]
     pub fn hold_for<'g>(mut self, groups: impl IntoIterator<Item = &'g str>) -> Self {

@@ -375,6 +375,22 @@ impl View {
     /// rows also apply these events. If there are many events, for example because the view is new, call `update`
     /// before the view is needed, in a thread of its own.
     ///
+    /// ```
+    /// # use logstead::events::{Event, Events};
+    /// # use logstead::Store;
+    /// use logstead::events::Query;
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// # events.append("order-1", 0, [Event::new("placed", "2 apples")])?;
+    /// let states = events.view("states", Query::all(), |event, rows| {
+    ///     rows.put(event.stream(), event.kind());
+    ///     Ok(())
+    /// })?;
+    /// states.update()?;
+    /// assert_eq!(events.view_status("states")?.lag, 0);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns [`ErrorKind::ViewFailed`] if the function of the view fails. The view stays before this event then, and
     /// the next call tries again. Other errors are those of [`Events::read`] and [`Partition::append`]. After

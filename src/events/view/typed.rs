@@ -41,6 +41,14 @@ impl<K: 'static, V: 'static> ViewConfig<K, V> {
 
     /// Sets the version of the view. Change it when the query, the function or a type changes. A view that was stored
     /// with another version is deleted and built from the first event. Default 0, which [`Events::view`] has too.
+    ///
+    /// ```
+    /// use logstead::codec::Plain;
+    /// use logstead::events::ViewConfig;
+    ///
+    /// // Version 1 has counted cancelled orders too, so its rows must be computed again.
+    /// let config = ViewConfig::<String, u64>::new(Plain).version(2);
+    /// ```
     #[must_use]
     #[doc(alias = "rebuild")]
     pub fn version(mut self, version: u32) -> Self {
@@ -169,6 +177,23 @@ impl<K: 'static, V: 'static> TypedView<K, V> {
 
     /// Applies all committed events, and loads the rows in the order of their keys. Reads do this too. Call it when the
     /// program starts, so that the first read is as fast as the others.
+    ///
+    /// ```
+    /// # use logstead::events::{Event, Events};
+    /// # use logstead::Store;
+    /// use logstead::codec::Plain;
+    /// use logstead::events::{Query, ViewConfig};
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// # events.append("order-1", 0, [Event::new("placed", "2 apples")])?;
+    /// let config = ViewConfig::<String, u64>::new(Plain);
+    /// let versions = events.view_with("versions", Query::all(), config, |event, rows| {
+    ///     Ok(rows.put(event.stream(), &event.version())?)
+    /// })?;
+    /// versions.update()?; // before the first request arrives
+    /// assert_eq!(versions.get("order-1")?, Some(1));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`View::update`] and [`View::all`].

@@ -78,6 +78,23 @@ impl DeadLetterTopic {
     /// record or delete it at once. In a compacted topic, a record is refused unless it is still the last one of its
     /// key.
     ///
+    /// ```
+    /// # use logstead::pool::PoolConfig;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # let jobs = store.group("billing").from_beginning().jobs(["orders"], PoolConfig::service())?;
+    /// # jobs.recv()?.unwrap().reject("no such product");
+    /// # jobs.recv()?.unwrap().ack();
+    /// # jobs.stop()?;
+    /// let letters = store.dead_letters("billing.dead")?;
+    /// assert_eq!(letters.send_back()?.sent, 1);
+    /// assert_eq!(letters.send_back()?.sent, 0);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Producer::flush`](crate::Producer::flush), and an error if the keys of an encrypted
     /// dead-letter topic are missing. The report has the errors of single letters.

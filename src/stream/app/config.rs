@@ -111,6 +111,12 @@ impl AppConfig {
     /// Consumers of the results need [`IsolationLevel::ReadCommitted`](crate::IsolationLevel::ReadCommitted).
     /// They see the results after the commit. A [`state_store`](AppConfig::state_store) that keeps its rows must
     /// lose what it has not committed when the program ends.
+    ///
+    /// ```
+    /// use logstead::stream::AppConfig;
+    ///
+    /// let config = AppConfig::default().exactly_once(true); // for Builder::start_with
+    /// ```
     #[doc(alias = "processing.guarantee")]
     #[must_use]
     pub fn exactly_once(mut self, exactly_once: bool) -> Self {
@@ -159,6 +165,15 @@ impl AppConfig {
 
     /// How far the timestamp of a record may be ahead of the store's clock. A later record is not processed, and
     /// [`on_error`](AppConfig::on_error) decides what happens to it. By default there is no limit.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::pool::OnError;
+    /// use logstead::stream::AppConfig;
+    ///
+    /// // A device with a wrong clock cannot close the windows of all others.
+    /// let config = AppConfig::default().max_future(Duration::from_secs(3600)).on_error(OnError::Skip);
+    /// ```
     ///
     /// Set this if the application has windows and does not control the timestamps. Otherwise one record with a wrong
     /// time closes all windows, and the records after it are dropped as late.

@@ -234,6 +234,22 @@ impl RunningApp {
 
     /// Waits until the application ends because of an error.
     ///
+    /// ```
+    /// # use logstead::{ErrorKind, Record, Store, TopicConfig};
+    /// use logstead::stream::Builder;
+    ///
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.producer()?.send(Record::to("orders").value("no number"))?.wait()?;
+    /// let app = Builder::new("statistics");
+    /// app.stream::<(), u64>("orders").for_each(|_, amount| println!("{amount}"));
+    ///
+    /// // The topic has a value that is not a number.
+    /// let error = app.start(&store)?.join().unwrap_err();
+    /// assert!(matches!(error.kind(), ErrorKind::StreamFailed { .. }));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// - [`ErrorKind::StreamFailed`] if a record could not be processed and the application uses
     ///   [`OnError::Stop`]
@@ -249,6 +265,22 @@ impl RunningApp {
     /// It also waits for results that the application reads again, but not for records that others send later. If the
     /// results of a topic can come back to that topic, it waits until they no longer do.
     ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::stream::Builder;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # let app = Builder::new("statistics");
+    /// # app.stream::<String, String>("orders").group_by_key().count().named("orders-by-customer");
+    /// let running = app.start(&store)?;
+    /// store.producer()?.send(Record::to("orders").key("ada").value("1 plum"))?.wait()?;
+    /// assert!(running.wait_caught_up(Duration::from_secs(10))?); // the tables include this order now
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the error that ended the application.
     pub fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
@@ -257,6 +289,23 @@ impl RunningApp {
 
     /// Returns the rows of a table, by the name that [`Table::named`](super::Table::named) gave it. They can be
     /// read from any thread while the application runs.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::stream::Builder;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # let app = Builder::new("statistics");
+    /// # app.stream::<String, String>("orders").group_by_key().count().named("orders-by-customer");
+    /// let running = app.start(&store)?;
+    /// # running.wait_caught_up(Duration::from_secs(10))?;
+    /// let orders = running.table::<String, u64>("orders-by-customer")?;
+    /// assert_eq!(orders.get(&"ada".to_owned())?, Some(2));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns [`ErrorKind::UnknownTable`] if no table has this name.
@@ -274,6 +323,21 @@ impl RunningApp {
     }
 
     /// Returns how many records are missing in the results since this start, by the reason.
+    ///
+    /// ```
+    /// # use logstead::stream::Builder;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// # let app = Builder::new("statistics");
+    /// # app.stream::<String, String>("orders").group_by_key().count().named("orders-by-customer");
+    /// let running = app.start(&store)?;
+    /// let dropped = running.dropped();
+    /// assert_eq!((dropped.late, dropped.failed, dropped.missed), (0, 0, 0));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn dropped(&self) -> DroppedRecords {
         self.context.dropped()
     }
