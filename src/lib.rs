@@ -1,5 +1,9 @@
-//! An embedded commit log: topics, producers and consumer groups inside your program, stored in Apache Kafka's file
-//! format. There is no server. Calls block, and the most frequent ones can also be awaited, on any runtime.
+//! An embedded commit log and event store: topics, producers and consumer groups inside your program, stored in Apache
+//! Kafka's file format. There is no server. Calls block, and the most frequent ones can also be awaited, on any runtime.
+//!
+//! Use it when one program must keep records on one machine and work through them in order, even after a crash: for
+//! event sourcing, a job queue, an outbox or a buffer for uploads. It has no replicas and no network protocol, and it is
+//! not a database for rows that you update in place.
 //!
 //! ```
 //! use logstead::{Record, Store, TopicConfig};
@@ -9,10 +13,10 @@
 //! let store = Store::open(&dir)?;
 //! let flights = store.open_topic("flights", TopicConfig::keep_all())?;
 //!
-//! // When `wait` returns, the record survives a power cut.
+//! // When `wait` returns, the record survives a power loss.
 //! store.producer()?.send(Record::to("flights").key("N14228").value("EWR,IAH"))?.wait()?;
 //!
-//! // The group continues after these records, also after a restart.
+//! // The group continues after these records, even after a restart.
 //! let handled = store.group("board").catch_up(["flights"], |record| {
 //!     assert_eq!(record.value(), Some(b"EWR,IAH".as_slice()));
 //!     Ok(())
@@ -27,14 +31,117 @@
 //! # Ok::<(), logstead::Error>(())
 //! ```
 //!
-//! [`Group::catch_up`] handles what waits and returns, [`Group::consume`] gives a consumer that waits for more, and
-//! [`Partition::range`] iterates over offsets. All three begin at the first record, and leave out aborted transactions.
+//! # A tour
 //!
-//! Begin with the [tutorial](guide::tutorial) or the [recipes](guide::cookbook). For event sourcing, with aggregates,
-//! commands and projections, there is a [second tutorial](guide::event_tutorial). The module [`guide`] has all guides.
+//! A [`Store`] is a directory with topics. A [`Topic`] is a named log of [`Record`]s, each with a key, a value, headers
+//! and a timestamp. Reading a record does not remove it. Records leave by [retention](guide::retention), when they are
+//! too old or the topic is too large, or by [compaction](guide::compaction), which keeps the last one of each key.
 //!
-//! This page lists the types that most programs need. The others are in modules by subject. Settings have the names of
-//! Kafka's properties, so a search for `linger.ms` finds [`ProducerConfig::linger`].
+//! A topic has one or more [`Partition`]s. Each is an append-only sequence, in which a record has a fixed number, its
+//! [`Offset`]. One partition is enough until you want several consumers to share the work.
+//!
+//! ```text
+//!              topic "orders"                   group "billing"   group "audit"
+//!
+//!           +-> partition 0  [0][1][2][3]  -->  consumer A        consumer C
+//! producer -+-> partition 1  [0][1]        -->  consumer A        consumer C
+//!           +-> partition 2  [0][1][2]     -->  consumer B        consumer C
+//!                             offsets
+//! ```
+//!
+//! A [`Producer`] appends records. The key of a record chooses its partition, so the records of one key stay in order.
+//! [`Producer::send`] adds the record to a batch and returns a [`Delivery`], which you can wait for. Records that are
+//! sent together share one sync of the disk.
+//!
+//! A [`Group`] remembers how far it has read, by *committing* an offset for each partition. Each group gets all records,
+//! and its [`Consumer`]s divide the partitions among themselves. There are four usual ways to read:
+//!
+//! | to | use |
+//! |---|---|
+//! | handle the records that wait for a group, and return | [`Group::catch_up`] |
+//! | wait for new records, in your own loop of `poll` and `commit` | [`Group::consume`] |
+//! | let threads handle the records, with retries and dead letters | [`pool::WorkerPool`] |
+//! | look at a partition without a group | [`Partition::range`] |
+//!
+//! # Guarantees
+//!
+//! - **Durability.** With the default settings, a record whose delivery has completed survives a power loss, and no
+//!   consumer sees a record before that is so. You can [trade this for speed](guide::acks).
+//! - **Order.** Consumers get the records of a partition in the order of their offsets. There is no order between
+//!   partitions.
+//! - **At-least-once delivery.** A group that commits after it has handled its records misses none in a crash, but gets
+//!   those since its last commit again. A [`Transaction`] stores results and offsets atomically, so that each record
+//!   takes effect [exactly once](guide::transactions).
+//! - **Recovery.** [`Store::open`] recovers by itself after a crash. Reads verify checksums, and report corruption as an
+//!   error, with [few exceptions](guide::limits#corruption-that-can-go-unnoticed).
+//! - **One writing process.** It can have any number of threads. Other processes can
+//!   [read concurrently](Store::open_read_only), and send records through its [inbox](guide::inbox).
+//!
+//! # Two defaults that surprise
+//!
+//! The settings have Kafka's names and, with few exceptions, its defaults. Two of these can look like lost records:
+//!
+//! 1. **A topic deletes its records after seven days**, whether they were read or not, if you create it with
+//!    [`TopicConfig::default`]. Use [`TopicConfig::keep_all`] to keep them, or [`TopicConfig::queue_for`] to keep them
+//!    until a group has read them.
+//! 2. **A new group starts at the end** of a topic, and so skips the records that are already there, if it reads with
+//!    [`Group::consumer`] or [`Group::jobs`]. Call [`Group::from_beginning`] first. [`Group::catch_up`] and
+//!    [`Group::consume`] begin at the first record.
+//!
+//! Both log a warning, which you see if your program has a logger for the crate `log`.
+//!
+//! # An event store
+//!
+//! With the feature `events`, a topic can be an event store for event sourcing. It keeps its events forever, in one
+//! *stream* for each order, account or other entity. An append names the version that it expects the stream to have,
+//! so two writers cannot both act on the same old state. This is optimistic concurrency.
+//!
+//! ```
+//! # #[cfg(feature = "events")] {
+//! use logstead::Store;
+//! use logstead::codec::Plain;
+//! use logstead::events::{Event, Events, Query, ViewConfig};
+//!
+//! let store = Store::in_memory()?;
+//! let events = Events::open(&store, "cinema")?;
+//!
+//! // The version of a stream is the number of its events, so only the first booking succeeds.
+//! events.append("seat-1", 0, [Event::new("booked", "ada")])?;
+//! let second = events.append("seat-1", 0, [Event::new("booked", "bob")]);
+//! assert!(second.unwrap_err().is_conflict());
+//!
+//! // A projection, which the store keeps up to date: the guest of each seat.
+//! let config = ViewConfig::<String, Vec<u8>>::new(Plain);
+//! let guests = events.view_with("guests", Query::all(), config, |event, rows| {
+//!     Ok(rows.put(event.stream(), &event.data().to_vec())?)
+//! })?;
+//! assert_eq!(guests.get("seat-1")?, Some(b"ada".to_vec()));
+//! # }
+//! # Ok::<(), logstead::Error>(())
+//! ```
+//!
+//! The [tutorial on event sourcing](guide::event_tutorial) adds typed events, aggregates, commands and subscriptions.
+//!
+//! # Guides by task
+//!
+//! | you want to | read |
+//! |---|---|
+//! | write a first program | [tutorial](guide::tutorial), [writing and reading](guide::writing_and_reading) |
+//! | copy a job queue, an outbox, an upload buffer or a table | [cookbook](guide::cookbook) |
+//! | work through records | [groups](guide::groups), [worker pools](guide::worker_pool), [timers](guide::timers) |
+//! | avoid losses and duplicates | [acks](guide::acks), [transactions](guide::transactions) |
+//! | limit what is kept | [retention](guide::retention), [compaction](guide::compaction) |
+//! | find records by key | [keys](guide::keys) |
+//! | use event sourcing | [event stores](guide::events), [projections](guide::views) |
+//! | change events that are already stored | [changing events](guide::changing_events) |
+//! | protect or remove personal data | [encryption](guide::encryption), [erasing](guide::erasing) |
+//! | count, join and aggregate in windows | [streams](guide::streams) |
+//! | run a service | [running](guide::running), [backup](guide::backup), [metrics](guide::metrics) |
+//! | come from Kafka, or move to it | [Kafka](guide::kafka) |
+//! | look up a rule or a word | [rules](guide::rules), [limits](guide::limits), [glossary](guide::glossary) |
+//!
+//! This page lists the types that most programs need. The others are in modules by subject. The search knows Kafka's
+//! properties and the usual terms, so `linger.ms` finds [`ProducerConfig::linger`].
 //!
 //! # Features
 //!
@@ -43,12 +150,17 @@
 //! - `encryption`: topics whose values and headers are encrypted
 //! - `serde`: events, rows and records as JSON, for types with `Serialize` and `Deserialize`; settings from files
 //! - `futures`: consumers and subscriptions as a `futures_core::Stream`
-//! - `database`: views and stream tables that are larger than memory
+//! - `database`: projections and stream tables that are larger than memory
 //! - `bytes`: returns keys and values as `bytes::Bytes`
 //! - `metrics` and `tracing`: exports metrics and spans
 //! - `cli`: the command `logstead`, which reads, checks, changes and copies stores from the shell
 //! - `stream`: stream processing with tables, windows and joins
 //! - `testing`: a simulated disk for tests of programs that use this crate
+//!
+//! # Platforms
+//!
+//! The crate is tested on Linux, and for Windows under Wine. For macOS, iOS, Android and FreeBSD it
+//! [compiles, but is untested](guide::platforms).
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
@@ -168,7 +280,7 @@ pub use {
 /// Running a store: recovery, verification, maintenance, checkpoints, open transactions, and the exchange of topics
 /// with a broker.
 ///
-/// These types belong to methods of [`Store`] and [`StoreOptions`]. See [`guide::stores`] and [`guide::kafka`].
+/// These types belong to methods of [`Store`] and [`StoreOptions`]. See [`guide::running`] and [`guide::kafka`].
 pub mod admin {
     pub use crate::log::{Finding, PartitionReport, RecoveryEvent, VerifyReport};
     pub use crate::store::{
