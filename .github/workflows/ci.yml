@@ -24,6 +24,10 @@ jobs:
       - run: git config --global --add safe.directory "$PWD"
       - run: cargo install --locked cargo-deny@0.19.0
       - run: .ci/run
+      # .ci/run leaves these out, because they need the network and can change without a commit.
+      - name: Security advisories of the dependencies
+        if: ${{ !cancelled() }}
+        run: cargo deny --locked check advisories
 
   test:
     strategy:
