@@ -1,5 +1,5 @@
 //! Decides how many cases a long test tries. The unit tests and `tests/common` share this file, and
-//! `CONTRIBUTING.md` has the four sizes.
+//! `tests/README.md` has the four sizes.
 
 use std::ops::{Add, Div};
 

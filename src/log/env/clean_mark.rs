@@ -18,7 +18,8 @@ pub(crate) struct CleanMark {
     disk: Arc<dyn Storage>,
     root: PathBuf,
     is_kept: AtomicBool,
-    /// Locked while the mark is removed. True if the directory sync after a removal has failed.
+    /// Locked until the removal of the mark is synced, because no other change may come first. True if that sync has
+    /// failed.
     sync_failed: Mutex<bool>,
 }
 

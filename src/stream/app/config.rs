@@ -11,7 +11,7 @@ use crate::{ErrorKind, HandlerError, IsolationLevel, OnError, Result};
 
 type OpenState = dyn Fn(&str, i32) -> Result<Box<dyn StateStore>, HandlerError> + Send + Sync;
 
-/// The settings of a stream application, for [`Builder::start_with`](super::Builder::start_with).
+/// The settings of a stream application, for [`Builder::start_with`](crate::stream::Builder::start_with).
 ///
 /// ```
 /// use logstead::pool::OnError;

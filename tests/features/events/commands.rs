@@ -257,7 +257,8 @@ fn a_slow_command_is_decided_twice_at_most_while_other_commands_keep_coming() {
                     rival(day);
                     drop(sender);
                 });
-                // A decision lasts longer than a first turn, unless it is outdated before that.
+                // A decision lasts longer than a first turn, unless it is outdated before that. No event marks the end
+                // of a turn, so this waits for real time.
                 let _ = ended.recv_timeout(Duration::from_millis(if route == 2 { 100 } else { 1_300 }));
                 book(0)(room)
             });
