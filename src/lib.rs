@@ -1,9 +1,10 @@
 //! An embedded commit log and event store: topics, producers and consumer groups inside your program, stored in Apache
-//! Kafka's file format. There is no server. Calls block, and the most frequent ones can also be awaited, on any runtime.
+//! Kafka's file format. There is no server. Calls block, and the most frequent ones can also be awaited, on any
+//! runtime.
 //!
 //! Use it when one program must keep records on one machine and work through them in order, even after a crash: for
-//! event sourcing, a job queue, an outbox or a buffer for uploads. It has no replicas and no network protocol, and it is
-//! not a database for rows that you update in place.
+//! event sourcing, a job queue, an outbox or a buffer for uploads. It has no replicas and no network protocol, and it
+//! is not a database for rows that you update in place.
 //!
 //! ```
 //! use logstead::{Record, Store, TopicConfig};
@@ -53,8 +54,8 @@
 //! [`Producer::send`] adds the record to a batch and returns a [`Delivery`], which you can wait for. Records that are
 //! sent together share one sync of the disk.
 //!
-//! A [`Group`] remembers how far it has read, by *committing* an offset for each partition. Each group gets all records,
-//! and its [`Consumer`]s divide the partitions among themselves. There are four usual ways to read:
+//! A [`Group`] remembers how far it has read, by *committing* an offset for each partition. Each group gets all
+//! records, and its [`Consumer`]s divide the partitions among themselves. There are four usual ways to read:
 //!
 //! | to | use |
 //! |---|---|
@@ -72,7 +73,7 @@
 //! - **At-least-once delivery.** A group that commits after it has handled its records misses none in a crash, but gets
 //!   those since its last commit again. A [`Transaction`] stores results and offsets atomically, so that each record
 //!   takes effect [exactly once](guide::transactions).
-//! - **Recovery.** [`Store::open`] recovers by itself after a crash. Reads verify checksums, and report corruption as an
+//! - **Recovery.** [`Store::open`] recovers by itself after a crash. Reads verify checksums and report corruption as an
 //!   error, with [few exceptions](guide::limits#corruption-that-can-go-unnoticed).
 //! - **One writing process.** It can have any number of threads. Other processes can
 //!   [read concurrently](Store::open_read_only), and send records through its [inbox](guide::inbox).

@@ -283,6 +283,20 @@ impl Consumer {
 
     /// Sets the position to the end in every assigned partition: see [`Consumer::end_offsets`].
     ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// let mut consumer = store.consumer()?;
+    /// consumer.assign_all(["orders"])?;
+    /// consumer.seek_to_end()?; // only records that are sent from now on
+    /// assert!(consumer.poll(Duration::ZERO)?.is_empty());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns an error if a partition cannot be opened.
     pub fn seek_to_end(&mut self) -> Result<()> {

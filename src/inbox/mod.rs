@@ -341,6 +341,22 @@ impl Inbox {
     /// Like [`Inbox::reset`], even if the group has members. With their next poll they give the partitions back as in a
     /// rebalance, and continue at the new offsets. What they commit for these partitions before that has no effect.
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// use logstead::groups::ResetTo;
+    /// use logstead::inbox::Inbox;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir)?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// # store.close()?;
+    /// let plan = Store::open_read_only(dir)?.group("billing").plan_reset("orders", ResetTo::Earliest)?;
+    /// Inbox::open(dir)?.force_reset(&plan)?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns [`ErrorKind::RequestRefused`] for the group of a stream application, whose offsets belong to its state.
     /// See also [`Inbox`].
@@ -365,6 +381,21 @@ impl Inbox {
     }
 
     /// Deletes a group without members, like [`Group::delete`](crate::Group::delete).
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// use logstead::inbox::Inbox;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir)?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// # store.group("billing").catch_up(["orders"], |_| Ok(()))?;
+    /// # store.close()?;
+    /// Inbox::open(dir)?.delete_group("billing")?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// See [`Inbox`].
@@ -460,6 +491,22 @@ impl Inbox {
 
     /// Cancels a timer of [`Store::timers`] with this name, like [`Timers::cancel`](crate::timers::Timers::cancel).
     /// Returns `true` if it was waiting.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// use logstead::inbox::Inbox;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir)?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// # store.timers("deadlines")?.send_after("order-7", Duration::from_secs(900), Record::to("orders"))?;
+    /// # store.close()?;
+    /// assert!(Inbox::open(dir)?.cancel_timer("deadlines", "order-7")?);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// See [`Inbox`].

@@ -201,6 +201,16 @@ impl PoolConfig {
 
     /// `retry.backoff.ms`: how long a record waits for its first retry. The wait doubles with each further
     /// retry, and varies at random by up to 20 % (as in Kafka's `ExponentialBackoff`). Default 100 ms.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// // Retry after about 2, 4 and 8 seconds.
+    /// let config = PoolConfig::default()
+    ///     .retry_backoff(Duration::from_secs(2))
+    ///     .retry_backoff_max(Duration::from_secs(8));
+    /// ```
     #[doc(alias = "retry.backoff.ms")]
     #[doc(alias = "retry_backoff_ms")]
     #[must_use]
@@ -209,6 +219,13 @@ impl PoolConfig {
     }
 
     /// `retry.backoff.max.ms`: the longest wait for a retry, before the random variation. Default 1 s.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// let config = PoolConfig::default().retries(100).retry_backoff_max(Duration::from_secs(60));
+    /// ```
     #[doc(alias = "retry.backoff.max.ms")]
     #[doc(alias = "retry_backoff_max_ms")]
     #[must_use]
@@ -259,6 +276,13 @@ impl PoolConfig {
     /// About how many records the pool reads ahead of its handlers. They are shared equally among the
     /// partitions, and a partition that holds its share is paused. A partition can exceed its share by the
     /// records of one poll (`max.poll.records`), and its share is at least two batches. Default 1000.
+    ///
+    /// ```
+    /// use logstead::pool::{OrderBy, PoolConfig};
+    ///
+    /// // Let async tasks have up to 10,000 jobs at a time.
+    /// let config = PoolConfig::service().order_by(OrderBy::Key).buffered_records(10_000);
+    /// ```
     #[must_use]
     pub fn buffered_records(mut self, records: usize) -> Self {
         self.buffered_records = records;
@@ -277,6 +301,13 @@ impl PoolConfig {
     /// How long a partition that moves to another member waits for its records that are being handled. After
     /// that it moves anyway: these records are not committed, and the other member handles them again. Keep
     /// this below `max.poll.interval.ms`. Default 1 min.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// let config = PoolConfig::service().revoke_timeout(Duration::from_secs(10));
+    /// ```
     #[doc(alias = "revoke_timeout_ms")]
     #[must_use]
     pub fn revoke_timeout(self, duration: Duration) -> Self {
@@ -286,6 +317,12 @@ impl PoolConfig {
     /// The largest number of records in a batch of [`Group::run_batches`](crate::Group::run_batches), by default 500.
     /// For [`Group::run_transactional_with`](crate::Group::run_transactional_with) it is the largest number of records
     /// in a transaction, by default 1.
+    ///
+    /// ```
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// let config = PoolConfig::service().batch_records(100); // at most 100 rows in one INSERT
+    /// ```
     #[must_use]
     pub fn batch_records(mut self, records: usize) -> Self {
         self.batch_records = Some(records);
@@ -293,6 +330,12 @@ impl PoolConfig {
     }
 
     /// The largest size of a batch, counting keys and values. A larger record is a batch of its own. Default 1 MiB.
+    ///
+    /// ```
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// let config = PoolConfig::service().batch_bytes(256 * 1024); // for a server that limits the size of a request
+    /// ```
     #[must_use]
     pub fn batch_bytes(mut self, bytes: usize) -> Self {
         self.batch_bytes = bytes;
@@ -319,6 +362,12 @@ impl PoolConfig {
     /// How many records a second the threads of the pool hand to the handler at most, including retries. Time in which
     /// the pool was idle or paused is not made up for. A batch has at most the records of one second. Default: no
     /// limit.
+    ///
+    /// ```
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// let config = PoolConfig::service().threads(4).records_per_second(50); // all four threads together
+    /// ```
     #[must_use]
     pub fn records_per_second(mut self, records: u64) -> Self {
         self.records_per_second = Some(records);
@@ -326,6 +375,12 @@ impl PoolConfig {
     }
 
     /// Like [`records_per_second`](PoolConfig::records_per_second), for the bytes of keys and values.
+    ///
+    /// ```
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// let config = PoolConfig::service().bytes_per_second(100_000); // for a slow uplink
+    /// ```
     #[must_use]
     pub fn bytes_per_second(mut self, bytes: u64) -> Self {
         self.bytes_per_second = Some(bytes);
@@ -347,6 +402,12 @@ impl PoolConfig {
     /// While new urgent records keep all threads busy, the others wait. Retries of urgent records do not block the
     /// others: while any topic has new records, retries get at most half of the calls. An urgent batch does not wait to
     /// fill up if a less urgent one is ready.
+    ///
+    /// ```
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// let config = PoolConfig::service().prefer_topics(["password-resets", "newsletters"]);
+    /// ```
     #[must_use]
     pub fn prefer_topics<'t>(mut self, topics: impl IntoIterator<Item = &'t str>) -> Self {
         self.preferred_topics = topics.into_iter().map(str::to_owned).collect();
@@ -380,6 +441,13 @@ impl PoolConfig {
     /// [`PoolProgress::missed`](super::PoolProgress::missed), and reports the error as its last one, in
     /// [`Store::stats`](crate::Store::stats) and to the logger. The group does not get these records after a repair.
     /// Default `false`: the pool ends with the error, and so does the next one.
+    ///
+    /// ```
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// // Stop at a corrupt record, so that the group gets it after a repair.
+    /// let config = PoolConfig::service().skip_damaged(false);
+    /// ```
     #[must_use]
     pub fn skip_damaged(mut self, skips: bool) -> Self {
         self.skips_damaged = skips;

@@ -214,6 +214,12 @@ impl StoreOptions {
     ///
     /// Files with unsynced data stay open. To limit their number, an append syncs the oldest of them once
     /// they exceed half of this setting.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// // Leave most descriptors to the sockets of a server.
+    /// let options = Store::options().max_open_files(128);
+    /// ```
     #[must_use]
     pub fn max_open_files(mut self, files: usize) -> Self {
         self.max_open_files = Some(files.max(MIN_OPEN_FILES));

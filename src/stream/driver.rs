@@ -254,6 +254,18 @@ impl TestDriver {
 
     /// Returns the records that the topology has sent to any topic since the last call, in their order.
     ///
+    /// ```
+    /// use logstead::stream::{Builder, TestDriver};
+    ///
+    /// let app = Builder::new("shipping");
+    /// app.stream::<String, u64>("orders").to("parcels");
+    ///
+    /// let mut driver = TestDriver::new(app)?;
+    /// driver.push("orders", "ada".to_owned(), 20_u64, 0)?;
+    /// assert_eq!(driver.read_all::<String, u64>()?[0].topic, "parcels");
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns [`ErrorKind::StreamFailed`] if the keys or values have other types.
     pub fn read_all<K: Data, V: Data>(&mut self) -> Result<Vec<TestRecord<K, V>>> {

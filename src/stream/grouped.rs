@@ -84,6 +84,13 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
 impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
     /// Puts all records into one group with the key `()`, for a total or for windows without a key. One task processes
     /// this group.
+    ///
+    /// ```
+    /// use logstead::stream::Builder;
+    ///
+    /// let app = Builder::new("shop");
+    /// app.stream::<String, u64>("orders").group_all().reduce(|sum, euros| sum + euros).named("revenue");
+    /// ```
     pub fn group_all(&self) -> GroupedStream<'b, (), V> {
         self.select_key(|_, _| ()).group_by_key()
     }

@@ -15,6 +15,14 @@ use super::task::Task;
 impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// Joins each record with the current row of its key in a table. Records whose key has no row are left
     /// out. Only records of the stream give results, not changes of the table.
+    ///
+    /// ```
+    /// use logstead::stream::Builder;
+    ///
+    /// let app = Builder::new("billing");
+    /// let prices = app.table::<String, u64>("prices");
+    /// app.stream::<String, u64>("orders").join_table(&prices, |count, cents| count * cents).to("invoices");
+    /// ```
     pub fn join_table<T: Stored, R: 'static>(
         &self,
         table: &Table<'b, K::Inner, T>,
@@ -24,6 +32,16 @@ impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     }
 
     /// Like [`Stream::join_table`], but also with the records whose key has no row.
+    ///
+    /// ```
+    /// use logstead::stream::Builder;
+    ///
+    /// let app = Builder::new("billing");
+    /// let discounts = app.table::<String, u64>("discounts");
+    /// app.stream::<String, u64>("orders")
+    ///     .left_join_table(&discounts, |cents, discount| cents.saturating_sub(*discount.unwrap_or(&0)))
+    ///     .to("invoices");
+    /// ```
     pub fn left_join_table<T: Stored, R: 'static>(
         &self,
         table: &Table<'b, K::Inner, T>,

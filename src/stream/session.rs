@@ -43,6 +43,16 @@ impl<'b, K: Data, V: Data> GroupedStream<'b, K, V> {
     ///
     /// A closed session does not change. So a record that is later than the grace period can begin or extend a session
     /// that is near a closed one of its key, or overlaps it. A grace period that covers each delay prevents that.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::stream::{Builder, Session};
+    ///
+    /// // A visit ends after half an hour without a click.
+    /// let app = Builder::new("visits");
+    /// let visit = Session::of(Duration::from_secs(30 * 60));
+    /// app.stream::<String, ()>("clicks").group_by_key().by_session(visit).count().named("clicks-per-visit");
+    /// ```
     pub fn by_session(&self, session: Session) -> SessionWindowedStream<'b, K, V>
     where
         K::Inner: Serde,

@@ -161,6 +161,15 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
     }
 
     /// Replaces the key and the value of each record, and leaves it out if `map` returns `None`.
+    ///
+    /// ```
+    /// use logstead::stream::Builder;
+    ///
+    /// let app = Builder::new("import");
+    /// app.stream::<(), String>("lines")
+    ///     .filter_map(|_, line| line.split_once('=').map(|(name, value)| (name.to_owned(), value.to_owned())))
+    ///     .to("settings");
+    /// ```
     pub fn filter_map<K2: 'static, V2: 'static>(
         &self,
         map: impl Fn(&K, &V) -> Option<(K2, V2)> + Send + Sync + 'static,
@@ -174,6 +183,13 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
     }
 
     /// Replaces the value of each record, and leaves it out if `map` returns `None`.
+    ///
+    /// ```
+    /// use logstead::stream::Builder;
+    ///
+    /// let app = Builder::new("import");
+    /// app.stream::<String, String>("texts").filter_map_values(|_, text| text.parse::<u64>().ok()).to("numbers");
+    /// ```
     pub fn filter_map_values<V2: 'static>(
         &self,
         map: impl Fn(&K, &V) -> Option<V2> + Send + Sync + 'static,
@@ -182,6 +198,15 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
     }
 
     /// Replaces each record by any number of records with the same key.
+    ///
+    /// ```
+    /// use logstead::stream::Builder;
+    ///
+    /// let app = Builder::new("words");
+    /// app.stream::<(), String>("lines")
+    ///     .flat_map_values(|_, line| line.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
+    ///     .to("words");
+    /// ```
     pub fn flat_map_values<V2: 'static, I: IntoIterator<Item = V2>>(
         &self,
         map: impl Fn(&K, &V) -> I + Send + Sync + 'static,
@@ -197,6 +222,13 @@ impl<'b, K: 'static, V: 'static> Stream<'b, K, V> {
     }
 
     /// Replaces the key of each record.
+    ///
+    /// ```
+    /// use logstead::stream::Builder;
+    ///
+    /// let app = Builder::new("accounts");
+    /// app.stream::<u64, String>("emails").select_key(|_, email| email.to_lowercase()).to("emails-by-address");
+    /// ```
     pub fn select_key<K2: 'static>(
         &self,
         select: impl Fn(&K, &V) -> K2 + Send + Sync + 'static,

@@ -57,6 +57,16 @@ struct EmitRule<K> {
 impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
     /// Emits one result for each window, after the window has closed.
     ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::stream::{Builder, Tumbling};
+    ///
+    /// let app = Builder::new("pages");
+    /// let minutes = Tumbling::of(Duration::from_secs(60));
+    /// let counts = app.stream::<String, ()>("visits").group_by_key().windowed_by(minutes).count();
+    /// counts.suppress_until_window_closes().to_stream().to("visits-per-minute");
+    /// ```
+    ///
     /// Time advances only with records. So the last windows wait until a later record of any key arrives.
     ///
     /// After a left or an outer join of two windowed tables, a window can be emitted twice. If one table lags behind

@@ -150,7 +150,7 @@ fn check_has_timers(topic: &crate::Topic) -> Result<()> {
 ///
 /// | failure | what happens to the timers |
 /// |---|---|
-/// | The target topic is gone, full or has failed, or refuses the record. | Those for that topic are retried within a minute. |
+/// | The target topic is gone, full or has failed, or refuses the record. | Its timers are retried within a minute. |
 /// | A transaction in the timers' own topic cannot be ended. | Calls wait up to a second, then return the cause. |
 /// | A sync of that topic or of `__transaction_state` has failed. | All wait for `Store::recover` or the next start. |
 /// | The store is restored from a backup. | Those that were waiting at the backup fire again. |

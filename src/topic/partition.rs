@@ -416,6 +416,15 @@ impl Partition {
     ///
     /// The store's timestamps can be a few milliseconds behind `SystemTime::now`, so subtract a margin from that.
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// store.producer()?.send_all([1_000, 2_000].map(|time| Record::to("orders").timestamp_ms(time)))?;
+    /// assert_eq!(orders.partition(0)?.offset_for_time(1_500)?, Some((1, 2_000)));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Partition::read`].
     pub fn offset_for_time(&self, timestamp_ms: i64) -> Result<Option<(Offset, i64)>> {
@@ -430,6 +439,17 @@ impl Partition {
     }
 
     /// Returns the first offset that can be read.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// store.delete_records("orders", 0, 1)?;
+    /// assert_eq!(orders.partition(0)?.try_log_start_offset()?, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns an error if the store is closed, the topic was deleted, or the partition cannot be opened.
@@ -486,6 +506,16 @@ impl Partition {
     }
 
     /// Returns one past the last record that was written, committed or not.
+    ///
+    /// ```
+    /// # use logstead::{Acks, Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// let partition = orders.partition(0)?;
+    /// partition.append([Record::without_topic().value("2 apples")], None, Acks::Leader)?;
+    /// assert_eq!(partition.try_log_end_offset()?, 1); // even before the record is committed
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Partition::try_log_start_offset`].

@@ -83,6 +83,12 @@ impl TopicConfig {
 
     /// `retention.bytes`: the oldest segments of a partition are deleted as long as at least this much
     /// remains. `None`, or -1 as a property, means no limit. Default `None`.
+    ///
+    /// ```
+    /// # use logstead::TopicConfig;
+    /// // Each partition keeps about its last gigabyte, however old that is.
+    /// let config = TopicConfig::keep_all().retention_bytes(1_000_000_000);
+    /// ```
     #[doc(alias = "retention.bytes")]
     #[must_use]
     pub fn retention_bytes(mut self, bytes: impl Into<Option<u64>>) -> Self {
