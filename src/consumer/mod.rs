@@ -283,6 +283,20 @@ impl Consumer {
 
     /// Sets the position to the end in every assigned partition: see [`Consumer::end_offsets`].
     ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// let mut consumer = store.consumer()?;
+    /// consumer.assign_all(["orders"])?;
+    /// consumer.seek_to_end()?; // only records that are sent from now on
+    /// assert!(consumer.poll(Duration::ZERO)?.is_empty());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns an error if a partition cannot be opened.
     pub fn seek_to_end(&mut self) -> Result<()> {
@@ -432,7 +446,7 @@ impl Consumer {
     /// The store's timestamps can be a few milliseconds behind `SystemTime::now`, so subtract a margin from that.
     ///
     /// # Errors
-    /// Returns an error if a topic or partition does not exist, or if damaged records prevent the search.
+    /// Returns an error if a topic or partition does not exist, or if corrupt records prevent the search.
     pub fn offsets_for_times<'t>(
         &self,
         times: impl IntoIterator<Item = (&'t str, i32, i64)>,
@@ -522,8 +536,8 @@ impl Consumer {
     /// - [`ErrorKind::FencedInstance`], [`ErrorKind::InconsistentStrategies`],
     ///   [`ErrorKind::InvalidAssignment`] or [`ErrorKind::OffsetsDamaged`] if the consumer cannot take part
     ///   in its group
-    /// - [`ErrorKind::Corrupt`] if the next records are damaged. The position does not change. Seek to
-    ///   [`Error::resume_at`] to continue after the damage.
+    /// - [`ErrorKind::Corrupt`] if the next records are corrupt. The position does not change. Seek to
+    ///   [`Error::resume_at`] to continue after the corruption.
     /// - [`ErrorKind::OffsetOutOfRange`] if the position no longer exists, and [`ErrorKind::NoPosition`] if
     ///   there is none. Both occur only if `auto.offset.reset` is `none`.
     /// - the error of the [`RebalanceListener`]

@@ -176,9 +176,10 @@ pub fn given<A: Aggregate>(events: impl IntoIterator<Item = A::Event>) -> A {
 
 /// Loads aggregates of one type and executes commands on them. Created by [`Events::aggregates`].
 ///
-/// It caches the states that were used last, so that only new events have to be read. Clones share them. From 256
-/// events on it keeps two states of a stream, and applies each event to both instead of cloning one. A command still
-/// clones the state if the program holds on to earlier results, or if the aggregate has its own `decode`.
+/// It caches the states that were used last, so that only new events have to be read. Clones share them. A large state
+/// is expensive to clone. So for a stream with 256 events or more it keeps two copies of the state, and applies each
+/// event to both. A command still clones the state if the program holds on to earlier results, or if the aggregate has
+/// its own `decode`.
 #[doc(alias = "aggregate", alias = "repository")]
 pub struct Aggregates<A> {
     pub(super) events: Events,
@@ -478,6 +479,26 @@ impl Events {
     ///
     /// From now on, a query by kind also matches an event that was stored with another kind, if this type reads it as
     /// one of the kinds that the query names: see [`guide::changing_events`](crate::guide::changing_events).
+    ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Event, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>();
+    /// counters.execute("visits", |_| Ok::<_, logstead::Error>([Counted]))?;
+    /// assert_eq!(counters.load("visits")?.count, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn aggregates<A: Aggregate>(&self) -> Aggregates<A> {
         self.inner.types.add(A::changes());
         let states = Arc::new(Mutex::new(RecentCache::new(CACHED_STATES)));
@@ -538,8 +559,32 @@ impl<A: Aggregate> Aggregates<A> {
     /// Stores snapshots like [`Aggregates::snapshots`], but encodes them with a codec such as `Json`. A state that
     /// the codec would not give back is not stored, and a snapshot that it cannot decode is replaced by the events.
     ///
-    /// `Json` also notices a new field with `#[serde(skip_serializing_if)]`, except in or beside a flattened struct.
-    /// A field with `#[serde(skip)]` is not stored, and has its default value when the snapshot is loaded.
+    /// `Json` also notices a new field with `#[serde(skip_serializing_if)]`, except in a flattened struct, or in a
+    /// struct that has one. A field with `#[serde(skip)]` is not stored, and has its default value when the snapshot is
+    /// loaded.
+    ///
+    /// ```
+    /// # #[cfg(feature = "serde")] {
+    /// # use logstead::events::{Event, Events};
+    /// # use logstead::Store;
+    /// use logstead::codec::Json;
+    ///
+    /// # use logstead::events::{EventType, TypedAggregate};
+    /// # #[derive(serde::Serialize, serde::Deserialize)]
+    /// # struct Counted {}
+    /// # impl EventType for Counted {}
+    /// # impl TypedAggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// #[derive(Clone, Default, serde::Serialize, serde::Deserialize)]
+    /// struct Counter { count: u64 }
+    ///
+    /// let counters = events.aggregates::<Counter>().snapshots_with("counter-v1", 1_000, Json)?;
+    /// # }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Aggregates::snapshots`].
@@ -548,6 +593,29 @@ impl<A: Aggregate> Aggregates<A> {
     }
 
     /// Returns the current state of a stream. If there are no events, this is the default.
+    ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// use logstead::events::Event;
+    ///
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>(); // a Counter counts its events
+    /// events.append("visits", 0, [Event::new("counted", ""), Event::new("counted", "")])?;
+    /// let counter = counters.load("visits")?;
+    /// assert_eq!((counter.count, counter.version()), (2, 2));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent) if an event cannot be decoded, and the
@@ -563,6 +631,28 @@ impl<A: Aggregate> Aggregates<A> {
     /// Returns the state that a stream had at a version. If it has fewer events, this is the current state, as
     /// [`Loaded::version`] shows.
     ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// use logstead::events::Event;
+    ///
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>(); // a Counter counts its events
+    /// events.append("visits", 0, [Event::new("counted", ""), Event::new("counted", "")])?;
+    /// assert_eq!(counters.load_at_version("visits", 1)?.count, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Aggregates::load`].
     pub fn load_at_version(&self, stream: &str, version: u64) -> Result<Loaded<A>> {
@@ -571,6 +661,28 @@ impl<A: Aggregate> Aggregates<A> {
 
     /// Returns the state that a stream had at a time, in milliseconds since 1970: the state before its first event with
     /// a later timestamp. This reads the stream from its first event.
+    ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// use logstead::events::Event;
+    ///
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>(); // a Counter counts its events
+    /// events.append("visits", 0, [1_000, 2_000].map(|time| Event::new("counted", "").timestamp_ms(time)))?;
+    /// assert_eq!(counters.load_at_time("visits", 1_500)?.count, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Aggregates::load`].
@@ -652,7 +764,7 @@ impl<A: Aggregate> Aggregates<A> {
     /// Applies the committed events that follow `cached`, up to `limit`.
     ///
     /// Returns `None` if `cached` is the state of a stream and its last event no longer exists. That happens if the
-    /// stream's encryption key was deleted, or if a power cut has removed events of a `PageCache` topic.
+    /// stream's encryption key was deleted, or if a power loss has removed events of a `PageCache` topic.
     pub(super) fn catch_up(
         &self,
         scope: &Scope,

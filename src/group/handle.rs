@@ -31,8 +31,8 @@ use crate::types::TopicPartition;
 /// restored from an older copy. The recovery report lists this only for partitions that were opened together with the
 /// store.
 ///
-/// If `__consumer_offsets` is damaged, groups that have never committed get `ErrorKind::OffsetsDamaged` too, because
-/// their commits could be the lost ones. That ends a week after the damaged records were written, or after
+/// If `__consumer_offsets` is corrupt, groups that have never committed get `ErrorKind::OffsetsDamaged` too, because
+/// their commits could be the lost ones. That ends a week after the corrupt records were written, or after
 /// `offsets.retention.minutes` if it is set.
 ///
 /// ```
@@ -152,8 +152,8 @@ impl Group {
         Ok(cell)
     }
 
-    /// Returns the members, their partitions, and the state of the group. An unknown group is returned as
-    /// empty. A read-only store beside a writer lists no members, and returns
+    /// Returns the members, their partitions, and the state of the group. An unknown group is returned as empty. While
+    /// another process writes to the store, a read-only store lists no members, and returns
     /// [`GroupState::Unknown`](crate::groups::GroupState::Unknown).
     ///
     /// # Errors
@@ -211,6 +211,19 @@ impl Group {
 
     /// Returns how many bytes of a topic follow the durable offsets of the group, in whole batches as they are stored.
     /// A partition without an offset counts completely. This needs one search in each partition, and no sync.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// let billing = store.group("billing");
+    /// assert!(billing.unread_bytes("orders")? > 0);
+    /// billing.catch_up(["orders"], |_| Ok(()))?;
+    /// assert_eq!(billing.unread_bytes("orders")?, 0);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns [`ErrorKind::UnknownTopic`], [`ErrorKind::OffsetsDamaged`], or the error of opening a partition.

@@ -55,7 +55,8 @@ fn unexpected() -> Error {
         .into()
 }
 
-/// Hands requests to the process that has a store open. If there is none, each call opens the store itself.
+/// Lets another process write to a store: it passes each request to the process that has the store open. If there is
+/// none, each call opens the store itself.
 ///
 /// The handle is cheap to clone, and threads can share it. Like a store, it must not be open at a `fork()`.
 ///
@@ -137,7 +138,21 @@ impl Inbox {
     }
 
     /// Sets how long a call waits for its answer. Default 30 seconds. A request that nobody has taken by then is never
-    /// carried out, also if its caller has died. A call that has opened the store itself takes as long as it needs.
+    /// carried out, even if its caller has died. A call that has opened the store itself takes as long as it needs.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// use logstead::inbox::Inbox;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir)?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// let inbox = Inbox::open(dir)?.timeout(Duration::from_secs(5));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
@@ -188,6 +203,21 @@ impl Inbox {
     /// group that has committed again, a change of settings that the topic does not have now, the creation of a topic
     /// that may have been deleted, the cancelling of a timer, and the abort of a transaction. Look at the store then,
     /// and make a new call if it is needed. Records keep the partitions of the first attempt.
+    ///
+    /// ```
+    /// # use logstead::{ErrorKind, Record};
+    /// use logstead::inbox::Inbox;
+    ///
+    /// fn send_once(inbox: &Inbox, record: Record<'_>) -> logstead::Result<()> {
+    ///     match inbox.send_all([record]) {
+    ///         // A second `send_all` could store the record twice.
+    ///         Err(error) if matches!(error.kind(), ErrorKind::RequestInDoubt { .. }) => {
+    ///             inbox.ask_again(&error).map(drop)
+    ///         }
+    ///         result => result.map(drop),
+    ///     }
+    /// }
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of that call. For an error of another kind it returns that error.
@@ -261,7 +291,7 @@ impl Inbox {
     /// consumer continues at its offset.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::TopicDeleted`] if a topic that the consumer has read was deleted, also if there is a new
+    /// Returns [`ErrorKind::TopicDeleted`] if a topic that the consumer has read was deleted, even if there is a new
     /// one with its name, and [`ErrorKind::NoGroup`] if the consumer belongs to no group. See also [`Inbox`].
     pub fn commit(&self, consumer: &mut Consumer) -> Result<()> {
         consumer.commit_through(|group, advances| {
@@ -308,8 +338,24 @@ impl Inbox {
         self.apply_reset(plan, false)
     }
 
-    /// Like [`Inbox::reset`], also if the group has members. With their next poll they give the partitions back as in a
+    /// Like [`Inbox::reset`], even if the group has members. With their next poll they give the partitions back as in a
     /// rebalance, and continue at the new offsets. What they commit for these partitions before that has no effect.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// use logstead::groups::ResetTo;
+    /// use logstead::inbox::Inbox;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir)?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// # store.close()?;
+    /// let plan = Store::open_read_only(dir)?.group("billing").plan_reset("orders", ResetTo::Earliest)?;
+    /// Inbox::open(dir)?.force_reset(&plan)?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns [`ErrorKind::RequestRefused`] for the group of a stream application, whose offsets belong to its state.
@@ -335,6 +381,21 @@ impl Inbox {
     }
 
     /// Deletes a group without members, like [`Group::delete`](crate::Group::delete).
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// use logstead::inbox::Inbox;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir)?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// # store.group("billing").catch_up(["orders"], |_| Ok(()))?;
+    /// # store.close()?;
+    /// Inbox::open(dir)?.delete_group("billing")?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// See [`Inbox`].
@@ -377,8 +438,8 @@ impl Inbox {
     /// Deletes the records below an offset and returns the new start, like [`Store::delete_records`].
     ///
     /// # Errors
-    /// Returns [`ErrorKind::RequestRefused`] for a negative offset: the end of a partition is different for a repeat.
-    /// See also [`Inbox`].
+    /// Returns [`ErrorKind::RequestRefused`] for a negative offset: it means the end of the partition, so a repeated
+    /// request would delete more. See also [`Inbox`].
     pub fn delete_records(&self, topic: &str, partition: i32, before: Offset) -> Result<Offset> {
         if before < 0 {
             return Err(refused("the offset is negative; name the first offset that is to stay"));
@@ -430,6 +491,22 @@ impl Inbox {
 
     /// Cancels a timer of [`Store::timers`] with this name, like [`Timers::cancel`](crate::timers::Timers::cancel).
     /// Returns `true` if it was waiting.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// use logstead::inbox::Inbox;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir)?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// # store.timers("deadlines")?.send_after("order-7", Duration::from_secs(900), Record::to("orders"))?;
+    /// # store.close()?;
+    /// assert!(Inbox::open(dir)?.cancel_timer("deadlines", "order-7")?);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// See [`Inbox`].

@@ -18,7 +18,8 @@ pub enum OrderBy {
     ///
     /// If a key has moved because the topic got more partitions, its records in the old partition come first. If
     /// another member has that partition, the key waits until that member has committed all records from before the
-    /// growth. This does not hold for partitions that a broker or an earlier version has added.
+    /// partitions were added. This needs the file `logstead-growth` to record that addition, which it does not if a
+    /// broker has added them.
     Key,
 }
 
@@ -118,7 +119,7 @@ impl PoolConfig {
     ///    [`HandlerError::retry_after`], and the time on a full disk, do not count.
     /// 4. Dead letters are kept whole in the topic `<group>.dead`, which the pool creates. You can
     ///    [send them back](super::DeadLetterTopic::send_back) from there.
-    /// 5. Damaged records are [skipped and counted](PoolConfig::skip_damaged).
+    /// 5. Corrupt records are [skipped and counted](PoolConfig::skip_damaged).
     ///
     /// ```
     /// use std::time::Duration;
@@ -142,9 +143,9 @@ impl PoolConfig {
     /// # Ok::<(), logstead::Error>(())
     /// ```
     ///
-    /// Order is kept and no record is lost, which has a price. In a single partition in order, a bad record looks like
-    /// an outage, and holds up the others for 36 hours. And if only one customer's server is down, its records become
-    /// dead letters after an hour, unless the handler returns `retry_after`.
+    /// Order is kept and no record is lost, which has a price. With one partition and the default order, a bad record
+    /// looks like an outage, and holds up the others for 36 hours. And if only one customer's server is down, its
+    /// records become dead letters after an hour, unless the handler returns `retry_after`.
     ///
     /// The other setters still apply. [`PoolConfig::retries`] is an upper bound for each run, and
     /// [`PoolConfig::on_error`] replaces the topic. [`guide::worker_pool`](crate::guide::worker_pool) has the details.
@@ -168,12 +169,14 @@ impl PoolConfig {
         self
     }
 
-    /// Which records are handled one after another. Default [`OrderBy::Partition`].
+    /// Sets which records must be handled in order, one at a time. All others are handled concurrently. Default
+    /// [`OrderBy::Partition`].
     ///
-    /// With `OrderBy::Key`, the metadata of a committed offset says which later records are done, so the next pool
-    /// leaves them out after a stop or a rebalance. If hundreds of records wait in a partition, the list goes to the
-    /// topic `__logstead_done`. If that fails, as in a full store, and after a reset of the group, the later records
-    /// are handled again.
+    /// With `OrderBy::Key`, later records can be done while an earlier one still waits, and the committed offset cannot
+    /// move past that one. So the pool lists the done records in the metadata of the offset, and the next pool leaves
+    /// them out after a stop or a rebalance. If hundreds of records wait in a partition, the list is too long for that,
+    /// and goes to the topic `__logstead_done`. If it cannot be written, as in a full store, or if the group is reset,
+    /// the done records are handled again.
     #[must_use]
     pub fn order_by(mut self, order: OrderBy) -> Self {
         self.order = order;
@@ -198,6 +201,16 @@ impl PoolConfig {
 
     /// `retry.backoff.ms`: how long a record waits for its first retry. The wait doubles with each further
     /// retry, and varies at random by up to 20 % (as in Kafka's `ExponentialBackoff`). Default 100 ms.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// // Retry after about 2, 4 and 8 seconds.
+    /// let config = PoolConfig::default()
+    ///     .retry_backoff(Duration::from_secs(2))
+    ///     .retry_backoff_max(Duration::from_secs(8));
+    /// ```
     #[doc(alias = "retry.backoff.ms")]
     #[doc(alias = "retry_backoff_ms")]
     #[must_use]
@@ -206,6 +219,13 @@ impl PoolConfig {
     }
 
     /// `retry.backoff.max.ms`: the longest wait for a retry, before the random variation. Default 1 s.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// let config = PoolConfig::default().retries(100).retry_backoff_max(Duration::from_secs(60));
+    /// ```
     #[doc(alias = "retry.backoff.max.ms")]
     #[doc(alias = "retry_backoff_max_ms")]
     #[must_use]
@@ -244,9 +264,9 @@ impl PoolConfig {
         self.breaker_pause_max_ms(to_ms(duration))
     }
 
-    /// How often the offsets of what is done are committed. After the start the pause begins at 100 ms and
-    /// doubles up to this. They are also committed when partitions are given back and when the pool stops.
-    /// Default 5 s, as `auto.commit.interval.ms`.
+    /// How often the offsets of the finished records are committed. The first commit comes 100 ms after the start, and
+    /// the interval then doubles until it reaches this value. The offsets are also committed when partitions are given
+    /// back and when the pool stops. Default 5 s, as `auto.commit.interval.ms`.
     #[doc(alias = "commit_interval_ms")]
     #[must_use]
     pub fn commit_interval(self, duration: Duration) -> Self {
@@ -256,6 +276,13 @@ impl PoolConfig {
     /// About how many records the pool reads ahead of its handlers. They are shared equally among the
     /// partitions, and a partition that holds its share is paused. A partition can exceed its share by the
     /// records of one poll (`max.poll.records`), and its share is at least two batches. Default 1000.
+    ///
+    /// ```
+    /// use logstead::pool::{OrderBy, PoolConfig};
+    ///
+    /// // Let async tasks have up to 10,000 jobs at a time.
+    /// let config = PoolConfig::service().order_by(OrderBy::Key).buffered_records(10_000);
+    /// ```
     #[must_use]
     pub fn buffered_records(mut self, records: usize) -> Self {
         self.buffered_records = records;
@@ -274,6 +301,13 @@ impl PoolConfig {
     /// How long a partition that moves to another member waits for its records that are being handled. After
     /// that it moves anyway: these records are not committed, and the other member handles them again. Keep
     /// this below `max.poll.interval.ms`. Default 1 min.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// let config = PoolConfig::service().revoke_timeout(Duration::from_secs(10));
+    /// ```
     #[doc(alias = "revoke_timeout_ms")]
     #[must_use]
     pub fn revoke_timeout(self, duration: Duration) -> Self {
@@ -283,6 +317,12 @@ impl PoolConfig {
     /// The largest number of records in a batch of [`Group::run_batches`](crate::Group::run_batches), by default 500.
     /// For [`Group::run_transactional_with`](crate::Group::run_transactional_with) it is the largest number of records
     /// in a transaction, by default 1.
+    ///
+    /// ```
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// let config = PoolConfig::service().batch_records(100); // at most 100 rows in one INSERT
+    /// ```
     #[must_use]
     pub fn batch_records(mut self, records: usize) -> Self {
         self.batch_records = Some(records);
@@ -290,6 +330,12 @@ impl PoolConfig {
     }
 
     /// The largest size of a batch, counting keys and values. A larger record is a batch of its own. Default 1 MiB.
+    ///
+    /// ```
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// let config = PoolConfig::service().batch_bytes(256 * 1024); // for a server that limits the size of a request
+    /// ```
     #[must_use]
     pub fn batch_bytes(mut self, bytes: usize) -> Self {
         self.batch_bytes = bytes;
@@ -299,6 +345,14 @@ impl PoolConfig {
     /// How long a record waits for more records while its batch is not full. The time counts from when the pool has
     /// read it. Default zero: a batch has the records that are buffered. No batch waits while a
     /// [queue](crate::TopicConfig::queue_for) of the pool is more than half full, or has refused a record.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// // Upload 100 records at once, or those that have arrived within five seconds.
+    /// let config = PoolConfig::service().batch_records(100).batch_wait(Duration::from_secs(5));
+    /// ```
     #[must_use]
     pub fn batch_wait(mut self, wait: Duration) -> Self {
         self.batch_wait = wait;
@@ -308,6 +362,12 @@ impl PoolConfig {
     /// How many records a second the threads of the pool hand to the handler at most, including retries. Time in which
     /// the pool was idle or paused is not made up for. A batch has at most the records of one second. Default: no
     /// limit.
+    ///
+    /// ```
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// let config = PoolConfig::service().threads(4).records_per_second(50); // all four threads together
+    /// ```
     #[must_use]
     pub fn records_per_second(mut self, records: u64) -> Self {
         self.records_per_second = Some(records);
@@ -315,6 +375,12 @@ impl PoolConfig {
     }
 
     /// Like [`records_per_second`](PoolConfig::records_per_second), for the bytes of keys and values.
+    ///
+    /// ```
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// let config = PoolConfig::service().bytes_per_second(100_000); // for a slow uplink
+    /// ```
     #[must_use]
     pub fn bytes_per_second(mut self, bytes: u64) -> Self {
         self.bytes_per_second = Some(bytes);
@@ -336,15 +402,22 @@ impl PoolConfig {
     /// While new urgent records keep all threads busy, the others wait. Retries of urgent records do not block the
     /// others: while any topic has new records, retries get at most half of the calls. An urgent batch does not wait to
     /// fill up if a less urgent one is ready.
+    ///
+    /// ```
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// let config = PoolConfig::service().prefer_topics(["password-resets", "newsletters"]);
+    /// ```
     #[must_use]
     pub fn prefer_topics<'t>(mut self, topics: impl IntoIterator<Item = &'t str>) -> Self {
         self.preferred_topics = topics.into_iter().map(str::to_owned).collect();
         self
     }
 
-    /// A record is given up when the process has ended this often while the handler had it, without the handler
-    /// returning in between. The first crash is not counted, because the pool watches single records only after it. The
-    /// limit is at least 2, or 0 to count nothing. The default is 3 with [`OnError::DeadLetter`], and 0 otherwise.
+    /// Protects against a record that crashes the process. If the process has ended this often while the handler had
+    /// the record, and the handler has not returned in between, the record is given up. The first crash is not counted,
+    /// because the pool watches single records only after it. The limit is at least 2, or 0 to count nothing. The
+    /// default is 3 with [`OnError::DeadLetter`], and 0 otherwise.
     ///
     /// With the limit 3, the next pool does this after each crash:
     ///
@@ -354,7 +427,7 @@ impl PoolConfig {
     /// 3. It does that again, with the one record that the handler had.
     /// 4. It gives that record up, without calling the handler.
     ///
-    /// So one ordinary kill or power cut blames no record. If something else ends the program at each start, a slow
+    /// So one ordinary kill or power loss blames no record. If something else ends the program at each start, a slow
     /// record can be blamed wrongly; send it back then. The pool keeps these notes in the metadata of the group's
     /// offsets. In normal operation it writes one note for every 10,000 records of a partition.
     #[must_use]
@@ -363,11 +436,18 @@ impl PoolConfig {
         self
     }
 
-    /// Whether the pool continues after records that are damaged on the disk, at
+    /// Whether the pool continues after records that are corrupt on the disk, at
     /// [`Error::resume_at`](crate::Error::resume_at). It counts them in
     /// [`PoolProgress::missed`](super::PoolProgress::missed), and reports the error as its last one, in
     /// [`Store::stats`](crate::Store::stats) and to the logger. The group does not get these records after a repair.
     /// Default `false`: the pool ends with the error, and so does the next one.
+    ///
+    /// ```
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// // Stop at a corrupt record, so that the group gets it after a repair.
+    /// let config = PoolConfig::service().skip_damaged(false);
+    /// ```
     #[must_use]
     pub fn skip_damaged(mut self, skips: bool) -> Self {
         self.skips_damaged = skips;

@@ -266,7 +266,8 @@ impl Producer {
         self.wait_all(records.into_iter().map(|record| self.send(record)))
     }
 
-    /// Like [`Producer::send_all`], for an iterator that sends. So a record can borrow what the iterator computes.
+    /// Waits for all deliveries that an iterator returns, and returns their receipts like [`Producer::send_all`]. The
+    /// iterator calls `send` itself, so each record can borrow data that lives only for one step of the iteration.
     ///
     /// ```
     /// # use logstead::{Record, Store, TopicConfig};
@@ -369,9 +370,25 @@ impl Producer {
         self.flush_until(None)
     }
 
-    /// Like [`Producer::flush`], without blocking the thread. After its first poll the records are committed, also if
+    /// Like [`Producer::flush`], without blocking the thread. After its first poll the records are committed, even if
     /// the future is dropped. Then the next flush returns their errors. In a store without threads, that poll blocks:
     /// see [`Transaction::commit_async`](crate::Transaction::commit_async).
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let producer = store.producer()?;
+    /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+    /// for order in ["2 apples", "1 pear"] {
+    ///     producer.send_async(Record::to("orders").value(order)).await?;
+    /// }
+    /// producer.flush_async().await?;
+    /// assert_eq!(orders.partition(0)?.try_high_watermark()?, 2);
+    /// # Ok::<(), logstead::Error>(())
+    /// # })?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Producer::flush`].

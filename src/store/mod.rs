@@ -5,7 +5,7 @@
 //! - A close refuses new work, then finishes or aborts the running work, then closes the logs. Only then does it check
 //!   whether a transaction is still open.
 //! - The mark of a clean stop is written last, and only if every partition was closed without an error and every
-//!   transaction has ended. It is not synced: if a power cut takes it or its content, the next open only checks more.
+//!   transaction has ended. It is not synced: if a power loss takes it or its content, the next open only checks more.
 
 mod archivers;
 mod attached;
@@ -88,8 +88,8 @@ pub(crate) use stop_mark::LEFT_OPEN;
 pub(crate) use transactions::Deferred;
 pub use transactions::{Transaction, TransactionDescription, TransactionState};
 
-/// What opening a store found, cut off or moved. Indexes that were rebuilt are not included, nor is anything
-/// found in partitions that are opened later.
+/// What opening a store found, truncated or moved. Indexes that were rebuilt are not included, nor is anything found in
+/// partitions that are opened later.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
     /// `true` if the store had been closed cleanly, or is new.
@@ -97,7 +97,7 @@ pub struct RecoveryReport {
     /// The partitions in which something was found. After a clean shutdown, and in a read-only store,
     /// partitions are opened and checked only when they are first used.
     pub partitions: Vec<PartitionReport>,
-    /// Files of the store itself that are missing or damaged. They are treated as absent.
+    /// Files of the store itself that are missing or corrupt. They are treated as absent.
     pub unreadable_files: Vec<PathBuf>,
 }
 
@@ -204,8 +204,8 @@ struct OwnedResources {
 /// the last handle closes it too, but ignores errors. Producers, consumers, topics and partitions also keep
 /// the store open.
 ///
-/// After a `fork()`, the child process cannot write to the store ([`ErrorKind::LockLost`]) and does not
-/// change its files. Its reads can block for ever. So [fork before you open a store](crate::guide::stores).
+/// After a `fork()`, the child process cannot write to the store ([`ErrorKind::LockLost`]) and does not change its
+/// files. Its reads can block forever. So [fork before you open a store](crate::guide::running#the-directory).
 ///
 /// A child of a `fork()` cannot open another store either, but it can drop its handles. An inherited store in memory
 /// refuses only `close` there.
@@ -287,8 +287,7 @@ impl Store {
     /// Opens the store in a directory. Creates it if the directory does not exist or is empty.
     ///
     /// This also opens a directory that a Kafka broker created. After a crash it repairs the files, and
-    /// [`Store::recovery_report`] tells what was found. A damaged partition does not prevent the use of the
-    /// others.
+    /// [`Store::recovery_report`] tells what was found. A corrupt partition does not prevent the use of the others.
     ///
     /// A store leaves files and directories of other programs alone, also those with names such as `orders-2024`. A
     /// directory counts as a partition only if it has the files of one. Deleting a topic deletes everything in the
@@ -329,6 +328,19 @@ impl Store {
     /// Opens a store for reading, without a lock and without changing any file. See
     /// [`StoreOptions::open_read_only`].
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let store = Store::open(dir)?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// // Another process can have the store open for writing.
+    /// let reader = Store::open_read_only(dir)?;
+    /// assert_eq!(reader.topic("orders")?.partition(0)?.range(..)?.count(), 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns [`ErrorKind::NotAStore`] if the directory does not exist or contains something else, or an
     /// error if it cannot be read.
@@ -339,8 +351,17 @@ impl Store {
     /// Creates a store in memory. It supports everything that a store on disk does, but its data is lost when
     /// it is closed. For that reason a [`Receipt`](crate::Receipt) of such a store has no durability.
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// let store = Store::in_memory()?;
+    /// store.create_topic("orders", TopicConfig::keep_all())?;
+    /// let receipt = store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// assert_eq!((receipt.offset, receipt.durability), (0, None));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
-    /// Callers cannot cause an error.
+    /// Nothing that the caller does can make this fail.
     pub fn in_memory() -> Result<Store> {
         StoreOptions::default().in_memory().open("/")
     }
@@ -450,10 +471,24 @@ impl Store {
         Ok(store)
     }
 
-    /// Returns what was found when the store was opened. In a store that is open for writing, this includes what
-    /// commands and calls of an [`Inbox`](crate::inbox::Inbox) have found since a program last opened it.
+    /// Returns what recovery found and repaired when the store was opened, such as the end of a log that a crash has
+    /// torn. The command `logstead` and an [`Inbox`](crate::inbox::Inbox) also recover a store when they open it. So
+    /// that their findings are not lost, the next program that opens the store for writing gets them here.
     ///
-    /// Damage to the journal is in the report of each start, until a store that is open for writing has returned it.
+    /// Corruption of the journal is reported again at each start, until this call has returned it in a store that is
+    /// open for writing.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// let store = Store::open(dir)?;
+    /// for report in &store.recovery_report().partitions {
+    ///     eprintln!("{}: {:?}", report.partition, report.events);
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    #[doc(alias = "crash recovery", alias = "torn write")]
     pub fn recovery_report(&self) -> &RecoveryReport {
         self.shared().forget_journal_damage();
         &self.shared().report
@@ -497,17 +532,29 @@ impl Store {
         Consumer::new(config, &self.shared().topics, &self.shared().groups, None, self.keep())
     }
 
-    /// Reopens a partition from what the device holds. Use this after a failed sync
-    /// ([`ErrorKind::Poisoned`]), or after the files of a damaged partition ([`ErrorKind::Damaged`]) were
-    /// repaired.
+    /// Reopens a partition from what the device holds. Use this after a failed sync ([`ErrorKind::Poisoned`]), or after
+    /// the files of a corrupt partition ([`ErrorKind::Damaged`]) were repaired.
     ///
     /// Records that were not committed may be lost. The result tells what was found. Calls that use the
     /// partition at the same time can return [`ErrorKind::Closed`], although the store stays open. A transaction
     /// that fails in this way is aborted, and the same producer can begin the next one.
     ///
+    /// ```
+    /// # use logstead::{ErrorKind, Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let producer = store.producer()?;
+    /// let result = producer.send(Record::to("orders").value("2 apples")).and_then(|delivery| delivery.wait());
+    /// if result.is_err_and(|error| matches!(error.kind(), ErrorKind::Poisoned { .. })) {
+    ///     // The order may or may not be stored, so look for it before you send it again.
+    ///     store.recover("orders", 0)?;
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
-    /// Returns [`ErrorKind::Damaged`] if the partition is still damaged, and [`ErrorKind::Full`] if there is
-    /// no space to save the data that has to be cut off. Other errors are [`ErrorKind::UnknownTopic`],
+    /// Returns [`ErrorKind::Damaged`] if the partition is still corrupt, and [`ErrorKind::Full`] if there is no space
+    /// to save the data that has to be truncated. Other errors are [`ErrorKind::UnknownTopic`],
     /// [`ErrorKind::UnknownPartition`], [`ErrorKind::ReadOnly`] and [`ErrorKind::Closed`].
     pub fn recover(&self, topic: &str, partition: i32) -> Result<Option<PartitionReport>> {
         self.shared().recover(topic, partition)
@@ -520,10 +567,23 @@ impl Store {
     /// seconds, all partitions share one sync. So a program can append to many partitions with
     /// [`Acks::Leader`](crate::Acks::Leader), and then call this once.
     ///
+    /// ```
+    /// # use logstead::{Acks, Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// let shards = store.create_topic("shards", TopicConfig::keep_all().partitions(4))?;
+    /// for shard in shards.iter_partitions() {
+    ///     shard.append([Record::without_topic().value("a change")], None, Acks::Leader)?;
+    /// }
+    /// store.sync()?;
+    /// assert_eq!(shards.partition(3)?.try_high_watermark()?, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the first error of a partition, such as [`ErrorKind::Poisoned`]. The others are synced nevertheless.
     /// Returns [`ErrorKind::Closed`], [`ErrorKind::ReadOnly`], and [`ErrorKind::WouldWaitForItself`] if a delivery hook
     /// calls this.
+    #[doc(alias = "fsync")]
     pub fn sync(&self) -> Result<()> {
         callback::check_outside("Store::sync")?;
         self.shared().check_writable()?;
@@ -536,6 +596,18 @@ impl Store {
     /// This neither opens partitions nor waits for them. The counters are always active and cost nothing per
     /// record. The first call lists the directories of partitions that were not used yet; in a read-only store
     /// every call does.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// let stats = store.stats();
+    /// assert_eq!(stats.topic("orders").unwrap().total().records, 2);
+    /// assert!(stats.failures.is_empty());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     pub fn stats(&self) -> Stats {
         self.shared().stats()
     }
@@ -558,8 +630,8 @@ impl Store {
         report
     }
 
-    /// Commits everything and closes the store for all handles. Their calls then return
-    /// [`ErrorKind::Closed`]. An [archiver](Store::archive_to) makes a last round, and ends.
+    /// Commits everything and closes the store for all handles. Their calls then return [`ErrorKind::Closed`]. An
+    /// [archiver](Store::archive_to) makes a last [round](crate::archive::Round), and ends.
     ///
     /// Other threads may be using the store. The close waits for transactions that are being committed, and aborts the
     /// other open ones. It refuses all senders at once, except [delivery hooks](crate::Producer::on_delivery): these

@@ -133,7 +133,15 @@ impl StoreOptions {
     /// returns [`ErrorKind::Locked`]. Default: it does not wait.
     ///
     /// Set this if a new process can start before the old one has closed the store. If several processes wait, any of
-    /// them can be next. For a command or a call of an [inbox](crate::guide::inbox) it waits at least 30 seconds.
+    /// them can be next. If the command `logstead` or a call of an [inbox](crate::guide::inbox) has the store, which is
+    /// only for a short time, it waits at least 30 seconds.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::Store;
+    /// // At a deployment, wait for the old process to close the store.
+    /// let options = Store::options().lock_timeout(Duration::from_secs(30));
+    /// ```
     #[must_use]
     pub fn lock_timeout(mut self, timeout: Duration) -> Self {
         self.lock_timeout = timeout;
@@ -153,14 +161,20 @@ impl StoreOptions {
     /// Whether a commit over several partitions may use a journal, so that it needs one sync instead of one for each
     /// partition. Default `true`, except with [`Maintenance::Manual`], where only [`Store::maintain`] would empty it.
     ///
+    /// ```
+    /// # use logstead::Store;
+    /// // Each commit syncs the files of its partitions, so a broker can take them over even after a crash.
+    /// let options = Store::options().journal(false);
+    /// ```
+    ///
     /// The store makes the journal, which takes 16 MiB, when such commits are frequent. It removes it after an idle
     /// minute, and when it is closed. A journal that a crash has left is replayed whatever this setting is. The guide
     /// to [acks](crate::guide::acks) says what else changes.
     ///
-    /// It is made when it would have saved 250 syncs in five seconds, if 256 MiB are free and `max_store_bytes` is not
-    /// below that. It is removed when the disk is full. These sync their own files instead: a commit to one partition,
-    /// one that writes more than 64 KiB to a partition, topics that a broker has created, and partitions on another
-    /// device. Each partition keeps up to 64 KiB of its unsynced data in memory for the journal.
+    /// The journal is made when it would have saved 250 syncs in five seconds, if 256 MiB are free and
+    /// `max_store_bytes` is not below that. It is removed when the disk is full. These sync their own files instead: a
+    /// commit to one partition, one that writes more than 64 KiB to a partition, topics that a broker has created, and
+    /// partitions on another device. Each partition keeps up to 64 KiB of its unsynced data in memory for the journal.
     ///
     /// Records that retention or `Store::delete_records` have removed can stay in the journal for five seconds. A
     /// compaction, an erasure and the deletion of a topic remove them before they return.
@@ -169,6 +183,7 @@ impl StoreOptions {
     /// minute. If the sync of a partition fails, its committed records in the journal are written again until that
     /// works. Until then, reading them returns `ErrorKind::Poisoned`. If a replay finds no space for a partition, that
     /// partition returns `ErrorKind::Full` until there is some.
+    #[doc(alias = "write-ahead log")]
     #[must_use]
     pub fn journal(mut self, on: bool) -> Self {
         self.uses_journal = Some(on);
@@ -199,6 +214,12 @@ impl StoreOptions {
     ///
     /// Files with unsynced data stay open. To limit their number, an append syncs the oldest of them once
     /// they exceed half of this setting.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// // Leave most descriptors to the sockets of a server.
+    /// let options = Store::options().max_open_files(128);
+    /// ```
     #[must_use]
     pub fn max_open_files(mut self, files: usize) -> Self {
         self.max_open_files = Some(files.max(MIN_OPEN_FILES));
@@ -208,6 +229,12 @@ impl StoreOptions {
     /// The permissions of the store's files, as a Unix mode in octal: `0o600` (only the owner), `0o640` (the
     /// group can read), `0o644` (everybody can read). Only the bits for reading and writing are allowed.
     /// Directories also get the corresponding search permissions.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// // Processes of the same Unix group can read the store.
+    /// let options = Store::options().file_mode(0o640);
+    /// ```
     ///
     /// The mode applies to all files, including existing ones, and regardless of the umask. A reader with
     /// another user account needs it for [`StoreOptions::open_read_only`], as well as search permission for
@@ -245,6 +272,11 @@ impl StoreOptions {
 
     /// The maximum size of the store, in bytes. Default: no limit.
     ///
+    /// ```
+    /// # use logstead::Store;
+    /// let options = Store::options().max_store_bytes(500 * 1024 * 1024);
+    /// ```
+    ///
     /// When little space is left, everything that may be deleted is deleted at once, without waiting for the next
     /// retention check, and topics with compaction are compacted, including their active segments. If that is not
     /// enough, appends and sends return [`ErrorKind::StoreFull`], which names the largest partitions and why their data
@@ -252,8 +284,9 @@ impl StoreOptions {
     /// uncompressed size of its record, so the limit refuses no record later. A store that is above its limit opens,
     /// and can be read.
     ///
-    /// Such a compaction is put off while it cannot gain a fiftieth of its partition. Meanwhile the topic may
-    /// exceed the limit by the rows that it has replaced, and by its tombstones up to another fiftieth.
+    /// So that a full store does not rewrite a topic for each write, such a compaction is postponed while it cannot
+    /// free 2 % of its partition. Meanwhile the topic may exceed the limit by the rows that it has replaced, and by its
+    /// tombstones up to another 2 %.
     ///
     /// Records count until their files are removed, and so do indexes, the databases of views and tables, and the
     /// reserve for a full disk. The directory exceeds the limit by at most 10 % and a fixed part: 600 KiB, 100 KiB for
@@ -277,10 +310,10 @@ impl StoreOptions {
     /// jobs and compactions use the space that is kept free. With less than the default, they can find the disk full.
     ///
     /// The default does not refuse a topic whose own size limit fits on the disk, and leaves a margin for the work on a
-    /// backlog: see [`guide::retention`](crate::guide::retention). An amount that you set has neither exception.
+    /// backlog: see [`guide::rules`](crate::guide::rules#the-headroom). An amount that you set has neither exception.
     ///
-    /// With 0 the store writes until the file system refuses. So it does if the file system does not tell its free
-    /// space, or if a disk quota of the account is reached first. Set `max_store_bytes` below such a quota.
+    /// With 0 the store writes until the file system refuses. The same happens if the file system does not report its
+    /// free space, or if a disk quota of the account is reached first. Set `max_store_bytes` below such a quota.
     ///
     /// ```
     /// # let dir = tempfile::tempdir()?;
@@ -288,6 +321,7 @@ impl StoreOptions {
     /// let store = logstead::Store::options().keep_free_bytes(2 << 30).open(dir.path())?;
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
+    #[doc(alias = "headroom")]
     #[must_use]
     pub fn keep_free_bytes(mut self, bytes: u64) -> Self {
         self.keep_free_bytes = Some(bytes);
@@ -300,6 +334,12 @@ impl StoreOptions {
     ///
     /// The memory is allocated during a compaction, as it finds keys: 27 to 64 bytes for each. If a partition has more
     /// new keys than fit, it is compacted in several passes.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// // For a small device: more passes, but less memory.
+    /// let options = Store::options().cleaner_dedupe_buffer_bytes(8 * 1024 * 1024);
+    /// ```
     #[must_use]
     #[doc(alias = "log.cleaner.dedupe.buffer.size")]
     pub fn cleaner_dedupe_buffer_bytes(mut self, bytes: usize) -> Self {
@@ -309,6 +349,12 @@ impl StoreOptions {
 
     /// `log.cleaner.io.max.bytes.per.second`: how much data a compaction reads and writes per second.
     /// Default: no limit.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// // Leave most of a slow disk to the producers.
+    /// let options = Store::options().cleaner_bytes_per_second(10_000_000);
+    /// ```
     #[must_use]
     #[doc(alias = "log.cleaner.io.max.bytes.per.second")]
     pub fn cleaner_bytes_per_second(mut self, bytes: u64) -> Self {
@@ -319,10 +365,9 @@ impl StoreOptions {
     /// The maximum size of the uncompressed records of one compressed batch, in bytes. At least 256 MiB (less
     /// counts as that), at most 4 GiB. Default 256 MiB.
     ///
-    /// A few compressed bytes can expand to any size, so there has to be a limit. Kafka has none. A batch
-    /// above the limit is not treated as damaged: reading it returns [`ErrorKind::UnpackedTooLarge`], which
-    /// tells the required size. The limit applies to the whole process. It is the highest value of all stores
-    /// that were opened.
+    /// A few compressed bytes can expand to any size, so there has to be a limit. Kafka has none. A batch above the
+    /// limit is not treated as corrupt: reading it returns [`ErrorKind::UnpackedTooLarge`], which tells the required
+    /// size. The limit applies to the whole process. It is the highest value of all stores that were opened.
     #[must_use]
     pub fn max_unpacked_bytes(mut self, bytes: usize) -> Self {
         self.max_unpacked_bytes = bytes;
@@ -384,6 +429,11 @@ impl StoreOptions {
     ///
     /// A record needs about 32 bytes for its key and for each indexed header, until 65,536 of them are written to a
     /// file. If more partitions are written to than there is memory for, their index files are written earlier.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// let options = Store::options().index_memory_bytes(4 * 1024 * 1024);
+    /// ```
     #[must_use]
     pub fn index_memory_bytes(mut self, bytes: usize) -> Self {
         self.index_memory_bytes = bytes;
@@ -392,6 +442,17 @@ impl StoreOptions {
 
     /// Where the keys of encrypted topics come from. [`TopicConfig::encrypted`](crate::TopicConfig::encrypted) says
     /// which topics these are. Default: none.
+    ///
+    /// ```
+    /// # use logstead::encryption::Key;
+    /// # use logstead::{Store, TopicConfig};
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// # let key = Key::random()?;
+    /// let store = Store::options().keyring(key).open(dir)?;
+    /// store.open_topic("notes", TopicConfig::keep_all().encrypted())?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[cfg(feature = "encryption")]
     #[must_use]
     pub fn keyring(mut self, keyring: impl crate::cipher::Keyring) -> Self {
@@ -400,6 +461,19 @@ impl StoreOptions {
     }
 
     /// Sets the source of time. The default is the system's clock.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// use logstead::clock::ManualClock;
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let dir = dir.path();
+    /// let store = Store::options().clock(ManualClock::new(1_800_000_000_000)).open(dir)?;
+    /// store.create_topic("orders", TopicConfig::keep_all())?;
+    /// let receipt = store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// assert_eq!(receipt.timestamp_ms, 1_800_000_000_000);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[must_use]
     pub fn clock(mut self, clock: impl Clock + 'static) -> Self {
         self.clock = Arc::new(UserClock(clock));
@@ -493,16 +567,16 @@ impl StoreOptions {
     /// [`Maintenance::Manual`] there is no such thread. A waiting `poll` then checks every 10 ms, and
     /// [`Store::maintain`] wakes the tasks of [`Consumer::poll_ready`](crate::Consumer::poll_ready).
     ///
-    /// **Which records are returned.** By default, topics with [`Durability::Disk`](crate::Durability::Disk)
-    /// return what the writer has committed. Other topics, and those that a broker created, return every
-    /// complete batch. A power failure can remove such records, and a broker can truncate them. A reader
-    /// whose position is beyond the new end then gets [`ErrorKind::OffsetOutOfRange`], as for deleted
-    /// records. [`StoreOptions::read_only`] changes which records are returned.
+    /// **Which records are returned.** By default, topics with [`Durability::Disk`](crate::Durability::Disk) return
+    /// what the writer has committed. Other topics, and those that a broker created, return every complete batch. A
+    /// power loss can remove such records, and a broker can truncate them. A reader whose position is beyond the new
+    /// end then gets [`ErrorKind::OffsetOutOfRange`], as for deleted records. [`StoreOptions::read_only`] changes which
+    /// records are returned.
     ///
-    /// **Topics.** [`Store::topic`] and [`Store::topic_names`] notice topics that were created or deleted.
-    /// The handles and consumers of a deleted topic return [`ErrorKind::TopicDeleted`], also if the topic was created
-    /// again. For a broker's topic that takes its id, which Kafka writes since version 2.8. If an older broker has
-    /// created a topic again, open the store again.
+    /// **Topics.** [`Store::topic`] and [`Store::topic_names`] notice topics that were created or deleted. The handles
+    /// and consumers of a deleted topic return [`ErrorKind::TopicDeleted`], even if the topic was created again. For a
+    /// broker's topic that takes its id, which Kafka writes since version 2.8. If an older broker has created a topic
+    /// again, open the store again.
     ///
     /// **Backup.** [`Store::checkpoint`] works here too, while the writer appends, deletes and compacts.
     ///

@@ -57,12 +57,23 @@ struct EmitRule<K> {
 impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
     /// Emits one result for each window, after the window has closed.
     ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::stream::{Builder, Tumbling};
+    ///
+    /// let app = Builder::new("pages");
+    /// let minutes = Tumbling::of(Duration::from_secs(60));
+    /// let counts = app.stream::<String, ()>("visits").group_by_key().windowed_by(minutes).count();
+    /// counts.suppress_until_window_closes().to_stream().to("visits-per-minute");
+    /// ```
+    ///
     /// Time advances only with records. So the last windows wait until a later record of any key arrives.
     ///
-    /// After a left or an outer join of two windowed tables, a window is emitted again, completed, if its row in one of
-    /// them comes late: that table is behind the other and has not closed the window yet. For one result only, use an
-    /// inner join, or merge the two streams and aggregate them in one step. The same happens to a change that
-    /// [`Table::suppress_for`] has held back beyond the close of its window, so do not put that step before this one.
+    /// After a left or an outer join of two windowed tables, a window can be emitted twice. If one table lags behind
+    /// the other, its row arrives after the first result, and the window is then emitted again with both rows. For one
+    /// result only, use an inner join, or merge the two streams and aggregate them in one step. The same happens to a
+    /// change that [`Table::suppress_for`] has held back beyond the close of its window, so do not put that step before
+    /// this one.
     pub fn suppress_until_window_closes(&self) -> Table<'b, Windowed<K>, V> {
         // A window that was emitted must accept no more records, whichever task has closed it. So in each windowed
         // state upstream of this step, all tasks share one stream time. The search upstream continues through internal

@@ -156,6 +156,7 @@ impl Partition {
     ///
     /// With [`ErrorKind::Poisoned`], and with [`ErrorKind::TooManyOpenFiles`] from a sync, the records may or
     /// may not be stored.
+    #[doc(alias = "compare-and-append")]
     pub fn append<'r>(
         &self,
         records: impl IntoIterator<Item = Record<'r>>,
@@ -277,8 +278,8 @@ impl Partition {
     /// end of the log the result is empty. To continue, pass [`Records::next_offset`] as `from`.
     ///
     /// # Errors
-    /// Returns [`ErrorKind::OffsetOutOfRange`] if `from` does not exist, and [`ErrorKind::Corrupt`] if the
-    /// records are damaged. [`Error::resume_at`] tells where reading can continue.
+    /// Returns [`ErrorKind::OffsetOutOfRange`] if `from` does not exist, and [`ErrorKind::Corrupt`] if the records are
+    /// corrupt. [`Error::resume_at`] tells where reading can continue.
     pub fn read(&self, from: Offset, max_bytes: usize) -> Result<Records> {
         self.log()?.read(from, self.read_options(max_bytes))
     }
@@ -353,6 +354,16 @@ impl Partition {
     /// Returns the last `count` records, or all if there are fewer, the oldest first. [`Partition::range`] with `rev()`
     /// returns the newest first.
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// store.producer()?.send_all(["a", "b", "c"].map(|value| Record::to("orders").value(value)))?;
+    /// let offsets: Vec<_> = orders.partition(0)?.last(2)?.iter().map(|record| record.offset()).collect();
+    /// assert_eq!(offsets, [1, 2]);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Partition::read`].
     pub fn last(&self, count: usize) -> Result<Records> {
@@ -405,6 +416,15 @@ impl Partition {
     ///
     /// The store's timestamps can be a few milliseconds behind `SystemTime::now`, so subtract a margin from that.
     ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// store.producer()?.send_all([1_000, 2_000].map(|time| Record::to("orders").timestamp_ms(time)))?;
+    /// assert_eq!(orders.partition(0)?.offset_for_time(1_500)?, Some((1, 2_000)));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
     /// # Errors
     /// Returns the errors of [`Partition::read`].
     pub fn offset_for_time(&self, timestamp_ms: i64) -> Result<Option<(Offset, i64)>> {
@@ -419,6 +439,17 @@ impl Partition {
     }
 
     /// Returns the first offset that can be read.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// store.delete_records("orders", 0, 1)?;
+    /// assert_eq!(orders.partition(0)?.try_log_start_offset()?, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns an error if the store is closed, the topic was deleted, or the partition cannot be opened.
@@ -435,6 +466,15 @@ impl Partition {
     }
 
     /// Returns the high watermark: one past the last committed record.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// let receipt = store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    /// assert_eq!(orders.partition(0)?.try_high_watermark()?, receipt.offset + 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Partition::try_log_start_offset`].
@@ -466,6 +506,16 @@ impl Partition {
     }
 
     /// Returns one past the last record that was written, committed or not.
+    ///
+    /// ```
+    /// # use logstead::{Acks, Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// let partition = orders.partition(0)?;
+    /// partition.append([Record::without_topic().value("2 apples")], None, Acks::Leader)?;
+    /// assert_eq!(partition.try_log_end_offset()?, 1); // even before the record is committed
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     ///
     /// # Errors
     /// Returns the errors of [`Partition::try_log_start_offset`].

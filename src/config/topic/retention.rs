@@ -48,9 +48,9 @@ pub(super) const HOLD_MAX_BYTES: &str = "logstead.hold.max.bytes";
 pub(super) const HOLD_MAX_MS: &str = "logstead.hold.max.ms";
 
 impl TopicConfig {
-    /// `retention.ms`: a segment is deleted when its newest record is older than this. `None`, or -1 as a
-    /// property, means no limit. Default 7 days. A topic that was created by an older version or by a broker
-    /// has no limit. A warning is logged if a topic is created with the default, without this call.
+    /// `retention.ms`: a segment is deleted when its newest record is older than this. `None`, or -1 as a property,
+    /// means no limit. Default 7 days. A topic whose stored settings lack this one, such as a broker's topic, has no
+    /// limit. A warning is logged if a topic is created with the default, without this call.
     ///
     /// A record with an old timestamp counts as old as soon as it is written. The first batch that arrives older than
     /// this limit is logged as a warning. [`guide::retention`] explains how the age is determined.
@@ -83,6 +83,12 @@ impl TopicConfig {
 
     /// `retention.bytes`: the oldest segments of a partition are deleted as long as at least this much
     /// remains. `None`, or -1 as a property, means no limit. Default `None`.
+    ///
+    /// ```
+    /// # use logstead::TopicConfig;
+    /// // Each partition keeps about its last gigabyte, however old that is.
+    /// let config = TopicConfig::keep_all().retention_bytes(1_000_000_000);
+    /// ```
     #[doc(alias = "retention.bytes")]
     #[must_use]
     pub fn retention_bytes(mut self, bytes: impl Into<Option<u64>>) -> Self {
@@ -107,13 +113,25 @@ impl TopicConfig {
         self.name(FILE_DELETE_DELAY_MS)
     }
 
-    /// `logstead.hold.groups`: retention keeps records that one of these groups has not read, beyond the
-    /// other limits. This needs a limit of its own: [`TopicConfig::hold_max_bytes`],
-    /// [`TopicConfig::hold_max`] or both, or that of [`TopicConfig::queue_for`]. Default: none.
+    /// `logstead.hold.groups`: retention keeps records that one of these groups has not read, beyond the other limits.
+    /// This is called a *hold*. So that a group that has stopped cannot fill the disk, it needs a limit of its own:
+    /// [`TopicConfig::hold_max_bytes`], [`TopicConfig::hold_max`] or both, or that of [`TopicConfig::queue_for`].
+    /// Default: none.
     ///
     /// A group that has never committed an offset has read nothing, and begins at the first record unless
     /// `auto.offset.reset` is set. The offsets of these groups in the topic do not expire.
     /// [`Store::delete_records`](crate::Store::delete_records) ignores this setting.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// // Keep records for a day, and up to 1 GB of older ones that billing has not read.
+    /// let day = Duration::from_secs(24 * 60 * 60);
+    /// let config = TopicConfig::default().retention(day).hold_for(["billing"]).hold_max_bytes(1_000_000_000);
+    /// store.create_topic("orders", config)?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
     #[doc(alias = "logstead.hold.groups")]
     #[must_use]
     pub fn hold_for<'g>(mut self, groups: impl IntoIterator<Item = &'g str>) -> Self {
