@@ -1,5 +1,7 @@
 //! How much a pool reads ahead in each partition.
 
+use std::collections::VecDeque;
+
 use super::config::PoolConfig;
 use super::task::Item;
 use crate::consumer::{PollLimit, TurnLimit};
@@ -87,6 +89,16 @@ impl Share {
         }
     }
 
+    /// Frees the capacity that a list with an entry for each record has gained while its partition has borrowed. In a
+    /// long backlog each partition borrows once, and all would keep that capacity.
+    pub(super) fn release_borrowed<T>(&self, list: &mut VecDeque<T>) {
+        let own_records = self.turn_limit(self.of_buffer.bytes).small_records;
+        // Halving a list that is a quarter full takes constant time for each record on average.
+        if list.capacity() > own_records && list.len() < list.capacity() / 4 {
+            list.shrink_to(2 * list.len());
+        }
+    }
+
     /// Returns `true` if a partition with this amount `buffered` has to be paused.
     pub(super) fn is_full(&self, buffered: Amount) -> bool {
         buffered.reaches(self.of_buffer) && buffered.reaches(self.least)
@@ -96,5 +108,28 @@ impl Share {
     /// enough records for a batch.
     pub(super) fn is_low(&self, buffered: Amount) -> bool {
         !(buffered.is_over_half_of(self.of_buffer) && buffered.is_over_half_of(self.least))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the capacity of a list that has had a whole poll, when one record of it is left.
+    fn capacity_left(partitions: usize) -> usize {
+        let share = Share::new(&PoolConfig::default(), partitions);
+        let mut list = VecDeque::from_iter(0..500);
+        while list.len() > 1 {
+            list.pop_front();
+            share.release_borrowed(&mut list);
+        }
+        assert_eq!(list, [499]);
+        list.capacity()
+    }
+
+    #[test]
+    fn a_list_keeps_only_the_capacity_of_its_own_share() {
+        assert!(capacity_left(1) >= 500);
+        assert!(capacity_left(1_000) * Item::OVERHEAD_BYTES <= PoolConfig::default().buffered_bytes / 1_000);
     }
 }

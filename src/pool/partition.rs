@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
 use std::time::Duration;
 
-use super::buffer::Amount;
+use super::buffer::{Amount, Share};
 use super::crashes::CrashNotes;
 use super::done_ahead::DoneAhead;
 use super::history::Histories;
@@ -142,6 +142,10 @@ impl PartitionState {
         while self.added.front().is_some_and(|first| first.is_done) {
             self.added.pop_front();
         }
+    }
+
+    pub(super) fn release_borrowed(&mut self, share: &Share) {
+        share.release_borrowed(&mut self.added);
     }
 
     /// Returns an offset to commit, with the crash note, the histories and the done list as its metadata.

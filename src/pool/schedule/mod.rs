@@ -335,6 +335,7 @@ impl Schedule {
         for item in items {
             progress.finish(item);
         }
+        progress.release_borrowed(&self.share);
         if !self.has_moved {
             self.has_moved = true;
             self.needs_reader = true;
@@ -460,6 +461,7 @@ impl Schedule {
     fn advance_queue(&mut self, id: QueueId) {
         let Some(queue) = self.queues.get_mut(&id) else { return };
         queue.is_held_up = false;
+        self.share.release_borrowed(&mut queue.items);
         // An ordinary record has `NO_PART`, and its queue goes behind the other ready ones. A record has a part number
         // if it must be handled alone, or with one half of a failed batch that was split.
         match queue.items.front().map(|next| next.part) {
