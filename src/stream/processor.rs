@@ -133,7 +133,7 @@ impl<K, V> Output<'_, K, V> {
         self.task.headers()
     }
 
-    /// Returns a row that this processor keeps, or `None`.
+    /// Returns the value that this processor has stored for the key with [`Output::put`], or `None`.
     pub fn get<RK: Stored, RV: Stored>(&mut self, key: &RK) -> Option<RV> {
         let read = || {
             let row = self.state.value(self.task, &bytes_of(key)?)?;
@@ -148,12 +148,13 @@ impl<K, V> Output<'_, K, V> {
         }
     }
 
-    /// Keeps a row. It is still there after a restart.
+    /// Stores a row, which is a key with its value, in the state of this processor, and replaces any earlier value of
+    /// the key. The row is committed with the application, so [`Output::get`] also returns it after a restart.
     pub fn put<RK: Stored, RV: Stored>(&mut self, key: &RK, value: &RV) {
         self.write(key, Some(value));
     }
 
-    /// Deletes a row.
+    /// Deletes the key and its value from the state of this processor.
     pub fn delete<RK: Stored>(&mut self, key: &RK) {
         self.write(key, None::<&()>);
     }

@@ -93,8 +93,8 @@ pub struct Loss {
     pub partition: i32,
     /// The offsets. They end at `i64::MAX` if it is not known where the partition has ended.
     pub offsets: Range<Offset>,
-    /// Set if only the records of one transaction among these offsets are meant. It is not known how it has ended.
-    /// This is the id of its producer.
+    /// The producer id of a transaction whose outcome, commit or abort, is not known. With `Some`, the loss concerns
+    /// only the records of that transaction within `offsets`. With `None`, it concerns all records within `offsets`.
     pub transaction: Option<i64>,
 }
 
