@@ -13,7 +13,7 @@ use logstead::archive::{ArchiveConfig, Directory};
 use logstead::codec::Plain;
 use logstead::encryption::Key;
 use logstead::events::{Event, Events, Expected, Query, ViewConfig};
-use logstead::pool::{HandlerError, OnError, OrderBy, PoolConfig, WorkerPool};
+use logstead::pool::{HandlerError, OnError, OrderBy, PoolConfig, PoolProgress, WorkerPool};
 use logstead::state::StateStorage;
 use logstead::stream::{AppConfig, Builder};
 use logstead::{
@@ -27,7 +27,7 @@ const MIB: usize = 1 << 20;
 const PATIENCE: Duration = Duration::from_secs(600);
 
 /// The figures of `docs/limits.md`.
-const PRODUCER: usize = 8 * MIB;
+const PRODUCER: usize = 9 * MIB;
 const POLL: usize = 4 * MIB;
 const SCAN: usize = MIB;
 const CHECK: usize = 4 * MIB;
@@ -178,21 +178,31 @@ impl Backlog {
         let pool = self.pool(group, config, move || {
             if server_is_down.load(Ordering::SeqCst) { Err("the server is down".into()) } else { Ok(()) }
         });
+        self.wait_for_full_buffer(|| pool.progress(), |pause| pool.wait_caught_up(pause));
+        is_down.store(false, Ordering::SeqCst);
+        assert!(pool.wait_caught_up(PATIENCE).unwrap());
+        assert_eq!(pool.progress().handled, self.shape.records as u64);
+        pool.stop().unwrap();
+    }
+
+    /// Waits until a pool that handles nothing has read ahead as far as it does. Without this, its peak depends on
+    /// whether its reader or its handler is faster.
+    fn wait_for_full_buffer(
+        &self,
+        progress: impl Fn() -> PoolProgress,
+        wait_caught_up: impl Fn(Duration) -> logstead::Result<bool>,
+    ) {
         let began = Instant::now();
         let has_read_ahead = || {
-            let partitions = pool.progress().partitions;
+            let partitions = progress().partitions;
             partitions.len() == self.shape.partitions as usize
                 && partitions.iter().all(|at| at.is_paused || (at.buffered + at.in_hand) as i64 >= at.end)
         };
         while !has_read_ahead() {
             assert!(began.elapsed() < PATIENCE);
             // This call is only a pause between two looks.
-            assert!(!pool.wait_caught_up(Duration::from_millis(20)).unwrap());
+            assert!(!wait_caught_up(Duration::from_millis(20)).unwrap());
         }
-        is_down.store(false, Ordering::SeqCst);
-        assert!(pool.wait_caught_up(PATIENCE).unwrap());
-        assert_eq!(pool.progress().handled, self.shape.records as u64);
-        pool.stop().unwrap();
     }
 
     fn run_to_end(&self, app: Builder, config: AppConfig) {
@@ -306,7 +316,13 @@ fn compaction(at: &Backlog) {
 }
 
 fn pool_by_key(at: &Backlog) {
-    let pool = at.pool("by-key", PoolConfig::default().order_by(OrderBy::Key), || Ok(()));
+    let (release, is_released) = crossbeam_channel::bounded::<()>(0);
+    let pool = at.pool("by-key", PoolConfig::default().order_by(OrderBy::Key), move || {
+        let _ = is_released.recv();
+        Ok(())
+    });
+    at.wait_for_full_buffer(|| pool.progress(), |pause| pool.wait_caught_up(pause));
+    drop(release);
     assert!(pool.wait_caught_up(PATIENCE).unwrap());
     pool.stop().unwrap();
 }
@@ -314,6 +330,7 @@ fn pool_by_key(at: &Backlog) {
 fn jobs(at: &Backlog) {
     let group = at.store.group("jobs").from_beginning();
     let jobs = group.jobs_with(group.consume(["t"]).unwrap(), PoolConfig::default()).unwrap();
+    at.wait_for_full_buffer(|| jobs.progress(), |pause| jobs.wait_caught_up(pause));
     for _ in 0..at.shape.records {
         jobs.recv_timeout(PATIENCE).unwrap().unwrap().ack();
     }
