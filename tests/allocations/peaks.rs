@@ -69,11 +69,12 @@ const COMPRESSIBLE: Shape = Shape {
     partitions: 16,
     records: 2_000,
 };
+/// With a shorter backlog, no partition has enough records to borrow much of a pool's buffer.
 const MANY_PARTITIONS: Shape = Shape {
     name: "1,000 partitions",
     value_bytes: 1_000,
     partitions: 1_000,
-    records: 40_000,
+    records: 200_000,
     ..COMPRESSIBLE
 };
 
