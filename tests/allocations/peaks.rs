@@ -69,12 +69,11 @@ const COMPRESSIBLE: Shape = Shape {
     partitions: 16,
     records: 2_000,
 };
-/// With a shorter backlog, no partition has enough records to borrow much of a pool's buffer.
 const MANY_PARTITIONS: Shape = Shape {
     name: "1,000 partitions",
     value_bytes: 1_000,
     partitions: 1_000,
-    records: 200_000,
+    records: 40_000,
     ..COMPRESSIBLE
 };
 
@@ -186,6 +185,24 @@ impl Backlog {
         pool.stop().unwrap();
     }
 
+    /// Lets a pool read ahead as far as it does while its handler blocks, and then handle all records.
+    fn slow_start(
+        &self,
+        group: &str,
+        config: PoolConfig,
+        outcome: impl Fn() -> Result<(), HandlerError> + Send + Sync + 'static,
+    ) {
+        let (release, is_released) = crossbeam_channel::bounded::<()>(0);
+        let pool = self.pool(group, config, move || {
+            let _ = is_released.recv();
+            outcome()
+        });
+        self.wait_for_full_buffer(|| pool.progress(), |pause| pool.wait_caught_up(pause));
+        drop(release);
+        assert!(pool.wait_caught_up(PATIENCE).unwrap());
+        pool.stop().unwrap();
+    }
+
     /// Waits until a pool that handles nothing has read ahead as far as it does. Without this, its peak depends on
     /// whether its reader or its handler is faster.
     fn wait_for_full_buffer(
@@ -267,9 +284,6 @@ const FEATURES: &[Feature] = &[
     },
     Feature { name: "index by key", figure: |_| INDEX + PRODUCER, work: index },
     Feature { name: "compaction", figure: |_| COMPACTION, work: compaction },
-    Feature { name: "pool", figure: |_| POOL, work: |at| at.outage("pool", PoolConfig::default()) },
-    Feature { name: "pool by key", figure: |_| POOL, work: pool_by_key },
-    Feature { name: "jobs", figure: |_| POOL, work: jobs },
     Feature { name: "stream", figure: Shape::stream_bytes, work: stream },
     Feature {
         name: "stream table",
@@ -284,12 +298,18 @@ const FEATURES: &[Feature] = &[
     Feature { name: "events", figure: |_| INDEX, work: events },
     Feature { name: "subscription", figure: |_| POLL, work: subscription },
     Feature { name: "view", figure: |_| DATABASE + POLL + PRODUCER, work: view },
-    Feature { name: "dead letters", figure: |_| POOL + PRODUCER, work: dead_letters },
     Feature {
         name: "sending back",
         figure: |shape| SENDING_BACK + shape.unpacked(SCAN) + shape.records * SENT_LETTER,
         work: send_back,
     },
+];
+
+const POOLS: &[Feature] = &[
+    Feature { name: "pool", figure: |_| POOL, work: |at| at.outage("pool", PoolConfig::default()) },
+    Feature { name: "pool by key", figure: |_| POOL, work: pool_by_key },
+    Feature { name: "jobs", figure: |_| POOL, work: jobs },
+    Feature { name: "dead letters", figure: |_| POOL + PRODUCER, work: dead_letters },
 ];
 
 fn archive(at: &Backlog) {
@@ -317,15 +337,7 @@ fn compaction(at: &Backlog) {
 }
 
 fn pool_by_key(at: &Backlog) {
-    let (release, is_released) = crossbeam_channel::bounded::<()>(0);
-    let pool = at.pool("by-key", PoolConfig::default().order_by(OrderBy::Key), move || {
-        let _ = is_released.recv();
-        Ok(())
-    });
-    at.wait_for_full_buffer(|| pool.progress(), |pause| pool.wait_caught_up(pause));
-    drop(release);
-    assert!(pool.wait_caught_up(PATIENCE).unwrap());
-    pool.stop().unwrap();
+    at.slow_start("by-key", PoolConfig::default().order_by(OrderBy::Key), || Ok(()));
 }
 
 fn jobs(at: &Backlog) {
@@ -392,12 +404,10 @@ fn dead_letters(at: &Backlog) {
     let calls = AtomicUsize::new(0);
     at.store.open_topic("dead", TopicConfig::keep_all().durability(Durability::PageCache)).unwrap();
     let config = PoolConfig::default().on_error(OnError::dead_letter("dead")).breaker_failures(u32::MAX);
-    let pool = at.pool("failing", config, move || {
+    at.slow_start("failing", config, move || {
         let fails = calls.fetch_add(1, Ordering::Relaxed).is_multiple_of(spacing);
         if fails { Err(HandlerError::permanent("wrong")) } else { Ok(()) }
     });
-    assert!(pool.wait_caught_up(PATIENCE).unwrap());
-    pool.stop().unwrap();
 }
 
 fn send_back(at: &Backlog) {
@@ -422,14 +432,19 @@ pub(super) fn add_letters(store: &Store, topic: &Topic, offsets: Range<usize>, v
     producer.close().unwrap();
 }
 
-/// Runs all features on a backlog of each of these multiples of the shape's size, and checks their peaks.
 fn check(shape: Shape, multiples: &[usize]) {
+    check_features(FEATURES, shape, multiples);
+    check_features(POOLS, shape, multiples);
+}
+
+/// Runs the features on a backlog of each of these multiples of the shape's size, and checks their peaks.
+fn check_features(features: &[Feature], shape: Shape, multiples: &[usize]) {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let mut first_peaks = Vec::new();
     let mut failures = Vec::new();
     for multiple in multiples {
         let backlog = Backlog::new(Shape { records: multiple * shape.records, ..shape });
-        for (index, feature) in FEATURES.iter().enumerate() {
+        for (index, feature) in features.iter().enumerate() {
             let began = Instant::now();
             let peak = peak_of(|| (feature.work)(&backlog));
             let figure = (feature.figure)(backlog.shape) + shape.partitions as usize * PARTITION;
@@ -481,7 +496,9 @@ fn no_feature_grows_with_a_backlog_of_compressible_records() {
 #[test]
 #[ignore = "takes minutes; .ci/soak runs it"]
 fn no_feature_grows_with_a_backlog_in_many_partitions() {
-    check(MANY_PARTITIONS, &[1, 10]);
+    check_features(FEATURES, MANY_PARTITIONS, &[1, 10]);
+    // A partition needs about a poll of records to borrow as much of a pool's buffer as it can.
+    check_features(POOLS, Shape { records: 400_000, ..MANY_PARTITIONS }, &[1, 10]);
 }
 
 #[test]
