@@ -88,8 +88,8 @@ pub(crate) use stop_mark::LEFT_OPEN;
 pub(crate) use transactions::Deferred;
 pub use transactions::{Transaction, TransactionDescription, TransactionState};
 
-/// What opening a store found, truncated or moved. Indexes that were rebuilt are not included, nor is anything found in
-/// partitions that are opened later.
+/// A report of the recovery that ran when the store was opened: its findings, and the data that it truncated or moved.
+/// It does not include rebuilt indexes, or partitions that are opened later.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
     /// `true` if the store had been closed cleanly, or is new.

@@ -35,8 +35,8 @@ pub(super) struct SavedOffsets {
 pub(super) struct OffsetFiles {
     env: Arc<LogEnv>,
     topics: Arc<Topics>,
-    /// What the files contain, and when they were last written, on the monotonic clock. It stays locked while the
-    /// files are written and synced, so that an older content cannot replace a newer one.
+    /// The offsets in the files, and the monotonic time of the last write. The lock is held while the files are
+    /// written and synced, so that older offsets cannot replace newer ones.
     saved: Mutex<(SavedOffsets, Duration)>,
 }
 

@@ -1,7 +1,7 @@
 //! The policy for records that cannot be processed.
 
-/// What a pool does when it *gives up* a record, because the record still fails after all retries: stop, skip the
-/// record, or send it to a dead-letter topic.
+/// The policy for a record that still fails after all retries. The pool then *gives up* the record: it stops, skips the
+/// record, or sends it to a dead-letter topic.
 #[doc(alias = "poison message")]
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 #[non_exhaustive]

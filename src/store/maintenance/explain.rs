@@ -36,7 +36,7 @@ pub struct RetentionReport {
     pub failure: Option<Error>,
 }
 
-/// What retention keeps in one partition, and why: a part of a [`RetentionReport`].
+/// The part of a [`RetentionReport`] for one partition. It says which records retention keeps there, and why.
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PartitionRetention {
