@@ -309,20 +309,24 @@ pub trait Data: Sized + 'static {
 impl<T: Stored> Data for T {
     type Inner = T;
 
+    #[doc(hidden)]
     fn inner(&self) -> Option<&T> {
         Some(self)
     }
 
+    #[doc(hidden)]
     fn into_inner(self) -> Option<T> {
         Some(self)
     }
 
+    #[doc(hidden)]
     fn from_inner(inner: Option<T>) -> Result<Self, HandlerError> {
         let name = std::any::type_name::<T>();
         let inner = inner.or_else(<T as Stored>::nothing);
         Ok(inner.ok_or_else(|| format!("it is missing; use Option<{name}> if that is allowed"))?)
     }
 
+    #[doc(hidden)]
     fn with_option<R>(&self, work: impl FnOnce(&Option<T>) -> R) -> Result<R, HandlerError> {
         copy(self).map(|copy| work(&Some(copy)))
     }
@@ -331,18 +335,22 @@ impl<T: Stored> Data for T {
 impl<T: Stored> Data for Option<T> {
     type Inner = T;
 
+    #[doc(hidden)]
     fn inner(&self) -> Option<&T> {
         self.as_ref()
     }
 
+    #[doc(hidden)]
     fn into_inner(self) -> Option<T> {
         self
     }
 
+    #[doc(hidden)]
     fn from_inner(inner: Option<T>) -> Result<Self, HandlerError> {
         Ok(inner)
     }
 
+    #[doc(hidden)]
     fn with_option<R>(&self, work: impl FnOnce(&Option<T>) -> R) -> Result<R, HandlerError> {
         Ok(work(self))
     }
