@@ -240,6 +240,7 @@ impl Log {
         let synced = active.cut_zeros().and_then(|()| self.sync_everything());
         // Leads the group commit until the end of the function, so that no other thread syncs.
         let _lead = synced?;
+        self.flush.finish();
         active.check_name()?;
         // If the stop or, below, the files that speed up the next open cannot be written, the close still succeeds. The
         // first of these two errors is only reported.

@@ -1098,6 +1098,31 @@ fn one_thread_syncs_for_all_who_wait_for_several_logs() {
 }
 
 #[test]
+fn a_thread_that_becomes_the_leader_after_the_close_changes_no_file() {
+    let disk = SimDisk::in_memory();
+    let bench = Bench::new(Arc::new(disk.clone()), None);
+    let append = |log: &Arc<Log>| {
+        let mut batches = [sealed(&[(0, 1)], Compression::None)];
+        assert_eq!(log.append(&mut batches, None, crate::log::Purpose::Records).unwrap().count(), 1);
+    };
+    let (closed, _) = bench.open(&TopicConfig::default());
+    append(&closed);
+    closed.close().unwrap();
+    let (reopened, _) = bench.open(&TopicConfig::default());
+    append(&reopened);
+    reopened.sync_all().unwrap();
+    let operations = disk.op_count();
+
+    closed.try_lead().unwrap().commit().unwrap();
+    closed.sync_due().unwrap();
+    closed.sync_all().unwrap();
+
+    let committed = flush::committed_file::Committed::read(&disk, &bench.root.join("t-0")).unwrap();
+    assert_eq!(committed.unwrap().end_offset, 2);
+    assert_eq!(disk.op_count(), operations);
+}
+
+#[test]
 fn calls_that_fail_during_a_deletion_return_the_deletion_as_the_reason() {
     let bench = Bench::new(Arc::new(SimDisk::in_memory()), None);
     let (log, _) = bench.open(&TopicConfig::default());

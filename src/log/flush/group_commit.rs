@@ -318,6 +318,12 @@ impl Log {
         if let Some(failure) = self.failure() {
             return Err(failure.clone());
         }
+        // A thread can become the leader after the close has synced its records. By then the store may be open again,
+        // and writing this log's end would set `logstead-committed` back.
+        if self.flush.is_finished() {
+            let tail = self.writer.lock_end();
+            return Ok((Arc::clone(tail.active()), tail.active().written(), tail.next_offset()));
+        }
         // Every sync restarts the `flush.ms` timer, so with that setting it must include the active segment.
         let active_too = scope == SyncScope::All || self.settings.syncs_page_cache();
         // Fix what this sync covers, with the tail locked: the end of the log, and the sealed segments in `covered`.

@@ -10,7 +10,7 @@ pub(super) mod unsynced;
 
 use super::journal::TopicTag;
 use crate::metrics::SyncCounter;
-use crate::sync::OnceLock;
+use crate::sync::{AtomicBool, OnceLock, Ordering};
 use committed_file::CommittedFile;
 use completions::Completions;
 use group_commit::SyncLeader;
@@ -30,11 +30,22 @@ pub(super) struct LogFlush {
     /// Read when the log first takes part in a frame of the journal.
     pub(super) topic_tag: OnceLock<Option<TopicTag>>,
     pub(super) times: SyncCounter,
+    /// Set once the close has made the whole log durable. Only the leader reads and writes it.
+    is_finished: AtomicBool,
 }
 
 impl LogFlush {
     /// Wakes all threads that wait for a sync.
     pub(super) fn wake_all(&self) {
         self.leader.wake_all();
+    }
+
+    /// Makes later syncs do nothing. The caller leads, and has synced all of a log that accepts no more appends.
+    pub(super) fn finish(&self) {
+        self.is_finished.store(true, Ordering::Release);
+    }
+
+    fn is_finished(&self) -> bool {
+        self.is_finished.load(Ordering::Acquire)
     }
 }
