@@ -454,14 +454,14 @@ pub(crate) fn recover_swaps(
 }
 
 /// Returns true if the new `.log` of an exchange has the length and the checksum that `swap` records. The file has one
-/// of three names, depending on the step at which the exchange was interrupted.
+/// of three names, depending on the step at which the exchange was interrupted. The first one that exists decides:
+/// until the last rename, the regular name is that of the old file, which can have the same content.
 fn is_new_log_intact(storage: &dyn Storage, dir: &Path, swap: Swap) -> Result<bool> {
     for suffix in [CLEANED, SWAP, ""] {
         let path = dir.join(name::log(swap.base) + suffix);
         match matches_manifest(storage, &path, swap) {
-            Ok(true) => return Ok(true),
-            Err(error) if !error.is_not_found() => return Err(error),
-            Ok(false) | Err(_) => {}
+            Err(error) if error.is_not_found() => {}
+            is_intact => return is_intact,
         }
     }
     Ok(false)

@@ -219,3 +219,30 @@ fn an_idle_topic_frees_its_records_soon_after_the_group_has_read_them() {
     store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
     assert_eq!(start_after(16), 1);
 }
+
+/// A compaction that removes nothing writes a new segment that equals the old one.
+#[test]
+fn a_damaged_new_segment_does_not_replace_an_equal_old_one_after_a_kill() -> logstead::Result<()> {
+    let on = |disk: &SimDisk| manual(&ManualClock::new(1_800_000_000_000)).disk(disk);
+    let disk = SimDisk::new(1);
+    let store = on(&disk).open("/s")?;
+    store.create_topic("t", TopicConfig::default().cleanup_policy(logstead::CleanupPolicy::COMPACT))?;
+    store.producer()?.send_all(["ada", "bob"].map(|key| Record::to("t").key(key).value("v")))?;
+    disk.record_states(true);
+    store.compact_now("t")?;
+
+    let mut damaged_files = 0;
+    for point in disk.crash_points() {
+        let killed = point.killed(1);
+        for suffix in ["cleaned", "swap"] {
+            let new_log = format!("/s/t-0/00000000000000000000.log.{suffix}");
+            if killed.rot(&new_log, 70, 1).is_ok() {
+                damaged_files += 1;
+                let store = on(&killed).open("/s")?;
+                assert_eq!(store.topic("t")?.partition(0)?.last(10)?.len(), 2, "{new_log}");
+            }
+        }
+    }
+    assert!(damaged_files > 5, "{damaged_files}");
+    Ok(())
+}
