@@ -136,7 +136,7 @@ impl Compactor<'_> {
         let mut closed = self.closed_segments(&config, now, super::SegmentDetail::ForPass)?;
         // Leave out the segments from the first one whose files are not final and durable yet.
         closed.keep_synced(self.log);
-        let aborted = self.log.producers.aborted_in(self.log.log_start()..closed.active_base)?;
+        let aborted = closed.aborts_below(self.log, closed.active_base)?;
         let producers = self.log.producers.last_of_each(closed.active_base)?;
         let mut pass = CompactionPass::new(self.log, options, config, closed, now.now_ms);
         // Each erasure can roll the active segment while that is still tiny, so small neighbours are merged, up to
@@ -177,9 +177,8 @@ impl Compactor<'_> {
             if let Change::Erase(_) = change {
                 self.log.key_index().begin_erasure()?;
             }
-            // The transaction index of a segment has the transactions whose markers are in it.
-            let markers = aborted.iter().filter(|txn| group_offsets.contains(&txn.last_offset));
-            let mut transactions = TransactionTracker::with_kept(markers.copied().collect());
+            // Groups that are not affected are skipped, so each one begins in the middle of the log.
+            let mut transactions = TransactionTracker::continuing(&aborted, group_offsets.clone());
             // A change expires no tombstones, and its removals do not depend on later records that replace them.
             let legacy_horizon_ms = 0;
             let needed_to = 0;

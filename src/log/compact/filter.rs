@@ -169,6 +169,14 @@ impl<'r> Filter<'r> {
         transactions: &mut TransactionTracker,
     ) -> Result<FilterOutcome, Refused> {
         let Unpacked { header, section, .. } = batch;
+        let marker = if header.is_control() {
+            RecordIter::new(section).next().map(|record| marker_of(&record))
+        } else {
+            None
+        };
+        // A batch is obsolete if it has records of an aborted transaction, or if it is the marker of a transaction
+        // whose records are all gone. A change removes no such batch, but needs `transactions` for the new index.
+        let is_obsolete = transactions.is_obsolete(header, marker);
         match self.rules.change {
             Some(Change::Remove(offsets)) => return Ok(self.erase(batch, Erased { before: 0, offsets })?),
             #[cfg(any(feature = "events", feature = "encryption"))]
@@ -181,14 +189,6 @@ impl<'r> Filter<'r> {
             None => {}
         }
         // From here on the batch is compacted.
-        let marker = if header.is_control() {
-            RecordIter::new(section).next().map(|record| marker_of(&record))
-        } else {
-            None
-        };
-        // A batch is obsolete if it has records of an aborted transaction, or if it is the marker of a transaction
-        // whose records are all gone.
-        let is_obsolete = transactions.is_obsolete(header, marker);
         let horizon_passed = header.delete_horizon().is_some_and(|horizon| horizon <= self.rules.now_ms);
         let is_own_commit = marker == Some(ControlType::Commit) && is_for_transactions(header.producer_id);
         // Obsolete data is dropped at once. An obsolete marker stays until its delete horizon has passed. If

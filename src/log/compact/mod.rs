@@ -7,6 +7,7 @@
 //! Invariants:
 //! - Order and offsets never change. The active segment, open transactions and uncommitted records are not
 //!   touched.
+//! - A pass knows all aborted transactions in the segments that it rewrites ([`ClosedSegments::aborts_below`]).
 //! - The old segments are durable before they are compacted, and the new ones before any old one is removed.
 //! - A pass may stop anywhere without changing the meaning of the log. It goes from low offsets to high ones,
 //!   and each removed record is replaced by one in the same group or after it. If space is short, it first empties
@@ -454,7 +455,9 @@ impl<'l> Compactor<'l> {
             cleanable.paused = None;
         }
         let began = Instant::now();
-        let aborted = self.log.producers.aborted_in(self.log.log_start()..cleanable.first_uncleanable)?;
+        // The compacted part is rewritten too, and it can end inside a segment that is held back.
+        let aborted =
+            pass.closed.aborts_below(self.log, cleanable.first_uncleanable.max(cleanable.first_dirty))?;
         let last_batches = self.log.producers.last_of_each(pass.closed.active_base)?;
         let (map, map_was_full) = pass.build_offset_map(&cleanable, &aborted)?;
         let end = map.latest() + 1;

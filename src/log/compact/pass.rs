@@ -63,6 +63,18 @@ impl ClosedSegments {
         self.infos.get(index + 1).map_or(self.active_base, |next| next.base)
     }
 
+    /// Returns the aborted transactions that overlap the segments which begin below `end`.
+    ///
+    /// A segment is rewritten whole, and gets a new transaction index. So these cover whole segments, whichever offsets
+    /// the pass works on: the records of a transaction that was left out would count as committed.
+    pub(super) fn aborts_below(&self, log: &Log, end: Offset) -> Result<Vec<AbortedTxn>> {
+        let count = self.infos.partition_point(|info| info.base < end);
+        match self.infos.get(..count) {
+            Some([first, ..]) => log.producers.aborted_in(first.base..self.next_base(count - 1)),
+            _ => Ok(Vec::new()),
+        }
+    }
+
     /// Returns the names of all files that a group of segments may have now. Snapshots and indexes can be written at
     /// any time, so their names are included even if they were not listed.
     fn files_of(&self, group: Range<usize>) -> SortedSet<String> {
@@ -346,7 +358,7 @@ impl<'p> CompactionPass<'p> {
         let mut transactions = if first_index == 0 {
             TransactionTracker::new(aborted)
         } else {
-            TransactionTracker::continuing(aborted)
+            TransactionTracker::continuing(aborted, self.next_base_to_replace..self.closed.active_base)
         };
         let count_below_end = |closed: &ClosedSegments| closed.infos.partition_point(|info| info.base < end);
         if self.is_space_short(first_index..count_below_end(&self.closed), cleanable) {

@@ -125,8 +125,7 @@ pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
     // Measure the compacted part and the range.
     let sum = |segments: &[SegmentInfo]| segments.iter().map(|segment| segment.bytes).sum();
     let clean_count = view.closed.partition_point(|segment| segment.base < first_dirty);
-    let cleanable_count =
-        dirty_segments.partition_point(|segment| segment.base < first_uncleanable.max(first_dirty));
+    let cleanable_count = dirty_segments.partition_point(|segment| segment.base < first_uncleanable);
     let clean_bytes: u64 = sum(view.closed.get(..clean_count).unwrap_or_default());
     let cleanable_bytes = sum(dirty_segments.get(..cleanable_count).unwrap_or_default());
     // Compute the deadlines, in milliseconds since 1970.
@@ -293,6 +292,14 @@ mod tests {
         assert!(!found.is_due(&config()));
         let found = cleanable(&CleanerView { stable_end: 25, ..open }, &config(), 0);
         assert_eq!((found.first_uncleanable, found.cleanable_bytes), (20, 200));
+    }
+
+    #[test]
+    fn a_segment_that_is_held_back_is_not_cleanable_if_the_log_starts_inside_it() {
+        let closed = segments(&[0, 10]);
+        let found =
+            cleanable(&CleanerView { log_start: 1, stable_end: 3, ..view(&closed, 20) }, &config(), 0);
+        assert_eq!((found.first_dirty, found.first_uncleanable, found.cleanable_bytes), (1, 0, 0));
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! Keeps track of transactions while a compaction reads their batches (Kafka's `CleanedTransactionMetadata`).
+//! Keeps track of transactions while a pass reads their batches (Kafka's `CleanedTransactionMetadata`).
 //! Data of aborted transactions is removed at once, and a marker when nothing of its transaction is left.
 
 use std::collections::{HashMap, HashSet};
+use std::ops::Range;
 
 use crate::record::{BatchHeader, ControlType};
 use crate::segment::AbortedTxn;
@@ -30,15 +31,11 @@ impl TransactionTracker {
         TransactionTracker { ahead, ..TransactionTracker::default() }
     }
 
-    /// For a pass that continues in the middle of the log.
-    pub(super) fn continuing(aborted: &[AbortedTxn]) -> TransactionTracker {
-        TransactionTracker { ended: Some(HashSet::new()), ..TransactionTracker::new(aborted) }
-    }
-
-    /// For a pass that removes neither transactions nor markers. `kept` has the aborted transactions whose markers are
-    /// in its segments.
-    pub(super) fn with_kept(kept: Vec<AbortedTxn>) -> TransactionTracker {
-        TransactionTracker { kept, ..TransactionTracker::default() }
+    /// For a pass that reads only these offsets in the middle of the log.
+    pub(super) fn continuing(aborted: &[AbortedTxn], offsets: Range<Offset>) -> TransactionTracker {
+        let overlaps = |txn: &&AbortedTxn| txn.first_offset < offsets.end && txn.last_offset >= offsets.start;
+        let overlapping: Vec<AbortedTxn> = aborted.iter().filter(overlaps).copied().collect();
+        TransactionTracker { ended: Some(HashSet::new()), ..TransactionTracker::new(&overlapping) }
     }
 
     /// Returns true if a batch is no longer needed: it is data of an aborted transaction, or the marker of a
@@ -60,15 +57,22 @@ impl TransactionTracker {
         match marker {
             // The control batch is empty, because an earlier compaction has removed its marker.
             None => true,
-            Some(ControlType::Abort) => match self.aborted.remove(&header.producer_id) {
-                Some((txn, has_data)) if has_data || may_have_unseen_data => {
-                    // The marker stays, so its transaction must stay in the transaction index, which is written from
-                    // `kept`.
-                    self.kept.push(txn);
-                    false
+            Some(ControlType::Abort) => {
+                debug_assert!(
+                    !self.committed.contains(&header.producer_id),
+                    "the pass was not given the abort at offset {}, and has taken its records for committed",
+                    header.base_offset
+                );
+                match self.aborted.remove(&header.producer_id) {
+                    Some((txn, has_data)) if has_data || may_have_unseen_data => {
+                        // The marker stays, so its transaction must stay in the transaction index, which is written
+                        // from `kept`.
+                        self.kept.push(txn);
+                        false
+                    }
+                    _ => true,
                 }
-                _ => true,
-            },
+            }
             Some(ControlType::Commit) => {
                 let has_data = self.committed.remove(&header.producer_id);
                 !has_data && !may_have_unseen_data

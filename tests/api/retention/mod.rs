@@ -1,5 +1,6 @@
 //! Retention and compaction, the disk space that they free, and readers whose records they delete.
 
+mod aborts;
 mod adverse_conditions;
 mod compaction;
 mod deletion;

@@ -1,0 +1,135 @@
+//! Each way to rewrite a segment keeps its aborted records aborted, wherever the log starts and whatever holds the
+//! segment back.
+
+use std::time::Duration;
+
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
+use logstead::{CleanupPolicy, IsolationLevel, Record, Result, Store, StoreOptions, TopicConfig};
+
+use crate::common::manual;
+
+const DIR: &str = "/s";
+const HOUR: Duration = Duration::from_secs(3_600);
+
+fn row<'r>(key: &'r str, value: &'r str) -> Record<'r> {
+    Record::to("t").key(key).value(value)
+}
+
+fn table() -> TopicConfig {
+    TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT_DELETE).segment_duration(HOUR)
+}
+
+fn committed_values(store: &Store, key: &str) -> Result<Vec<String>> {
+    let records = store.topic("t")?.partition(0)?.isolation_level(IsolationLevel::ReadCommitted).last(100)?;
+    let of_key = records.iter().filter(|record| record.key() == Some(key.as_bytes()));
+    Ok(of_key.filter_map(|record| Some(String::from_utf8_lossy(record.value()?).into_owned())).collect())
+}
+
+fn assert_sound(options: StoreOptions) -> Result<()> {
+    let report = options.verify(DIR)?;
+    assert!(report.is_sound(), "{report}");
+    Ok(())
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum HeldBy {
+    Lag,
+    OpenTransaction,
+}
+
+/// An expired tombstone starts a pass although nothing new can be compacted.
+#[test]
+fn a_segment_that_is_held_back_keeps_its_aborts_if_the_log_starts_inside_it() -> Result<()> {
+    for held_by in [HeldBy::Lag, HeldBy::OpenTransaction] {
+        for has_expired_tombstone in [false, true] {
+            let case = format!("{held_by:?}, expired tombstone: {has_expired_tombstone}");
+            let clock = ManualClock::new(1_800_000_000_000);
+            let options = manual(&clock).disk(&SimDisk::new(1));
+            let store = options.clone().open(DIR)?;
+            store.create_topic("t", table().delete_retention(HOUR))?;
+            let producer = store.producer()?;
+            if has_expired_tombstone {
+                producer.send_all([Record::to("t").key("gone")])?;
+                store.compact_now("t")?;
+                clock.advance(2 * HOUR);
+            }
+            if held_by == HeldBy::Lag {
+                store.update_topic("t", TopicConfig::default().min_compaction_lag(10 * HOUR))?;
+            }
+
+            let deleted = producer.send(row("bob", "deleted"))?.wait()?;
+            producer.send_all([row("ada", "committed")])?;
+            let aborted = producer.begin()?;
+            aborted.send(row("ada", "aborted"))?.wait()?;
+            aborted.abort()?;
+            let open = producer.begin()?;
+            if held_by == HeldBy::OpenTransaction {
+                open.send(row("eve", "open"))?.wait()?;
+            }
+            store.delete_records("t", 0, deleted.offset + 1)?;
+            clock.advance(2 * HOUR);
+            producer.send_all([row("zed", "in the next segment")])?;
+
+            store.compact_now("t")?;
+            assert_eq!(committed_values(&store, "ada")?, ["committed"], "{case}");
+            open.commit()?;
+            clock.advance(20 * HOUR);
+            store.compact_now("t")?;
+            assert_eq!(committed_values(&store, "ada")?, ["committed"], "{case}");
+            store.close()?;
+            assert_sound(options)?;
+        }
+    }
+    Ok(())
+}
+
+/// Otherwise its records would stay without their marker, and join the next transaction of their producer.
+#[test]
+fn a_compaction_removes_an_aborted_transaction_below_the_log_start_with_its_marker() -> Result<()> {
+    let clock = ManualClock::new(1_800_000_000_000);
+    let options = manual(&clock).disk(&SimDisk::new(1));
+    let store = options.clone().open(DIR)?;
+    store.create_topic("t", table())?;
+    let producer = store.producer()?;
+    let aborted = producer.begin()?;
+    aborted.send(row("ada", "aborted"))?.wait()?;
+    aborted.abort()?;
+    let committed = producer.begin()?;
+    let first = committed.send(row("bob", "committed"))?.wait()?;
+    committed.commit()?;
+    store.delete_records("t", 0, first.offset)?;
+
+    let reports = store.compact_now("t")?;
+    // The committed record stays, and so do both markers until their horizon.
+    assert_eq!((reports[0].records_before, reports[0].records_after), (4, 3));
+    store.close()?;
+    assert_sound(options)
+}
+
+/// A broker searches the index by the offsets of the markers, and does not check it.
+#[test]
+fn a_new_encryption_lists_overlapping_aborts_in_the_order_of_their_markers() -> Result<()> {
+    use logstead::encryption::Key;
+
+    let disk = SimDisk::new(1);
+    let options = manual(&ManualClock::new(1_800_000_000_000)).disk(&disk);
+    let old_key = || Key::from_bytes([1; 32]);
+    let store = options.clone().keyring(old_key()).open(DIR)?;
+    store.create_topic("t", TopicConfig::keep_all().encrypted())?;
+    let producer = store.producer()?;
+    let outer = producer.begin()?;
+    outer.send(row("ada", "aborted"))?.wait()?;
+    let inner = producer.begin()?;
+    inner.send(row("bob", "aborted"))?.wait()?;
+    inner.abort()?;
+    outer.abort()?;
+    store.close()?;
+    let index = || disk.read_file("/s/t-0/00000000000000000000.txnindex").unwrap();
+    let before = index();
+
+    let store = options.keyring(vec![Key::from_bytes([2; 32]), old_key()]).open(DIR)?;
+    store.reencrypt("t")?;
+    assert_eq!(index(), before);
+    Ok(())
+}
