@@ -138,3 +138,29 @@ fn the_folder_of_another_program_stays_and_does_not_fail_a_refresh() {
     }
     assert!(on(&disk).open(COPY).unwrap().topics().is_empty());
 }
+
+#[test]
+fn a_store_and_its_reader_refresh_one_checkpoint_in_turns_when_the_last_segment_is_empty()
+-> logstead::Result<()> {
+    const HOUR: std::time::Duration = std::time::Duration::from_secs(3_600);
+    let disk = SimDisk::new(1);
+    let clock = ManualClock::new(1_800_000_000_000);
+    let options = manual(&clock).disk(&disk);
+    let store = options.clone().open(DATA)?;
+    let partition = store.create_topic("t", TopicConfig::keep_all().segment_duration(HOUR))?.partition(0)?;
+    let reader = options.clone().open_read_only(DATA)?;
+    for records in 1..4 {
+        partition.append([Record::to("t").value("v")], None, Acks::All)?;
+        clock.advance(2 * HOUR);
+        store.maintain()?;
+        assert!(disk.read_file(format!("{DATA}/t-0/{records:020}.log")).is_ok());
+        for source in [&store, &reader, &reader, &store] {
+            source.checkpoint(COPY)?;
+            let report = options.clone().verify(COPY)?;
+            assert!(report.is_sound(), "{report}");
+            let copy = options.clone().open_read_only(COPY)?;
+            assert_eq!(copy.topic("t")?.partition(0)?.last(10)?.len(), records);
+        }
+    }
+    Ok(())
+}

@@ -205,8 +205,11 @@ impl DirectoryPair<'_> {
             return true;
         }
         if base == last_base {
-            // The previous checkpoint ended later than the source does now.
-            return self.previous_tail.is_some_and(|previous| previous > (last_base, snapshot.position));
+            // The previous checkpoint ended later than the source does now. An empty segment at the source's end is no
+            // later: a read-only store sees it only when it has a committed record.
+            let empty_segment_at_end = (snapshot.end, 0);
+            let is_later = |tail: Tail| tail > (last_base, snapshot.position) && tail != empty_segment_at_end;
+            return self.previous_tail.is_some_and(is_later);
         }
         let up_to_base = snapshot.sealed.partition_point(|segment| segment.base() <= base);
         match up_to_base.checked_sub(1).and_then(|index| snapshot.sealed.get(index)) {
