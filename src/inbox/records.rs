@@ -97,12 +97,12 @@ impl Outgoing {
         };
         // Record the partition count by which keys are placed, so that the writer can detect a growth.
         if record.partition.is_none() && key.is_some() && self.keyed.iter().all(|seen| seen.name != name) {
-            self.keyed.push(SeenTopic { name: name.to_owned(), partitions: topic.partitions() });
+            self.keyed.push(SeenTopic { name: name.to_owned(), partitions: topic.inner.partitions() });
         }
         let partition = if let Some(partition) = record.partition {
             partition
         } else if let Some(key) = key {
-            partition_of(key, topic.partitions()) as i32
+            partition_of(key, topic.inner.partitions()) as i32
         } else if let Some(partition) = self.keyless.get(name) {
             *partition
         } else {

@@ -336,6 +336,8 @@ impl PartitionStats {
 impl StoreInner {
     /// Collects the current metrics of the store, without opening partitions.
     pub(super) fn stats(&self) -> Stats {
+        // If changes by another process cannot be read, the known topics are listed.
+        let _ = self.follow_topics(None);
         let taken_at = self.env.clock.monotonic();
         let topics = self.topics.sorted().into_iter().map(|topic| {
             let partitions = topic.figures().into_iter();

@@ -224,7 +224,7 @@ impl Topic {
         let offsets = offset_range(&offsets);
         let wanted = SearchTerm::Header(name.to_owned(), value.as_ref().to_vec());
         self.inner.follow_growth()?;
-        let partitions = i32::try_from(self.partitions()).unwrap_or(i32::MAX);
+        let partitions = i32::try_from(self.inner.partitions()).unwrap_or(i32::MAX);
         let mut records = self.find_in(0, wanted.clone(), offsets.clone())?;
         for partition in 1..partitions {
             records = records.and(self.find_in(partition, wanted.clone(), offsets.clone())?);

@@ -599,7 +599,9 @@ impl TopicInner {
 /// A topic of an open store, whose records are in its partitions: [`topic.partition(0)`](Topic::partition) can
 /// [`append`](Partition::append), [`get`](Partition::get) and iterate over a [`range`](Partition::range).
 ///
-/// The handle is cheap to clone, and using it saves looking up the name. It keeps the store open.
+/// The handle is cheap to clone, and using it saves looking up the name. It keeps the store open. In a read-only
+/// store it follows the writer: it gets the partitions that are added and the settings that are changed, and once the
+/// topic is deleted, its partitions return [`ErrorKind::TopicDeleted`].
 #[derive(Clone)]
 pub struct Topic {
     pub(crate) inner: Arc<TopicInner>,
@@ -621,6 +623,8 @@ impl Topic {
 
     /// Returns the number of partitions.
     pub fn partitions(&self) -> u32 {
+        // If changes by another process cannot be read, the known partitions count, as in `Store::topics`.
+        let _ = self.inner.follow_growth();
         self.inner.partitions()
     }
 
@@ -633,6 +637,8 @@ impl Topic {
     /// Returns the current settings. For a topic that a broker created, these are Kafka's defaults without
     /// `retention.ms`.
     pub fn config(&self) -> TopicConfig {
+        // If changes by another process cannot be read, the known settings count.
+        let _ = self.inner.env.refresh_topic(self.name());
         TopicConfig::clone(&self.inner.config()).with_all_named()
     }
 
@@ -640,8 +646,6 @@ impl Topic {
     /// there, unless the record names a partition or the producer has its own partitioner. The result changes
     /// when the topic gets more partitions.
     pub fn partition_for_key<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> i32 {
-        // If changes by another process cannot be read, the known partitions count, as in `Store::topics`.
-        let _ = self.inner.follow_growth();
         partitioner::partition_of(key.as_ref(), self.partitions()) as i32
     }
 
@@ -652,7 +656,13 @@ impl Topic {
     /// Returns an error if there is no such partition, if it is corrupt, or if the store is closed.
     #[doc(alias = "append", alias = "get", alias = "iter", alias = "range")]
     pub fn partition(&self, partition: i32) -> Result<Partition> {
-        self.inner.log(partition)?;
+        if let Err(error) = self.inner.log(partition) {
+            if !matches!(error.kind(), ErrorKind::UnknownPartition { .. }) {
+                return Err(error);
+            }
+            self.inner.follow_growth()?;
+            self.inner.log(partition)?;
+        }
         Ok(Partition::new(self.clone(), partition))
     }
 
@@ -705,6 +715,9 @@ impl Topic {
 
 impl fmt::Debug for Topic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Topic").field("name", &self.name()).field("partitions", &self.partitions()).finish()
+        f.debug_struct("Topic")
+            .field("name", &self.name())
+            .field("partitions", &self.inner.partitions())
+            .finish()
     }
 }

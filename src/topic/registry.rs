@@ -7,12 +7,11 @@ use super::TopicInner;
 use crate::error::{ErrorKind, Result, each};
 use crate::log::{Log, LogEnv, SyncRequest};
 use crate::sorted::sort_by;
-use crate::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, RwLock, Waiters};
+use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, Ordering, RwLock, Waiters};
 
 pub(crate) struct Topics {
     pub(crate) env: Arc<LogEnv>,
     by_name: RwLock<HashMap<Arc<str>, Arc<TopicInner>>>,
-    next_index: AtomicUsize,
     table_indexes: Mutex<TableIndexes>,
     closed: AtomicBool,
     /// Increases with every change of topics or partitions.
@@ -50,7 +49,6 @@ impl Topics {
         Topics {
             env: Arc::clone(env),
             by_name: RwLock::default(),
-            next_index: AtomicUsize::new(0),
             table_indexes: Mutex::default(),
             closed: AtomicBool::new(false),
             version: AtomicU64::new(0),
@@ -60,11 +58,7 @@ impl Topics {
 
     /// Returns a topic. A read-only store first checks whether another process has changed it.
     pub(crate) fn get(&self, name: &str) -> Result<Arc<TopicInner>> {
-        if self.env.is_read_only()
-            && let Some(store) = self.env.hooks()
-        {
-            store.refresh_topic(name)?;
-        }
+        self.env.refresh_topic(name)?;
         self.known(name)
     }
 
@@ -101,7 +95,7 @@ impl Topics {
 
     /// Returns a unique index for a new topic.
     pub(crate) fn next_index(&self) -> usize {
-        self.next_index.fetch_add(1, Ordering::Relaxed)
+        self.env.indexed_topics.fetch_add(1, Ordering::Relaxed)
     }
 
     pub(crate) fn remove(&self, name: &str) {

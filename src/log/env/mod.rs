@@ -25,7 +25,7 @@ use crate::failures::Failures;
 use crate::metrics::AllPins;
 use crate::storage::Storage;
 use crate::sync::{
-    Arc, AtomicBool, AtomicU64, Mutex, OnceLock, Ordering, TaskWaker, ThreadPool, Weak, callback,
+    Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, OnceLock, Ordering, TaskWaker, ThreadPool, Weak, callback,
 };
 use crate::time::{CheckedClock, CheckedTime, Clock, ClockFreeze};
 use crate::types::ReadVisibility;
@@ -68,6 +68,9 @@ pub(crate) struct LogEnv {
     pub(crate) producers: ProducerRegistry,
     pub(crate) opened: OpenedLogs,
     pub(crate) pins: AllPins,
+    /// The number of topics that were given an index. A read-only store builds a new registry each time it reads the
+    /// writer's topics, so the registry cannot keep this count.
+    pub(crate) indexed_topics: AtomicUsize,
     pub(super) index_memory: Arc<IndexMemory>,
 }
 
@@ -183,6 +186,7 @@ impl LogEnv {
             },
             opened: OpenedLogs::default(),
             pins: AllPins::default(),
+            indexed_topics: AtomicUsize::new(0),
             index_memory,
         }
     }
@@ -204,6 +208,16 @@ impl LogEnv {
             restart_interval_bytes: self.producers.restart_interval_bytes,
             index_memory: Arc::clone(&self.index_memory),
         })
+    }
+
+    /// In a read-only store, takes over what the writer has changed about a topic. No lock may be held.
+    pub(crate) fn refresh_topic(&self, name: &str) -> Result<()> {
+        if self.is_read_only()
+            && let Some(store) = self.hooks()
+        {
+            store.refresh_topic(name)?;
+        }
+        Ok(())
     }
 
     // ───────── the mode

@@ -252,19 +252,16 @@ impl TopicInner {
         }
     }
 
-    /// In a read-only store, picks up the partitions that the writer has added. It refreshes the topic only if the next
-    /// partition's metadata file exists.
+    /// In a read-only store, picks up the partitions that the writer has added. A topic of this crate is refreshed only
+    /// if the next partition's metadata file exists. A broker's directory can get any partition.
     pub(super) fn follow_growth(&self) -> Result<()> {
         if !self.env.is_read_only() {
             return Ok(());
         }
         let next_dir = self.env.root.join(format!("{}-{}", self.name, self.partitions()));
         let metadata = read_small(self.env.storage.as_ref(), &next_dir.join("partition.metadata"));
-        let may_have_grown = !matches!(metadata, Ok(None));
-        if may_have_grown && let Some(store) = self.env.hooks() {
-            store.refresh_topic(self.name.as_str())?;
-        }
-        Ok(())
+        let may_have_grown = !self.is_created_here() || !matches!(metadata, Ok(None));
+        if may_have_grown { self.env.refresh_topic(self.name.as_str()) } else { Ok(()) }
     }
 
     /// Reads the growth file, without the interrupted growths to more than `partitions`. The lock of the promise must

@@ -4,4 +4,5 @@ mod beside;
 mod costs;
 mod deleted_topics;
 mod follow;
+mod handles;
 mod inbox;
