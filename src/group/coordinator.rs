@@ -611,9 +611,9 @@ impl Coordinator {
     /// Updates `slots` to the subscribed topics as they are now, and starts a new epoch if they have changed.
     fn update_slots(&mut self, lookup_topic: TopicLookup<'_>) {
         let wanted = self.wanted().into_iter().map(Arc::clone).collect::<Vec<_>>();
-        let slots_before = self.slots.len();
-        if self.slots.update(wanted.into_iter(), lookup_topic) {
-            self.note_new_partitions(slots_before);
+        let first_new_slot = self.slots.next_index();
+        if self.slots.update(&wanted, lookup_topic) {
+            self.note_new_partitions(first_new_slot);
             self.begin_epoch();
         }
     }

@@ -2,8 +2,9 @@
 //!
 //! Invariants:
 //! - A topic keeps its index as long as the group has members. If it is deleted and created again, it gets a
-//!   new index.
-//! - Partitions are added and never removed, so a [`PartitionRef`] stays valid.
+//!   new index. No index is used twice.
+//! - Partitions are added and never removed, and a deleted topic is forgotten only when none of its partitions has an
+//!   owner or a next owner. So each [`PartitionRef`] of a member stays valid.
 
 use std::collections::HashMap;
 
@@ -48,11 +49,16 @@ impl TopicSlot {
         self.owners.resize(self.owners.len().max(partitions as usize), None);
         self.next_owners.resize(self.next_owners.len().max(partitions as usize), None);
     }
+
+    fn has_owners(&self) -> bool {
+        self.owners.iter().chain(&self.next_owners).any(Option::is_some)
+    }
 }
 
 #[derive(Default)]
 pub(super) struct Slots {
-    topics: Vec<TopicSlot>,
+    topics: HashMap<usize, TopicSlot>,
+    next_index: usize,
     by_name: HashMap<Arc<str>, usize>,
     /// Whether the group had subscribed by a pattern before its present members. `None` until the first of them needs
     /// it.
@@ -60,19 +66,15 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    /// Brings the slots of these topics up to date. A slot is the group's entry for one topic, with the owner of each
+    /// Brings the slots of these topics, which are sorted, up to date. A slot is the group's entry for one topic, with the owner of each
     /// partition. A topic that has grown keeps its slot, a deleted one loses its partitions, and one that is new or was
     /// created again gets a new slot. Returns `true` if anything changed.
-    pub(super) fn update(
-        &mut self,
-        names: impl Iterator<Item = Arc<str>>,
-        lookup_topic: TopicLookup<'_>,
-    ) -> bool {
+    pub(super) fn update(&mut self, names: &[Arc<str>], lookup_topic: TopicLookup<'_>) -> bool {
         let mut changed = false;
         for name in names {
-            let current_topic = lookup_topic(&name);
-            let slot_index = self.by_name.get(&name).copied();
-            if let Some(slot) = slot_index.and_then(|index| self.topics.get_mut(index)) {
+            let current_topic = lookup_topic(name);
+            let slot_index = self.by_name.get(name).copied();
+            if let Some(slot) = slot_index.and_then(|index| self.topics.get_mut(&index)) {
                 if let Some((instance, partitions)) = current_topic
                     && slot.instance == instance
                 {
@@ -84,11 +86,11 @@ impl Slots {
                 slot.partitions = 0;
             }
             changed |= slot_index.is_some() || current_topic.is_some();
-            self.by_name.remove(&name);
+            self.by_name.remove(name);
             if let Some((instance, partitions)) = current_topic {
                 // The lists of owners begin empty, and `grow` gives them an entry for each partition.
                 let mut slot = TopicSlot {
-                    name: Arc::clone(&name),
+                    name: Arc::clone(name),
                     instance,
                     partitions,
                     first_new: partitions,
@@ -98,11 +100,30 @@ impl Slots {
                     next_owners: Vec::new(),
                 };
                 slot.grow(partitions);
-                self.by_name.insert(name, self.topics.len());
-                self.topics.push(slot);
+                self.by_name.insert(Arc::clone(name), self.next_index);
+                self.topics.insert(self.next_index, slot);
+                self.next_index += 1;
             }
         }
+        self.forget_deleted(names, lookup_topic);
         changed
+    }
+
+    /// Removes the slots of deleted topics to which no member refers any more. The slots of the topics in `updated`
+    /// are not compared with the store again, because a deletion that shows only now has not started an epoch.
+    fn forget_deleted(&mut self, updated: &[Arc<str>], lookup_topic: TopicLookup<'_>) {
+        let Slots { topics, by_name, .. } = self;
+        topics.retain(|index, slot| {
+            if by_name.get(&slot.name) != Some(index) {
+                return slot.has_owners();
+            }
+            let exists = || lookup_topic(&slot.name).is_some_and(|(instance, _)| instance == slot.instance);
+            let stays = updated.binary_search(&slot.name).is_ok() || slot.has_owners() || exists();
+            if !stays {
+                by_name.remove(&slot.name);
+            }
+            stays
+        });
     }
 
     /// Removes all topics. The group has no members, so no [`PartitionRef`] is in use.
@@ -114,43 +135,47 @@ impl Slots {
         self.by_name.get(name).copied()
     }
 
-    /// One more than the highest index.
-    pub(super) fn len(&self) -> usize {
-        self.topics.len()
+    /// The index that the next new topic gets.
+    pub(super) fn next_index(&self) -> usize {
+        self.next_index
     }
 
     pub(super) fn get(&self, topic: usize) -> Option<&TopicSlot> {
-        self.topics.get(topic)
+        self.topics.get(&topic)
     }
 
     /// Returns a topic, unless another one has its name in the group.
     pub(super) fn find_mut(&mut self, name: &str, instance: usize) -> Option<&mut TopicSlot> {
-        self.topics.get_mut(*self.by_name.get(name)?).filter(|slot| slot.instance == instance)
+        self.topics.get_mut(self.by_name.get(name)?).filter(|slot| slot.instance == instance)
     }
 
     /// Returns the topic's name, its identity among topics of that name, and the partition.
     pub(super) fn name_of(&self, partition_ref: PartitionRef) -> Option<(Arc<str>, usize, i32)> {
-        let slot = self.topics.get(partition_ref.topic)?;
+        let slot = self.topics.get(&partition_ref.topic)?;
         Some((Arc::clone(&slot.name), slot.instance, partition_ref.partition))
+    }
+
+    fn slot_of(&mut self, partition_ref: PartitionRef) -> &mut TopicSlot {
+        self.topics.get_mut(&partition_ref.topic).expect("a slot stays while a member refers to it")
     }
 
     /// The member that may read the partition. `partition_ref` must come from these slots.
     pub(super) fn owner(&mut self, partition_ref: PartitionRef) -> &mut Option<MemberNo> {
-        &mut self.topics[partition_ref.topic].owners[partition_ref.partition as usize]
+        &mut self.slot_of(partition_ref).owners[partition_ref.partition as usize]
     }
 
     /// The topics from this index on.
     pub(super) fn topics_from(&mut self, first: usize) -> impl Iterator<Item = &mut TopicSlot> {
-        self.topics.iter_mut().skip(first)
+        self.topics.iter_mut().filter(move |(index, _)| **index >= first).map(|(_, slot)| slot)
     }
 
     /// The member whose target contains the partition.
     pub(super) fn next_owner(&mut self, partition_ref: PartitionRef) -> &mut Option<MemberNo> {
-        &mut self.topics[partition_ref.topic].next_owners[partition_ref.partition as usize]
+        &mut self.slot_of(partition_ref).next_owners[partition_ref.partition as usize]
     }
 
     pub(super) fn clear_next_owners(&mut self) {
-        for slot in &mut self.topics {
+        for slot in self.topics.values_mut() {
             for next_owner in &mut slot.next_owners {
                 *next_owner = None;
             }

@@ -1,6 +1,7 @@
 //! Computes the target assignment: builds the input of the assignor, which runs with no lock held, and checks
 //! its result.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use super::assignor::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
@@ -79,10 +80,7 @@ impl Coordinator {
     /// `self.slots`, the group's table of topics.
     fn member_specs(&self, members: &[&Member], topics: &[usize]) -> Vec<MemberSpec> {
         // Maps the group's index of a topic to its index in `topics`.
-        let mut index_of: Vec<Option<usize>> = vec![None; self.slots.len()];
-        for (index, slot) in topics.iter().enumerate() {
-            index_of[*slot] = Some(index);
-        }
+        let index_of: HashMap<usize, usize> = topics.iter().copied().zip(0..).collect();
         let mut specs: Vec<MemberSpec> = Vec::with_capacity(members.len());
         let mut previous_member: Option<&Member> = None;
         for &member in members {
@@ -93,13 +91,13 @@ impl Coordinator {
                 Some(previous_spec) if has_same_subscription => previous_spec.topics.clone(),
                 _ => {
                     let slots = member.joining.wanted.iter().filter_map(|name| self.slots.find(name));
-                    slots.filter_map(|slot| index_of[slot]).collect()
+                    slots.filter_map(|slot| index_of.get(&slot).copied()).collect()
                 }
             };
             // The assignor sees the partitions of the previous assignment as owned, whether the member has taken them
             // yet or not.
             let owned = member.target.iter().filter_map(|partition_ref| {
-                let topic = index_of[partition_ref.topic]?;
+                let topic = *index_of.get(&partition_ref.topic)?;
                 Some(PartitionIndex { topic, partition: partition_ref.partition })
             });
             let mut owned: Vec<PartitionIndex> = owned.collect();

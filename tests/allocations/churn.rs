@@ -53,6 +53,28 @@ fn deleted_topics_and_their_groups_are_forgotten() {
 }
 
 #[test]
+fn a_group_with_a_member_forgets_deleted_topics() {
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::options().maintenance(Maintenance::Manual).open(dir.path()).unwrap();
+    let mut consumer = store.group("router").consumer().unwrap();
+    consumer.subscribe_matching(|topic| topic.starts_with('0')).unwrap();
+    // Once the name is new each time, and once it is used again.
+    for names in [usize::MAX, 1] {
+        let kept = kept_by_each(32, |number| {
+            let name = format!("{:0200}", number % names);
+            let partition = store.create_topic(&name, TopicConfig::keep_all()).unwrap().partition(0).unwrap();
+            partition.append([Record::to(&name).value("v")], None, Acks::All).unwrap();
+            assert_eq!(consumer.poll(std::time::Duration::ZERO).unwrap().len(), 1);
+            consumer.commit().unwrap();
+            store.delete_topic(&name).unwrap();
+            store.maintain().unwrap();
+        });
+        assert!(kept < 150, "{kept} bytes");
+    }
+}
+
+#[test]
 fn a_compaction_frees_the_sizes_of_the_rows_of_a_full_table() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
