@@ -53,6 +53,12 @@ impl Disk {
         self.raw.pool.access.set_mode(mode);
         self
     }
+
+    /// Lets only the files whose names `is_own_file` accepts decide the owner and the mode of new files.
+    pub(crate) fn with_own_files(self, is_own_file: fn(&str) -> bool) -> Disk {
+        self.raw.pool.access.set_own_files(is_own_file);
+        self
+    }
 }
 
 /// An open file. Its descriptor may be closed and reopened while no call uses it.
@@ -63,6 +69,8 @@ struct DiskFile {
     /// The last map of the file, if there was one. The file must not be cut below the map's published end.
     map: OnceLock<Mutex<Weak<Map>>>,
     hint_time: HintTime,
+    /// Whether this handle has created or emptied the file.
+    is_new: bool,
 }
 
 /// The time at which a hint write last updated the modification time of its file. Only Windows needs it.
@@ -99,11 +107,20 @@ impl Drop for DiskFile {
 #[derive(Debug)]
 struct Guard {
     lock: Arc<DirLock>,
+    lacks_mode: bool,
 }
 
 impl LockGuard for Guard {
     fn note(&self, note: &'static str) {
         self.lock.note(note);
+    }
+
+    fn lacks_mode(&self) -> bool {
+        self.lacks_mode
+    }
+
+    fn set_mode(&self, path: &Path) -> Result<()> {
+        self.lock.set_mode(&absolute(path)?)
     }
 }
 
@@ -200,8 +217,9 @@ impl Storage for RawDisk {
             Open::New => OpenMode::CreateNew,
         };
         let slot = self.pool.open(path, mode)?;
-        let file =
-            DiskFile { slot, pool: Arc::clone(&self.pool), map: OnceLock::new(), hint_time: HintTime::new() };
+        let is_new = matches!(how, Open::Truncate | Open::New);
+        let pool = Arc::clone(&self.pool);
+        let file = DiskFile { slot, pool, map: OnceLock::new(), hint_time: HintTime::new(), is_new };
         // Skip the truncation of an empty file: ext4 flushes every truncated file to the device when it is closed.
         if how == Open::Truncate && file.len()? > 0 {
             file.set_len(0)?;
@@ -278,14 +296,12 @@ impl Storage for RawDisk {
         // the name that the error shows.
         self.pool.writer.check(|| Path::new("the store").into())?;
         let lock = Arc::new(self.pool.with_spare(|| lock::lock(&path))?);
-        // The guard is created first, so that an error below releases the lock.
-        let guard = Box::new(Guard { lock: Arc::clone(&lock) });
         // Find the owner and the mode of the directory's files, and give them to the lock file. Then register the lock,
         // so that it is checked before each sync and each change of a name.
-        let owner_and_mode = self.pool.with_spare(|| self.pool.access.learn(lock.dir()))?;
+        let (owner_and_mode, lacks_mode) = self.pool.with_spare(|| self.pool.access.learn(lock.dir()))?;
         lock.keep_as(owner_and_mode)?;
         self.pool.writer.keep(&lock);
-        Ok(guard)
+        Ok(Box::new(Guard { lock, lacks_mode }))
     }
 
     fn follow_access(&self, dir: &Path) -> Result<()> {
@@ -536,7 +552,11 @@ impl File for DiskFile {
         self.pool.writer.check(|| self.slot.path())?;
         let distance = Duration::from_millis(ms.unsigned_abs());
         let time = if ms < 0 { UNIX_EPOCH.checked_sub(distance) } else { UNIX_EPOCH.checked_add(distance) };
-        self.with("set time", |file| file.set_modified(time.ok_or(io::ErrorKind::InvalidInput)?))
+        self.with("set time", |file| {
+            let set_time = || file.set_modified(time.ok_or(io::ErrorKind::InvalidInput)?);
+            // An existing file is never taken from its owner, because a kill could leave it so.
+            if self.is_new { sys::access::as_owner(file, set_time) } else { set_time() }
+        })
     }
 
     fn map(&self, min_file_len: u64, len: u64) -> Result<Option<Arc<Map>>> {

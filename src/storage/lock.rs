@@ -113,6 +113,11 @@ impl DirLock {
         access.give(&self.path, &self.file.lock().file, false)
     }
 
+    /// Gives an existing file or directory the mode that [`DirLock::keep_as`] has set.
+    pub(super) fn set_mode(&self, path: &Path) -> Result<()> {
+        self.access.get().map_or(Ok(()), |access| access.set_mode(self.dir(), path))
+    }
+
     /// Adds a text to the name of the holder.
     pub(super) fn note(&self, note: &'static str) {
         held().lock().insert(self.root, (self.process, note));

@@ -222,6 +222,14 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
 pub(crate) trait LockGuard: fmt::Debug + Send + Sync {
     /// Sets a text that is appended to the holder's name in the [`ErrorKind::Locked`] that other openers get.
     fn note(&self, note: &'static str);
+    /// Returns true if a mode was set for the store, and the locked directory or files below it may lack it.
+    fn lacks_mode(&self) -> bool {
+        false
+    }
+    /// Gives the locked directory, or a file or directory below it, the mode that was set for the store.
+    fn set_mode(&self, _path: &Path) -> Result<()> {
+        Ok(())
+    }
 }
 
 pub(crate) trait File: fmt::Debug + Send + Sync {

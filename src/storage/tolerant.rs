@@ -59,7 +59,11 @@ struct Guard {
 }
 
 impl LockGuard for Guard {
-    forward! { raw: fn note(note: &'static str); }
+    forward! { raw:
+        fn note(note: &'static str);
+        fn lacks_mode() -> bool;
+        fn set_mode(path: &Path) -> Result<()>;
+    }
 }
 
 impl<S: RawStorage> Drop for Tolerant<S> {

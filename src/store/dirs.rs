@@ -1,4 +1,4 @@
-//! Decides which directories in a store are partitions.
+//! Decides which directories in a store are partitions, and which files are the store's.
 //!
 //! A name such as `export-2024` proves nothing. A directory is a partition if the catalog says so, or if it has the
 //! files of one. In a store that this crate has created, it must not be a user's copy of a partition either.
@@ -10,8 +10,11 @@ use crate::error::{Error, ErrorKind, Result, each, unless_lost};
 use crate::key_index::range_of;
 use crate::log::compact;
 use crate::log::flush::committed_file;
-use crate::log::offset_files::{LEADER_EPOCHS, Offsets, RECOVERY_POINTS, read_offsets};
-use crate::segment::name::{DELETED_SUFFIX, LOG_SUFFIX, SegmentFile};
+use crate::log::offset_files::{
+    CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets,
+};
+use crate::log::state::CLEAN_MARK;
+use crate::segment::name::{DELETED_SUFFIX, LOG_SUFFIX, QUARANTINE_PREFIX, SegmentFile};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{DirStamp, Entry, EntryKind, Storage};
 use crate::sync::OnceLock;
@@ -77,7 +80,28 @@ pub(super) fn may_be_beside_new_store(storage: &dyn Storage, root: &Path, entry:
         && storage.list(&root.join(&entry.name)).is_ok_and(|files| is_of_user(&files) && !is_store(&files))
 }
 
-/// Returns `true` for the files that a store or a broker writes to the directory of a partition.
+/// Returns `true` if a file in the root of a store or in a partition is the store's, by its name. The lock file does
+/// not count, because it may belong to another account.
+pub(super) fn is_own_file(name: &str) -> bool {
+    const PREFIXES: [&str; 3] = ["logstead-", ".logstead-", QUARANTINE_PREFIX];
+    const KAFKA_FILES: [&str; 8] = [
+        meta::FILE_NAME,
+        CLEAN_MARK,
+        RECOVERY_POINTS,
+        LOG_STARTS,
+        CLEANER_OFFSETS,
+        HIGH_WATERMARKS,
+        METADATA,
+        LEADER_EPOCHS,
+    ];
+    let name = name.strip_suffix(".tmp").unwrap_or(name);
+    PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+        || KAFKA_FILES.contains(&name)
+        || SegmentFile::parse(name).is_some()
+        || range_of(name).is_some()
+}
+
+/// Returns `true` for the files by which the directory of a partition is recognized.
 pub(super) fn is_of_partition(file: &Entry) -> bool {
     let name = file.name.as_str();
     SegmentFile::parse(name).is_some()

@@ -25,6 +25,7 @@ mod maintenance;
 mod meta;
 #[cfg(feature = "metrics")]
 mod metrics_export;
+mod modes;
 mod offset_files;
 mod open;
 mod options;
@@ -595,7 +596,7 @@ impl Store {
     ///
     /// This neither opens partitions nor waits for them. The counters are always active and cost nothing per
     /// record. The first call lists the directories of partitions that were not used yet; in a read-only store
-    /// every call does.
+    /// every call does, and first checks whether another process has changed the topics.
     ///
     /// ```
     /// # use logstead::{Record, Store, TopicConfig};

@@ -14,7 +14,7 @@ use super::dirs::{self, PartitionDirs, list_root, parse_dir, partition_dirs, rem
 use super::offset_files::SavedOffsets;
 use super::partitions::{make_partitions, partition_dir, unmake_partitions, why_missing};
 use super::stop_mark::StopMark;
-use super::{RecoveryReport, journal, meta};
+use super::{RecoveryReport, journal, meta, modes};
 use crate::config::TopicConfig;
 use crate::error::{ErrorKind, Result, unless_lost};
 use crate::failures::Work;
@@ -145,6 +145,7 @@ fn open_for_writing(env: &Arc<LogEnv>, lock_timeout: Duration) -> Result<OpenedS
     let root = &env.root;
     create_or_check_root(storage, root)?;
     let (lock, recovery_mark) = lock_within(storage, root, lock_timeout)?;
+    modes::set_or_report(env, root, lock.as_ref());
     let entries = list_root(storage, root)?;
     sync_root(env, &entries)?;
     // Find out how the store was closed, and whether the directory is a checkpoint.

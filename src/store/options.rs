@@ -236,11 +236,13 @@ impl StoreOptions {
     /// let options = Store::options().file_mode(0o640);
     /// ```
     ///
-    /// The mode applies to all files, including existing ones, and regardless of the umask. A reader with
-    /// another user account needs it for [`StoreOptions::open_read_only`], as well as search permission for
-    /// the parent directories.
+    /// The mode applies to all files of the store, including existing ones, and regardless of the umask. Other files in
+    /// its directory keep their modes. If a mode cannot be set, for example because the file belongs to another user,
+    /// the store opens nevertheless, logs that, and lists it in [`Stats::failures`](crate::stats::Stats::failures). A
+    /// reader with another user account needs the mode for [`StoreOptions::open_read_only`], as well as search
+    /// permission for the parent directories.
     ///
-    /// By default, new files get the mode and the owner of most files in the same directory, or `0o600` in a
+    /// By default, new files get the mode and the owner of most of the store's files in its directory, or `0o600` in a
     /// new store. So a mode that was set once is kept, and a store that root opens once still belongs to its
     /// owner.
     ///
@@ -633,7 +635,9 @@ impl StoreOptions {
                     Some(files) => Disk::new(files),
                     None => Disk::sharing(self.open_files()),
                 };
-                Arc::new(disk.with_mode(self.file_mode).with_note(note))
+                Arc::new(
+                    disk.with_mode(self.file_mode).with_own_files(super::dirs::is_own_file).with_note(note),
+                )
             }
         }
     }

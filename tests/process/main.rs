@@ -26,6 +26,8 @@ mod jobs;
 mod kill;
 mod many_stores;
 mod memory;
+#[cfg(unix)]
+mod modes;
 mod open_files;
 mod power_cut;
 mod queue;

@@ -307,6 +307,7 @@ impl<'s> Checkpointer<'s> {
             Err(error) => return Err(error),
         }
         let lock = storage.lock(&root.join(LOCK))?;
+        super::modes::set_or_report(self.env, &root, lock.as_ref());
         let copied = self.copy_with_retries(&root, &meta);
         // A copy contains no lock file. The file is removed before the lock is released. A process that waits
         // for the lock then notices that the file has no name any more.

@@ -10,7 +10,7 @@ use crate::log::offset_files::{
 use crate::log::state::CLEAN_MARK;
 use crate::sorted::{SortedMap, SortedSet};
 use crate::storage::{Storage, read_small, remove_if_exists, replace};
-use crate::store::dirs::{is_neutral, partition_dirs, remove_partition_dir};
+use crate::store::dirs::{is_neutral, is_own_file, partition_dirs, remove_partition_dir};
 use crate::store::meta;
 use crate::store::stop_mark;
 use crate::topic::TopicInner;
@@ -229,9 +229,7 @@ impl<'s> Target<'s> {
                 }
             }
         }
-        let kafka_files = [meta::FILE_NAME, CLEAN_MARK, LOG_STARTS, RECOVERY_POINTS, HIGH_WATERMARKS];
-        let is_ours = |name: &str| name.starts_with("logstead-") || kafka_files.contains(&name);
-        for entry in entries.iter().filter(|entry| entry.name.strip_suffix(".tmp").is_some_and(is_ours)) {
+        for entry in entries.iter().filter(|entry| entry.name.ends_with(".tmp") && is_own_file(&entry.name)) {
             self.storage.remove_file(&self.root.join(&entry.name))?;
         }
         Ok(())

@@ -1,6 +1,6 @@
 //! The owner and the mode of new files and directories, which decide who may read them.
 //!
-//! New files get the owner, mode and ACL that the existing files have, so that a store or a broker's directory
+//! New files get the owner, mode and ACL that the store's existing files have, so that a store or a broker's directory
 //! stays readable for the account that it belongs to, whoever opens it. A new store is readable only for the
 //! account of the process, unless a mode is set.
 //!
@@ -29,6 +29,8 @@ pub(crate) struct Access {
     acl: Option<Acl>,
 }
 
+const PERMISSIONS: u32 = 0o777;
+
 const PRIVATE: Access = Access { owner: None, mode: 0o600, acl: None };
 
 /// The owner and mode of new files and directories, for each locked directory.
@@ -36,6 +38,8 @@ const PRIVATE: Access = Access { owner: None, mode: 0o600, acl: None };
 pub(crate) struct AccessRules {
     /// The mode that was set for the store.
     mode: OnceLock<u32>,
+    /// Tells the store's files from those of other programs by their names. Without it, all files count.
+    is_own_file: OnceLock<fn(&str) -> bool>,
     /// The first entry is the directory of the store itself. It also applies to paths that are in none of the
     /// directories, such as copies of the store.
     places: RwLock<Vec<(PathBuf, Access)>>,
@@ -46,6 +50,11 @@ impl AccessRules {
     /// Sets the mode of the store's files. Only the first call has an effect.
     pub(crate) fn set_mode(&self, mode: Option<u32>) {
         mode.map(|mode| self.mode.get_or_init(|| mode));
+    }
+
+    /// Sets the rule for the names of the store's files. Only the first call has an effect.
+    pub(crate) fn set_own_files(&self, is_own_file: fn(&str) -> bool) {
+        self.is_own_file.get_or_init(|| is_own_file);
     }
 
     /// Returns the owner and mode for a new file at `path`: those of the most recently registered directory that
@@ -78,10 +87,10 @@ impl AccessRules {
         self.of(dir).give(dir, &open_dir(dir)?, false)
     }
 
-    /// Determines and registers the owner and mode for new files in a directory that was just locked. If this is the
-    /// store's own directory and a mode was set for the store, its existing files get that mode too.
-    pub(crate) fn learn(&self, dir: &Path) -> Result<Access> {
-        let files = files_of(dir)?;
+    /// Determines and registers the owner and mode for new files in a directory that was just locked. Also returns
+    /// whether a mode was set for the store that the directory or its existing files may lack.
+    pub(crate) fn learn(&self, dir: &Path) -> Result<(Access, bool)> {
+        let files = self.own_files_of(dir)?;
         // The store's own directory is the first one that is registered, so it is `dir` unless another one is known.
         let is_store_dir = self.places.read().iter().all(|(place, _)| place == dir);
         // New files get the most common owner and mode of the existing files. In a directory without files, use the
@@ -90,26 +99,26 @@ impl AccessRules {
             let access = self.of(dir);
             Access { owner: owner_for_root(dir).or(access.owner), ..access }
         });
+        let mut lacks_mode = false;
         if is_store_dir && let Some(&mode) = self.mode.get() {
             access.mode = mode;
             access.acl = None;
-            // Change the mode of the whole store only if a file in its root has another mode. `set_mode_of_store`
-            // changes the root's files last, so if all of them have the mode, the partitions have it too.
-            if files.iter().any(|(_, meta)| meta.mode() & 0o777 != mode) {
-                access.set_mode_of_store(dir, &files)?;
-            }
-            access.add_rights_to_dir(dir)?;
+            // One of the root's files gets the mode last, so if all of them have it, the partitions have it too.
+            let has_mode = |(_, meta): &(PathBuf, Metadata)| meta.mode() & PERMISSIONS == mode;
+            let have_files_mode = !files.is_empty() && files.iter().all(has_mode);
+            let missing_rights = dir_mode(mode) & !permissions_of(dir, &open_dir(dir)?)?;
+            lacks_mode = !have_files_mode || missing_rights != 0;
         }
         let mut places = self.places.write();
         places.retain(|(place, _)| place != dir);
         places.push((dir.to_owned(), access.clone()));
-        Ok(access)
+        Ok((access, lacks_mode))
     }
 
     /// Registers the owner and mode of the files in `dir` for new files there, without changing anything. Another
     /// process may have locked the directory.
     pub(crate) fn follow(&self, dir: &Path) -> Result<()> {
-        let access = most_common(&files_of(dir)?)?;
+        let access = most_common(&self.own_files_of(dir)?)?;
         let mut places = self.places.write();
         places.retain(|(place, _)| place != dir);
         places.extend(access.map(|access| (dir.to_owned(), access)));
@@ -139,94 +148,118 @@ impl AccessRules {
             Err(errno) => Err(failed(errno.into())),
         }
     }
+
+    /// Returns the store's regular files in a directory.
+    fn own_files_of(&self, dir: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
+        let is_own = |name: &str| self.is_own_file.get().is_none_or(|is_own_file| is_own_file(name));
+        let failed = |error| Error::io(dir, "list", &error);
+        let mut files = Vec::new();
+        for entry in super::fs::read_dir(dir).map_err(failed)? {
+            let entry = entry.map_err(failed)?;
+            if !entry.file_type().map_err(failed)?.is_file()
+                || !entry.file_name().to_str().is_some_and(is_own)
+            {
+                continue;
+            }
+            match entry.metadata() {
+                Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+                meta => files.push((entry.path(), meta.map_err(failed)?)),
+            }
+        }
+        Ok(files)
+    }
 }
 
 impl Access {
-    /// Sets the owner, the ACL and the mode of a file or directory. A missing permission to set the owner is ignored. A
-    /// missing permission to set the mode is an error only if `strict` is set.
+    /// Sets the group, the ACL, the mode and the owner of a file or directory. A missing permission to set the group or
+    /// the owner is ignored. A missing permission to set the mode is an error only if `strict` is set.
     pub(crate) fn give(&self, path: &Path, file: &File, strict: bool) -> Result<()> {
         let failed = |op, errno: Errno| Error::io(path, op, &errno.into());
         let meta = file.metadata().map_err(|error| Error::io(path, "stat", &error))?;
-        if let Some((uid, gid)) = self.owner
-            && (uid, gid) != (meta.uid(), meta.gid())
+        // The group comes first, so that no other group gets its rights.
+        if let Some((_, gid)) = self.owner
+            && gid != meta.gid()
         {
-            chown_if_permitted(file, Uid::from_raw(uid), Gid::from_raw(gid))
-                .map_err(|errno| failed("set owner", errno))?;
+            chown_if_permitted(file, None, Some(Gid::from_raw(gid)))
+                .map_err(|errno| failed("set group", errno))?;
         }
-        if let Some(acl) = &self.acl {
+        match self.give_rights(file, &meta) {
+            Err(Errno::PERM | Errno::OPNOTSUPP) if !strict => {}
+            given => given.map_err(|errno| failed("set mode", errno))?,
+        }
+        // The owner comes last: without `CAP_FOWNER`, not even root can change the mode of another user's file.
+        if let Some((uid, _)) = self.owner
+            && uid != meta.uid()
+        {
+            let is_given = chown_if_permitted(file, Some(Uid::from_raw(uid)), None)
+                .map_err(|errno| failed("set owner", errno))?;
             // If the file could not be given to the store's owner, add that user to the ACL, so that it can still use
-            // the file.
-            let extra_user = match self.owner {
-                Some((uid, _)) if file.metadata().is_ok_and(|current| current.uid() != uid) => Some(uid),
-                _ => None,
-            };
-            // The ACL sets the mode too. A backup can be on a file system without ACLs, and then gets only the mode.
-            if acl.give(file, meta.is_dir(), extra_user).is_ok() {
-                return Ok(());
+            // the file. An error is ignored, as in `give_rights`.
+            if !is_given && let Some(acl) = &self.acl {
+                let _ = acl.give(file, meta.is_dir(), Some(uid));
             }
+        }
+        Ok(())
+    }
+
+    fn give_rights(&self, file: &File, meta: &Metadata) -> std::result::Result<(), Errno> {
+        // The ACL sets the mode too. A backup can be on a file system without ACLs, and then gets only the mode.
+        if self.acl.as_ref().is_some_and(|acl| acl.give(file, meta.is_dir(), None).is_ok()) {
+            return Ok(());
         }
         // A directory keeps its setuid, setgid and sticky bits.
         let mode = if meta.is_dir() { meta.mode() & 0o7000 | dir_mode(self.mode) } else { self.mode };
         if mode == meta.mode() & 0o7777 {
             return Ok(());
         }
-        match rustix::fs::fchmod(file, Mode::from_raw_mode(mode as _)) {
-            Err(Errno::PERM | Errno::OPNOTSUPP) if !strict => Ok(()),
-            result => result.map_err(|errno| failed("set mode", errno)),
-        }
+        rustix::fs::fchmod(file, Mode::from_raw_mode(mode as _))
     }
 
-    /// Sets the mode of all partition directories of a store and of their files, and then of `files`, which are
-    /// directly in its root.
-    fn set_mode_of_store(&self, root: &Path, files: &[(PathBuf, Metadata)]) -> Result<()> {
-        let mode_only = Access { owner: None, ..self.clone() };
-        let failed = |error| Error::io(root, "list", &error);
-        for entry in super::fs::read_dir(root).map_err(failed)? {
-            let entry = entry.map_err(failed)?;
-            // A partition's name contains a dash. Others, such as `lost+found`, are not the store's.
-            let dir = entry.path();
-            let name = entry.file_name();
-            if !name.to_string_lossy().contains('-') || !dir.is_dir() {
-                continue;
-            }
-            for (path, _) in files_of(&dir)? {
-                mode_only.give_path(&path)?;
-            }
-            let strict = true;
-            mode_only.give(&dir, &open_dir(&dir)?, strict)?;
-        }
-        for (path, _) in files {
-            mode_only.give_path(path)?;
-        }
-        Ok(())
-    }
-
-    fn give_path(&self, path: &Path) -> Result<()> {
-        match super::fs::open(path, OpenMode::Read) {
-            Ok(file) => self.give(path, &file, true),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(()),
-            Err(error) => Err(Error::io(path, "open", &error)),
-        }
-    }
-
-    /// Adds the rights of this mode to the store's own directory, which another account may have created. So each
-    /// account that may read the files can also list and search it.
-    fn add_rights_to_dir(&self, dir: &Path) -> Result<()> {
-        let file = open_dir(dir)?;
-        let current_mode = file.metadata().map_err(|error| Error::io(dir, "stat", &error))?.mode() & 0o777;
-        Access { mode: self.mode | current_mode, ..PRIVATE }.give(dir, &file, true)
+    /// Gives an existing file or directory of the store in `root` this mode, and leaves its owner as it is.
+    ///
+    /// `root` itself only gains rights, because another account may have created it. Each account that may read the
+    /// files can then also list and search it.
+    pub(crate) fn set_mode(&self, root: &Path, path: &Path) -> Result<()> {
+        let file = match super::fs::open(path, OpenMode::Read) {
+            Ok(file) => file,
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
+            // The root and the directory of a partition may be symbolic links. A file may not.
+            Err(_) if path.is_dir() => open_dir(path)?,
+            Err(error) => return Err(Error::io(path, "open", &error)),
+        };
+        let kept_rights = if path == root { permissions_of(path, &file)? } else { 0 };
+        let strict = true;
+        Access { mode: self.mode | kept_rights, ..PRIVATE }.give(path, &file, strict)
     }
 }
 
-/// Sets the user and the group of a file. A missing permission, or missing support, is not an error.
-fn chown_if_permitted(file: &File, uid: Uid, gid: Gid) -> std::result::Result<(), Errno> {
-    // If the user cannot be set, set at least the group: its members may need to read the file.
-    let result =
-        rustix::fs::fchown(file, Some(uid), Some(gid)).or_else(|_| rustix::fs::fchown(file, None, Some(gid)));
-    match result {
-        Err(Errno::PERM | Errno::INVAL | Errno::OPNOTSUPP) => Ok(()),
-        result => result,
+/// Calls `change`, which only the owner of a file may do, for a new file. If the process may give files away but lacks
+/// `CAP_FOWNER`, it takes the file back meanwhile.
+pub(crate) fn as_owner(file: &File, change: impl Fn() -> std::io::Result<()>) -> std::io::Result<()> {
+    let refusal = match change() {
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::PERM) => error,
+        changed => return changed,
+    };
+    let owner = Uid::from_raw(file.metadata()?.uid());
+    if !chown_if_permitted(file, Some(rustix::process::geteuid()), None)? {
+        return Err(refusal);
     }
+    let changed = change();
+    rustix::fs::fchown(file, Some(owner), None)?;
+    changed
+}
+
+/// Sets the user or the group of a file. Returns false if the permission or the support for that is missing.
+fn chown_if_permitted(file: &File, uid: Option<Uid>, gid: Option<Gid>) -> std::result::Result<bool, Errno> {
+    match rustix::fs::fchown(file, uid, gid) {
+        Err(Errno::PERM | Errno::INVAL | Errno::OPNOTSUPP) => Ok(false),
+        result => result.map(|()| true),
+    }
+}
+
+fn permissions_of(path: &Path, file: &File) -> Result<u32> {
+    let meta = file.metadata().map_err(|error| Error::io(path, "stat", &error))?;
+    Ok(meta.mode() & PERMISSIONS)
 }
 
 /// Returns the user and the group of a directory if this process runs as root and the directory belongs to another
@@ -246,23 +279,6 @@ fn dir_mode(mode: u32) -> u32 {
 
 fn open_dir(dir: &Path) -> Result<File> {
     super::fs::open_dir(dir).map_err(|error| Error::io(dir, "open directory", &error))
-}
-
-/// Returns the regular files in a directory. The lock file may belong to another account, and is left out.
-fn files_of(dir: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
-    let failed = |error| Error::io(dir, "list", &error);
-    let mut files = Vec::new();
-    for entry in super::fs::read_dir(dir).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
-        if !entry.file_type().map_err(failed)?.is_file() || entry.file_name() == ".lock" {
-            continue;
-        }
-        match entry.metadata() {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
-            meta => files.push((entry.path(), meta.map_err(failed)?)),
-        }
-    }
-    Ok(files)
 }
 
 /// Returns the most common combination of owner, mode and ACL among `files`, some of which other accounts may have

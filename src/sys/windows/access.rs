@@ -13,6 +13,14 @@ impl Access {
     pub(crate) fn give(self, _path: &Path, _file: &File, _strict: bool) -> Result<()> {
         Ok(())
     }
+
+    pub(crate) fn set_mode(self, _root: &Path, _path: &Path) -> Result<()> {
+        Ok(())
+    }
+}
+
+pub(crate) fn as_owner(_file: &File, change: impl Fn() -> std::io::Result<()>) -> std::io::Result<()> {
+    change()
 }
 
 #[derive(Debug, Default)]
@@ -23,6 +31,8 @@ pub(crate) struct AccessRules {
 impl AccessRules {
     pub(crate) fn set_mode(&self, _mode: Option<u32>) {}
 
+    pub(crate) fn set_own_files(&self, _is_own_file: fn(&str) -> bool) {}
+
     pub(crate) fn give(&self, _path: &Path, _file: &File) -> Result<()> {
         Ok(())
     }
@@ -31,8 +41,8 @@ impl AccessRules {
         Ok(())
     }
 
-    pub(crate) fn learn(&self, _dir: &Path) -> Result<Access> {
-        Ok(Access)
+    pub(crate) fn learn(&self, _dir: &Path) -> Result<(Access, bool)> {
+        Ok((Access, false))
     }
 
     pub(crate) fn follow(&self, _dir: &Path) -> Result<()> {
