@@ -134,9 +134,10 @@ pub struct PartitionStats {
     /// The number of the partition.
     pub partition: i32,
     /// Whether the partition is open, which happens at its first use. Before that its offsets and sizes are
-    /// determined from its files, without reading records, and its counters are 0. In a read-only store these
-    /// offsets can be older than those of the writer. Offsets are -1 if they are not known, because the
-    /// partition is being opened or its files cannot be read.
+    /// determined from its files, without reading records, and its counters are 0. In a read-only store the
+    /// offsets can be older than those of the writer: they are the last that it has saved, or for an open partition
+    /// those of its last use. Offsets are -1 if they are not known, because the partition is being opened or its
+    /// files cannot be read.
     pub opened: bool,
     /// The error if the partition accepts no more records ([`Poisoned`](crate::ErrorKind::Poisoned)) or
     /// cannot be used at all ([`Damaged`](crate::ErrorKind::Damaged)).
