@@ -7,7 +7,7 @@ use super::envelope::{self, Envelopes, OVERHEAD, Visible};
 use super::keyring::ask;
 #[cfg(feature = "events")]
 use super::prepared::Prepared;
-use super::{Key, KeyId, KeyLookup, Keyring, Opened, SUBJECT, SharedKeyring, UsedKeys};
+use super::{ERASED, Key, KeyId, KeyLookup, Keyring, Opened, SUBJECT, SharedKeyring, UsedKeys};
 use crate::error::{Error, ErrorKind, Result};
 use crate::record::{
     BatchBuilder, BatchFields, BatchHeader, Compression, Fill, Invalid, RawRecord, RecordIter, Sealed,
@@ -113,14 +113,14 @@ impl LogCipher {
 
     /// Asks the keyring for the encryption key of a record that is not encrypted yet. The keyring chooses it by the
     /// record's subject, the owner of the key: the record key, unless a changelog's record names another subject in a
-    /// header. For a tombstone without any other header, it calls `Keyring::key_for_tombstone`.
+    /// header. For a tombstone without any other header or with [`ERASED`], it calls `Keyring::key_for_tombstone`.
     fn key_of(&self, record: &RawRecord<'_>) -> Result<Key> {
         let topic = self.topic.as_str();
         let named_subject = self.named_subject(record);
         let keyring = self.keyring.get(topic)?;
         let subject = named_subject.or(record.key);
         let has_only_subject_header = record.headers.len() == usize::from(named_subject.is_some());
-        if record.value.is_none() && has_only_subject_header {
+        if record.value.is_none() && (has_only_subject_header || record.headers.get(ERASED).is_some()) {
             ask(|| keyring.key_for_tombstone(topic, subject))
         } else {
             ask(|| keyring.key_for(topic, subject))

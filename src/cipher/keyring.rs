@@ -65,8 +65,9 @@ pub trait Keyring: Send + Sync + 'static {
         record_keys.iter().map(|record_key| self.key_for(topic, *record_key)).collect()
     }
 
-    /// Returns the key for a new record that has neither a value nor headers. By default that is [`Keyring::key_for`].
-    /// Such a record has nothing secret, so a keyring need not make a key for a subject that has none.
+    /// Returns the key for a new record that has neither a value nor headers, or is the dead letter of an erased
+    /// record. By default that is [`Keyring::key_for`]. Such a record has nothing secret, so a keyring need not make a
+    /// key for a subject that has none.
     fn key_for_tombstone(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
         self.key_for(topic, record_key)
     }

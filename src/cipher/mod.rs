@@ -12,7 +12,8 @@
 //! - No batch of an encrypted topic is written in plain text: without a keyring, an append is an error.
 //! - An envelope decrypts only with the offset, the timestamp, the key, the partition and the topic that it was created
 //!   for. So a record must be encrypted again if the log gives it another offset.
-//! - A tombstone without headers has nothing secret, so no key is created for its subject.
+//! - A tombstone without headers, or with the header [`ERASED`], has nothing secret, so no key is created for its
+//!   subject.
 //! - A secret key is used only to derive other keys. Each append derives a new one, so that no pair of key and nonce is
 //!   used twice, even if a crash has removed records and their offsets are reused.
 
@@ -62,6 +63,10 @@ use crate::types::Offset;
 /// contain the times of a window.
 #[cfg(any(feature = "encryption", feature = "stream"))]
 pub(crate) const SUBJECT: &str = "logstead-subject";
+
+/// Marks a record without a value that the library writes in place of an erased one. Its other headers have no data of
+/// the subject.
+pub(crate) const ERASED: &str = "logstead-erased";
 
 /// The decrypted records of a batch.
 pub(crate) struct Opened {

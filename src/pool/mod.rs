@@ -292,6 +292,7 @@ impl Group {
 /// | `__connect.errors.exception.message` | the error's message, at most 1,024 characters |
 /// | `__connect.errors.exception.stacktrace` | the message, then the messages of the errors that caused it |
 /// | `__connect.errors.omitted` | `value`, `headers`, both, or `key, value, headers`; only if something was left out |
+/// | `logstead-erased` | `true`; only if the record's encryption key was deleted or is lost |
 ///
 /// If a record with these headers exceeds the `max.message.bytes` of the dead-letter topic, it is sent with
 /// an empty value. If it is still too large, its key and its own headers are left out too. So a topic that you pass to

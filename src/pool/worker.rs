@@ -309,9 +309,7 @@ fn send_dead_letter(
     error: &HandlerError,
 ) -> NextAction {
     let record = task.first().record.record();
-    // The text of the error can quote the value, so it is replaced for an erased record.
-    let forgotten = record.is_erased().then(|| HandlerError::from("the record was forgotten"));
-    let failure = FailureReport { error: forgotten.as_ref().unwrap_or(error), worker };
+    let failure = FailureReport { error, worker };
     // The letter is marked as a result of this job, so it may exceed the limit of a full queue. A wait for space ends
     // when the pool stops.
     let handling = Handling { ends_at_stop: true, ..context.handling(worker) };

@@ -3,10 +3,14 @@
 //! The record is kept as it was, including its timestamp. Headers named as in Kafka Connect's
 //! `DeadLetterQueueReporter` describe the failure, as text. Connect has no header for the timestamp. This
 //! module adds one, because a topic with `LogAppendTime` replaces the record's timestamp.
+//!
+//! Invariants:
+//! - The letter of an erased record has no data of its subject, and does not give the subject a new encryption key.
 
 use std::fmt::Write;
 
 use super::handler_error::HandlerError;
+use crate::cipher::ERASED;
 use crate::limits::HEADERS_MAX;
 use crate::{
     Error, ErrorKind, Group, Header, Producer, ProducerConfig, Record, RecordRef, Result, Store, Topic,
@@ -18,6 +22,9 @@ const MESSAGE_CHARS_MAX: usize = 1_024;
 
 /// How much larger than a record its letter may be, in a topic that a pool creates.
 const HEADER_BYTES: usize = 64 * 1024;
+
+/// The message in the letter of an erased record. Earlier versions have marked such letters only by this text.
+pub(crate) const FORGOTTEN: &str = "the record was forgotten";
 
 /// The dead-letter topic of a pool or a stream application, and the producer that writes to it.
 pub(crate) struct DeadLetters {
@@ -104,7 +111,7 @@ impl DeadLetters {
     }
 
     /// Sends a failed record to the dead-letter topic, as part of `transaction`. If there is no transaction, waits
-    /// until the dead letter is committed.
+    /// until the dead letter is committed. A record whose encryption key was deleted since it was read counts as erased.
     #[cfg(feature = "stream")]
     pub(crate) fn send(
         &self,
@@ -112,6 +119,8 @@ impl DeadLetters {
         failed: &FailureReport<'_>,
         transaction: Option<&crate::Transaction>,
     ) -> Result<()> {
+        let erased = record.forgotten(self.store.keyring())?;
+        let record = erased.as_ref().map_or(record, crate::SharedRecord::record);
         match transaction {
             Some(transaction) => self.send_by(record, failed, &|letter| transaction.send(letter).map(drop)),
             None => self.send_by(record, failed, &|letter| self.store(letter)),
@@ -136,6 +145,9 @@ impl DeadLetters {
         if let Ok(source) = self.store.topic(record.topic()) {
             self.check_encryption(&source)?;
         }
+        // The text of the error can quote the value, so it is replaced for an erased record.
+        let forgotten = record.is_erased().then(|| HandlerError::from(FORGOTTEN));
+        let failed = &FailureReport { error: forgotten.as_ref().unwrap_or(failed.error), ..*failed };
         let mut form = LetterForm {
             parts: LetterParts::All,
             keeps_timestamp: record.timestamp_ms() >= 0,
@@ -208,6 +220,8 @@ impl DeadLetters {
         let is_reduced = form.parts != LetterParts::All;
         let own_headers_fit = record.headers().len() + headers.len() + usize::from(is_reduced) <= HEADERS_MAX;
         let omitted = match (form.parts, own_headers_fit) {
+            // A lost encryption key can be found again, and then the original has these parts.
+            (LetterParts::All | LetterParts::NoValue, _) if record.is_erased() => Some("value, headers"),
             (LetterParts::All, true) => None,
             (LetterParts::All, false) => Some("headers"),
             (LetterParts::NoValue, true) => Some("value"),
@@ -215,6 +229,9 @@ impl DeadLetters {
             (LetterParts::Origin, _) => Some("key, value, headers"),
         };
         headers.extend(omitted.map(|what| header("__connect.errors.omitted", what)));
+        if record.is_erased() {
+            headers.push(header(ERASED, "true"));
+        }
         let mut letter = Record::to(&self.topic).headers(&headers);
         if form.parts != LetterParts::Origin && own_headers_fit {
             letter = letter.copied_headers(record.headers());

@@ -11,7 +11,7 @@ mod space;
 mod thread_group;
 
 pub(crate) use commit_pause::commit_pause;
-pub(crate) use dead_letter::{DeadLetters, FailureReport};
+pub(crate) use dead_letter::{DeadLetters, FORGOTTEN, FailureReport};
 pub(crate) use destination::check_destination;
 pub use handler_error::HandlerError;
 pub use on_error::OnError;

@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use crate::workers::OwnedHeaders;
+use crate::workers::{FORGOTTEN, OwnedHeaders};
 use crate::{Offset, RecordRef, SharedRecord};
 
 /// The headers that describe the failure begin with this, as in Kafka Connect.
@@ -85,6 +85,12 @@ impl DeadLetter {
         let name = format!("{ERRORS}{name}");
         let of_failure = self.record().headers().iter_bytes().skip(self.own_headers);
         of_failure.filter(|(other, _)| *other == name.as_bytes()).last()?.1.map(String::from_utf8_lossy)
+    }
+
+    /// Returns `true` if only the original has the whole record.
+    pub(super) fn lacks_part(&self) -> bool {
+        let is_of_erased = || self.record().value().is_none() && self.cause().as_deref() == Some(FORGOTTEN);
+        self.detail("omitted").is_some() || is_of_erased()
     }
 
     /// Returns the headers without those of this failure.

@@ -73,7 +73,7 @@ impl DeadLetterTopic {
     /// topic `<name>.sent-back` remembers them, and the letters stay. A record that fails again becomes a new letter,
     /// which the next call sends. A record keeps its timestamp, unless that is so old that its topic would refuse the
     /// record or delete it at once. In a compacted topic, a record is refused unless it is still the last one of its
-    /// key.
+    /// key. An [erased](crate::RecordRef::is_erased) record is refused too.
     ///
     /// ```
     /// # use logstead::pool::PoolConfig;

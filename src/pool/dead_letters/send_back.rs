@@ -64,27 +64,25 @@ impl Original {
     /// topic would refuse it now.
     fn of(letter: &DeadLetter, store: &Store) -> Result<Original> {
         let refuse = |why| Error::from(ErrorKind::InvalidRecord { why });
+        check_not_erased(&letter.record, store)?;
         let origin = letter.origin().ok_or_else(|| refuse("it does not say from where it came"))?.clone();
         let topic = store.topic(&origin.topic)?;
         check_destination(&topic)?;
         let partition = topic.partition(origin.partition)?;
         let config = topic.config();
-        let (source, headers) = match letter.detail("omitted") {
-            None => (letter.record.clone(), letter.original_headers()),
-            Some(_) => {
-                let readable_offsets = partition.try_log_start_offset()?..partition.try_high_watermark()?;
-                // The timestamp shows whether the record at that offset is still the same one.
-                let stored = if readable_offsets.contains(&origin.offset) {
-                    partition.get(origin.offset)?
-                } else {
-                    None
-                };
-                let stored = stored.filter(|stored| stored.record().timestamp_ms() == origin.timestamp_ms);
-                let stored = stored
-                    .ok_or_else(|| refuse("its dead letter lacks a part, and the original was deleted"))?;
-                let headers = OwnedHeaders::new(&Vec::from_iter(stored.record().headers().iter_bytes()));
-                (stored, headers)
-            }
+        let (source, headers) = if letter.lacks_part() {
+            let readable_offsets = partition.try_log_start_offset()?..partition.try_high_watermark()?;
+            // The timestamp shows whether the record at that offset is still the same one.
+            let stored =
+                if readable_offsets.contains(&origin.offset) { partition.get(origin.offset)? } else { None };
+            let stored = stored.filter(|stored| stored.record().timestamp_ms() == origin.timestamp_ms);
+            let stored =
+                stored.ok_or_else(|| refuse("its dead letter lacks a part, and the original was deleted"))?;
+            check_not_erased(&stored, store)?;
+            let headers = OwnedHeaders::new(&Vec::from_iter(stored.record().headers().iter_bytes()));
+            (stored, headers)
+        } else {
+            (letter.record.clone(), letter.original_headers())
         };
         let record = source.record();
         // If the original had no key, a compacted dead-letter topic has given the letter this placeholder as its key.
@@ -115,6 +113,15 @@ impl Original {
         record.timestamp_ms = self.timestamp_ms;
         record
     }
+}
+
+/// Refuses a record whose encryption key is gone, also if it was deleted after the read. Its value would be stored under
+/// a new key of a forgotten subject, and without its value it would become a tombstone.
+fn check_not_erased(record: &SharedRecord, store: &Store) -> Result<()> {
+    if record.record().is_erased() || record.forgotten(store.keyring())?.is_some() {
+        return Err(ErrorKind::InvalidRecord { why: "its encryption key was deleted or is lost" }.into());
+    }
+    Ok(())
 }
 
 /// Returns `true` if a topic with these settings accepts a record with this timestamp, and does not delete it at once.
@@ -190,9 +197,16 @@ impl<'s> Sender<'s> {
             if originals[0].topic.config().get_cleanup_policy().compact {
                 // This takes the outdated records out of `originals`.
                 refuse_outdated(&destination, &mut originals, &mut self.report.refused);
-                if originals.is_empty() {
-                    continue;
-                }
+            }
+            // A subject may have been forgotten while its record waited here.
+            originals.retain(|original| {
+                let Err(error) = check_not_erased(&original.source, self.store) else { return true };
+                let (partition, offset) = original.letter;
+                self.report.refused.push(RefusedLetter { partition, offset, error });
+                false
+            });
+            if originals.is_empty() {
+                continue;
             }
             let origins = Vec::from_iter(originals.iter().map(|original| &original.origin));
             self.journal.begin(self.store, &self.producer, &destination, &origins)?;
