@@ -114,7 +114,7 @@ impl PoolConfig {
     /// 1. A record that fails is tried again, with pauses that grow to about a minute. The pool remembers for how long
     ///    it has failed, also over restarts.
     /// 2. It becomes a dead letter after an hour in which most newer records have succeeded, and otherwise after 36
-    ///    hours.
+    ///    hours. If none has succeeded in these, the time of the other records begins anew.
     /// 3. [`HandlerError::permanent`] and [`ErrorKind::RecordTooLarge`] end the retries at once. The time after
     ///    [`HandlerError::retry_after`], and the time on a full disk, do not count.
     /// 4. Dead letters are kept whole in the topic `<group>.dead`, which the pool creates. You can

@@ -6,10 +6,13 @@
 //! failed as succeeded, for example none, it stays as it was. But that time does not count as time alone if other
 //! records have failed in it too: an outage soon blocks every partition or key, and then only retries show it.
 //!
+//! If a record is given up and no newer one has succeeded in its time, the histories of all others begin anew. So a
+//! long outage costs one record in 36 hours, and not one of each key.
+//!
 //! The histories of a partition are one word in the metadata of its committed offset, between the crash note and the
 //! done list: `logstead-failing=<time>;<offset>,<sum>,<failed>,<alone>,<flags>;…`. `<time>` is the wall clock when it
 //! was written, and `<sum>` the checksum of the record's batch. All times are milliseconds. The flag `a` says that the
-//! record is alone, and `e` that it is excused.
+//! record is alone, `e` that it is excused, and `s` that a newer record has succeeded. Unknown flags are ignored.
 //!
 //! Invariants:
 //! - A history never applies to another record with the same offset, because the checksum differs.
@@ -81,6 +84,8 @@ struct History {
     /// Whether its last failure has named a pause or was a lack of space. The time until the next one does not count.
     is_excused: bool,
     is_reported: bool,
+    /// Whether a newer record has succeeded in the time of `failed`.
+    has_seen_success: bool,
     /// The pause before this run. It counts for `alone` only if newer records succeed in this run too, because a
     /// program may well start in an outage.
     pause: Duration,
@@ -96,6 +101,7 @@ impl History {
         let succeeded = tally.succeeded - self.tally.succeeded;
         let earlier_records = succeeded.min(self.earlier_records);
         self.earlier_records -= earlier_records;
+        self.has_seen_success |= succeeded > earlier_records;
         let time = if self.is_excused { Duration::ZERO } else { tally.time - self.tally.time };
         let was_alone = self.is_alone;
         let mut time_alone = time;
@@ -130,14 +136,23 @@ impl History {
         let flags = fields.next()?;
         let is_alone = flags.contains('a');
         let is_excused = flags.contains('e');
-        Some((offset, History { sum, failed, alone, is_alone, is_excused, ..History::default() }))
+        let has_seen_success = is_alone || flags.contains('s');
+        Some((
+            offset,
+            History { sum, failed, alone, is_alone, is_excused, has_seen_success, ..History::default() },
+        ))
     }
 
     fn text(&self, offset: Offset) -> String {
         let History { sum, failed, alone, .. } = self;
-        let alone_flag = if self.is_alone { "a" } else { "" };
+        // Only a success makes a record alone, so `a` includes `s`.
+        let success_flag = match (self.is_alone, self.has_seen_success) {
+            (true, _) => "a",
+            (false, true) => "s",
+            (false, false) => "",
+        };
         let excused_flag = if self.is_excused { "e" } else { "" };
-        format!("{offset},{sum},{},{},{alone_flag}{excused_flag}", failed.as_millis(), alone.as_millis())
+        format!("{offset},{sum},{},{},{success_flag}{excused_flag}", failed.as_millis(), alone.as_millis())
     }
 }
 
@@ -298,13 +313,28 @@ impl Histories {
             if is_up && !history.is_excused {
                 verdict.time = Time::Up;
             }
+            let is_lost_to_outage = verdict.time == Time::Up && !is_batch && !history.has_seen_success;
             if history.failed >= REPORTED_AFTER && verdict.overdue.is_none() {
                 let is_new = !std::mem::replace(&mut history.is_reported, true);
                 self.reported += usize::from(is_new);
                 verdict.overdue = Some(Overdue { index, is_new });
             }
+            if is_lost_to_outage {
+                self.restart_all_but(id_of(item));
+            }
         }
         verdict
+    }
+
+    /// Lets the time of the other records begin anew. The one that is given up keeps its history, because the pool may
+    /// stop before it is done.
+    fn restart_all_but(&mut self, given_up: RecordId) {
+        for (id, history) in self.records.iter_mut() {
+            if *id != given_up {
+                let History { sum, is_excused, is_reported, .. } = *history;
+                *history = History { sum, is_excused, is_reported, tally: self.tally, ..History::default() };
+            }
+        }
     }
 
     /// Drops the histories of records that are done.

@@ -104,8 +104,9 @@ fn case() -> impl Strategy<Value = Case> {
     let batches = (2..12_usize, select(vec![2_500, 1 << 20]), select(vec![0, 300]));
     let rates = (select(vec![None, None, Some(1), Some(50)]), select(vec![None, None, Some(4_000)]));
     let retries = (select(vec![0, 2, u32::MAX]), select(vec![0, 100]), select(vec![0, 3]));
-    // For a service: whether `retries` applies, and when an outage of a day begins.
-    let service = proptest::option::of((proptest::bool::weighted(0.25), proptest::option::of(0..20_000_u64)));
+    // For a service: whether `retries` applies, and when an outage begins and how many hours it lasts.
+    let outage = proptest::option::of((0..20_000_u64, select(vec![24, 40])));
+    let service = proptest::option::of((proptest::bool::weighted(0.25), outage));
     let memory = (select(vec![1, 1_000]), select(vec![6_000, 1 << 20]), select(vec![0, 5_000]));
     let kinds = select(vec![
         Fault::FailsTwice,
@@ -135,7 +136,7 @@ fn case() -> impl Strategy<Value = Case> {
                     .breaker_pause_max(SERVICE_PAUSE_MAX),
             };
             let outage = match service {
-                Some((false, Some(start_ms))) => ms(start_ms)..ms(start_ms) + 24 * HOUR,
+                Some((false, Some((start_ms, hours)))) => ms(start_ms)..ms(start_ms) + hours * HOUR,
                 _ => Range::default(),
             };
             let mut config = policy
@@ -163,6 +164,8 @@ struct RecordModel {
     /// When an attempt with it has failed first, and when one without other records.
     first_failure: Option<Duration>,
     first_single_failure: Option<Duration>,
+    /// [`Run::first_successes`] at that failure, plus the records that were running. Further ones are newer records.
+    earlier_successes: usize,
     is_running: bool,
     is_done: bool,
     was_in_outage: bool,
@@ -191,6 +194,10 @@ struct Run<'a> {
     /// The time, the records and the bytes of each call.
     calls: Vec<(Duration, usize, usize)>,
     committed: Vec<(TopicPartition, OffsetAndMetadata)>,
+    /// How many records have succeeded without a failure.
+    first_successes: usize,
+    /// How many records were given up in the outage, although they had not failed before it.
+    lost_to_outage: usize,
 }
 
 fn ids(task: &Task) -> Vec<Id> {
@@ -352,6 +359,7 @@ impl Run<'_> {
         for (number, id) in ids.iter().enumerate() {
             let known = &mut self.known[id.0][id.1];
             known.is_running = false;
+            self.first_successes += usize::from(next.is_none() && known.first_failure.is_none());
             known.is_done = matches!(next, None | Some(NextAction::Skip));
             known.batch = match next {
                 Some(NextAction::Retry(_)) => Some(ids.clone()),
@@ -381,7 +389,12 @@ impl Run<'_> {
             self.known[id.0][id.1].first_failure.get_or_insert(self.now);
         }
         let &[id] = ids else { return assert!(!is_given_up, "policy: the batch {ids:?} is given up") };
+        let running = self.running.iter().map(|(.., task)| task.items.len());
+        let earlier_successes = self.first_successes + running.sum::<usize>();
         let known = &mut self.known[id.0][id.1];
+        if known.first_single_failure.is_none() {
+            known.earlier_successes = earlier_successes;
+        }
         let failed = self.now - known.first_failure.unwrap();
         let failed_singly = self.now - *known.first_single_failure.get_or_insert(self.now);
         let always_fails =
@@ -399,7 +412,21 @@ impl Run<'_> {
         // A record that has failed while others succeeded, and was the last one before the outage, cannot be told from
         // a bad one.
         let has_failed_before_outage = known.first_failure < Some(self.case.outage.start);
-        assert!(always_fails || has_failed_before_outage, "policy: the good record {id:?} is given up");
+        let is_lost_to_outage = failed >= 36 * HOUR && self.case.outage.end > 36 * HOUR;
+        assert!(
+            always_fails || has_failed_before_outage || is_lost_to_outage,
+            "policy: the good record {id:?} is given up"
+        );
+        self.lost_to_outage += usize::from(!has_failed_before_outage && self.case.outage.contains(&self.now));
+        assert!(self.lost_to_outage <= 1, "policy: {id:?} is the second record that one outage gives up");
+        // If no newer record has succeeded in its 36 hours, the others begin anew.
+        if failed >= 36 * HOUR && self.first_successes <= known.earlier_successes {
+            for other in self.known.iter_mut().flatten().filter(|other| other.first_single_failure.is_some())
+            {
+                other.first_single_failure = Some(self.now);
+                other.earlier_successes = earlier_successes;
+            }
+        }
     }
 
     /// Returns the partitions that must be finished: those that are not blocked by a record which is retried forever.
@@ -553,6 +580,8 @@ proptest! {
                 running: Vec::new(),
                 calls: Vec::new(),
                 committed: Vec::new(),
+                first_successes: 0,
+                lost_to_outage: 0,
             };
             for partition in 0..PARTITIONS {
             run.scheduler.schedule.assign(&name(partition), Some(0), None);

@@ -1,5 +1,6 @@
 //! The policy of `PoolConfig::service`.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
@@ -181,6 +182,35 @@ fn an_outage_of_a_day_gives_up_no_record_even_one_that_had_begun_to_fail_alone()
         }
         assert_eq!((service.letters(), service.jobs.progress().handled), (vec![], (101 + steps).into()));
     }
+}
+
+#[test]
+fn a_long_outage_gives_up_one_record_in_36_hours_and_not_one_of_each_key() {
+    let ends: [fn(Service, Duration) -> Service; 3] = [|service, _| service, Service::restart, Service::kill];
+    for end in ends {
+        let mut service = Service::start(World::new(), by_key().breaker_failures(0));
+        service.step(5, Duration::ZERO, is_down);
+        for letters in [0, 0, 1, 1, 1, 2] {
+            service.world.clock.advance(12 * HOUR);
+            service.work(is_down);
+            service = end(service, Duration::ZERO);
+            service.work(is_down);
+            // After a kill, a record can have two dead letters.
+            assert_eq!(BTreeSet::from_iter(service.letters()).len(), letters);
+        }
+    }
+}
+
+#[test]
+fn bad_records_do_not_wait_for_each_other_if_a_newer_one_has_succeeded_even_in_an_earlier_run() {
+    let mut service = Service::start(World::new(), by_key().breaker_failures(0));
+    service.step(3, Duration::ZERO, is_down);
+    // As many fail as succeed, so none is alone.
+    service.step(4, Duration::ZERO, |record| if number(record) < 6 { is_down(record) } else { Ok(()) });
+    service = service.restart(Duration::ZERO);
+    service.step(0, 36 * HOUR, is_down);
+    service.work(is_down);
+    assert_eq!(service.letters().len(), 6);
 }
 
 #[test]
