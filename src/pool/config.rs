@@ -118,7 +118,8 @@ impl PoolConfig {
     /// 3. [`HandlerError::permanent`] and [`ErrorKind::RecordTooLarge`] end the retries at once. The time after
     ///    [`HandlerError::retry_after`], and the time on a full disk, do not count.
     /// 4. Dead letters are kept whole in the topic `<group>.dead`, which the pool creates. You can
-    ///    [send them back](super::DeadLetterTopic::send_back) from there.
+    ///    [send them back](super::DeadLetterTopic::send_back) from there. If a dead letter has no space for a minute,
+    ///    its record is tried again, even after a permanent error or its last retry.
     /// 5. Corrupt records are [skipped and counted](PoolConfig::skip_damaged).
     ///
     /// ```

@@ -242,6 +242,10 @@ impl PoolContext {
             || breaker_was_open
             || self.config.batch_records.is_some()
             || task.is_suspect;
+        // A service retries a record whose dead letter has no space, so a success can end that failure too.
+        if self.config.is_service && task.failures() > 0 && matches!(outcome, Outcome::Handled(_)) {
+            self.report_to_store(Activity::GivingUp, &Ok(()));
+        }
         if let Err(error) = state.scheduler.end(task, outcome, now) {
             self.set_error(error);
         }

@@ -580,7 +580,7 @@ impl Job {
     }
 
     /// Fails the record permanently, without retries. [`PoolConfig::on_error`] says what follows; by default the pool
-    /// stops.
+    /// stops. With [`PoolConfig::service`] the job comes again if its dead letter has no space.
     ///
     /// ```
     /// # use logstead::pool::PoolConfig;

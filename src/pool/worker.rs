@@ -44,9 +44,9 @@ pub(super) fn run(context: &Arc<PoolContext>, thread: usize, handler: &Handler) 
 
 /// The loop of the thread that gives up jobs on behalf of the receivers, because that can wait for the disk.
 pub(super) fn give_up_jobs(context: &Arc<PoolContext>) {
-    while let Some((slot, mut task, error)) = context.next_to_give_up() {
+    while let Some((slot, mut task, error, failed_at)) = context.next_to_give_up() {
         let outcome = guarded(context, &mut task, move |task| {
-            Outcome::Failed(Failure::new(&error, erase_and_give_up(context, slot, task, &error)))
+            Outcome::Failed(Failure::new(&error, erase_and_give_up(context, slot, task, &error, failed_at)))
         });
         context.end_job(slot, task, outcome);
     }
@@ -128,7 +128,7 @@ fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &
             error.inner(),
         )),
         FailureKind::Failed => NextAction::after(&error, record, time, task, &context.config)
-            .unwrap_or_else(|| erase_and_give_up(context, thread, task, &error)),
+            .unwrap_or_else(|| erase_and_give_up(context, thread, task, &error, context.now_or_fail())),
     };
     Outcome::Failed(Failure::new(&error, next))
 }
@@ -235,16 +235,23 @@ fn erase_forgotten(context: &PoolContext, task: &mut Task) -> bool {
 /// forgotten subject under a new key. If the pool stops before the keyring answers, the record stays unfinished.
 ///
 /// While there is no space for the dead letter or the offset, this waits and tries again, without calling the handler.
+/// A service does so only for its longest backoff from `failed_at` on. Then it retries the record, whose success may be
+/// the only way to free space.
 fn erase_and_give_up(
     context: &Arc<PoolContext>,
     worker: usize,
     task: &mut Task,
     error: &HandlerError,
+    failed_at: Duration,
 ) -> NextAction {
+    let retry_at = failed_at.saturating_add(Duration::from_millis(context.config.retry_backoff_max_ms));
     while erase_forgotten(context, task) {
         match give_up(context, worker, task, error) {
             NextAction::Stop(full) if lacks_space(&full) && !context.is_stopping() => {
                 context.pause_after(Activity::GivingUp, &full);
+                if context.config.is_service && !context.is_stopping() && context.now_or_fail() >= retry_at {
+                    break;
+                }
             }
             next => {
                 context.report(Activity::GivingUp, &Ok(()));

@@ -24,6 +24,9 @@ use crate::workers::{HandlerError, Stoppable};
 /// How long a ready record is left to the one receiver that was woken for it, before all are woken.
 const ANSWER_TIME: Duration = Duration::from_millis(10);
 
+/// The slot of a job, its record, its error, and the time of its failure.
+type FailedJob = (usize, Task, HandlerError, Duration);
+
 #[derive(Default)]
 pub(super) struct Receivers {
     /// The free slots, and the number of slots that were ever used.
@@ -42,7 +45,7 @@ pub(super) struct Receivers {
     reader_waits: usize,
     /// No record is handed out before this time: see [`PoolContext::put_back`].
     paused_until: Duration,
-    to_give_up: VecDeque<(usize, Task, HandlerError)>,
+    to_give_up: VecDeque<FailedJob>,
     /// Whether the reader has made its last commit.
     has_ended: bool,
 }
@@ -129,14 +132,14 @@ impl PoolContext {
 
     /// Queues a record for the thread that gives records up, because storing a dead letter waits for the disk.
     pub(in crate::pool) fn give_up_later(&self, slot: usize, task: Task, error: HandlerError) {
-        self.state.lock().receivers.to_give_up.push_back((slot, task, error));
+        let now = self.now_or_fail();
+        self.state.lock().receivers.to_give_up.push_back((slot, task, error, now));
         self.given_up.notify_all();
     }
 
-    /// Waits for the next failed job that is to be given up, and returns its slot number, its record and its error. A
-    /// thread of its own calls this, because storing a dead letter waits for the disk. Returns `None` when the pool has
-    /// ended.
-    pub(in crate::pool) fn next_to_give_up(&self) -> Option<(usize, Task, HandlerError)> {
+    /// Waits for the next failed job that is to be given up. A thread of its own calls this, because storing a dead
+    /// letter waits for the disk. Returns `None` when the pool has ended.
+    pub(in crate::pool) fn next_to_give_up(&self) -> Option<FailedJob> {
         let mut state = self.state.lock();
         while !state.receivers.has_ended {
             if let Some(next) = state.receivers.to_give_up.pop_front() {

@@ -1,13 +1,13 @@
 //! A pool gives a record up only for the record's own fault, and waits if there is no space for that.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering::SeqCst};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 
 use logstead::pool::{HandlerError, OnError, PoolConfig, WorkerPool};
 use logstead::stats::Work;
-use logstead::{ErrorKind, RecordRef};
+use logstead::{ErrorKind, Job, RecordRef};
 
-use super::{PATIENCE, World, next, number, until};
+use super::{PATIENCE, World, next, number, ready, until};
 
 fn with_dead_letters() -> PoolConfig {
     PoolConfig::default().on_error(OnError::dead_letter("dead"))
@@ -16,6 +16,10 @@ fn with_dead_letters() -> PoolConfig {
 fn lacks_space(world: &World) -> bool {
     let failures = world.store.stats().failures;
     failures.iter().any(|failure| failure.work == Work::Pool && failure.error.is_full())
+}
+
+fn is_giving_up(world: &World) -> bool {
+    world.store.stats().failures.iter().any(|failure| failure.to_string().contains("giving up"))
 }
 
 /// Returns a store with the records 0 to 2, whose disk another program has filled.
@@ -108,6 +112,33 @@ fn the_dead_letter_of_a_job_waits_for_space() {
     world.disk.set_capacity(None);
     world.run_until(|| jobs.progress().dead_lettered == 1);
     assert_eq!((number(next(&jobs).record()), world.numbers("dead")), (1, vec![0]));
+}
+
+#[test]
+fn a_service_tries_a_record_again_whose_dead_letter_has_no_space() {
+    let world = full_world();
+    let refuses = Arc::new(AtomicBool::new(true));
+    let is_refusing = Arc::clone(&refuses);
+    let (group, consumer) = world.member("g", &["t"]);
+    let config = PoolConfig::service().on_error(OnError::dead_letter("dead"));
+    let pool = group.run_with(consumer, config, move |_| {
+        if is_refusing.load(SeqCst) { Err(HandlerError::permanent("invalid")) } else { Ok(()) }
+    });
+    let pool = pool.unwrap();
+    until(|| is_giving_up(&world));
+    refuses.store(false, SeqCst);
+    world.run_until(|| pool.progress().handled == 3);
+    assert_eq!((pool.progress().dead_lettered, is_giving_up(&world)), (0, false));
+}
+
+#[test]
+fn a_service_hands_a_job_out_again_whose_dead_letter_has_no_space() {
+    let world = full_world();
+    let jobs = world.jobs(PoolConfig::service().on_error(OnError::dead_letter("dead")));
+    next(&jobs).reject("invalid");
+    until(|| is_giving_up(&world));
+    world.run_until(|| ready(&jobs).map(Job::ack).is_some());
+    assert_eq!((number(next(&jobs).record()), is_giving_up(&world)), (1, false));
 }
 
 #[test]
