@@ -9,6 +9,7 @@ mod days;
 mod events;
 mod loops;
 mod pools;
+mod second_start;
 mod site;
 
 use days::Day::{self, BadRecord, Outage, Restore, SlowWork};

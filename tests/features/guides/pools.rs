@@ -23,6 +23,8 @@ pub(super) mod uploads {
     include_guide::program!("docs/cookbook.md", "fn start_uploads");
 
     use std::collections::BTreeSet;
+    use std::sync::atomic::{AtomicU16, Ordering};
+    use std::sync::{Arc, mpsc};
 
     use crate::guides::site::{Outcome, Program, Site, Started, Trouble, Work, piece_of, unreachable_server};
 
@@ -78,6 +80,41 @@ pub(super) mod uploads {
         fn stop(self: Box<Self>) -> Outcome {
             Ok(self.0.stop()?)
         }
+    }
+
+    #[test]
+    fn refused_readings_that_exceed_the_buffer_are_all_sent_again_and_each_only_once() {
+        const READINGS: usize = 40;
+        const READING_BYTES: usize = 10_000;
+        let store = Store::in_memory().unwrap();
+        let status = Arc::new(AtomicU16::new(400));
+        let answer = Arc::clone(&status);
+        let (sender, received) = mpsc::channel();
+        let post = move |body: &str| {
+            let status = answer.load(Ordering::SeqCst);
+            if status == 200 {
+                sender.send(body.lines().count()).unwrap();
+            }
+            Ok(status)
+        };
+        let pool = start_uploads(&store, post).unwrap();
+        let value = "7".repeat(READING_BYTES);
+        store
+            .producer()
+            .unwrap()
+            .send_all((0..READINGS).map(|_| Record::to("readings").value(&value)))
+            .unwrap();
+        assert!(pool.wait_caught_up(Duration::from_secs(120)).unwrap());
+        // The call ends although the server refuses each reading again.
+        assert!(send_refused_again(&store, &pool, READINGS * READING_BYTES / 2).unwrap());
+        assert_eq!(pool.progress().dead_lettered, 2 * READINGS as u64);
+
+        store.update_topic("readings", TopicConfig::buffer_for("upload", 300_000)).unwrap();
+        status.store(200, Ordering::SeqCst);
+        assert!(send_refused_again(&store, &pool, 10 * READING_BYTES).unwrap());
+        let bodies = Vec::from_iter(received.try_iter());
+        assert!(bodies.iter().all(|readings| *readings <= 10), "{bodies:?}");
+        assert_eq!((bodies.iter().sum(), pool.progress().missed), (READINGS, 0));
     }
 }
 
