@@ -45,6 +45,9 @@ impl HandlerError {
     /// pool tries the record again after this time instead of its own pause. That uses up one of the record's retries,
     /// but the circuit breaker does not count the failure.
     ///
+    /// The pause does not count the time in which the machine sleeps, so on a laptop or a phone it can last much
+    /// longer. If that matters, set a timer for the record and return `Ok`.
+    ///
     /// ```
     /// # use std::time::Duration;
     /// use logstead::pool::HandlerError;

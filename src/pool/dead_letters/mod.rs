@@ -75,6 +75,12 @@ impl DeadLetterTopic {
     /// record or delete it at once. In a compacted topic, a record is refused unless it is still the last one of its
     /// key. An [erased](crate::RecordRef::is_erased) record is refused too.
     ///
+    /// Records are sent without compression. One that has fitted its topic only because it was compressed is refused
+    /// until you raise the topic's `max.message.bytes`.
+    ///
+    /// The call does not wait for readers. A [buffer](crate::TopicConfig::buffer_for) drops its oldest records if it
+    /// gets more than it holds, and these count as sent. Send portions with [`DeadLetterTopic::send_back_if`] there.
+    ///
     /// ```
     /// # use logstead::pool::PoolConfig;
     /// # use logstead::{Record, Store, TopicConfig};
