@@ -111,7 +111,7 @@ impl DeadLetters {
     }
 
     /// Sends a failed record to the dead-letter topic, as part of `transaction`. If there is no transaction, waits
-    /// until the dead letter is committed. A record whose encryption key was deleted since it was read counts as erased.
+    /// until the dead letter is committed. A record is erased first if its encryption key was deleted meanwhile.
     #[cfg(feature = "stream")]
     pub(crate) fn send(
         &self,

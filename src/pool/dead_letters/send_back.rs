@@ -115,8 +115,8 @@ impl Original {
     }
 }
 
-/// Refuses a record whose encryption key is gone, also if it was deleted after the read. Its value would be stored under
-/// a new key of a forgotten subject, and without its value it would become a tombstone.
+/// Refuses a record whose encryption key is gone, also if it was deleted after the read. Its value would be stored
+/// under a new key of a forgotten subject, and without its value it would become a tombstone.
 fn check_not_erased(record: &SharedRecord, store: &Store) -> Result<()> {
     if record.record().is_erased() || record.forgotten(store.keyring())?.is_some() {
         return Err(ErrorKind::InvalidRecord { why: "its encryption key was deleted or is lost" }.into());
