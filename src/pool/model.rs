@@ -164,8 +164,9 @@ struct RecordModel {
     /// When an attempt with it has failed first, and when one without other records.
     first_failure: Option<Duration>,
     first_single_failure: Option<Duration>,
-    /// [`Run::first_successes`] at that failure, plus the records that were running. Further ones are newer records.
-    earlier_successes: usize,
+    /// [`Run::first_successes`] at the first such failure that has named no pause, plus the records that were running.
+    /// Further successes are those of newer records.
+    earlier_successes: Option<usize>,
     is_running: bool,
     is_done: bool,
     was_in_outage: bool,
@@ -392,8 +393,8 @@ impl Run<'_> {
         let running = self.running.iter().map(|(.., task)| task.items.len());
         let earlier_successes = self.first_successes + running.sum::<usize>();
         let known = &mut self.known[id.0][id.1];
-        if known.first_single_failure.is_none() {
-            known.earlier_successes = earlier_successes;
+        if error.retry_wait().is_none() {
+            known.earlier_successes.get_or_insert(earlier_successes);
         }
         let failed = self.now - known.first_failure.unwrap();
         let failed_singly = self.now - *known.first_single_failure.get_or_insert(self.now);
@@ -420,11 +421,11 @@ impl Run<'_> {
         self.lost_to_outage += usize::from(!has_failed_before_outage && self.case.outage.contains(&self.now));
         assert!(self.lost_to_outage <= 1, "policy: {id:?} is the second record that one outage gives up");
         // If no newer record has succeeded in its 36 hours, the others begin anew.
-        if failed >= 36 * HOUR && self.first_successes <= known.earlier_successes {
+        if failed >= 36 * HOUR && Some(self.first_successes) <= known.earlier_successes {
             for other in self.known.iter_mut().flatten().filter(|other| other.first_single_failure.is_some())
             {
                 other.first_single_failure = Some(self.now);
-                other.earlier_successes = earlier_successes;
+                other.earlier_successes = other.earlier_successes.map(|_| earlier_successes);
             }
         }
     }
