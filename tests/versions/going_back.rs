@@ -47,13 +47,15 @@ fn the_previous_version_recovers_a_killed_store_as_the_current_one_does() {
 }
 
 #[test]
-fn the_previous_version_continues_a_group_with_failing_records_and_fires_a_repeating_timer_once_more() {
+fn each_version_continues_the_failing_records_and_the_repeating_timer_of_the_other() {
     let (files, reports) = current::policy::run_as_service(&Files::new(), 0);
     assert_eq!(reports, 1);
     let (files, handled, reports) = previous::policy::run_plainly(&files, 2);
-    assert_eq!((handled, reports), (vec![0], 2));
-    let (_, reports) = current::policy::run_as_service(&files, 5);
-    assert_eq!(reports, 3);
+    assert_eq!((handled, reports), (vec![0], 3));
+    let (files, reports) = previous::policy::run_as_service(&files, 5);
+    assert_eq!(reports, 4);
+    let (_, handled, reports) = current::policy::run_plainly(&files, 7);
+    assert_eq!((handled, reports), (vec![3], 6));
 }
 
 fn assert_same(answers: &Answers, expected: &Answers, place: &str) {

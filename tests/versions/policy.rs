@@ -1,32 +1,16 @@
-//! A pool with the policy of a service and a repeating timer, which a program without these calls continues.
+//! A pool with the policy of a service and a repeating timer, which an ordinary pool continues.
 
 use std::sync::mpsc;
 use std::time::Duration;
 
 use logstead::pool::{OrderBy, PoolConfig, Received};
-use logstead::timers::Timers;
-use logstead::{ManualClock, Record, Result, SimDisk, Store, TopicConfig};
+use logstead::{ManualClock, Record, SimDisk, Store, TopicConfig};
 
 use crate::Files;
 use crate::program::{NOW_MS, PATIENCE, disk_of, files_of, options};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const WORD: &str = "logstead-failing=";
-
-/// Lets this file compile with 0.1.8. In later versions the methods of the types come first.
-#[allow(dead_code, reason = "only 0.1.8 lacks these calls")]
-trait NewCalls {
-    fn service() -> PoolConfig {
-        panic!("this version has no PoolConfig::service")
-    }
-
-    fn repeat(&self, _id: &str, _period: Duration, _record: Record<'_>) -> Result<()> {
-        panic!("this version has no Timers::repeat")
-    }
-}
-
-impl NewCalls for PoolConfig {}
-impl NewCalls for Timers {}
 
 fn open(disk: &SimDisk, hours: u32) -> (Store, ManualClock) {
     let clock = ManualClock::new(NOW_MS as u64);

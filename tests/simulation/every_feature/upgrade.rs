@@ -25,6 +25,8 @@ const OF_9A1361F0: &[u8] = include_bytes!("../../fixtures/every-feature-9a1361f0
 const OF_8BF55798: &[u8] = include_bytes!("../../fixtures/every-feature-8bf55798.tar.zst");
 /// The store in `late` has sliding windows that have had a late record.
 const OF_4A8E9C34: &[u8] = include_bytes!("../../fixtures/every-feature-4a8e9c34.tar.zst");
+/// The store in `failing` has a service with the history of a failing job, and a repeating timer.
+const OF_746D01F7: &[u8] = include_bytes!("../../fixtures/every-feature-746d01f7.tar.zst");
 
 /// Returns the files below a folder of an archive.
 fn unpacked(archive: &[u8], folder: &str) -> Files {
@@ -78,6 +80,37 @@ fn stores_of_8bf55798_give_the_same_answers() {
 #[test]
 fn stores_of_4a8e9c34_give_the_same_answers() {
     check_answers(OF_4A8E9C34);
+}
+
+#[test]
+fn stores_of_746d01f7_give_the_same_answers() {
+    check_answers(OF_746D01F7);
+}
+
+/// The only job has failed for 30 hours, and the timer has fired in each of them. Then the program was killed.
+#[test]
+fn the_failure_history_and_the_repeating_timer_of_746d01f7_continue() {
+    use logstead::pool::{PoolConfig, Received};
+
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let disk = disk_of(&unpacked(OF_746D01F7, "failing/"));
+    let clock = ManualClock::new(NOW_MS as u64);
+    clock.advance(30 * HOUR);
+    let store = options(&disk).clock(clock.clone()).open("/home/data").unwrap();
+    let count = |topic: &str| store.topic(topic).unwrap().partition(0).unwrap().last(100).unwrap().len();
+    let timers = store.timers("schedule").unwrap();
+    let jobs = store.group("workers").jobs(["jobs"], PoolConfig::service()).unwrap();
+    for (hours, dead_letters) in [(4, 0), (4, 1)] {
+        for _ in 0..hours {
+            clock.advance(HOUR);
+            timers.fire_due().unwrap();
+            while let Received::Job(job) = jobs.try_recv().unwrap() {
+                job.fail("no such invoice");
+            }
+        }
+        assert_eq!(count("workers.dead"), dead_letters);
+    }
+    assert_eq!(count("reports"), 38);
 }
 
 /// The hash has put one key into the first partition, and after the growth into the second.
