@@ -286,8 +286,9 @@ fn encode<T: EventType>(value: &T) -> Result<(Event, Option<T>), CodecError> {
     let (kind, data) = form.divide::<T>(serde_json::to_value(value)?)?;
     let bytes = data.as_ref().map(serde_json::to_vec).transpose()?.unwrap_or_default();
     // The check below decodes `data` without parsing `bytes`. Parsing would give the same `Value` unless the JSON is
-    // nested too deeply, so only the depth of `bytes` needs a check.
+    // nested too deeply or has a reserved key, so `bytes` needs only these two checks.
     json::check_levels(&bytes)?;
+    json::check_keys(&bytes)?;
     let decoded = match split::<T>(&kind, &bytes).map_err(json::unreadable)? {
         Some(_) => None,
         None => Some(decode_json(&form, &kind, &bytes, data.unwrap_or_default()).map_err(json::unreadable)?),

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use logstead::codec::{Codec, CodecError, Json, Plain};
 use logstead::events::{
-    Aggregate, Event, EventType, Events, Query, RecordedEvent, TypedAggregate, TypedView, ViewConfig,
+    Aggregate, Event, EventType, Events, Expected, Query, RecordedEvent, TypedAggregate, TypedView,
+    ViewConfig,
 };
 use logstead::stream::{self, AppConfig, Builder, RunningApp, Serde, Session, TestDriver, Windowed};
 use logstead::typed::TypedTopic;
@@ -447,4 +448,68 @@ fn an_f32_in_an_event_has_the_digits_of_an_f64_and_is_read_back_the_same() {
     let stored = events.get(0).unwrap().unwrap();
     assert_eq!(stored.data(), b"0.10000000149011612");
     assert_eq!(stored.decode::<Scale>().unwrap(), Scale::Weighed(0.1));
+}
+
+const RESERVED_KEYS: [&str; 2] = ["$serde_json::private::RawValue", "$serde_json::private::Number"];
+
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+enum Attributes {
+    Texts(BTreeMap<String, String>),
+    Document(Value),
+}
+
+impl EventType for Attributes {}
+impl stream::Json for Attributes {}
+impl Sample for Attributes {}
+
+/// With the value "1", a `Value` that misreads the key becomes a number, and gives no error.
+fn attributes_with(keys: &[&str]) -> [Attributes; 2] {
+    let texts = BTreeMap::from_iter(keys.iter().map(|key| ((*key).to_owned(), "1".to_owned())));
+    let document = serde_json::to_value(&texts).unwrap();
+    [Attributes::Texts(texts), Attributes::Document(document)]
+}
+
+#[test]
+fn an_event_with_a_key_that_serde_json_reserves_is_refused() {
+    let events = Events::open(&Store::in_memory().unwrap(), "events").unwrap();
+    let lasts = events.aggregates::<Last<Attributes>>();
+    for key in RESERVED_KEYS {
+        for value in attributes_with(&[key]).into_iter().chain(attributes_with(&["!", key])) {
+            let error = lasts.execute("s", |_| Ok::<_, Error>([value.clone()])).map(drop).unwrap_err();
+            assert!(matches!(error.kind(), ErrorKind::UnencodableEvent { .. }), "{error}");
+            assert!(events.append("s", 0, [Event::encode(&value)]).is_err());
+        }
+    }
+    assert_eq!(events.version("s").unwrap(), 0);
+}
+
+#[test]
+fn a_key_that_serde_json_reserves_is_refused_in_a_document_and_kept_in_a_map() {
+    for key in RESERVED_KEYS {
+        for [texts, document] in [attributes_with(&[key]), attributes_with(&["!", key])] {
+            let bytes = Json.to_vec(&texts).unwrap();
+            assert_eq!(Codec::<Attributes>::decode(&Json, &bytes).unwrap(), texts);
+            assert!(Json.to_vec(&document).is_err(), "{document:?}");
+        }
+    }
+    let app = Builder::new("app");
+    let [_, reserved] = RESERVED_KEYS;
+    let last = move |_: &String, index: &u8, _| attributes_with(&[reserved]).into_iter().nth((*index).into());
+    app.stream::<String, u8>("in").group_by_key().aggregate(|| None, last).named("last");
+    let mut driver = TestDriver::new(app).unwrap();
+    assert_eq!([0_u8, 1].map(|index| driver.push("in", "k".to_owned(), index, 0).is_ok()), [true, false]);
+}
+
+#[test]
+fn a_text_that_only_looks_like_a_reserved_key_is_accepted() {
+    let events = Events::open(&Store::in_memory().unwrap(), "events").unwrap();
+    let [reserved, _] = RESERVED_KEYS;
+    let keys = ["$colour", "$serde_json::private::", &format!("{reserved}s"), &format!("{{\"{reserved}")];
+    let as_text =
+        Attributes::Document(json!({ "a": [reserved, reserved], "b": format!("{{\"{reserved}\":1}}") }));
+    for value in keys.iter().flat_map(|key| attributes_with(&[key])).chain([as_text]) {
+        assert_eq!(Codec::<Attributes>::decode(&Json, &Json.to_vec(&value).unwrap()).unwrap(), value);
+        let position = events.append("s", Expected::Any, [Event::encode(&value)]).unwrap().start;
+        assert_eq!(events.get(position).unwrap().unwrap().decode::<Attributes>().unwrap(), value);
+    }
 }

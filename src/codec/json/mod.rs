@@ -18,6 +18,11 @@ use super::{Codec, CodecError, Fixed, Unreadable};
 use crate::limits::JSON_LEVELS_MAX;
 use declared::Declared;
 
+/// The keys that `serde_json` reserves, as it writes them. With its features `raw_value` and `arbitrary_precision`, a
+/// `Value` takes an object that begins with one for something else. Any crate of a later build can switch these on.
+const RESERVED_KEYS: [&str; 2] =
+    [r#""$serde_json::private::RawValue":"#, r#""$serde_json::private::Number":"#];
+
 /// Encodes types with `Serialize` and `Deserialize` as JSON. It needs the feature `serde`.
 ///
 /// It refuses a value that would not be read back the same:
@@ -26,6 +31,8 @@ use declared::Declared;
 /// - more than 256 levels of arrays and objects
 /// - a `u128`, or a map with numbers as keys, within `#[serde(tag)]`, `#[serde(untagged)]` or `#[serde(flatten)]`
 /// - a value whose `Deserialize` misses a field that was left out, or chooses another untagged variant
+/// - the key `$serde_json::private::RawValue` or `$serde_json::private::Number`, in an event or in a value that has a
+///   `serde_json::Value` or one of those three attributes, because some features of `serde_json` misread it
 ///
 /// Values are compared by what their `Serialize` shows, so a field with `#[serde(skip)]` does not count. The first
 /// value of each shape is decoded for this. If your `Deserialize` refuses some numbers or texts that its type can
@@ -34,6 +41,15 @@ use declared::Declared;
 /// **Give a key a `BTreeMap` or a `BTreeSet`**, because equal keys must have equal bytes. The entries of a `HashMap` or
 /// a `HashSet` are sorted, but not where `serde` hides their type: with `#[serde(flatten)]`, and in an enum with
 /// `#[serde(tag)]` or in a flattened one.
+///
+/// **Keep these two features of `serde_json` the same in all programs of a store.** Any dependency can switch them on,
+/// which `cargo tree -e features -i serde_json` shows.
+///
+/// - With `arbitrary_precision`, a float in a tagged enum or a flattened struct is refused, and stored rows with one
+///   cannot be read. Events that this crate has encoded stay readable, but not one with `9.90` from another writer.
+/// - With `preserve_order`, two equal keys of the type `serde_json::Value` can have different bytes, and so different
+///   rows and partitions. An event with `#[serde(tag, content)]` and a map with numbers as keys is accepted, and a
+///   build without the feature cannot read it.
 ///
 /// ```
 /// use logstead::codec::{Codec, Json};
@@ -84,13 +100,16 @@ impl<T: Serialize + DeserializeOwned> Codec<T> for Json {
 fn read_back<T: Serialize + DeserializeOwned>(value: &T, json: &[u8], root: u64) -> Result<(), CodecError> {
     let decoded = Json.decode(json).map_err(unreadable)?;
     compare(value, &decoded)?;
+    // Only a type that reads by content can pass a key to a `Value`. The check for that needs a `Value` itself, so it
+    // gets the JSON with these keys renamed.
+    if let Err(reserved) = check_keys(json) {
+        let renamed = String::from_utf8_lossy(json).replace("$serde_json", "$$serde_json");
+        return if is_independent_of_content::<T>(renamed.as_bytes()) { Ok(()) } else { Err(reserved) };
+    }
     // A type "reads by content" if its `Deserialize` chooses what to read by the JSON that it finds, as untagged
     // enums do. One round trip then proves nothing about other values of the same shape.
     if !known::reads_content(root) {
-        // The strict deserializer fails for such a type.
-        let is_independent_of_content =
-            Json.decode(json).is_ok_and(|json| T::deserialize(Declared::strict(json)).is_ok());
-        if is_independent_of_content {
+        if is_independent_of_content::<T>(json) {
             known::add_all(value, root);
             return Ok(());
         }
@@ -98,6 +117,11 @@ fn read_back<T: Serialize + DeserializeOwned>(value: &T, json: &[u8], root: u64)
     }
     // The type reads by content, so the value may have been read as another untagged variant.
     compare_variants(value, &decoded)
+}
+
+/// The strict deserializer fails for a type that reads by content.
+fn is_independent_of_content<T: DeserializeOwned>(json: &[u8]) -> bool {
+    Json.decode(json).is_ok_and(|json| T::deserialize(Declared::strict(json)).is_ok())
 }
 
 /// Returns the reason for refusing a value whose JSON cannot be decoded.
@@ -125,6 +149,23 @@ pub(crate) fn compare_variants<T>(value: &T, read: &T) -> Result<(), CodecError>
 pub(crate) fn check_levels(json: &[u8]) -> Result<(), CodecError> {
     if json.len() > JSON_LEVELS_MAX && levels(json) > JSON_LEVELS_MAX {
         return Err(Fixed::error(format!("it has more than {JSON_LEVELS_MAX} levels of arrays and objects")));
+    }
+    Ok(())
+}
+
+/// Returns an error if JSON that `serde_json` has written has one of the [`RESERVED_KEYS`]. It counts at any place in
+/// its object, because it can become the first when a reader sorts the keys, or takes a tag or other fields out.
+pub(crate) fn check_keys(json: &[u8]) -> Result<(), CodecError> {
+    if !json.contains(&b'$') {
+        return Ok(());
+    }
+    let text = String::from_utf8_lossy(json);
+    // A quote within a text follows a backslash.
+    let has_key = |key| text.match_indices(key).any(|(at, _)| text[..at].ends_with(['{', ',']));
+    if RESERVED_KEYS.into_iter().any(has_key) {
+        return Err(Fixed::error(
+            "it has a key that begins with $serde_json::private::, which serde_json reserves; use another key",
+        ));
     }
     Ok(())
 }
