@@ -1,8 +1,9 @@
 //! Deserializes the JSON of an event without building a [`Value`] of it first.
 //!
 //! An event is defined by its `Value`, and a parser shows a type more than that does: the stored order of keys,
-//! repeated keys, and the digits of a number. So only derived structs, sequences, enums and plain values are parsed
-//! directly. Each other part, such as a map or an `f32`, still passes through a `Value`.
+//! repeated keys, and the digits of a number. So only plain values, and the structs, sequences and enums of `serde`
+//! and its derive, are parsed directly. Each other part, such as a map, an `f32` or a sequence with a hand-written
+//! visitor, still passes through a `Value`.
 //!
 //! Invariant: a result is returned only if no step of the parser has failed. A `Deserialize` can replace an error by a
 //! default, and the `Value` might have had no error there.
@@ -47,6 +48,15 @@ fn parser_of(json: &[u8]) -> Option<serde_json::Deserializer<serde_json::de::Str
 #[inline]
 fn is_derived<V>() -> bool {
     type_name::<V>().contains("::__Visitor")
+}
+
+/// Returns `true` for a visitor of `serde` or its derive, which ends at the first error. Another one can skip an
+/// element that has failed and ask for the next, which the parser never reaches.
+#[inline]
+fn ends_at_error<V>() -> bool {
+    type_name::<V>().starts_with("serde_core::")
+        || type_name::<V>().starts_with("serde::")
+        || is_derived::<V>()
 }
 
 /// The state of one call of [`parse`].
@@ -141,6 +151,19 @@ macro_rules! ask_value {
     }};
 }
 
+macro_rules! parse_elements {
+    ($($method:ident($($name:ident: $type:ty),*);)*) => {$(
+        #[inline]
+        fn $method<V: Visitor<'de>>(self, $($name: $type,)* visitor: V) -> Result<V::Value, D::Error> {
+            if !ends_at_error::<V>() {
+                return ask_value!(self.$method($($name,)* visitor));
+            }
+            let visitor = self.wrap(visitor);
+            self.watch(|parser| parser.$method($($name,)* visitor))
+        }
+    )*};
+}
+
 macro_rules! through_value {
     ($($method:ident($($name:ident: $type:ty),*);)*) => {$(
         fn $method<V: Visitor<'de>>(self, $($name: $type,)* visitor: V) -> Result<V::Value, D::Error> {
@@ -155,10 +178,14 @@ impl<'de, D: Deserializer<'de>> Deserializer<'de> for Direct<'de, D> {
     parse_plain!(deserialize_bool deserialize_unit deserialize_f64);
     parse_plain!(deserialize_i8 deserialize_i16 deserialize_i32 deserialize_i64);
     parse_plain!(deserialize_u8 deserialize_u16 deserialize_u32 deserialize_u64);
-    parse_plain!(deserialize_char deserialize_str deserialize_string deserialize_identifier);
+    parse_plain!(deserialize_char deserialize_string deserialize_identifier);
 
     parse_nested! {
         deserialize_option();
+        deserialize_str();
+    }
+
+    parse_elements! {
         deserialize_seq();
         deserialize_tuple(len: usize);
         deserialize_tuple_struct(name: &'static str, len: usize);
@@ -213,6 +240,16 @@ impl<'de, V: Visitor<'de>> Visitor<'de> for Direct<'de, V> {
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.inner.expecting(f)
+    }
+
+    #[inline]
+    fn visit_borrowed_str<E: de::Error>(self, text: &'de str) -> Result<V::Value, E> {
+        self.inner.visit_borrowed_str(text)
+    }
+
+    /// The parser cannot lend a text that has an escape, but its `Value` can.
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<V::Value, E> {
+        self.attempt.keep(text.into()).deserialize_str(self.inner).map_err(E::custom)
     }
 
     #[inline]
@@ -298,6 +335,7 @@ impl<'de, A: EnumAccess<'de>> EnumAccess<'de> for Direct<'de, A> {
     }
 }
 
+/// Only an enum that [`ends_at_error`] gets here, so the visitors of its variants need no check.
 impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Direct<'de, A> {
     type Error = A::Error;
 
@@ -325,12 +363,7 @@ impl<'de, A: VariantAccess<'de>> VariantAccess<'de> for Direct<'de, A> {
         visitor: V,
     ) -> Result<V::Value, A::Error> {
         let visitor = self.wrap(OnlyObject(visitor));
-        self.watch(|content| {
-            if !is_derived::<V>() {
-                return Err(A::Error::custom("the type may depend on the order of its fields"));
-            }
-            content.struct_variant(fields, visitor)
-        })
+        self.watch(|content| content.struct_variant(fields, visitor))
     }
 }
 

@@ -79,7 +79,7 @@ pub trait EventType: Serialize + DeserializeOwned {
     // Its address identifies it, so all callers must share one copy.
     #[inline(never)]
     fn upgrade(kind: &mut String, data: &mut Value) {
-        // Only a type that does not override this method gets here. Its next events need no `Value`.
+        // Only a type that does not override this method gets here. Its events need no `Value`.
         Form::of::<Self>().default_upgrade.set(Some(address_of_upgrade::<Self>()));
         // The default answers a probe with an empty kind, by which `converter` detects that it is not overridden.
         if kind.is_empty() {
@@ -327,13 +327,22 @@ fn decode_one<T: EventType>(event: &RecordedEvent) -> Result<T, CodecError> {
 /// Decodes an event that is not split, from its stored kind and its data.
 fn decode<T: EventType>(stored: &str, bytes: &[u8]) -> Result<T, CodecError> {
     let form = Form::of::<T>();
-    if form.default_upgrade.get() == Some(address_of_upgrade::<T>()) {
+    let is_default_upgrade = || form.default_upgrade.get() == Some(address_of_upgrade::<T>());
+    let tries_parser = is_default_upgrade();
+    if tries_parser {
         let kind = Changes::latest(T::RENAMED, stored);
         if let Some(value) = form.parsed_value(kind, bytes) {
             return check_conversion::<T>(&form, stored, kind, bytes).map(|()| value);
         }
     }
-    decode_json(&form, stored, bytes, parse(bytes)?)
+    let mut data = parse(bytes)?;
+    let kind = upgrade::<T>(&form, stored, &mut data);
+    // The parser accepts more than a `Value` does, so it must also get the event that has revealed the default.
+    if !tries_parser && is_default_upgrade() {
+        return decode(stored, bytes);
+    }
+    check_conversion::<T>(&form, stored, &kind, bytes)?;
+    form.value(&kind, data)
 }
 
 /// Two types share this address only if their methods behave the same.

@@ -8,7 +8,7 @@ use logstead::Store;
 use logstead::events::{Event, EventType, Events, Expected, RecordedEvent};
 use proptest::prelude::*;
 use proptest::sample::select;
-use serde::de::{MapAccess, Visitor};
+use serde::de::{EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
 
@@ -80,6 +80,11 @@ enum Part {
         #[serde(flatten)]
         inner: Option<Flattened>,
     },
+    Skipping(#[serde(deserialize_with = "good_of_list")] Vec<Part>),
+    SkippingTuple(#[serde(deserialize_with = "good_of_tuple")] Vec<Part>),
+    SkippingTupleStruct(#[serde(deserialize_with = "good_of_tuple_struct")] Vec<Part>),
+    SkippingVariant(#[serde(deserialize_with = "good_of_variant")] Vec<Part>),
+    Insisting(#[serde(deserialize_with = "borrowed_or_panic")] usize),
     Any(Value),
     Untagged(Untagged),
 }
@@ -140,6 +145,54 @@ impl<'de> Visitor<'de> for KeysInOrder {
     }
 }
 
+/// Leaves out the elements that it cannot read.
+struct GoodParts;
+
+/// No list of these tests has so many elements.
+const STEPS_MAX: usize = 100;
+
+impl<'de> Visitor<'de> for GoodParts {
+    type Value = Vec<Part>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("parts")
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Vec<Part>, A::Error> {
+        let mut parts = Vec::new();
+        for _ in 0..STEPS_MAX {
+            let Some(part) = elements.next_element().transpose() else { return Ok(parts) };
+            parts.extend(part.ok());
+        }
+        panic!("the list does not end");
+    }
+
+    fn visit_enum<A: EnumAccess<'de>>(self, variant: A) -> Result<Vec<Part>, A::Error> {
+        let (_, content) = variant.variant::<String>()?;
+        content.tuple_variant(2, self)
+    }
+}
+
+fn good_of_list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Part>, D::Error> {
+    deserializer.deserialize_seq(GoodParts)
+}
+
+fn good_of_tuple<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Part>, D::Error> {
+    deserializer.deserialize_tuple(2, GoodParts)
+}
+
+fn good_of_tuple_struct<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Part>, D::Error> {
+    deserializer.deserialize_tuple_struct("GoodParts", 2, GoodParts)
+}
+
+fn good_of_variant<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Part>, D::Error> {
+    deserializer.deserialize_enum("GoodParts", &["Two"], GoodParts)
+}
+
+fn borrowed_or_panic<'de, D: Deserializer<'de>>(deserializer: D) -> Result<usize, D::Error> {
+    Ok(<&str>::deserialize(deserializer).unwrap().len())
+}
+
 fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     deserializer: D,
 ) -> Result<T, D::Error> {
@@ -171,6 +224,10 @@ const SCALARS: &[&str] = &[
     r#""\ud800""#,
 ];
 
+/// After the error in the first element, a parser is in the middle of it.
+const PARTLY_BAD: &[&str] =
+    &[r#"[{"Small":"1"},"Unit"]"#, r#"["Unit",{"Flag":true}]"#, r#"["Unit" 1]"#, "[1,"];
+
 /// Each variant of [`Part`] with contents that it accepts, or nearly does.
 const PARTS: &[(&str, &[&str])] = &[
     ("Unit", &["null", "{}"]),
@@ -191,6 +248,11 @@ const PARTS: &[(&str, &[&str])] = &[
     ("ByHand", &[r#"{"b":1,"a":2}"#, r#"{"a":1,"a":2}"#]),
     ("BorrowedInMap", &[r#"{"a":"x","b":"\n"}"#]),
     ("Flattened", &[r#"{"a":"x"}"#, r#"{"a":1}"#]),
+    ("Skipping", PARTLY_BAD),
+    ("SkippingTuple", PARTLY_BAD),
+    ("SkippingTupleStruct", PARTLY_BAD),
+    ("SkippingVariant", &[r#"{"Two":[{"Small":"1"},"Unit"]}"#, r#"{"Two":["Unit","Unit"]}"#]),
+    ("Insisting", &[r#""a""#, r#""a\n""#]),
     ("Any", &[r#"{ "b":[1.0], "a":-0 }"#]),
     ("Untagged", &["1", r#""x""#, "1.00000017881393432617187499", r#"{"b":1,"a":2}"#]),
 ];
@@ -206,7 +268,13 @@ fn json() -> impl Strategy<Value = String> {
     let leaf = prop_oneof![1 => select(SCALARS).prop_map(str::to_owned), 6 => select(leaf_parts())];
     let part = leaf.prop_recursive(3, 8, 2, |part| {
         let pair = (part.clone(), part);
-        let forms = [r#"{"List":[<,>]}"#, r#"{"Tuple":[1,<]}"#, r#"{"Fields":{"a":<,"c":>}}"#];
+        let forms = [
+            r#"{"List":[<,>]}"#,
+            r#"{"Tuple":[1,<]}"#,
+            r#"{"Fields":{"a":<,"c":>}}"#,
+            r#"{"Skipping":[<,>]}"#,
+            r#"{"SkippingVariant":{"Two":[<,>]}}"#,
+        ];
         (select(forms.to_vec()), pair)
             .prop_map(|(form, (one, other))| form.replace('<', &one).replace('>', &other))
     });
@@ -224,10 +292,8 @@ fn decoded<T: EventType + Debug>(event: &RecordedEvent) -> Result<String, String
 /// Decodes each JSON under each kind in both ways, and returns how many of these events have a value.
 fn compare(texts: &[String]) -> usize {
     let events = Events::open(&Store::in_memory().unwrap(), "e").unwrap();
-    // A type is parsed directly from its second event on.
-    let first = [Event::new("Unit", ""), Event::new("Whole", "{}")];
     let all = texts.iter().flat_map(|text| KINDS.iter().map(|kind| Event::new(*kind, text.as_str())));
-    events.append("s", Expected::Any, first.into_iter().chain(all)).unwrap();
+    events.append("s", Expected::Any, all).unwrap();
     let mut values = 0;
     for event in events.read_stream("s", ..).unwrap() {
         let event = event.unwrap();
@@ -307,10 +373,46 @@ fn only_a_type_without_upgrade_is_parsed_directly() -> logstead::Result<()> {
     let events = Events::open(&Store::in_memory()?, "e")?;
     events.append("s", 0, [Event::new("Seen", r#"{"by":true}"#)])?;
     let event = events.get(0)?.unwrap();
-    event.decode::<Probe<false>>()?;
     for _ in 0..2 {
         assert_eq!(event.decode::<Probe<false>>()?, Probe::Seen { by: IsParsed(true) });
         assert_eq!(event.decode::<Probe<true>>()?, Probe::Seen { by: IsParsed(false) });
+    }
+    Ok(())
+}
+
+#[test]
+fn the_first_event_that_a_thread_decodes_has_the_same_value_as_later() -> logstead::Result<()> {
+    /// A `Value` sorts the content before the tag, and `serde` then loses the numbers in its keys.
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    #[serde(tag = "type", content = "content")]
+    enum Stock {
+        Strict(BTreeMap<u8, u8>),
+        Lenient(#[serde(deserialize_with = "or_default")] BTreeMap<u8, u8>),
+    }
+    #[derive(Debug, PartialEq, Serialize, Deserialize)]
+    enum Shelf {
+        Counted(Stock),
+        Emptied(),
+    }
+    impl EventType for Shelf {}
+
+    let events = Events::open(&Store::in_memory()?, "e")?;
+    let cases = [
+        ("Counted", r#"{"type":"Strict","content":{"1":2}}"#, Shelf::Counted(Stock::Strict([(1, 2)].into()))),
+        (
+            "Counted",
+            r#"{"type":"Lenient","content":{"1":2}}"#,
+            Shelf::Counted(Stock::Lenient([(1, 2)].into())),
+        ),
+        ("Emptied", "[]", Shelf::Emptied()),
+    ];
+    for (kind, data, expected) in cases {
+        let position = events.append("s", Expected::Any, [Event::new(kind, data)])?.start;
+        let event = events.get(position)?.unwrap();
+        let decode_twice = move || [(); 2].map(|()| event.decode::<Shelf>().ok());
+        for found in std::thread::spawn(decode_twice).join().unwrap() {
+            assert_eq!(found.as_ref(), Some(&expected));
+        }
     }
     Ok(())
 }
