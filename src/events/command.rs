@@ -295,6 +295,10 @@ impl<'a, A: Aggregate> Command<'a, A> {
     /// A command that `decide` executes on the same stream or query returns [`ErrorKind::WouldWaitForItself`]. So does
     /// this one if `decide` keeps appending events that change its state.
     ///
+    /// **`decide` must not wait for a command on another thread**, because that command can be waiting for this
+    /// decision. All commands of the event store can then stall for a second at a time, and this one can return a
+    /// conflict. Execute the other command in `decide` itself, or use [`Command::execute_across`].
+    ///
     /// # Panics
     /// A panic of `decide`, or of [`Aggregate::apply`] for a new event, is passed on. No event is stored then.
     pub fn execute<D, E>(self, mut decide: impl FnMut(&A) -> Result<D, E>) -> Result<Outcome<A>, E>
@@ -539,7 +543,9 @@ impl<'a, A: Aggregate> Command<'a, A> {
             // the same query, it holds the turn already. Then the call is an error if it uses the same handle of the
             // event store, and with another handle the turn is not taken again.
             deciding::check_outside(store, &query)?;
-            if !deciding::has_turn(store, &query) {
+            // Inside a decision with the priority no other command appends, and the holder of the turn may be waiting
+            // for that decision.
+            if !deciding::has_turn(store, &query) && !deciding::has_priority(store) {
                 turns.push(store.inner.turns.take(query, terms).await);
             }
         }

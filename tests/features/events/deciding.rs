@@ -3,6 +3,7 @@
 use std::cell::Cell;
 use std::pin::pin;
 use std::sync::atomic::{AtomicU32, Ordering};
+use std::thread;
 
 use logstead::codec::Json;
 use logstead::events::{Aggregates, Event, EventType, Events, Expected, OtherStreams, Query, TypedAggregate};
@@ -89,6 +90,31 @@ fn a_command_within_the_decision_for_the_same_state_is_an_error() {
     assert!(waits_for_itself(&within(&|| others.execute("room", clear).map(drop)).unwrap_err()));
     let append = || Ok(events.append("room", Expected::Any, [Event::encode(&Change::Cleared)]).map(drop)?);
     assert!(waits_for_itself(&within(&append).unwrap_err()));
+}
+
+#[test]
+fn a_command_within_a_decision_with_the_priority_does_not_wait_for_one_that_gives_way() {
+    const CONFLICTS_FOR_PRIORITY: u32 = 10;
+    let (_store, events) = open_threaded();
+    let stocks = events.aggregates::<Stock>();
+    let take = |count| stocks.command("numbers").run(move |_| Ok::<_, Error>([Taken(count)]));
+    let mut rival = pin!(take(100));
+    let mut decisions = 0;
+    let decide = |_: &Stock| {
+        decisions += 1;
+        if decisions <= CONFLICTS_FOR_PRIORITY {
+            let outdate = || events.append("towels", Expected::Any, [Event::encode(&Taken(1))]);
+            thread::scope(|scope| scope.spawn(outdate).join().unwrap())?;
+        } else {
+            // The rival takes the turn of the stream, and keeps it while it waits for this decision.
+            thread::scope(|scope| drop(scope.spawn(|| assert!(poll(rival.as_mut()).is_none()))));
+            // The first poll writes the event, unless the command has to wait.
+            drop(poll_and_drop(take(1)));
+        }
+        Ok::<_, Error>([Taken(1)])
+    };
+    stocks.execute("towels", decide).unwrap();
+    assert_eq!(stocks.load("numbers").unwrap().taken, 1);
 }
 
 #[test]
