@@ -10,6 +10,8 @@
 mod churn;
 #[path = "allocations/peaks.rs"]
 mod peaks;
+#[path = "allocations/views.rs"]
+mod views;
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::sync::Mutex;

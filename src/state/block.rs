@@ -171,16 +171,22 @@ impl Block {
         &self.bytes[row.value_at..row.end]
     }
 
-    /// Replaces the bytes in `from..to`, and keeps the capacity close to the length.
-    fn replace(&mut self, from: usize, to: usize, with: &[u8]) {
-        let new_len = (self.bytes.len() + with.len()).saturating_sub(to - from);
+    /// Replaces the bytes in `from..to` by these parts, and keeps the capacity close to the length. A value is a part
+    /// of its own, so that no scratch buffer grows to its size.
+    fn replace(&mut self, from: usize, to: usize, parts: &[&[u8]]) {
+        let added: usize = parts.iter().map(|part| part.len()).sum();
+        let new_len = (self.bytes.len() + added).saturating_sub(to - from);
         if new_len > self.bytes.capacity() {
             self.bytes.reserve_exact(new_len.next_multiple_of(GROWS_BY) - self.bytes.len());
         }
         let old_len = self.bytes.len();
         self.bytes.resize(new_len.max(old_len), 0);
-        self.bytes.copy_within(to..old_len, from + with.len());
-        self.bytes[from..from + with.len()].copy_from_slice(with);
+        self.bytes.copy_within(to..old_len, from + added);
+        let mut at = from;
+        for part in parts {
+            self.bytes[at..at + part.len()].copy_from_slice(part);
+            at += part.len();
+        }
         self.bytes.truncate(new_len);
         if self.bytes.capacity() > new_len + 4 * GROWS_BY {
             self.bytes.shrink_to(new_len.next_multiple_of(GROWS_BY));
@@ -198,31 +204,33 @@ impl Block {
             return self.bytes[row.value_at..row.end].copy_from_slice(value);
         }
         scratch.clear();
-        write_row(row.shared, self.rest_of_key(row), value, scratch);
-        self.replace(position.at, row.end, scratch);
+        write_key(row.shared, self.rest_of_key(row), value.len(), scratch);
+        self.replace(position.at, row.end, &[scratch, value]);
     }
 
     /// Inserts a row at the position that [`Block::find`] has returned for its key.
     pub(super) fn insert(&mut self, position: &Position, key: &[u8], value: &[u8], scratch: &mut Vec<u8>) {
         scratch.clear();
-        write_row(position.shared, &key[position.shared..], value, scratch);
+        write_key(position.shared, &key[position.shared..], value.len(), scratch);
+        let own_len = scratch.len();
         let mut end = position.at;
         if position.at < self.bytes.len() {
             let next = self.row(position.at);
-            // If the next row has a longer prefix in common with the new key than with its former predecessor, the next
-            // row is written again without these further bytes.
+            // If the next row has a longer prefix in common with the new key than with its former predecessor, its key
+            // is written again without these further bytes.
             let further_shared = position.shared_with_next - next.shared;
             if further_shared > 0 {
                 let rest = &self.rest_of_key(next)[further_shared..];
-                write_row(position.shared_with_next, rest, &self.bytes[next.value_at..next.end], scratch);
-                end = next.end;
+                write_key(position.shared_with_next, rest, next.end - next.value_at, scratch);
+                end = next.value_at;
             }
         }
-        self.replace(position.at, end, scratch);
+        let (own_key, next_key) = scratch.split_at(own_len);
+        self.replace(position.at, end, &[own_key, value, next_key]);
     }
 
     /// Removes the row at `position`. A row omits the prefix that its key has in common with the row before it
-    /// (`shared`). So if the next row omits more bytes than the removed row, the next row is written again with the
+    /// (`shared`). So if the next row omits more bytes than the removed row, its key is written again with the
     /// bytes that only the removed row has stored.
     pub(super) fn remove(&mut self, position: &Position, scratch: &mut Vec<u8>) {
         let row = self.row(position.at);
@@ -233,11 +241,11 @@ impl Block {
             if next.shared > row.shared {
                 let shared_with_removed = &self.rest_of_key(row)[..next.shared - row.shared];
                 let rest = [shared_with_removed, self.rest_of_key(next)].concat();
-                write_row(row.shared, &rest, &self.bytes[next.value_at..next.end], scratch);
-                end = next.end;
+                write_key(row.shared, &rest, next.end - next.value_at, scratch);
+                end = next.value_at;
             }
         }
-        self.replace(position.at, end, scratch);
+        self.replace(position.at, end, &[scratch]);
     }
 
     /// Calls `visit` with the rows from the key `from` on, until it returns `false`. Returns whether it reached the end
@@ -296,18 +304,20 @@ impl Block {
             let row = self.row(at);
             key.truncate(row.shared);
             key.extend_from_slice(self.rest_of_key(row));
-            // This row begins the second half, so it is written with its whole key.
-            if at >= self.bytes.len() / 2 && at > 0 {
+            // A last row that begins before the middle is large, and each change before it would have to move it.
+            let is_last = row.end == self.bytes.len();
+            if at > 0 && (at >= self.bytes.len() / 2 || is_last) {
+                // This row begins the second half, so it is written with its whole key.
                 let mut second = Vec::new();
-                write_row(0, &key, &self.bytes[row.value_at..row.end], &mut second);
-                second.extend_from_slice(&self.bytes[row.end..]);
+                write_key(0, &key, row.end - row.value_at, &mut second);
+                second.extend_from_slice(&self.bytes[row.value_at..]);
                 second.shrink_to_fit();
                 self.bytes.truncate(at);
                 self.bytes.shrink_to_fit();
                 return Some(Block { head: head(&key), bytes: second });
             }
             // A single row can be larger than a block.
-            if row.end == self.bytes.len() {
+            if is_last {
                 return None;
             }
             at = row.end;
@@ -315,10 +325,10 @@ impl Block {
     }
 }
 
-fn write_row(shared: usize, rest_of_key: &[u8], value: &[u8], out: &mut Vec<u8>) {
+/// Writes the part of a row that precedes its value.
+fn write_key(shared: usize, rest_of_key: &[u8], value_len: usize, out: &mut Vec<u8>) {
     write_length(shared, out);
     write_length(rest_of_key.len(), out);
-    write_length(value.len(), out);
+    write_length(value_len, out);
     out.extend_from_slice(rest_of_key);
-    out.extend_from_slice(value);
 }

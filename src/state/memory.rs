@@ -15,7 +15,7 @@ pub(crate) struct MemoryStore {
     groups: Vec<Vec<Block>>,
     /// The sum of [`Block::memory`].
     bytes: usize,
-    /// A scratch buffer for encoded rows.
+    /// A scratch buffer for the headers and keys of encoded rows.
     scratch: Vec<u8>,
     /// The result of the last lookup. Most steps write the row that they have just read.
     last: RefCell<LastLookup>,
@@ -29,7 +29,8 @@ struct LastLookup {
 }
 
 /// Where a key is in the store, or would be inserted.
-struct KeyLocation {
+#[derive(Clone, Copy)]
+pub(crate) struct KeyLocation {
     group: usize,
     /// The index of the block in the group.
     at: usize,
@@ -65,11 +66,30 @@ impl MemoryStore {
         (group, block)
     }
 
+    /// Returns where the row of a key is, if there is one. That holds until the next change.
+    #[inline]
+    pub(crate) fn locate(&self, key: &[u8]) -> Option<KeyLocation> {
+        let (group, at) = self.find(key);
+        let position = self.groups[group][at].find(key);
+        let location = KeyLocation { group, at, position };
+        // Remember the position for a `put` of the same key.
+        let last = &mut *self.last.borrow_mut();
+        last.key.clear();
+        last.key.extend_from_slice(key);
+        last.found = Some(location);
+        position.exists.then_some(location)
+    }
+
+    #[inline]
+    pub(crate) fn value_at(&self, location: KeyLocation) -> &[u8] {
+        self.groups[location.group][location.at].value(&location.position)
+    }
+
     /// Inserts or replaces a row. The sorted rows are stored in small blocks, and the blocks in groups. A block or a
     /// group that gets too large is split.
     pub(crate) fn put(&mut self, key: &[u8], value: &[u8]) {
         let last = self.last.get_mut();
-        // Reuse the location that the last `get` has cached, if it was for this key. The cache is cleared even if it
+        // Reuse the location that the last `locate` has cached, if it was for this key. The cache is cleared even if it
         // was for another key, because this write can move rows.
         let KeyLocation { group, at, position } = match last.found.take() {
             Some(found) if last.key == key => found,
@@ -101,7 +121,7 @@ impl MemoryStore {
     /// Removes a row. The sorted rows are stored in small blocks, and the blocks in groups. A block or a group that
     /// becomes empty is removed too, unless it is the last one of the store.
     pub(crate) fn delete(&mut self, key: &[u8]) {
-        // Forget the location that the last `get` has cached, because this removal can move rows.
+        // Forget the location that the last `locate` has cached, because this removal can move rows.
         self.last.get_mut().found = None;
         let (group, block_index) = self.find(key);
         let block = &mut self.groups[group][block_index];
@@ -153,18 +173,9 @@ impl MemoryStore {
 
 impl OrderedStore for MemoryStore {
     fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool> {
-        let (group, at) = self.find(key);
-        let block = &self.groups[group][at];
-        let position = block.find(key);
-        if position.exists {
-            value.extend_from_slice(block.value(&position));
-        }
-        // Remember the position for a `put` of the same key.
-        let last = &mut *self.last.borrow_mut();
-        last.key.clear();
-        last.key.extend_from_slice(key);
-        last.found = Some(KeyLocation { group, at, position });
-        Ok(position.exists)
+        let Some(location) = self.locate(key) else { return Ok(false) };
+        value.extend_from_slice(self.value_at(location));
+        Ok(true)
     }
 
     fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
@@ -243,6 +254,16 @@ mod tests {
                 });
                 assert_eq!(rows.next(), None);
             }
+        }
+    }
+
+    #[test]
+    fn small_rows_do_not_stay_in_the_block_of_a_large_one() {
+        let mut store = MemoryStore::default();
+        store.put(b"large", &[7; 100_000]);
+        for number in 0..100_u8 {
+            store.put(&[number], &[7; 100]);
+            assert_ne!(store.find(&[number]), store.find(b"large"));
         }
     }
 

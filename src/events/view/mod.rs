@@ -48,7 +48,7 @@ use codecs::Codecs;
 use page::{Page, PageLimit};
 use position::{DELETIONS_END, POSITION, Position, VERSION, deletions_end};
 use replica::{Replica, SharedReplica};
-use rows::{CACHE_BYTES, value_of};
+use rows::{Buffers, CACHE_BYTES, value_of};
 
 pub use codecs::AsKey;
 pub use range::{PageCursor, RowIter, RowRange};
@@ -441,6 +441,8 @@ impl View {
             projector.reset();
         }
         projector.rows.limit_cache(CACHE_BYTES);
+        // They have the size of the largest row, which an idle view must not keep.
+        projector.rows.buffers = Buffers::default();
         view.state.lock().projector = Some(projector);
         view.progressed.notify_all();
         let result: Result<Option<Error>> = result.unwrap_or_else(|panic| resume_unwind(panic));

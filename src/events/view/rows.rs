@@ -6,7 +6,7 @@ use std::collections::HashMap;
 use std::fmt;
 
 use super::changes::Changes;
-use crate::state::{MemoryStore, OrderedStore};
+use crate::state::MemoryStore;
 use crate::{Partition, Result};
 
 /// How many bytes of rows are kept in memory for the next events.
@@ -19,8 +19,14 @@ pub struct Rows {
     pub(super) changed: Changes,
     /// The lock is never taken. It keeps `Rows` `Sync`, which a [`MemoryStore`] is not.
     cache: parking_lot::Mutex<Cache>,
-    /// The value that was read last.
-    found: Vec<u8>,
+    pub(super) buffers: Buffers,
+}
+
+/// The encoded key and value of the last call of a typed view, whose memory the next one reuses.
+#[derive(Default)]
+pub(super) struct Buffers {
+    pub(super) key: Vec<u8>,
+    pub(super) value: Vec<u8>,
 }
 
 #[derive(Default)]
@@ -53,7 +59,7 @@ impl Cache {
 impl Rows {
     pub(super) fn new(partition: &Partition) -> Rows {
         let cache = parking_lot::Mutex::default();
-        Rows { partition: partition.clone(), changed: Changes::default(), cache, found: Vec::new() }
+        Rows { partition: partition.clone(), changed: Changes::default(), cache, buffers: Buffers::default() }
     }
 
     /// Returns the value of a key, or `None` if there is none.
@@ -66,18 +72,12 @@ impl Rows {
 
     pub(super) fn value(&mut self, key: &[u8]) -> Result<Option<&[u8]>> {
         let cache = self.cache.get_mut();
-        self.found.clear();
-        if cache.rows.get(key, &mut self.found)? {
-            return Ok(Some(&self.found));
+        let mut location = cache.rows.locate(key);
+        if location.is_none() && !cache.is_complete && cache.absent.locate(key).is_none() {
+            cache.set(key, value_of(&self.partition, key)?.as_deref());
+            location = cache.rows.locate(key);
         }
-        if cache.is_complete || cache.absent.get(key, &mut self.found)? {
-            return Ok(None);
-        }
-        let stored = value_of(&self.partition, key)?;
-        cache.set(key, stored.as_deref());
-        let Some(stored) = stored else { return Ok(None) };
-        self.found = stored;
-        Ok(Some(&self.found))
+        Ok(location.map(|location| cache.rows.value_at(location)))
     }
 
     /// Sets the value of a key.
@@ -103,9 +103,11 @@ impl Rows {
     /// Evicts the stored rows from the cache if they take more than `bytes`.
     pub(super) fn limit_cache(&mut self, bytes: usize) {
         let cache = self.cache.get_mut();
-        let evictable = |cached: usize| cached.saturating_sub(cache.pinned_bytes);
+        let pinned = cache.pinned_bytes;
+        // An eviction copies the pinned rows, so it waits until it frees as many bytes.
+        let is_within = |cached: usize, limit: usize| cached.saturating_sub(pinned) <= limit.max(pinned);
         // Absent keys are no rows, so a limit that follows from the size of the view does not cover them.
-        if evictable(cache.bytes()) <= bytes && evictable(cache.absent.bytes()) <= CACHE_BYTES {
+        if is_within(cache.bytes(), bytes) && is_within(cache.absent.bytes(), CACHE_BYTES) {
             return;
         }
         *cache = Cache::default();
@@ -137,4 +139,29 @@ impl fmt::Debug for Rows {
 
 pub(super) fn value_of(view: &Partition, key: &[u8]) -> Result<Option<Vec<u8>>> {
     Ok(view.last_of(key)?.and_then(|last| last.record().value().map(<[u8]>::to_vec)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Store, TopicConfig};
+
+    #[test]
+    fn evictions_copy_the_rows_that_cannot_be_stored_only_a_few_times() {
+        const LIMIT_BYTES: usize = 10_000;
+        let store = Store::in_memory().unwrap();
+        let topic = store.create_topic("t", TopicConfig::keep_all()).unwrap();
+        let mut rows = Rows::new(&topic.partition(0).unwrap());
+        let mut copied_bytes = 0;
+        for number in 0..1_000 {
+            rows.put(number.to_string(), [7; 200]);
+            let pinned_before = rows.cache.get_mut().pinned_bytes;
+            rows.limit_cache(LIMIT_BYTES);
+            let pinned_bytes = rows.cache.get_mut().pinned_bytes;
+            if pinned_bytes != pinned_before {
+                copied_bytes += pinned_bytes;
+            }
+        }
+        assert!(copied_bytes > 0 && copied_bytes < 3 * rows.cache.get_mut().bytes(), "{copied_bytes} bytes");
+    }
 }

@@ -5,7 +5,7 @@ use std::ops::RangeBounds;
 
 use super::codecs::{AsKey, Codecs};
 use super::range::RowRange;
-use super::rows::Rows;
+use super::rows::{Buffers, Rows};
 use super::{Settings, View};
 use crate::Result;
 use crate::codec::{Codec, Key, Ordered, Prefix};
@@ -118,9 +118,11 @@ impl Events {
         let is_encrypted = self.is_encrypted();
         let codecs = Arc::new(Codecs { topic, is_encrypted, ..config.codecs });
         let row_codecs = Arc::clone(&codecs);
-        let mut buffers = Buffers::default();
         let apply = move |event: &RecordedEvent, rows: &mut Rows| {
-            apply(event, &mut TypedRows { rows, codecs: &row_codecs, buffers: &mut buffers })
+            let mut buffers = std::mem::take(&mut rows.buffers);
+            let applied = apply(event, &mut TypedRows { rows, codecs: &row_codecs, buffers: &mut buffers });
+            rows.buffers = buffers;
+            applied
         };
         Ok(TypedView { view: self.open_view(name, query, config.settings, Box::new(apply))?, codecs })
     }
@@ -219,13 +221,6 @@ pub struct TypedRows<'a, K, V> {
     rows: &'a mut Rows,
     codecs: &'a Codecs<K, V>,
     buffers: &'a mut Buffers,
-}
-
-/// The encoded key and value of the last call, whose memory the next one reuses.
-#[derive(Default)]
-struct Buffers {
-    key: Vec<u8>,
-    value: Vec<u8>,
 }
 
 impl<K: 'static, V: 'static> TypedRows<'_, K, V> {
