@@ -8,17 +8,18 @@ use logstead::{Maintenance, Store};
 
 use super::{ALONE, largest_allocation_of, live_bytes};
 
-const ROW_BYTES: usize = 900_000;
-
 #[test]
-fn the_function_of_a_view_borrows_a_row() {
+fn the_function_of_a_view_borrows_a_row_even_if_it_is_larger_than_the_cache() {
+    const ROW_BYTES: usize = 4_300_000;
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let store = Store::options().maintenance(Maintenance::Manual);
     let dir = tempfile::tempdir().unwrap();
     let events = Events::open(&store.open(dir.path()).unwrap(), "e").unwrap();
-    events.append("s", Expected::Any, [Event::new("set", "")]).unwrap();
-    let view = events.view("v", Query::all(), |_, rows| {
-        rows.put("large", vec![7; ROW_BYTES]);
+    events.append("s", Expected::Any, (0..4).map(|_| Event::new("looked", ""))).unwrap();
+    let view = events.view("v", Query::all(), |event, rows| {
+        if event.position() == 0 {
+            rows.put("large", vec![7; ROW_BYTES]);
+        }
         let get = || assert_eq!(rows.get("large").unwrap().map(<[u8]>::len), Some(ROW_BYTES));
         let largest = largest_allocation_of(get);
         assert!(largest < ROW_BYTES as u64, "{largest} bytes");
@@ -29,6 +30,7 @@ fn the_function_of_a_view_borrows_a_row() {
 
 #[test]
 fn an_idle_view_keeps_no_buffer_of_a_large_row() {
+    const ROW_BYTES: usize = 900_000;
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
     let store = Store::options().maintenance(Maintenance::Manual).open(dir.path()).unwrap();

@@ -658,10 +658,15 @@ impl Projector {
         // The selector picks up newly registered event types. That fails if, with such a type, the view's query matches
         // an event that was already skipped.
         self.selector.begin(&view.events, &positions)?;
+        // The most that one event has added to the cache. It does not count towards the limit, or rows that exceed the
+        // limit would be read again for each event.
+        let mut event_bytes = 0;
         for (count, event) in (1..).zip(view.events.read_with(self.selector.clone(), positions)?) {
             let event = event?;
+            let cached_before = self.rows.cached_bytes();
             self.apply(view, &event)?;
-            self.rows.limit_cache(self.cache_bytes);
+            event_bytes = event_bytes.max(self.rows.cached_bytes().saturating_sub(cached_before));
+            self.rows.limit_cache(self.cache_bytes.saturating_add(event_bytes));
             let now = view.events.now();
             let is_full = self.rows.changed.fill_a_batch() || count >= batch_events;
             if is_full || now >= stored_at + STORE_INTERVAL {

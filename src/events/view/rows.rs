@@ -100,6 +100,10 @@ impl Rows {
         self.cache.get_mut().is_complete = true;
     }
 
+    pub(super) fn cached_bytes(&mut self) -> usize {
+        self.cache.get_mut().bytes()
+    }
+
     /// Evicts the stored rows from the cache if they take more than `bytes`.
     pub(super) fn limit_cache(&mut self, bytes: usize) {
         let cache = self.cache.get_mut();
@@ -162,6 +166,6 @@ mod tests {
                 copied_bytes += pinned_bytes;
             }
         }
-        assert!(copied_bytes > 0 && copied_bytes < 3 * rows.cache.get_mut().bytes(), "{copied_bytes} bytes");
+        assert!(copied_bytes > 0 && copied_bytes < 3 * rows.cached_bytes(), "{copied_bytes} bytes");
     }
 }
