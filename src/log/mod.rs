@@ -105,7 +105,7 @@ pub use retention::{GroupPositions, RetentionDecision};
 pub(crate) use retry::retried;
 pub(crate) use skip::Skip;
 pub(crate) use space::capacity::wait::{CapacityWait, poll_interval};
-pub(crate) use space::capacity::{CapacityClaim, Shortage};
+pub(crate) use space::capacity::{CapacityClaim, Credit, Shortage};
 pub(crate) use space::purpose::{Handling, JobSource, Purpose};
 pub(crate) use stats::LogStats;
 pub use stored::{StoredBatch, StoredBatches};

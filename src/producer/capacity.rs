@@ -115,13 +115,19 @@ impl PartitionQueue {
             return Ok(claim);
         }
         let Some(wait) = record.wait else { return Err(space.refuse(bytes)) };
-        self.shared.append_lingering();
+        if callback::may_wait() {
+            self.shared.append_lingering();
+        }
         if let Some(claim) = self.claim_from_lingering(log, bytes, record) {
             return Ok(claim);
         }
         // Unlike `try_claim`, `attempt` also frees space, and adds the sender to the waiters of the log if waiting can
         // help.
-        let claimed = space.attempt(bytes, record.purpose, wait);
+        let claimed = space.attempt(bytes, record.purpose, wait, &|| {
+            if callback::may_wait() {
+                self.shared.store_lingering.append_all();
+            }
+        });
         if claimed.as_ref().is_err_and(Error::is_full) {
             // The limit is still reached. If waiting is pointless, the sender stops being a waiter of the log and gets
             // that error.
@@ -148,9 +154,7 @@ impl PartitionQueue {
             if !fits_without_claims || is_refused_by_queue || !callback::may_wait() {
                 break;
             }
-            for producer in self.shared.store_lingering.all_producers() {
-                producer.append_lingering();
-            }
+            self.shared.store_lingering.append_all();
         }
         None
     }
@@ -227,12 +231,9 @@ impl ProducerShared {
 
     /// Appends all lingering batches, without a sync, to help a sender that needs capacity. Until they are appended,
     /// they claim more capacity than they need, and consumers cannot read them.
-    fn append_lingering(&self) {
-        // Draining can wait for other threads. A thread that is itself syncing, draining or calling the user's code
-        // must not do that.
-        if !callback::may_wait() {
-            return;
-        }
+    ///
+    /// Draining can wait for other threads, so this thread must not be syncing, draining or calling the user's code.
+    pub(super) fn append_lingering(&self) {
         // Unlike the list of lingering queues, this one has those whose batches another thread is appending.
         for queue in self.unflushed_queues() {
             // A batch that cannot be appended now stays in its queue.
@@ -252,7 +253,7 @@ impl Task for FreeSpace {
     fn run(self: Arc<Self>) {
         let free_space = || match &self.shortage {
             _ if self.producer.is_closed() => false,
-            Some(shortage) => shortage.free_space(),
+            Some(shortage) => shortage.free_space(&|| self.producer.store_lingering.append_all()),
             None => {
                 self.producer.env.free_space_if_tight();
                 false

@@ -28,8 +28,12 @@ impl Lingering {
         self.all.lock().push(Arc::downgrade(producer));
     }
 
-    pub(super) fn all_producers(&self) -> Vec<Arc<ProducerShared>> {
-        self.all.lock().all()
+    /// Calls [`ProducerShared::append_lingering`] for all producers.
+    pub(super) fn append_all(&self) {
+        let producers = self.all.lock().all();
+        for producer in producers {
+            producer.append_lingering();
+        }
     }
 
     /// Returns the producers with lingering batches, each with the time when its first batch is due. Removes the other

@@ -6,7 +6,7 @@
 
 use crate::key_index::range_of;
 use crate::log::env::hooks::{Scan, TopicSize};
-use crate::log::{Log, LogEnv};
+use crate::log::{Credit, Log, LogEnv};
 use crate::store::dirs::holds_log;
 use crate::store::maintenance::retention::partition_bytes;
 use crate::sync::Arc;
@@ -36,18 +36,44 @@ pub(super) fn topic_size(topic: &TopicInner) -> TopicSize {
 
 /// Returns by how many bytes a compacted topic may exceed a size limit.
 pub(super) fn credit_of(topic: &TopicInner, topics: &Topics, scan: Scan) -> u64 {
-    let credits = all_logs(topic).filter_map(|log| log.space().credit(scan));
-    let mut bytes: u64 = credits.map(|credit| credit.bytes).sum();
+    let (mut bytes, mut beyond_shares) =
+        split_credit(topic, &|log| log.space().credit(scan).unwrap_or_default());
     if bytes == 0 {
         return 0;
     }
     // All topics share the limit. So what the others have taken of their credit would use up that of this topic.
     for other in topics.sorted() {
         if other.name != topic.name && other.config().cleanup.compact {
-            bytes += all_logs(&other).map(|log| log.space().taken_credit(scan)).sum::<u64>();
+            let (taken, beyond_share) = split_credit(&other, &|log| log.space().taken_credit(scan));
+            bytes += taken;
+            beyond_shares += beyond_share;
         }
     }
-    bytes
+    if beyond_shares == 0 { bytes } else { bytes + beyond_shares.min(spare_shares(topics)) }
+}
+
+/// Returns the credit of a topic within its share of the margin, and the replaced rows beyond that share.
+fn split_credit(topic: &TopicInner, credit_of_log: &dyn Fn(&Arc<Log>) -> Credit) -> (u64, u64) {
+    let mut row_bytes = 0;
+    let mut other_bytes = 0;
+    let mut share = 0;
+    for log in all_logs(topic) {
+        let credit = credit_of_log(&log);
+        row_bytes += credit.row_bytes;
+        other_bytes += credit.other_bytes;
+        share += topic.env.space.quota.least_gain(log.size_bytes());
+    }
+    (row_bytes.min(share) + other_bytes, row_bytes.saturating_sub(share))
+}
+
+/// Returns the shares of the margin that tables may borrow. Other tables need theirs, and so do the jobs of queues.
+fn spare_shares(topics: &Topics) -> u64 {
+    let needs_none = |topic: &&Arc<TopicInner>| {
+        let config = topic.config();
+        !config.cleanup.compact && config.retention.queue_bytes.is_none()
+    };
+    let bytes = topics.sorted().iter().filter(needs_none).map(|topic| topic_size(topic).bytes).sum();
+    topics.env.space.quota.least_gain(bytes)
 }
 
 /// Opens the partitions that are not open yet, as a compaction for space would.

@@ -26,6 +26,7 @@ use crate::log::sizes::queue_segment_bytes;
 use crate::record::Sealed;
 use crate::sync::{Arc, AtomicU64, Mutex, Ordering, callback};
 use bounded::Exemption;
+pub(crate) use replaced::Credit;
 use replaced::Replaced;
 use stall::Stall;
 use wait::{CapacityWait, PendingRequests};
@@ -188,8 +189,9 @@ pub(crate) struct Shortage {
 
 impl Shortage {
     /// Frees space as the sender would, if it could block. Returns true if its write fits now.
-    pub(crate) fn free_space(&self) -> bool {
-        self.log.space().claim_capacity(self.bytes, self.purpose, Duration::ZERO).is_ok()
+    pub(crate) fn free_space(&self, append_lingering: &dyn Fn()) -> bool {
+        let wait = CapacityWait::of_thread(Duration::ZERO);
+        self.log.space().attempt(self.bytes, self.purpose, &wait, append_lingering).is_ok()
     }
 }
 
@@ -396,12 +398,13 @@ impl Space<'_> {
 
     /// Makes one attempt to claim `bytes`. If the capacity is not free, it registers `wait` as a waiter of the log if
     /// waiting can help, frees space, and tries again. After a refusal, `wait` records whether the sender should wait
-    /// and retry.
+    /// and retry. `append_lingering` appends the batches that wait in the producers of the store.
     pub(crate) fn attempt(
         &self,
         bytes: u64,
         purpose: Purpose<'_>,
         wait: &CapacityWait,
+        append_lingering: &dyn Fn(),
     ) -> Result<CapacityClaim> {
         self.check_fits_queue(bytes)?;
         let try_claim = || self.try_claim(bytes, purpose, Some(wait));
@@ -432,7 +435,7 @@ impl Space<'_> {
         if !is_left_to_maintenance {
             let leads_to_deletion = matches!(purpose, Purpose::Tombstones | Purpose::FiredTimer);
             let need = if leads_to_deletion { Need::Urgent } else { Need::Now };
-            self.free_space(bytes, is_waiting, need, &mut || {
+            self.free_space(bytes, is_waiting, need, append_lingering, &mut || {
                 claim = try_claim();
                 claim.is_some()
             });
@@ -483,7 +486,8 @@ impl Space<'_> {
         timeout: Duration,
     ) -> Result<CapacityClaim> {
         let wait = CapacityWait::of_thread(timeout);
-        wait.repeat(|| self.attempt(bytes, purpose, &wait))
+        // Appending the batches of producers calls their hooks, and this caller may hold the lock of an event store.
+        wait.repeat(|| self.attempt(bytes, purpose, &wait, &|| {}))
     }
 
     /// Claims capacity for sealed batches, without waiting. Returns `None` if no size limit applies.
@@ -504,7 +508,14 @@ impl Space<'_> {
     /// Frees space for `bytes`. If the log is a queue, this first deletes the records that its consumer groups have
     /// finished. Then it deletes what a full store may delete. `sender_waits` says that the sender will wait for the
     /// space. Inside a callback the work is left to maintenance. `is_enough` is asked between the steps.
-    fn free_space(&self, bytes: u64, sender_waits: bool, need: Need, is_enough: &mut dyn FnMut() -> bool) {
+    fn free_space(
+        &self,
+        bytes: u64,
+        sender_waits: bool,
+        need: Need,
+        append_lingering: &dyn Fn(),
+        is_enough: &mut dyn FnMut() -> bool,
+    ) {
         let env = &self.log.env;
         if callback::is_inside() {
             env.cleaner.request_check(self.log.key(), Duration::ZERO);
@@ -533,10 +544,11 @@ impl Space<'_> {
                 trim();
             }
         }
-        // Free space in the whole store until the bytes fit, or until no thread frees anything during a round.
+        // Free space in the whole store until the bytes fit, or until no thread frees or appends anything in a round.
         let quota = &env.space.quota;
         for _ in 0..FREEING_ROUNDS_MAX {
             let removals_before = quota.removals();
+            let added_before = quota.added();
             if is_enough() {
                 return;
             }
@@ -546,7 +558,12 @@ impl Space<'_> {
             } else {
                 let may_fit = env.free_space_at_limit(bytes, need);
                 self.review_exemption();
-                may_fit
+                // This comes last, because the batch of a transaction holds a compaction back.
+                if !may_fit && quota.has_claims() {
+                    append_lingering();
+                }
+                // New records can replace rows, which only the next round can remove.
+                may_fit || quota.added() != added_before
             };
             if !is_worth_a_retry && quota.removals() == removals_before {
                 return;

@@ -362,6 +362,10 @@ impl Quota {
         self.claimed.load(Ordering::SeqCst).saturating_add(bytes)
     }
 
+    pub(super) fn has_claims(&self) -> bool {
+        self.claimed.load(Ordering::SeqCst) > 0
+    }
+
     pub(in crate::log) fn claim(&self, bytes: u64) {
         self.claimed.fetch_add(bytes, Ordering::SeqCst);
     }
@@ -550,7 +554,7 @@ impl Quota {
     }
 
     #[inline]
-    fn added(&self) -> u64 {
+    pub(super) fn added(&self) -> u64 {
         self.added.load(Ordering::Relaxed)
     }
 

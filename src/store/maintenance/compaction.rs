@@ -397,10 +397,12 @@ impl CompactionScheduler {
         }
         // Only committed records can be compacted.
         log.wait_committed(log.log_end(), None)?;
+        // An error must not prevent the compaction, which repeats the removal.
+        let removed = if need == Need::Now { self.remove_replaced_early(log) } else { Ok(()) };
         // Each compaction rewrites the whole log. Without a least gain, a full store would do that for each write.
         if need == Need::Now && log.space().credit(Scan::WholeLog).is_some_and(|credit| credit.is_gain_small)
         {
-            return Ok(false);
+            return removed.map(|()| false);
         }
         let _compacting = log.compaction.claim();
         // The purpose decides how much of the reserve may be released: all for `Commit`, and half for `Tombstones`.
@@ -425,6 +427,17 @@ impl CompactionScheduler {
             has_shrunk |= is_disk_full && report.segments_after < report.segments_before;
         }
         Ok(has_shrunk)
+    }
+
+    /// In a topic that has grown: removes the records that `log` replaces in the other partitions, without waiting for
+    /// its compaction. They earn `log` no credit, and do not count for its gain.
+    fn remove_replaced_early(&self, log: &Arc<Log>) -> Result<()> {
+        let topic = self.topics.known(log.topic())?;
+        if !topic.compacts_across_partitions()? {
+            return Ok(());
+        }
+        let to = log.space().compactable_to()?;
+        if topic.deletable_to(log, to)? < to { self.remove_replaced(log, &never_stop) } else { Ok(()) }
     }
 
     /// Returns false if the disk is short of space, and the files of a new segment would take more than they free.

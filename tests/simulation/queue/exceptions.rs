@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use logstead::inbox::Inbox;
 use logstead::testing::SimDisk;
-use logstead::{Acks, CleanupPolicy, ErrorKind, Record, Result, Store, StoreOptions, TopicConfig};
+use logstead::{
+    Acks, CleanupPolicy, ErrorKind, ProducerConfig, Record, Result, Store, StoreOptions, TopicConfig,
+};
 
 use super::headroom::{MIB, fill, put, site_with};
 use super::{PATIENCE, Site, work_off_jobs};
-use crate::common::{Random, cases, manual, seed};
-use crate::tasks::poll;
+use crate::common::{Random, cases, manual, options, seed};
+use crate::tasks::{block_on, poll};
 
 impl Site {
     fn restart(&mut self, set: impl Fn(StoreOptions) -> StoreOptions) {
@@ -261,6 +263,37 @@ fn a_full_table_with_rows_of_mixed_sizes_writes_at_most_200_times_its_new_rows()
 }
 
 #[test]
+fn a_full_table_with_an_added_partition_writes_at_most_200_times_its_new_rows() {
+    const LIMIT: u64 = 500_000;
+    const ROUNDS: u64 = 60;
+    const ROW_BYTES: u64 = 1_000;
+    let site = limited_site(LIMIT);
+    site.create_table(1);
+    let producer = site.producer(0);
+    let value = [7; ROW_BYTES as usize];
+    let send = |key: u64, value: Option<&[u8]>| {
+        producer.send(Record::to("table").key(&key.to_string()).optional_value(value))?.wait()
+    };
+    let old_rows = LIMIT / 2 / ROW_BYTES;
+    for key in 0..old_rows {
+        send(key, Some(&value)).unwrap();
+    }
+    site.store.update_topic("table", TopicConfig::default().partitions(2)).unwrap();
+    let rows = (old_rows..).find(|key| send(*key, Some(&value)).is_err()).unwrap();
+    let written_before = site.disk.counts().bytes_written;
+    let mut oldest = 0;
+    for key in rows..rows + ROUNDS {
+        while send(key, Some(&value)).is_err() {
+            send(oldest, None).unwrap();
+            oldest += 1;
+        }
+    }
+    let times = (site.disk.counts().bytes_written - written_before) / (ROUNDS * ROW_BYTES);
+    println!("{times} times the bytes of the new rows");
+    assert!(times <= 200, "{times}");
+}
+
+#[test]
 fn a_small_row_that_changes_often_counts_with_its_own_size_beside_thousands_of_larger_ones() {
     const UPDATES: u64 = 600;
     const COUNTER: u64 = 1_000_000;
@@ -350,6 +383,67 @@ fn a_row_fits_in_place_of_a_deleted_one_while_the_compaction_is_held_back() {
         txn.send(Record::to("table").key(&row.to_string())).unwrap();
         txn.send(Record::to("table").key(&(rows + row).to_string()).value(&[7; ROW_BYTES])).unwrap();
         txn.commit().unwrap();
+    }
+}
+
+#[test]
+fn a_table_that_is_held_back_borrows_the_share_of_a_log_and_leaves_those_of_a_queue_and_another_table() {
+    const ROW_BYTES: usize = 1_000;
+    const LOG_BYTES: u64 = 400_000;
+    const HELD_ROWS: u64 = 40;
+    let site = limited_site(2 * MIB);
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
+    site.store.create_topic("table", config.clone().min_compaction_lag_ms(3_600_000)).unwrap();
+    site.store.create_topic("other", config).unwrap();
+    site.store.create_topic("jobs", TopicConfig::queue_for("workers", MIB)).unwrap();
+    let (jobs, _) = fill(&site, "jobs", 8_000);
+    for key in 0..10 {
+        put(&site, "t", key, LOG_BYTES as usize / 10).unwrap();
+    }
+    for key in 0..HELD_ROWS {
+        put(&site, "table", key, ROW_BYTES).unwrap();
+    }
+    let (other_rows, _) = fill(&site, "other", 4_000);
+    site.store.compact_now("other").unwrap();
+    fill(&site, "t", 100);
+    let fits_after_deletion = |key: &u64| {
+        site.delete_row(*key);
+        put(&site, "table", HELD_ROWS + key, ROW_BYTES).is_ok()
+    };
+    let rows = (0..HELD_ROWS).take_while(fits_after_deletion).count() as u64;
+    assert!(rows.abs_diff(LOG_BYTES / 50 / ROW_BYTES as u64) <= 2, "{rows}");
+
+    site.partition("other").append([Record::to("other").key("100")], None, Acks::All).unwrap();
+    put(&site, "other", other_rows, 3_500).unwrap();
+    let results_before = site.end("t") as u64;
+    work_off_jobs(&site.store, &site.clock, 7_500);
+    assert_eq!(site.end("t") as u64, results_before + jobs);
+}
+
+#[test]
+fn neither_a_thread_nor_a_task_is_refused_because_a_deletion_lingers_in_another_producer() {
+    const ROW_BYTES: usize = 20_000;
+    let store = options().max_store_bytes(300_000).disk(&SimDisk::in_memory()).open("/s").unwrap();
+    let site = Site { store, ..Site::manual() };
+    site.create_table(1);
+    let (rows, _) = fill(&site, "table", ROW_BYTES);
+    type Sender = fn(&Site, Record<'_>) -> Result<()>;
+    let senders: [Sender; 2] = [
+        |site, row| site.producer(0).send(row)?.wait().map(drop),
+        |site, row| block_on(site.producer(0).send_async(row))?.wait().map(drop),
+    ];
+    let deleting = site.store.producer_with(ProducerConfig::default().linger(PATIENCE)).unwrap();
+    for (key, send) in (0..).zip(senders) {
+        deleting.send(Record::to("table").key(&key.to_string())).unwrap();
+        let sent = send(&site, Record::to("table").key(&(rows + key).to_string()).value(&[7; ROW_BYTES]));
+        assert!(sent.is_ok(), "sender {key}: {sent:?}");
+    }
+
+    // Nobody else can append the open batch of a writer, so its claim must not keep a sender trying.
+    let mut writer = site.partition("table").writer(ProducerConfig::default()).unwrap();
+    writer.send(Record::to("table").key("small").value("row")).unwrap();
+    for send in senders {
+        assert!(send(&site, Record::to("table").key("more").value(&[7; ROW_BYTES])).unwrap_err().is_full());
     }
 }
 

@@ -9,6 +9,7 @@ use std::collections::HashMap;
 
 use super::Space;
 use crate::config::IsolationLevel;
+use crate::error::Result;
 use crate::limits::BATCH_HEADER_BYTES;
 use crate::log::env::hooks::Scan;
 use crate::log::{BatchRef, Cursor, CursorItem, Log, ReadOptions, Records, bytes_from};
@@ -21,9 +22,13 @@ const LISTED_MAX: usize = 4_096;
 /// The bytes by which a log may exceed a size limit, in place of a compaction.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Credit {
-    pub(crate) bytes: u64,
-    /// The part of it that the log may have taken already.
-    taken_bytes: u64,
+    /// For the replaced rows. They exceed the least gain only while something holds the compaction back, and the
+    /// store limits them.
+    pub(crate) row_bytes: u64,
+    /// The part of `row_bytes` that the log may have taken already.
+    taken_row_bytes: u64,
+    /// For tombstones or commits.
+    pub(crate) other_bytes: u64,
     /// False if the log has the credit only because something holds its compaction back.
     pub(crate) is_gain_small: bool,
 }
@@ -180,11 +185,10 @@ impl Sums {
     }
 
     fn credit(self, least_gain: u64) -> Credit {
-        let for_tombstones = self.tombstone_bytes.min(least_gain);
-        let for_rows = self.replaced.share.min(least_gain);
         Credit {
-            bytes: for_rows + for_tombstones,
-            taken_bytes: for_rows.min(self.new_value_bytes) + for_tombstones,
+            row_bytes: self.replaced.share,
+            taken_row_bytes: self.replaced.share.min(self.new_value_bytes),
+            other_bytes: self.tombstone_bytes.min(least_gain),
             is_gain_small: !self.may_gain(least_gain),
         }
     }
@@ -234,14 +238,25 @@ impl Space<'_> {
 
     /// Returns how far this compacted log may exceed a size limit by now, which must not count against the credit of
     /// another topic. No lock may be held.
-    pub(crate) fn taken_credit(&self, scan: Scan) -> u64 {
+    pub(crate) fn taken_credit(&self, scan: Scan) -> Credit {
         let log = self.log;
         if log.has_commits() {
             // Commits pass each limit, and a few of them force no compaction.
             let new_bytes = bytes_from(log, Version::of(log).first_new);
-            return new_bytes.min(log.env.space.quota.few_commits_bytes());
+            let other_bytes = new_bytes.min(log.env.space.quota.few_commits_bytes());
+            return Credit { other_bytes, ..Credit::default() };
         }
-        self.credit(scan).map_or(0, |credit| credit.taken_bytes)
+        let credit = self.credit(scan).unwrap_or_default();
+        Credit { row_bytes: credit.taken_row_bytes, ..credit }
+    }
+
+    /// Returns the end of the records that are old enough for a compaction, also in the active segment.
+    pub(crate) fn compactable_to(&self) -> Result<Offset> {
+        let log_end = self.log.log_end();
+        let compactor = self.log.compactor();
+        let closed_to = compactor.cleanable()?.map_or(0, |cleanable| cleanable.first_uncleanable);
+        let reaches_active = self.log.segments.last().is_some_and(|active| active.base() == closed_to);
+        Ok(if reaches_active && compactor.is_active_old_enough()? { log_end } else { closed_to })
     }
 
     /// Frees the sizes of the rows if they describe an earlier version of the log.

@@ -332,7 +332,7 @@ impl WaitingSenders {
             let sender_waits = true;
             let space = log.space();
             let mut is_enough = || log.queue_bytes().is_none() && space.store_has_capacity(bytes);
-            space.free_space(bytes, sender_waits, Need::Now, &mut is_enough);
+            space.free_space(bytes, sender_waits, Need::Now, &|| {}, &mut is_enough);
         }
         for task in tasks {
             task.notify.notify();
