@@ -408,7 +408,10 @@ impl CompactionScheduler {
         // The purpose decides how much of the reserve may be released: all for `Commit`, and half for `Tombstones`.
         // Compacting a user's topic can fail or free nothing, so it must leave a half for commits.
         let purpose = if log.has_commits() { Purpose::Commit } else { Purpose::Tombstones };
-        if self.is_worth_rolling(log, need)? {
+        // One closed segment at a time waits for the lag. Otherwise each refusal would add the small files of another.
+        let waits_for_lag = log.config().min_compaction_lag_ms > 0
+            && log.space().has_closed_from(cleanable.first_uncleanable);
+        if !waits_for_lag && self.is_worth_rolling(log, need)? {
             match self.env.space.reserve.write(purpose, || log.roll_active()) {
                 // The closed segments can be compacted nevertheless.
                 Err(error) if error.is_full() => {}

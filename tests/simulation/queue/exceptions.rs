@@ -421,6 +421,22 @@ fn a_table_that_is_held_back_borrows_the_share_of_a_log_and_leaves_those_of_a_qu
 }
 
 #[test]
+fn refusals_do_not_fill_the_store_with_the_small_files_of_segments_that_wait_for_the_lag() {
+    let site = limited_site(500_000);
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
+    site.store.create_topic("table", config.min_compaction_lag_ms(3_600_000)).unwrap();
+    let (rows, _) = fill(&site, "table", 5_000);
+    let files = site.disk.files().len();
+    for key in 0..rows / 2 {
+        site.delete_row(key);
+        assert!(put(&site, "t", 0, 10_000).unwrap_err().is_full());
+    }
+    assert!(site.disk.files().len() < files + 10, "{} after {files}", site.disk.files().len());
+    site.clock.advance(Duration::from_secs(3_601));
+    put(&site, "t", 0, 200_000).unwrap();
+}
+
+#[test]
 fn neither_a_thread_nor_a_task_is_refused_because_a_deletion_lingers_in_another_producer() {
     const ROW_BYTES: usize = 20_000;
     let store = options().max_store_bytes(300_000).disk(&SimDisk::in_memory()).open("/s").unwrap();

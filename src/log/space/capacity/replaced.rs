@@ -255,8 +255,13 @@ impl Space<'_> {
         let log_end = self.log.log_end();
         let compactor = self.log.compactor();
         let closed_to = compactor.cleanable()?.map_or(0, |cleanable| cleanable.first_uncleanable);
-        let reaches_active = self.log.segments.last().is_some_and(|active| active.base() == closed_to);
-        Ok(if reaches_active && compactor.is_active_old_enough()? { log_end } else { closed_to })
+        let is_all_old = !self.has_closed_from(closed_to) && compactor.is_active_old_enough()?;
+        Ok(if is_all_old { log_end } else { closed_to })
+    }
+
+    /// Returns true if the active segment begins after `offset`.
+    pub(crate) fn has_closed_from(&self, offset: Offset) -> bool {
+        self.log.segments.last().is_some_and(|active| offset < active.base())
     }
 
     /// Frees the sizes of the rows if they describe an earlier version of the log.
