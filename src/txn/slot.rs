@@ -782,6 +782,10 @@ impl TxnPartition {
         if self.log.is_in_use() {
             return Ok(Some(Arc::clone(&self.log)));
         }
+        // A topic that has its name now is another one.
+        if self.log.failure().is_some_and(|why| matches!(why.kind(), ErrorKind::TopicDeleted { .. })) {
+            return Ok(None);
+        }
         // The old log has failed or was closed, so ask the topic for the current one. `log_without_offset_check` opens
         // it if necessary, without comparing the offsets of groups with its end.
         let topic = topics.known(self.log.topic());

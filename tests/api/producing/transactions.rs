@@ -905,3 +905,18 @@ fn a_marker_is_synced_within_10_ms() {
     let log = |disk: &SimDisk| disk.read_file(format!("{DIR}/t-0/{:020}.log", 0)).unwrap();
     assert!((0..20).all(|seed| log(&disk.crash(seed)) == log(&disk)));
 }
+
+#[test]
+fn a_transaction_puts_no_marker_into_a_later_topic_with_the_name_of_a_deleted_one() {
+    for commits in [true, false] {
+        let store = manual(&ManualClock::new(NOW_MS)).disk(&SimDisk::new(1)).open(DIR).unwrap();
+        store.create_topic("t", TopicConfig::keep_all()).unwrap();
+        let txn = store.producer().unwrap().begin().unwrap();
+        write(&txn, "t", 0, "deleted");
+        store.delete_topic("t").unwrap();
+        let later = store.create_topic("t", TopicConfig::keep_all()).unwrap();
+        // Whether it can still be committed does not matter to the later topic.
+        let _ = if commits { txn.commit() } else { txn.abort() };
+        assert_eq!(later.partition(0).unwrap().try_log_end_offset().unwrap(), 0);
+    }
+}
