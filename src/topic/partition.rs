@@ -274,8 +274,9 @@ impl Partition {
     /// Reads about `max_bytes` of committed records, starting at offset `from`. For a number of records, use
     /// `range(from..)?.take(count)`.
     ///
-    /// This reads whole batches, and at least one if there is one. Records before `from` are left out. At the
-    /// end of the log the result is empty. To continue, pass [`Records::next_offset`] as `from`.
+    /// This reads whole batches, and at least one if there is one. Records before `from` are left out. The result is
+    /// empty at the end of the log, and also if its batches have only markers or aborted records. So continue with
+    /// [`Records::next_offset`] as `from`, until that is `None`.
     ///
     /// # Errors
     /// Returns [`ErrorKind::OffsetOutOfRange`] if `from` does not exist, and [`ErrorKind::Corrupt`] if the records are
