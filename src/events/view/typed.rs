@@ -144,8 +144,8 @@ impl Events {
 ///
 /// A view caches 4 MiB of rows for your function. If that reads more rows, each further `Rows::get` is a search by key,
 /// and an event takes several times as long. So build a large view with [`TypedView::update`] before its first read.
-/// Unless the events are encrypted, that call caches as much as the [storage](ViewConfig::storage) takes afterwards:
-/// all rows, or the memory of the database.
+/// Unless the events are encrypted, that call caches all rows that the view has at any time of it, or as much as the
+/// memory of its [database](ViewConfig::storage).
 #[doc(alias = "projection", alias = "read model")]
 pub struct TypedView<K, V> {
     view: View,
