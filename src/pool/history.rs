@@ -83,6 +83,9 @@ struct History {
     is_alone: bool,
     /// Whether its last failure has named a pause or was a lack of space. The time until the next one does not count.
     is_excused: bool,
+    /// Whether it has failed in an earlier run, and this one has not read it yet. That time does not count either: the
+    /// record is not retried, and earlier ones can use up the memory of its partition for days.
+    is_unread: bool,
     is_reported: bool,
     /// Whether a newer record has succeeded in the time of `failed`.
     has_seen_success: bool,
@@ -102,7 +105,8 @@ impl History {
         let earlier_records = succeeded.min(self.earlier_records);
         self.earlier_records -= earlier_records;
         self.has_seen_success |= succeeded > earlier_records;
-        let time = if self.is_excused { Duration::ZERO } else { tally.time - self.tally.time };
+        let is_waiting = self.is_excused || self.is_unread;
+        let time = if is_waiting { Duration::ZERO } else { tally.time - self.tally.time };
         let was_alone = self.is_alone;
         let mut time_alone = time;
         match (succeeded - earlier_records).cmp(&(tally.failed - self.tally.failed)) {
@@ -244,6 +248,15 @@ impl Histories {
         self.is_disk_full = true;
     }
 
+    /// Lets the time of a record go on that has failed in an earlier run, and has now been read. This needs no
+    /// clock, because the time has just advanced: at the assignment, or with the attempt that has made room for it.
+    pub(super) fn resume(&mut self, item: &Item) {
+        if let Some(history) = self.records.get_mut(&id_of(item)) {
+            history.is_unread = false;
+            history.tally.time = self.tally.time;
+        }
+    }
+
     /// Returns `true` if this is the first attempt for a record, or for its half of a batch that was split.
     fn is_first_attempt(&self, item: &Item, earlier_calls: u32) -> bool {
         item.is_split && item.failures == 0 || earlier_calls == 0 && !self.records.contains_key(&id_of(item))
@@ -331,8 +344,15 @@ impl Histories {
     fn restart_all_but(&mut self, given_up: RecordId) {
         for (id, history) in self.records.iter_mut() {
             if *id != given_up {
-                let History { sum, is_excused, is_reported, .. } = *history;
-                *history = History { sum, is_excused, is_reported, tally: self.tally, ..History::default() };
+                let History { sum, is_excused, is_unread, is_reported, .. } = *history;
+                *history = History {
+                    sum,
+                    is_excused,
+                    is_unread,
+                    is_reported,
+                    tally: self.tally,
+                    ..History::default()
+                };
             }
         }
     }
@@ -382,6 +402,7 @@ impl Histories {
                 history.failed = history.failed.saturating_add(pause);
                 history.pause = pause;
             }
+            history.is_unread = true;
             history.tally = self.tally;
             self.records.insert((assignment, offset), history);
         }

@@ -164,6 +164,8 @@ struct RecordModel {
     /// When an attempt with it has failed first, and when one without other records.
     first_failure: Option<Duration>,
     first_single_failure: Option<Duration>,
+    /// The restart since which the pool has not read it. That time moves `first_single_failure` on.
+    unread_since: Option<Duration>,
     /// [`Run::first_successes`] at the first such failure that has named no pause, plus the records that were running.
     /// Further successes are those of newer records.
     earlier_successes: Option<usize>,
@@ -241,6 +243,13 @@ impl Run<'_> {
         let Some(partition) = next else { return };
         let records = self.written[partition].iter().skip(self.read_count[partition]).take(POLL_RECORDS);
         self.turn = partition;
+        for known in self.known[partition].iter_mut().skip(self.read_count[partition]).take(POLL_RECORDS) {
+            if let Some(since) = known.unread_since.take()
+                && let Some(first) = &mut known.first_single_failure
+            {
+                *first += self.now - since.max(*first);
+            }
+        }
         self.read_count[partition] += records.len();
         assert!(self.scheduler.schedule.add(&name(partition), records.cloned(), self.now));
         // Tell the scheduler which partitions of the preferred topics have records that were not read yet. Those topics
@@ -470,6 +479,7 @@ impl Run<'_> {
         for known in self.known.iter_mut().flatten() {
             known.not_before = Duration::ZERO;
             known.batch = None;
+            known.unread_since.get_or_insert(self.now);
         }
         self.poll_at = Some(self.now);
     }

@@ -4,6 +4,7 @@ use std::time::Duration;
 use proptest::prelude::*;
 
 use super::config::{OrderBy, PoolConfig};
+use super::history::{Blame, Time};
 use super::schedule::{Choice, Commit, Schedule};
 use super::task::Task;
 use crate::{Acks, Offset, Record, Records, Store, TopicConfig, TopicPartition};
@@ -319,4 +320,29 @@ proptest! {
             run(OrderBy::Key, batch, records, &events);
         });
     }
+}
+
+#[test]
+fn a_record_that_has_failed_in_an_earlier_run_gains_no_time_while_it_is_not_read() {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let start = |metadata: &str| {
+        let mut schedule = Schedule::new(&PoolConfig::service());
+        schedule.assign(&name(0), Some(0), None);
+        schedule.read_histories(&name(0), metadata);
+        schedule
+    };
+    let record = written()[0].iter().shared().next().unwrap();
+    // The record has been alone for a second. A run of two days does not get to it.
+    let mut schedule = start(&format!("logstead-failing=0;0,{},1000,1000,a", record.batch_crc()));
+    schedule.histories.set_clocks(48 * HOUR, 0);
+    let mut metadata = String::new();
+    schedule.histories.write(&mut metadata, 1, 0);
+
+    // The next run reads it after two days, and from then on it has the rest of its hour.
+    let mut schedule = start(&metadata);
+    schedule.histories.set_clocks(48 * HOUR, 0);
+    schedule.add(&name(0), std::iter::once(record), 48 * HOUR);
+    let task = schedule.take(48 * HOUR, Choice::Any).unwrap();
+    assert_eq!(schedule.judge(&task, None, Blame::Unknown, 48 * HOUR).time, Time::Left);
+    assert_eq!(schedule.judge(&task, None, Blame::Unknown, 49 * HOUR).time, Time::Up);
 }

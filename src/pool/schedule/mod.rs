@@ -234,6 +234,7 @@ impl Schedule {
                 removal: None,
             };
             progress.add(&item);
+            self.histories.resume(&item);
             // A growth of the topic may have moved the record's key to this partition. Such a record is withheld from
             // its queue until the records of its key in the old partition are done.
             if history.as_ref().is_some_and(|history| self.moved.withholds(history, &item)) {
