@@ -125,7 +125,7 @@ impl PartitionQueue {
         // help.
         let claimed = space.attempt(bytes, record.purpose, wait, &|| {
             if callback::may_wait() {
-                self.shared.store_lingering.append_all();
+                self.shared.store_lingering.for_each_producer(ProducerShared::append_lingering_rows);
             }
         });
         if claimed.as_ref().is_err_and(Error::is_full) {
@@ -154,7 +154,7 @@ impl PartitionQueue {
             if !fits_without_claims || is_refused_by_queue || !callback::may_wait() {
                 break;
             }
-            self.shared.store_lingering.append_all();
+            self.shared.store_lingering.for_each_producer(ProducerShared::append_lingering);
         }
         None
     }
@@ -233,10 +233,21 @@ impl ProducerShared {
     /// they claim more capacity than they need, and consumers cannot read them.
     ///
     /// Draining can wait for other threads, so this thread must not be syncing, draining or calling the user's code.
-    pub(super) fn append_lingering(&self) {
+    fn append_lingering(&self) {
         // Unlike the list of lingering queues, this one has those whose batches another thread is appending.
         for queue in self.unflushed_queues() {
             // A batch that cannot be appended now stays in its queue.
+            let _ = queue.try_drain_all(None);
+        }
+    }
+
+    /// Like [`ProducerShared::append_lingering`], for the batches that can replace rows. Those of a transaction replace
+    /// none before its commit, and would hold the compaction back.
+    fn append_lingering_rows(&self) {
+        if self.slot.is_some() {
+            return;
+        }
+        for queue in self.unflushed_queues().iter().filter(|queue| queue.topic.config().cleanup.compact) {
             let _ = queue.try_drain_all(None);
         }
     }
@@ -251,9 +262,11 @@ struct FreeSpace {
 
 impl Task for FreeSpace {
     fn run(self: Arc<Self>) {
+        let append_rows =
+            || self.producer.store_lingering.for_each_producer(ProducerShared::append_lingering_rows);
         let free_space = || match &self.shortage {
             _ if self.producer.is_closed() => false,
-            Some(shortage) => shortage.free_space(&|| self.producer.store_lingering.append_all()),
+            Some(shortage) => shortage.free_space(&append_rows),
             None => {
                 self.producer.env.free_space_if_tight();
                 false

@@ -28,11 +28,11 @@ impl Lingering {
         self.all.lock().push(Arc::downgrade(producer));
     }
 
-    /// Calls [`ProducerShared::append_lingering`] for all producers.
-    pub(super) fn append_all(&self) {
+    /// Calls `visit` with no lock held.
+    pub(super) fn for_each_producer(&self, visit: impl Fn(&ProducerShared)) {
         let producers = self.all.lock().all();
         for producer in producers {
-            producer.append_lingering();
+            visit(&producer);
         }
     }
 

@@ -340,10 +340,12 @@ impl Producer {
     /// when the batch is delivered, as `acks` defines it, or the error.
     ///
     /// The thread that completes the batch calls the hook, with no lock held, and in order within each
-    /// partition. The hook must not block, because that thread may be syncing for other threads: flushes and
-    /// transactions of all producers would wait, also in other partitions. The hook may call
-    /// `send`, but `wait` and `flush` return [`ErrorKind::WouldWaitForItself`]. A panic in the hook is caught
-    /// and ignored. The hook may own a clone of this producer. In that case the producer and the store stay
+    /// partition. Near a size limit, that can be a thread that sends with another producer. The hook must not block,
+    /// because that thread may be syncing for other threads: flushes and transactions of all producers would wait,
+    /// also in other partitions. The hook may call `send`, but `wait` and `flush` return
+    /// [`ErrorKind::WouldWaitForItself`]. A panic in the hook is caught and ignored.
+    ///
+    /// The hook may own a clone of this producer. In that case the producer and the store stay
     /// open until [`Producer::close`] or [`Store::close`](crate::Store::close) is called.
     /// Dropping the last clone of the producer waits for its deliveries, and calls the hook for them.
     ///

@@ -398,7 +398,7 @@ impl Space<'_> {
 
     /// Makes one attempt to claim `bytes`. If the capacity is not free, it registers `wait` as a waiter of the log if
     /// waiting can help, frees space, and tries again. After a refusal, `wait` records whether the sender should wait
-    /// and retry. `append_lingering` appends the batches that wait in the producers of the store.
+    /// and retry. `append_lingering` appends the rows that wait in the producers of the store.
     pub(crate) fn attempt(
         &self,
         bytes: u64,
@@ -544,8 +544,9 @@ impl Space<'_> {
                 trim();
             }
         }
-        // Free space in the whole store until the bytes fit, or until no thread frees or appends anything in a round.
+        // Free space in the whole store until the bytes fit, or until no thread frees anything during a round.
         let quota = &env.space.quota;
+        let mut was_futile = false;
         for _ in 0..FREEING_ROUNDS_MAX {
             let removals_before = quota.removals();
             let added_before = quota.added();
@@ -558,16 +559,18 @@ impl Space<'_> {
             } else {
                 let may_fit = env.free_space_at_limit(bytes, need);
                 self.review_exemption();
-                // This comes last, because the batch of a transaction holds a compaction back.
                 if !may_fit && quota.has_claims() {
                     append_lingering();
                 }
-                // New records can replace rows, which only the next round can remove.
-                may_fit || quota.added() != added_before
+                may_fit
             };
-            if !is_worth_a_retry && quota.removals() == removals_before {
+            let is_futile = !is_worth_a_retry && quota.removals() == removals_before;
+            // New records can replace rows, which only the next round can remove. A steady writer always has some, so
+            // they justify one round.
+            if is_futile && (was_futile || quota.added() == added_before) {
                 return;
             }
+            was_futile = is_futile;
         }
     }
 

@@ -464,6 +464,27 @@ fn neither_a_thread_nor_a_task_is_refused_because_a_deletion_lingers_in_another_
 }
 
 #[test]
+fn a_refusal_appends_no_batch_of_another_producer_that_can_replace_no_row() {
+    let site = limited_site(300_000);
+    site.create_table(1);
+    let linger = ProducerConfig::default().linger(PATIENCE);
+    let logging = site.store.producer_with(linger.clone()).unwrap();
+    let transaction = site.store.producer_with(linger).unwrap().begin().unwrap();
+    fill(&site, "table", 20_000);
+    let ends = || {
+        ["t", "table"]
+            .map(|topic| site.store.topic(topic).unwrap().partition(0).unwrap().try_log_end_offset().unwrap())
+    };
+    let ends_before = ends();
+    logging.send(Record::to("t").value("entry")).unwrap();
+    transaction.send(Record::to("table").key("small").value("row")).unwrap();
+
+    let refused = site.producer(0).send(Record::to("t").value(&vec![7; 100_000]));
+    assert!(refused.unwrap_err().is_full());
+    assert_eq!(ends(), ends_before);
+}
+
+#[test]
 fn a_delivery_hook_can_put_a_row_in_place_of_a_deleted_one() {
     let site = limited_site(MIB);
     site.create_table(1);
