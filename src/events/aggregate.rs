@@ -957,12 +957,16 @@ impl<A: Aggregate> Aggregates<A> {
     }
 
     /// Stores a snapshot if the state has advanced by `every` events since the last one. A failure is reported and not
-    /// returned, because the events are already stored.
+    /// returned, because the events are already stored. A read-only store leaves snapshots to the writer.
     fn save_snapshot_if_due(&self, scope: &Scope, cached: &mut CachedAggregate<A>) {
         let is_due = cached.state.version >= cached.snapshot_version.saturating_add(self.every);
         // A snapshot cannot store the request ids of converted events, which `check_converted` needs to recognize a
         // repeated request. So a state with such events gets no snapshot.
-        if !is_due || cached.converted.is_some() || cached.has_skipped {
+        if !is_due
+            || cached.converted.is_some()
+            || cached.has_skipped
+            || self.events.inner.topic.is_read_only()
+        {
             return;
         }
         let Some((snapshots, key)) = self.snapshot_key(scope) else { return };

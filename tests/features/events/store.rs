@@ -365,6 +365,21 @@ fn snapshots_are_used_and_replaced_by_the_events_where_they_cannot_be() {
 }
 
 #[test]
+fn a_read_only_store_leaves_a_snapshot_that_is_due_to_the_writer() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let events = Events::open(&store, "events").unwrap();
+    let _creates_the_snapshot_topic = events.aggregates::<Sum>().snapshots("sum", 2).unwrap();
+    events.aggregates::<Sum>().execute("a", |_| Ok::<_, Error>([1, 2, 3])).unwrap();
+
+    let reader = Store::open_read_only(dir.path()).unwrap();
+    let sums = Events::open(&reader, "events").unwrap().aggregates::<Sum>().snapshots("sum", 2).unwrap();
+    assert_eq!(sums.load("a").unwrap().sum, 6);
+    let failures = reader.stats().failures;
+    assert!(failures.is_empty(), "{failures:?}");
+}
+
+#[test]
 fn an_erased_stream_is_gone_for_every_handle_and_aggregate() {
     let (store, events) = new();
     let other = Events::open(&store, "events").unwrap();
