@@ -66,9 +66,9 @@ pub(super) struct Slots {
 }
 
 impl Slots {
-    /// Brings the slots of these topics, which are sorted, up to date. A slot is the group's entry for one topic, with the owner of each
-    /// partition. A topic that has grown keeps its slot, a deleted one loses its partitions, and one that is new or was
-    /// created again gets a new slot. Returns `true` if anything changed.
+    /// Brings the slots of these topics, which are sorted, up to date. A slot is the group's entry for one topic, with
+    /// the owner of each partition. A topic that has grown keeps its slot, a deleted one loses its partitions, and one
+    /// that is new or was created again gets a new slot. Returns `true` if anything changed.
     pub(super) fn update(&mut self, names: &[Arc<str>], lookup_topic: TopicLookup<'_>) -> bool {
         let mut changed = false;
         for name in names {

@@ -29,7 +29,8 @@ pub enum Maintenance {
     /// as there is work for. They end when the last store is closed.
     #[default]
     Threads,
-    /// The program, by calling [`Store::maintain`].
+    /// The program, by calling [`Store::maintain`]. An async call that waits for a sync stays pending until then, or
+    /// until another call syncs.
     Manual,
 }
 
@@ -238,9 +239,9 @@ impl StoreOptions {
     ///
     /// The mode applies to all files of the store, including existing ones, and regardless of the umask. Other files in
     /// its directory keep their modes. If a mode cannot be set, for example because the file belongs to another user,
-    /// the store opens nevertheless, logs that, and lists it in [`Stats::failures`](crate::stats::Stats::failures). A
-    /// reader with another user account needs the mode for [`StoreOptions::open_read_only`], as well as search
-    /// permission for the parent directories.
+    /// the store opens nevertheless, logs that, and lists it in [`Stats::failures`](crate::stats::Stats::failures).
+    /// `meta.properties` then keeps its mode too, so that the next open tries again. A reader with another user account
+    /// needs the mode for [`StoreOptions::open_read_only`], as well as search permission for the parent directories.
     ///
     /// By default, new files get the mode and the owner of most of the store's files in its directory, or `0o600` in a
     /// new store. So a mode that was set once is kept, and a store that root opens once still belongs to its

@@ -32,7 +32,8 @@ const RESERVED_KEYS: [&str; 2] =
 /// - a `u128`, or a map with numbers as keys, within `#[serde(tag)]`, `#[serde(untagged)]` or `#[serde(flatten)]`
 /// - a value whose `Deserialize` misses a field that was left out, or chooses another untagged variant
 /// - the key `$serde_json::private::RawValue` or `$serde_json::private::Number`, in an event or in a value that has a
-///   `serde_json::Value` or one of those three attributes, because some features of `serde_json` misread it
+///   `serde_json::Value`, a `RawValue` or one of those three attributes, because some features of `serde_json` can
+///   misread it
 ///
 /// Values are compared by what their `Serialize` shows, so a field with `#[serde(skip)]` does not count. The first
 /// value of each shape is decoded for this. If your `Deserialize` refuses some numbers or texts that its type can

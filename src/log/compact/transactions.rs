@@ -56,7 +56,10 @@ impl TransactionTracker {
         };
         match marker {
             // The control batch is empty, because an earlier compaction has removed its marker.
-            None => true,
+            None => {
+                self.committed.remove(&header.producer_id);
+                true
+            }
             Some(ControlType::Abort) => {
                 debug_assert!(
                     !self.committed.contains(&header.producer_id),

@@ -99,6 +99,7 @@ fn the_failure_history_and_the_repeating_timer_of_746d01f7_continue() {
     let store = options(&disk).clock(clock.clone()).open("/home/data").unwrap();
     let count = |topic: &str| store.topic(topic).unwrap().partition(0).unwrap().last(100).unwrap().len();
     let timers = store.timers("schedule").unwrap();
+    timers.repeat("sales", HOUR, logstead::Record::to("reports").value("sales")).unwrap();
     let jobs = store.group("workers").jobs(["jobs"], PoolConfig::service()).unwrap();
     for (hours, dead_letters) in [(4, 0), (4, 1)] {
         for _ in 0..hours {
