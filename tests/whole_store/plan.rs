@@ -1,0 +1,147 @@
+//! Draws the small world of a run: its settings, the kinds of steps that it has and prefers, and the steps.
+
+use std::time::Duration;
+
+use logstead::{CleanupPolicy, Compression, Durability, TopicConfig};
+
+use crate::common::{Random, codecs};
+use crate::steps::{self, Step};
+
+pub(crate) const TOPICS: [&str; 3] = ["m", "a", "z"];
+pub(crate) const KEYS: [&str; 4] = ["ada", "bob", "cyd", "dan"];
+
+const FEWEST_STEPS: u64 = 30;
+const MOST_STEPS: u64 = 80;
+
+/// How much more often a run takes the kinds of steps that it prefers.
+const PREFERENCE: u64 = 4;
+
+#[derive(Clone, Debug)]
+pub(crate) struct Dice(Random);
+
+impl Dice {
+    pub(crate) fn new(seed: u64) -> Dice {
+        Dice(Random(seed))
+    }
+
+    pub(crate) fn next(&mut self) -> u64 {
+        self.0.next()
+    }
+
+    pub(crate) fn one_in(&mut self, count: u64) -> bool {
+        self.0.one_in(count)
+    }
+
+    /// Returns 0 if `count` is.
+    pub(crate) fn below(&mut self, count: usize) -> usize {
+        self.0.below(count as u64) as usize
+    }
+
+    pub(crate) fn between(&mut self, lowest: i64, highest: i64) -> i64 {
+        lowest + self.0.below(highest.abs_diff(lowest) + 1) as i64
+    }
+
+    pub(crate) fn pick<T: Clone>(&mut self, items: &[T]) -> T {
+        items[self.below(items.len())].clone()
+    }
+}
+
+/// The settings of a run's stores.
+#[derive(Clone, Debug)]
+pub(crate) struct Settings {
+    pub(crate) seed: u64,
+    pub(crate) topic_count: usize,
+    pub(crate) key_count: usize,
+    pub(crate) has_journal: bool,
+    pub(crate) has_small_map: bool,
+    pub(crate) max_store_bytes: Option<u64>,
+}
+
+/// One step with the seed of its arguments, so that leaving out another step does not change them.
+#[derive(Clone, Copy)]
+pub(crate) struct Planned {
+    pub(crate) step: &'static Step,
+    pub(crate) seed: u64,
+}
+
+#[derive(Clone)]
+pub(crate) struct Plan {
+    pub(crate) settings: Settings,
+    pub(crate) steps: Vec<Planned>,
+}
+
+impl Plan {
+    pub(crate) fn draw(seed: u64) -> Plan {
+        let dice = &mut Dice::new(Random(seed).next());
+        let settings = Settings {
+            seed,
+            topic_count: dice.pick(&[1, 1, 2, 3]),
+            key_count: dice.pick(&[2, 4]),
+            has_journal: dice.one_in(3),
+            has_small_map: dice.one_in(4),
+            max_store_bytes: dice.one_in(8).then(|| dice.pick(&[4_000, 10_000, 30_000])),
+        };
+        let mut lots = Vec::new();
+        for step in steps::all() {
+            let factor = dice.pick(&[0, 0, 0, 1, 1, PREFERENCE]);
+            lots.extend(std::iter::repeat_n(step, (step.weight * factor) as usize));
+        }
+        let creations = std::iter::repeat_n(steps::FIRST, 1 + dice.below(settings.topic_count));
+        let mut steps = Vec::from_iter(creations.map(|step| Planned { step, seed: dice.next() }));
+        lots.extend(steps::ALWAYS);
+        for _ in 0..dice.between(FEWEST_STEPS as i64, MOST_STEPS as i64) {
+            steps.push(Planned { step: dice.pick(&lots), seed: dice.next() });
+        }
+        Plan { settings, steps }
+    }
+}
+
+/// A setting of a topic that can be changed later.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Setting {
+    Cleanup(CleanupPolicy),
+    RetentionSeconds(Option<u64>),
+    RetentionBytes(Option<u64>),
+    MinLagSeconds(u64),
+    TombstoneSeconds(u64),
+    DirtyRatio(f64),
+    SegmentBytes(u64),
+    SegmentSeconds(u64),
+    Durability(Durability),
+    Codec(Compression),
+}
+
+impl Setting {
+    /// Returns one value of each setting.
+    pub(crate) fn draw_each(dice: &mut Dice) -> Vec<Setting> {
+        const DAY_SECONDS: u64 = 86_400;
+        let both = CleanupPolicy::COMPACT_DELETE;
+        vec![
+            Setting::Cleanup(dice.pick(&[CleanupPolicy::DELETE, CleanupPolicy::COMPACT, both, both])),
+            Setting::RetentionSeconds(dice.pick(&[None, None, Some(30), Some(200)])),
+            Setting::RetentionBytes(dice.pick(&[None, None, None, None, None, Some(600)])),
+            Setting::MinLagSeconds(dice.pick(&[0, 0, 20])),
+            Setting::TombstoneSeconds(dice.pick(&[0, 10, DAY_SECONDS])),
+            Setting::DirtyRatio(dice.pick(&[0.0, 0.1, 0.5])),
+            Setting::SegmentBytes(dice.pick(&[400, 1_000, 1 << 30])),
+            Setting::SegmentSeconds(dice.pick(&[5, 7 * DAY_SECONDS])),
+            Setting::Durability(dice.pick(&[Durability::Disk, Durability::Disk, Durability::PageCache])),
+            Setting::Codec(dice.pick(&codecs())),
+        ]
+    }
+
+    pub(crate) fn apply(self, config: TopicConfig) -> TopicConfig {
+        match self {
+            Setting::Cleanup(policy) => config.cleanup_policy(policy),
+            Setting::RetentionSeconds(seconds) => config.retention(seconds.map(Duration::from_secs)),
+            Setting::RetentionBytes(bytes) => config.retention_bytes(bytes),
+            Setting::MinLagSeconds(seconds) => config.min_compaction_lag(Duration::from_secs(seconds)),
+            Setting::TombstoneSeconds(seconds) => config.delete_retention(Duration::from_secs(seconds)),
+            Setting::DirtyRatio(ratio) => config.min_cleanable_dirty_ratio(ratio),
+            Setting::SegmentBytes(bytes) => config.segment_bytes(bytes),
+            Setting::SegmentSeconds(seconds) => config.segment_duration(Duration::from_secs(seconds)),
+            Setting::Durability(durability) => config.durability(durability),
+            Setting::Codec(codec) => config.compression(codec),
+        }
+    }
+}
