@@ -271,6 +271,11 @@ impl ProducerState {
             return None;
         }
         if header.is_control() {
+            // A compaction empties a marker when its transaction has no records left. An older snapshot can still have
+            // that transaction open.
+            if header.count == 0 {
+                self.end_without_marker(header.producer_id);
+            }
             return marker.and_then(|marker| self.end_transaction(header, marker, is_published));
         }
         let new = || ProducerEntry::new(header.producer_epoch);
@@ -360,7 +365,7 @@ impl ProducerState {
         self.open_transactions(log_start).filter(move |(first, id)| !is_decided(*first, *id))
     }
 
-    /// Ends the open transaction of a producer whose marker cannot be read.
+    /// Ends the open transaction of a producer whose marker cannot be read, or was removed by a compaction.
     pub(crate) fn end_without_marker(&mut self, producer_id: i64) {
         if let Some(first) = self.producers.get_mut(&producer_id).and_then(|entry| entry.txn_first.take()) {
             self.open.remove(&first);

@@ -133,3 +133,40 @@ fn a_new_encryption_lists_overlapping_aborts_in_the_order_of_their_markers() -> 
     assert_eq!(index(), before);
     Ok(())
 }
+
+/// A power cut can take the snapshots that were written after the transaction had ended.
+#[test]
+fn a_transaction_that_is_open_in_a_snapshot_ends_at_the_marker_that_a_compaction_has_emptied() -> Result<()> {
+    let clock = ManualClock::new(1_800_000_000_000);
+    let disk = SimDisk::new(1);
+    let store = manual(&clock).disk(&disk).open(DIR)?;
+    store.create_topic("t", table().delete_retention(HOUR).segment_bytes(1_000))?;
+    let producer = store.producer()?;
+    // Two segments with such a value are not merged, so the snapshot between them stays in use.
+    let large = "x".repeat(600);
+    producer.send_all([row("first", &large)])?;
+    let aborted = producer.begin()?;
+    aborted.send(row("ada", "aborted"))?.wait()?;
+    store.compact_now("t")?;
+    let snapshots =
+        || disk.files().into_iter().filter(|file| file.extension().is_some_and(|end| end == "snapshot"));
+    let with_open_transaction = snapshots().find(|file| file.starts_with("/s/t-0")).unwrap();
+    let content = disk.read_file(&with_open_transaction)?;
+    aborted.abort()?;
+    producer.send_all([row("ada", "committed"), row("second", &large)])?;
+    for _ in 0..3 {
+        producer.send_all([row("bob", "starts a pass")])?;
+        store.compact_now("t")?;
+        clock.advance(2 * HOUR);
+    }
+
+    for file in snapshots().filter(|file| *file != with_open_transaction) {
+        disk.delete_file(file)?;
+    }
+    disk.write_file(with_open_transaction, content)?;
+    let reader = manual(&clock).disk(&disk).open_read_only(DIR)?;
+    let partition = reader.topic("t")?.partition(0)?;
+    assert_eq!(partition.last_stable_offset()?, partition.try_high_watermark()?);
+    assert_eq!(committed_values(&reader, "ada")?, ["committed"]);
+    Ok(())
+}

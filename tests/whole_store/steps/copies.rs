@@ -59,9 +59,10 @@ fn restore_topic(world: &mut World, dice: &mut Dice) -> Outcome {
         log.check_high_watermark(end)?;
         log.end = end;
         log.last_of_named = None;
-        // A transaction that is still open has not written to this topic, and gives it no marker.
-        for row in log.rows.values_mut().filter(|row| is_undecided(row)) {
-            row.fate = Fate::Aborted;
+        // Deleted records do not prevent the restore. Their transaction has no handle for this topic, so the next start
+        // aborts it.
+        for row in log.rows.values_mut().filter(|row| matches!(row.fate, Fate::Open(_))) {
+            row.fate = Fate::Open(topic.number);
         }
         log.note_synced();
     }
