@@ -34,13 +34,13 @@ mod world;
 
 use std::sync::Mutex;
 
-use common::{Random, in_parallel, plain_or, seed};
+use common::{Random, cases, in_parallel, plain_or, seed};
 use plan::Plan;
 use run::Tally;
 
 #[test]
 fn each_answer_is_that_of_the_reference() {
-    let runs = plain_or(40, 3_000);
+    let runs = plain_or(40, cases(1_000, 3_000));
     let first_seed = Random(seed()).next();
     let tally = Mutex::new(Tally::default());
     in_parallel(runs, |number| {
