@@ -276,12 +276,14 @@ impl Groups {
         })?;
         let topics_with_offsets: SortedSet<Arc<str>> =
             with_offsets.map(|(at, _)| Arc::clone(&at.topic)).collect();
-        if self.env.is_read_only() {
-            // The writer may have added partitions. It also deletes a topic first and removes its offsets afterwards,
-            // so some offsets may belong to a deleted topic. `find` updates what this store knows about each topic. If
-            // that fails, the topics are used as they are known.
-            let _ = topics_with_offsets.iter().try_for_each(|name| self.topics.find(name).map(drop));
-        }
+        let follow_writer = || {
+            if self.env.is_read_only() {
+                // If the update fails, the topics are used as they are known.
+                let _ = topics_with_offsets.iter().try_for_each(|name| self.topics.find(name).map(drop));
+            }
+        };
+        // The writer may have added partitions.
+        follow_writer();
         let whole_topics = match topics {
             Some(topics) => topics.to_vec(),
             // A group with an epoch above 0 has had members. Members subscribe to whole topics, so they will also read
@@ -295,6 +297,9 @@ impl Groups {
             cell,
             owners.keys().cloned().chain(whole_topics.into_iter().flat_map(partitions_of)),
         )?;
+        // The writer deletes a topic first and removes its offsets afterwards. So only an update after the offsets were
+        // read shows each topic whose offsets are missing because it is deleted.
+        follow_writer();
         // Compute the lag of each partition.
         for (at, stored) in listed_partitions {
             if topics.is_some_and(|topics| !topics.iter().any(|topic| topic.name.as_str() == &*at.topic)) {
