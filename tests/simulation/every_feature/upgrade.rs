@@ -93,6 +93,7 @@ fn the_failure_history_and_the_repeating_timer_of_746d01f7_continue() {
     use logstead::pool::{PoolConfig, Received};
 
     const HOUR: Duration = Duration::from_secs(3_600);
+    const PATIENCE: Duration = Duration::from_secs(60);
     let disk = disk_of(&unpacked(OF_746D01F7, "failing/"));
     let clock = ManualClock::new(NOW_MS as u64);
     clock.advance(30 * HOUR);
@@ -101,13 +102,24 @@ fn the_failure_history_and_the_repeating_timer_of_746d01f7_continue() {
     let timers = store.timers("schedule").unwrap();
     timers.repeat("sales", HOUR, logstead::Record::to("reports").value("sales")).unwrap();
     let jobs = store.group("workers").jobs(["jobs"], PoolConfig::service()).unwrap();
+    // Other threads read the job and store its dead letter.
+    let fail_unless_given_up = || {
+        let deadline = std::time::Instant::now() + PATIENCE;
+        while count("workers.dead") == 0 {
+            if let Received::Job(job) = jobs.try_recv().unwrap() {
+                job.fail("no such invoice");
+                return;
+            }
+            assert!(std::time::Instant::now() < deadline, "the job has neither come again nor been given up");
+            std::thread::yield_now();
+        }
+    };
+    fail_unless_given_up();
     for (hours, dead_letters) in [(4, 0), (4, 1)] {
         for _ in 0..hours {
             clock.advance(HOUR);
             timers.fire_due().unwrap();
-            while let Received::Job(job) = jobs.try_recv().unwrap() {
-                job.fail("no such invoice");
-            }
+            fail_unless_given_up();
         }
         assert_eq!(count("workers.dead"), dead_letters);
     }
