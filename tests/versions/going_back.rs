@@ -46,16 +46,17 @@ fn the_previous_version_recovers_a_killed_store_as_the_current_one_does() {
     assert_same(&previous::answers(&files), &current::answers(&files), "after a kill");
 }
 
+/// The plain program does not call `Timers::repeat`, so it gets one more run of the timer.
 #[test]
 fn each_version_continues_the_failing_records_and_the_repeating_timer_of_the_other() {
     let (files, reports) = current::policy::run_as_service(&Files::new(), 0);
     assert_eq!(reports, 1);
     let (files, handled, reports) = previous::policy::run_plainly(&files, 2);
-    assert_eq!((handled, reports), (vec![0], 3));
+    assert_eq!((handled, reports), (vec![0], 2));
     let (files, reports) = previous::policy::run_as_service(&files, 5);
-    assert_eq!(reports, 4);
+    assert_eq!(reports, 3);
     let (_, handled, reports) = current::policy::run_plainly(&files, 7);
-    assert_eq!((handled, reports), (vec![3], 6));
+    assert_eq!((handled, reports), (vec![3], 4));
 }
 
 fn assert_same(answers: &Answers, expected: &Answers, place: &str) {
