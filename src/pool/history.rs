@@ -248,8 +248,8 @@ impl Histories {
         self.is_disk_full = true;
     }
 
-    /// Lets the time of a record go on that has failed in an earlier run, and has now been read. This needs no
-    /// clock, because the time has just advanced: at the assignment, or with the attempt that has made room for it.
+    /// Resumes the failure time of a record from an earlier run, when the pool reads that record. It does not read the
+    /// clock: `tally.time` was just updated by the partition's assignment, or by the attempt that freed buffer memory.
     pub(super) fn resume(&mut self, item: &Item) {
         if let Some(history) = self.records.get_mut(&id_of(item)) {
             history.is_unread = false;

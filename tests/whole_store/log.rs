@@ -15,7 +15,7 @@ pub(crate) type TransactionNumber = u64;
 /// Orders the records of all partitions by the time of their append.
 pub(crate) type RowNumber = u64;
 
-/// What a program has put into a record.
+/// The fields of a record that the sender sets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Content {
     pub(crate) key: String,

@@ -14,7 +14,7 @@ pub(crate) type TopicNumber = u64;
 /// For each partition, the offset from which on records are not read yet.
 pub(crate) type Positions = BTreeMap<(TopicNumber, i32), Offset>;
 
-/// Who has chosen the partition of a record.
+/// Whether the hash of the key or the sender selected a record's partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Placement {
     Hash,

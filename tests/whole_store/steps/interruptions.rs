@@ -32,7 +32,7 @@ const INTERRUPTIBLE: [&Step; 6] = [
     &copies::CHECKPOINT,
 ];
 
-/// What the end of the last writer may have lost.
+/// The data that may have been lost when the previous writer was closed or crashed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Loss {
     None,
