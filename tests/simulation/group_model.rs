@@ -18,6 +18,7 @@ use logstead::{
 };
 
 use crate::common::{self, Random, crash_disk, in_parallel, manual, seed, soak, telling};
+use crate::settings::with_any_layout;
 
 const DIR: &str = "/data";
 const PARTITIONS: usize = 32;
@@ -94,7 +95,8 @@ impl World {
     fn new(seed: u64) -> World {
         let (disk, clock) = (crash_disk(seed), ManualClock::new(1_700_000_000_000));
         let store = manual(&clock).disk(&disk).open(DIR).unwrap();
-        store.create_topic("t", TopicConfig::default().partitions(PARTITIONS as u32)).unwrap();
+        let config = with_any_layout(TopicConfig::default(), seed);
+        store.create_topic("t", config.partitions(PARTITIONS as u32)).unwrap();
         World {
             random: Random(seed),
             clock,

@@ -9,6 +9,8 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+#[path = "../common/settings.rs"]
+mod settings;
 #[path = "../common/tasks.rs"]
 mod tasks;
 

@@ -11,6 +11,7 @@ use logstead::{
 };
 
 use crate::common::{self, Random, in_parallel, manual, seed, soak, telling};
+use crate::settings::with_any_layout;
 
 const MEMBERS: usize = 3;
 /// The largest batch. A fetch is one batch here.
@@ -47,7 +48,7 @@ impl World {
     fn new(seed: u64) -> World {
         let store =
             manual(&ManualClock::new(1_800_000_000_000)).disk(&SimDisk::new(seed)).open("/data").unwrap();
-        store.create_topic("t", TopicConfig::keep_all().partitions(3)).unwrap();
+        store.create_topic("t", with_any_layout(TopicConfig::keep_all(), seed).partitions(3)).unwrap();
         let levels = [IsolationLevel::ReadCommitted, IsolationLevel::ReadUncommitted];
         let mut world = World {
             random: Random(seed),
@@ -83,7 +84,7 @@ impl World {
             96..98 if self.members.iter().flatten().count() > 1 => self.members[member] = None,
             _ => {
                 self.partitions += 1;
-                self.store.update_topic("t", TopicConfig::keep_all().partitions(self.partitions)).unwrap();
+                self.store.update_topic("t", TopicConfig::default().partitions(self.partitions)).unwrap();
             }
         }
     }

@@ -3,7 +3,7 @@
 //!
 //! | file | job |
 //! |---|---|
-//! | `plan.rs` | draws the settings and the steps of a run |
+//! | `plan.rs` | draws the settings and the steps of a run; `../common/settings.rs` draws those of a topic |
 //! | `steps/` | the calls, one file for each subject |
 //! | `world.rs` | the stores and the handles that are kept |
 //! | `reference.rs`, `log.rs` | what the manual allows as an answer |
@@ -20,6 +20,8 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+#[path = "../common/settings.rs"]
+mod settings;
 #[path = "../common/tasks.rs"]
 mod tasks;
 

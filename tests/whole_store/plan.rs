@@ -1,10 +1,7 @@
 //! Draws the small world of a run: its settings, the kinds of steps that it has and prefers, and the steps.
 
-use std::time::Duration;
-
-use logstead::{CleanupPolicy, Compression, Durability, TopicConfig};
-
-use crate::common::{Random, codecs};
+use crate::common::Random;
+use crate::settings::{Setting, pick};
 use crate::steps::{self, Step};
 
 pub(crate) const TOPICS: [&str; 3] = ["m", "a", "z"];
@@ -42,7 +39,12 @@ impl Dice {
     }
 
     pub(crate) fn pick<T: Clone>(&mut self, items: &[T]) -> T {
-        items[self.below(items.len())].clone()
+        pick(&mut self.0, items)
+    }
+
+    /// Returns one value of each setting of a topic.
+    pub(crate) fn topic_settings(&mut self) -> Vec<Setting> {
+        Setting::draw_each(&mut self.0)
     }
 }
 
@@ -93,55 +95,5 @@ impl Plan {
             steps.push(Planned { step: dice.pick(&lots), seed: dice.next() });
         }
         Plan { settings, steps }
-    }
-}
-
-/// A setting of a topic that can be changed later.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Setting {
-    Cleanup(CleanupPolicy),
-    RetentionSeconds(Option<u64>),
-    RetentionBytes(Option<u64>),
-    MinLagSeconds(u64),
-    TombstoneSeconds(u64),
-    DirtyRatio(f64),
-    SegmentBytes(u64),
-    SegmentSeconds(u64),
-    Durability(Durability),
-    Codec(Compression),
-}
-
-impl Setting {
-    /// Returns one value of each setting.
-    pub(crate) fn draw_each(dice: &mut Dice) -> Vec<Setting> {
-        const DAY_SECONDS: u64 = 86_400;
-        let both = CleanupPolicy::COMPACT_DELETE;
-        vec![
-            Setting::Cleanup(dice.pick(&[CleanupPolicy::DELETE, CleanupPolicy::COMPACT, both, both])),
-            Setting::RetentionSeconds(dice.pick(&[None, None, Some(30), Some(200)])),
-            Setting::RetentionBytes(dice.pick(&[None, None, None, None, None, Some(600)])),
-            Setting::MinLagSeconds(dice.pick(&[0, 0, 20])),
-            Setting::TombstoneSeconds(dice.pick(&[0, 10, DAY_SECONDS])),
-            Setting::DirtyRatio(dice.pick(&[0.0, 0.1, 0.5])),
-            Setting::SegmentBytes(dice.pick(&[400, 1_000, 1 << 30])),
-            Setting::SegmentSeconds(dice.pick(&[5, 7 * DAY_SECONDS])),
-            Setting::Durability(dice.pick(&[Durability::Disk, Durability::Disk, Durability::PageCache])),
-            Setting::Codec(dice.pick(&codecs())),
-        ]
-    }
-
-    pub(crate) fn apply(self, config: TopicConfig) -> TopicConfig {
-        match self {
-            Setting::Cleanup(policy) => config.cleanup_policy(policy),
-            Setting::RetentionSeconds(seconds) => config.retention(seconds.map(Duration::from_secs)),
-            Setting::RetentionBytes(bytes) => config.retention_bytes(bytes),
-            Setting::MinLagSeconds(seconds) => config.min_compaction_lag(Duration::from_secs(seconds)),
-            Setting::TombstoneSeconds(seconds) => config.delete_retention(Duration::from_secs(seconds)),
-            Setting::DirtyRatio(ratio) => config.min_cleanable_dirty_ratio(ratio),
-            Setting::SegmentBytes(bytes) => config.segment_bytes(bytes),
-            Setting::SegmentSeconds(seconds) => config.segment_duration(Duration::from_secs(seconds)),
-            Setting::Durability(durability) => config.durability(durability),
-            Setting::Codec(codec) => config.compression(codec),
-        }
     }
 }

@@ -180,8 +180,11 @@ fn wake(world: &mut World, dice: &mut Dice) -> Outcome {
 
 /// Replaces the consumer by one that continues at its saved positions.
 fn hand_over(world: &mut World, dice: &mut Dice) -> Outcome {
+    if world.handles.consumers.is_empty() {
+        poll(world, dice)?;
+    }
     let index = dice.below(world.handles.consumers.len());
-    let side = world.handles.consumers.get(index).ok_or(Stop::Impossible)?.side;
+    let side = world.handles.consumers[index].side;
     let store = world.store(side)?;
     let mut consumer = world.handles.consumers.remove(index);
     world.wait_for(side);

@@ -4,7 +4,7 @@ use logstead::archive::{Archive, ArchiveConfig, Directory, Restore};
 
 use super::{Step, audit, step};
 use crate::log::{Fate, Row};
-use crate::outcome::{Outcome, Stop, may_refuse};
+use crate::outcome::{Outcome, may_refuse};
 use crate::plan::Dice;
 use crate::world::{COPY_DIR, Side, World, note};
 
@@ -13,7 +13,7 @@ pub(super) const CHECKPOINT: Step = step!(checkpoint, 4, "Store::checkpoint");
 pub(super) const STEPS: &[Step] = &[
     CHECKPOINT,
     step!(archive_and_restore, 1, "Store::archive_to"),
-    step!(restore_topic, 2, "Store::restore_topic"),
+    step!(restore_topic, 1, "Store::restore_topic"),
 ];
 
 fn checkpoint(world: &mut World, dice: &mut Dice) -> Outcome {
@@ -33,7 +33,9 @@ fn checkpoint(world: &mut World, dice: &mut Dice) -> Outcome {
 
 /// Replaces a topic by its copy in the checkpoint.
 fn restore_topic(world: &mut World, dice: &mut Dice) -> Outcome {
-    world.copy.as_ref().ok_or(Stop::Impossible)?;
+    if world.copy.is_none() {
+        checkpoint(world, dice)?;
+    }
     world.wait_for(Side::Copy);
     let (name, _) = world.existing(Side::Copy, dice)?;
     let copy = world.store(Side::Copy)?;

@@ -8,7 +8,7 @@ use logstead::{ConsumerConfig, IsolationLevel, Offset};
 use super::consumers::{KeptConsumer, check_at_end, take, take_one};
 use super::{Step, step, transactions};
 use crate::log::{Fate, Log, Selection, Visible};
-use crate::outcome::{Outcome, Stop, may_refuse, require, require_equal};
+use crate::outcome::{Outcome, may_refuse, require, require_equal};
 use crate::plan::{Dice, TOPICS};
 use crate::reference::{Positions, Reference};
 use crate::world::{Side, World, complete, note};
@@ -86,7 +86,10 @@ fn set_offset(world: &mut World, dice: &mut Dice) -> Outcome {
     Ok(())
 }
 
-fn delete_group(world: &mut World, _: &mut Dice) -> Outcome {
+fn delete_group(world: &mut World, dice: &mut Dice) -> Outcome {
+    if !world.live.groups.contains_key(WITHOUT_MEMBER) && !dice.one_in(4) {
+        catch_up(world, dice)?;
+    }
     note!(world, "{WITHOUT_MEMBER}.delete()");
     let deleted = world.writer()?.group(WITHOUT_MEMBER).delete();
     let has_offsets = world.live.groups.remove(WITHOUT_MEMBER).is_some_and(|positions| !positions.is_empty());
@@ -321,8 +324,8 @@ fn member_commits_in_transaction(world: &mut World, dice: &mut Dice) -> Outcome 
     sent
 }
 
-fn member_leaves(world: &mut World, _: &mut Dice) -> Outcome {
-    let member = world.handles.member.take().ok_or(Stop::Impossible)?;
+fn member_leaves(world: &mut World, dice: &mut Dice) -> Outcome {
+    let member = polled_member(world, dice)?;
     note!(world, "member.close()");
     Ok(member.handle.close()?)
 }

@@ -116,8 +116,8 @@ fn restart(world: &mut World, _: &mut Dice) -> Outcome {
 }
 
 fn restart_reader(world: &mut World, dice: &mut Dice) -> Outcome {
-    let side = dice.pick(&[Side::FirstReader, Side::SecondReader, Side::Copy]);
-    let (_, store) = world.stores.iter().find(|(of, _)| *of == side).cloned().ok_or(Stop::Impossible)?;
+    let readers = Vec::from_iter(world.stores.iter().filter(|(side, _)| *side != Side::Writer).cloned());
+    let (side, store) = readers.get(dice.below(readers.len())).cloned().ok_or(Stop::Impossible)?;
     note!(world, "{side:?}.close()");
     store.close()?;
     world.drop_store(side);

@@ -5,7 +5,7 @@ use logstead::{Durability, TopicConfig};
 use super::{Step, step};
 use crate::log::{Log, TAG};
 use crate::outcome::{Outcome, Stop, refused_if, require, require_equal};
-use crate::plan::{Dice, Setting, TOPICS};
+use crate::plan::{Dice, TOPICS};
 use crate::world::{Side, World, note};
 
 pub(super) const CREATE: Step = step!(create_topic, 4, "Store::create_topic Store::open_topic");
@@ -31,7 +31,7 @@ fn create_topic(world: &mut World, dice: &mut Dice) -> Outcome {
         TOPICS[..world.settings.topic_count].iter().filter(|name| !world.live.topics.contains_key(*name));
     let missing = Vec::from_iter(missing.copied());
     let name = if missing.is_empty() { world.any_name(dice) } else { dice.pick(&missing) };
-    let settings = Setting::draw_each(dice);
+    let settings = dice.topic_settings();
     let partitions = dice.pick(&[1, 1, 1, 2]);
     let is_indexed = !dice.one_in(4);
     let is_encrypted = dice.one_in(4);
@@ -72,7 +72,7 @@ fn delete_topic(world: &mut World, dice: &mut Dice) -> Outcome {
 
 fn change_setting(world: &mut World, dice: &mut Dice) -> Outcome {
     let (name, _) = world.existing(Side::Writer, dice)?;
-    let settings = Setting::draw_each(dice);
+    let settings = dice.topic_settings();
     let setting = dice.pick(&settings);
     note!(world, "update_topic({name}, {setting:?})");
     world.writer()?.update_topic(name, setting.apply(TopicConfig::default()))?;

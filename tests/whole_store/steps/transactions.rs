@@ -5,7 +5,7 @@ use logstead::Transaction;
 use super::writing::{producer, summary, with_records};
 use super::{Step, step};
 use crate::log::{Fate, TransactionNumber};
-use crate::outcome::{Outcome, Stop, may_refuse, require_equal};
+use crate::outcome::{Outcome, may_refuse, require_equal};
 use crate::plan::Dice;
 use crate::reference::{Placement, TopicNumber};
 use crate::world::{Side, World, complete, note};
@@ -101,10 +101,10 @@ fn send_in_transaction(world: &mut World, dice: &mut Dice) -> Outcome {
 }
 
 fn end_transaction(world: &mut World, dice: &mut Dice) -> Outcome {
-    let open = &mut world.handles.transactions;
-    if open.is_empty() {
-        return Err(Stop::Impossible);
+    if world.handles.transactions.is_empty() {
+        send_in_transaction(world, dice)?;
     }
+    let open = &mut world.handles.transactions;
     let transaction = open.remove(dice.below(open.len()));
     end(world, transaction, any_end(dice))
 }
