@@ -70,6 +70,8 @@ pub(crate) struct Row {
     pub(crate) content: Content,
     pub(crate) fate: Fate,
     pub(crate) presence: Presence,
+    /// The time from which a tombstone may be removed. `None` while no compaction can have read it.
+    pub(crate) delete_horizon_ms: Option<i64>,
 }
 
 /// Which records of transactions a call returns.
@@ -155,6 +157,16 @@ impl Log {
         }
         self.end += Offset::from(has_records);
         has_records
+    }
+
+    /// Returns true if a transaction was open. The caller adopts the end, which the markers have moved.
+    pub(crate) fn abort_open_transactions(&mut self) -> bool {
+        let open = Vec::from_iter(self.rows.values_mut().filter(|row| matches!(row.fate, Fate::Open(_))));
+        let has_any = !open.is_empty();
+        for row in open {
+            row.fate = Fate::Aborting;
+        }
+        has_any
     }
 
     pub(crate) fn adopt_start(&mut self, start: Offset) -> Outcome {

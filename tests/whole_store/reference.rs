@@ -112,7 +112,13 @@ impl Reference {
         fate: Fate,
         placement: Placement,
     ) -> Outcome {
-        let row = Row { number: self.next_number(), content, fate, presence: Presence::Stored };
+        let row = Row {
+            number: self.next_number(),
+            content,
+            fate,
+            presence: Presence::Stored,
+            delete_horizon_ms: None,
+        };
         let topic = self.topics.get_mut(name).unwrap();
         if placement == Placement::Sender {
             topic.is_all_hashed = false;
@@ -141,6 +147,7 @@ impl Reference {
                 topic.allow_retention(now_ms);
             }
             if topic.compacts() {
+                topic.allow_delete_horizons(now_ms);
                 topic.allow_compaction(now_ms);
             }
         }
@@ -173,6 +180,17 @@ impl Topic {
         }
     }
 
+    fn allow_delete_horizons(&mut self, now_ms: i64) {
+        let horizon_ms = now_ms + self.config.get_delete_retention().as_millis() as i64;
+        for row in self.logs.iter_mut().flat_map(|log| log.rows.values_mut()) {
+            let is_tombstone = row.content.value.is_none() && row.fate == Fate::Committed;
+            if is_tombstone && has_age(row, self.config.get_min_compaction_lag(), now_ms) {
+                row.delete_horizon_ms =
+                    Some(row.delete_horizon_ms.map_or(horizon_ms, |earlier| earlier.min(horizon_ms)));
+            }
+        }
+    }
+
     fn allow_compaction(&mut self, now_ms: i64) {
         for partition in 0..self.logs.len() {
             let offsets = Vec::from_iter(self.logs[partition].rows.keys().copied());
@@ -188,7 +206,8 @@ impl Topic {
         if row.presence == Presence::Removed {
             return row.presence;
         }
-        if matches!(row.fate, Fate::Aborting | Fate::Aborted) {
+        let is_expired_tombstone = row.delete_horizon_ms.is_some_and(|horizon_ms| horizon_ms <= now_ms);
+        if is_expired_tombstone || matches!(row.fate, Fate::Aborting | Fate::Aborted) {
             return Presence::Removable;
         }
         if !has_age(row, self.config.get_min_compaction_lag(), now_ms) {
@@ -198,11 +217,6 @@ impl Topic {
         }
         if matches!(row.fate, Fate::Open(_)) {
             return self.presence_if_replaced(partition, row, |other, _, _| other != partition);
-        }
-        let is_old_tombstone =
-            row.content.value.is_none() && has_age(row, self.config.get_delete_retention(), now_ms);
-        if is_old_tombstone {
-            return Presence::Removable;
         }
         self.presence_if_replaced(partition, row, |_, _, _| true)
     }

@@ -62,7 +62,7 @@ fn restore_topic(world: &mut World, dice: &mut Dice) -> Outcome {
         log.end = end;
         log.last_of_named = None;
         // Deleted records do not prevent the restore. Their transaction has no handle for this topic, so the next start
-        // aborts it.
+        // or recovery aborts it.
         for row in log.rows.values_mut().filter(|row| matches!(row.fate, Fate::Open(_))) {
             row.fate = Fate::Open(topic.number);
         }

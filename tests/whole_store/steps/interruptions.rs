@@ -7,7 +7,7 @@ use logstead::testing::{FaultKind, FaultOp, SimDisk};
 
 use super::reading::scan_from;
 use super::{Step, cleaning, copies, step};
-use crate::log::{Fate, Log, Presence, RowNumber};
+use crate::log::{Log, Presence, RowNumber};
 use crate::outcome::{Outcome, Stop, require};
 use crate::plan::Dice;
 use crate::world::{Side, World, note};
@@ -61,16 +61,10 @@ pub(super) fn adopt_restart(world: &mut World, loss: Loss) -> Outcome {
     let mut lost_rows = BTreeSet::new();
     for (name, topic) in &mut world.live.topics {
         for (number, log) in (0..).zip(&mut topic.logs) {
-            let open = BTreeSet::from_iter(log.rows.values().filter_map(|row| match row.fate {
-                Fate::Open(transaction) => Some(transaction),
-                _ => None,
-            }));
+            let has_aborted = log.abort_open_transactions();
             // A partition that has nothing to decide stays unopened.
-            if loss == Loss::None && open.is_empty() && log.committed_end == log.end {
+            if loss == Loss::None && !has_aborted && log.committed_end == log.end {
                 continue;
-            }
-            for transaction in open {
-                log.end_transaction(transaction, Fate::Aborting);
             }
             let partition = store.topic(name)?.partition(number)?;
             partition.wait_committed(partition.try_log_end_offset()?, None)?;
