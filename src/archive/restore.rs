@@ -504,6 +504,8 @@ impl Restorer<'_> {
                     let file = storage.open(&log, Open::Write)?;
                     file.set_len(segment.len())?;
                     file.sync_data()?;
+                    // After a failed sync, the cache can have pages that no later sync writes to the device.
+                    file.drop_cache()?;
                 } else {
                     // `Open::New` fails if the file system treats the names of two topics as the same.
                     storage.open(&log, Open::New)?;
