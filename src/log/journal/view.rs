@@ -106,9 +106,8 @@ impl JournalView {
                 return Err(other_topic(&self.root, &entries[0]));
             }
             match self.compare(entries, &witnesses, &mut patches) {
-                // The files of the partition are gone or cannot be read, so it is skipped. A reader of the partition
-                // gets the error itself, or finds that it is gone.
-                Err(error) if error.is_moved() || error.is_unreadable() => {}
+                // The files of the partition are gone, so it is skipped. A reader of the partition finds that itself.
+                Err(error) if error.is_moved() => {}
                 compared => compared?,
             }
         }
@@ -155,7 +154,12 @@ impl JournalView {
             let mut missing = Vec::new();
             for entry in entries {
                 let mut on_disk = vec![0; entry.bytes.len()];
-                if file.read_at(&mut on_disk, entry.position)? < on_disk.len() || on_disk != entry.bytes {
+                let is_in_file = match file.read_at(&mut on_disk, entry.position) {
+                    // A later read may succeed, and must not find the file without the entry.
+                    Err(error) if error.is_unreadable() => false,
+                    read => read? == on_disk.len() && on_disk == entry.bytes,
+                };
+                if !is_in_file {
                     missing.push((entry.position, entry.bytes.to_vec()));
                 }
             }
