@@ -348,12 +348,12 @@ fn read_all(file: &dyn File, path: &Path) -> Result<(Vec<u8>, bool)> {
         read => read.map(|_| true),
     };
     let mut bytes = vec![0; len];
-    let is_whole = try_read(&mut bytes, 0)?;
-    if !is_whole {
+    let mut is_whole = true;
+    if !try_read(&mut bytes, 0)? {
         // Read again block by block, to save all that is readable.
         const BLOCK_BYTES: usize = FIRST_FRAME;
         for (number, block) in bytes.chunks_mut(BLOCK_BYTES).enumerate() {
-            try_read(block, number * BLOCK_BYTES)?;
+            is_whole &= try_read(block, number * BLOCK_BYTES)?;
         }
     }
     Ok((bytes, is_whole))
