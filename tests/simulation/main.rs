@@ -27,6 +27,7 @@ mod deadline_model;
 mod events_crash;
 mod every_feature;
 mod exactly_once;
+mod failing_once;
 mod faults;
 mod fuzz_seeds;
 mod group_model;

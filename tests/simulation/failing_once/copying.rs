@@ -1,0 +1,68 @@
+//! Checkpoints and restores.
+
+use logstead::ErrorKind;
+use logstead::archive::{Archive, ArchiveConfig, Directory, Restore};
+use logstead::testing::SimDisk;
+
+use super::Sweep;
+use super::site::{Site, small};
+
+const COPY: &str = "/copy";
+
+fn sweep_checkpoint(disk: SimDisk, has_hard_links: bool) {
+    let prepare = |site: &mut Site| {
+        site.disk.set_hard_links(has_hard_links);
+        site.open().unwrap();
+    };
+    Sweep::on(disk).writing_to(COPY).run_after(prepare, |site, ()| site.store().checkpoint(COPY).map(drop));
+}
+
+#[test]
+fn making_a_checkpoint() {
+    sweep_checkpoint(Site::with(small(), &["a", "abort b", "c"]).closed(), true);
+}
+
+#[test]
+fn making_a_checkpoint_without_hard_links() {
+    sweep_checkpoint(Site::with(small(), &["a", "b", "c"]).closed(), false);
+}
+
+#[test]
+fn updating_a_checkpoint() {
+    let site = Site::with(small(), &["a", "b", "c"]);
+    site.store().checkpoint(COPY).unwrap();
+    site.write(&["d", "e"]);
+    site.store().delete_records("t", 0, 2).unwrap();
+    sweep_checkpoint(site.closed(), true);
+}
+
+#[test]
+fn restoring_a_topic_from_a_checkpoint() {
+    let site = Site::with(small(), &["a", "b", "c"]);
+    site.store().checkpoint(COPY).unwrap();
+    site.store().delete_topic("t").unwrap();
+    Sweep::on(site.closed()).with_optional(1).run(|site| {
+        if site.is_retry && site.store().topic("t").is_ok() {
+            return Ok(());
+        }
+        site.store().restore_topic("t", &site.options().open_read_only(COPY)?)
+    });
+}
+
+#[test]
+fn restoring_from_an_archive() {
+    let objects = |site: &Site| Directory::with_options("/archive", site.options());
+    // The partitions of a store are restored by several threads, so this one has no transactions.
+    let site = Site::with(small(), &["a", "b", "c"]);
+    let config = ArchiveConfig::default().interval(None).without_pauses();
+    site.store().archive_to(objects(&site), config).unwrap().stop().unwrap();
+    Sweep::on(site.closed()).writing_to(COPY).with_optional(4).run_closed(|site| {
+        match Archive::new(objects(site)).restore(COPY, Restore::latest().options(site.options())) {
+            // The first attempt has written the whole store, and has failed at its last steps.
+            Err(error) if site.is_retry && matches!(error.kind(), ErrorKind::RestoreRefused { .. }) => {
+                site.options().open(COPY)?.close()
+            }
+            restored => restored.map(drop),
+        }
+    });
+}
