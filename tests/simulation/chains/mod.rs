@@ -2,8 +2,20 @@
 //! or is stopped in its recovery, and then the power fails. The power also fails right after a close.
 //!
 //! After each chain, a read-only store, a writable one, their statistics and `verify` must agree with the model.
+//!
+//! - `sweep` walks the chains of a workload, and `workloads` has those with several steps
+//! - `files` says which files a power cut must leave as they are
+//! - `exchange`, `order` and `recovery` aim at moments that a sample of the sweep would rarely meet
+
+mod exchange;
+mod files;
+mod order;
+mod recovery;
+mod sweep;
+mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use logstead::admin::RecoveryEvent;
 use logstead::testing::{CrashPoint, FaultKind, FaultOp, SimDisk};
@@ -12,22 +24,32 @@ use logstead::{
     Store, StoreOptions, TopicConfig,
 };
 
-use crate::common::{crash_disk, fewer, manual, sample, seed, telling};
+use self::sweep::Run;
+use crate::common::{cases, crash_disk, fewer, manual, seed, telling};
 
 const DIR: &str = "/data";
 
+const START_MS: u64 = 1_700_000_000_000;
+
+/// The timestamp that [`append_dated`] gives to the offset 0.
+const DATED_FROM_MS: i64 = START_MS.cast_signed() + 600_000;
+
 /// The values of the named producer begin with this word.
 const NAMED: &str = "named";
+
+/// The values of a transaction begin with this word, and are equal.
+const COMMIT: &str = "commit";
 
 /// A topic whose settings alone are longer than 64 KiB. With it, a change adds a line to the catalog.
 const LONG_TOPIC: &str = "long";
 
 fn options(disk: &SimDisk) -> StoreOptions {
-    manual(&ManualClock::new(1_700_000_000_000)).disk(disk)
+    manual(&ManualClock::new(START_MS)).disk(disk)
 }
 
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Hash, PartialEq)]
 struct Log {
+    is_on_disk: bool,
     start: i64,
     end: i64,
     values: BTreeMap<i64, String>,
@@ -45,7 +67,9 @@ fn read_logs(store: &Store) -> Result<Logs> {
         for number in 0..topic.partitions().cast_signed() {
             let partition = topic.partition(number)?.isolation_level(IsolationLevel::ReadCommitted);
             let start = partition.try_log_start_offset()?;
-            let mut log = Log { start, end: partition.try_high_watermark()?, values: BTreeMap::new() };
+            let is_on_disk = topic.config().get_durability() == Durability::Disk;
+            let mut log =
+                Log { is_on_disk, start, end: partition.try_high_watermark()?, values: BTreeMap::new() };
             for records in partition.scan(start) {
                 for record in &records? {
                     let value = String::from_utf8_lossy(record.value().unwrap());
@@ -59,9 +83,11 @@ fn read_logs(store: &Store) -> Result<Logs> {
 }
 
 /// What a store had before a change, and what it has after it. Each partition must lie between the two.
-#[derive(Clone, Default)]
+#[derive(Clone, Default, Hash)]
 struct Model {
     before: Logs,
+    /// What the store had in between, without a sync.
+    unsynced: Logs,
     after: Logs,
     /// The last acknowledged offset of the named producer, also if that record was deleted since.
     named: BTreeMap<(String, i32), i64>,
@@ -75,13 +101,31 @@ impl Model {
             let before = self.before.get(name).or(self.after.get(name)).unwrap();
             let after = self.after.get(name).unwrap_or(before);
             assert!([before.start, after.start].contains(&log.start), "{name:?}: {log:?}");
+            assert!([before.is_on_disk, after.is_on_disk].contains(&log.is_on_disk), "{name:?}: {log:?}");
             assert!((before.end..=after.end).contains(&log.end), "{name:?}: {log:?}");
             for (offset, value) in &log.values {
-                let sent = after.values.get(offset).or(before.values.get(offset));
+                let mut versions = [after, before].into_iter().chain(self.unsynced.get(name));
+                let sent = versions.find_map(|log| log.values.get(offset));
                 assert_eq!(Some(value), sent, "{name:?} at {offset}");
             }
             for offset in before.values.keys().filter(|offset| after.values.contains_key(offset)) {
                 assert!(log.values.contains_key(offset), "{name:?} has lost offset {offset}");
+            }
+        }
+        let all_commits = commit_sizes(&self.after);
+        for (commit, size) in commit_sizes(found) {
+            assert_eq!(Some(&size), all_commits.get(commit), "{commit} is not whole: {found:?}");
+        }
+    }
+
+    /// Notes that a reader has shown these logs. The records of a `Disk` topic must stay from now on.
+    fn keep_shown(&mut self, shown: Logs) {
+        for (name, log) in shown {
+            if let Some(before) =
+                self.before.get_mut(&name).filter(|before| before.is_on_disk && log.is_on_disk)
+            {
+                before.end = log.end;
+                before.values.extend(log.values);
             }
         }
     }
@@ -94,8 +138,18 @@ impl Model {
             }
         }
         self.before = logs.clone();
+        self.unsynced.clear();
         self.after = logs;
     }
+}
+
+/// Returns the number of records of each transaction.
+fn commit_sizes(logs: &Logs) -> BTreeMap<&String, usize> {
+    let mut sizes = BTreeMap::new();
+    for value in logs.values().flat_map(|log| log.values.values()).filter(|value| value.starts_with(COMMIT)) {
+        *sizes.entry(value).or_default() += 1;
+    }
+    sizes
 }
 
 fn last_named(log: &Log) -> Option<i64> {
@@ -125,6 +179,150 @@ fn send_named(store: &Store, topic: &str, partition: i32) -> Result<()> {
 fn append(store: &Store, key: &str, value: &str) -> Result<()> {
     let record = Record::to("t").key(key).value(value);
     store.topic("t")?.partition(0)?.append([record], None, Acks::All).map(drop)
+}
+
+/// Appends one batch to `t`. Its timestamp grows with its offset, and is later than that of any marker.
+fn append_dated(store: &Store, key: &str, value_bytes: usize) -> Result<()> {
+    let partition = store.topic("t")?.partition(0)?;
+    let offset = partition.try_log_end_offset()?;
+    let value = format!("{offset:<value_bytes$}");
+    let record = Record::to("t").key(key).value(&value).timestamp_ms(DATED_FROM_MS + offset);
+    partition.append([record], None, Acks::All).map(drop)
+}
+
+/// Commits a transaction with one record for each partition of `t`.
+fn commit_to_all(store: &Store, number: u32) -> Result<()> {
+    let producer = store.producer()?;
+    let transaction = producer.begin()?;
+    let value = format!("{COMMIT} {number}");
+    for partition in store.topic("t")?.iter_partitions() {
+        transaction.send(Record::to("t").partition(partition.number()).value(&value))?;
+    }
+    transaction.commit()
+}
+
+/// Aborts a transaction whose only record is written to `t-0`.
+fn abort_one(store: &Store) -> Result<()> {
+    let producer = store.producer()?;
+    let transaction = producer.begin()?;
+    transaction.send(Record::to("t").partition(0).value("aborted"))?.wait()?;
+    transaction.abort()
+}
+
+/// Each batch but the first has entries in the indexes, and a segment takes three batches of [`FILLING`] bytes.
+fn indexed() -> TopicConfig {
+    small().index_interval_bytes(100)
+}
+
+const FILLING: usize = 250;
+
+fn fill(store: &Store, batches: usize) -> Result<()> {
+    (0..batches).try_for_each(|number| append_dated(store, &(number % 2).to_string(), FILLING))
+}
+
+/// The first file of the journal.
+const FRAMES: &str = "/data/logstead-journal/frames-0";
+
+/// The position up to which a file of the journal takes frames.
+const FRAMES_END: usize = 8 * 1024;
+
+/// A store that has a journal from its open on. A file of the journal takes a few small frames.
+fn journaled(disk: &SimDisk, clock: &ManualClock) -> StoreOptions {
+    options(disk).clock(clock.clone()).eager_journal(FRAMES_END, true).flush_threads(1)
+}
+
+fn send_to_all(store: &Store) -> Result<()> {
+    let partitions = 0..store.topic("t")?.partitions().cast_signed();
+    store.producer()?.send_all(partitions.map(|to| Record::to("t").partition(to).value("sent"))).map(drop)
+}
+
+/// Lets the frames of the journal become so old that their file is emptied.
+fn turn_over(store: &Store, clock: &ManualClock) -> Result<()> {
+    clock.advance(Duration::from_secs(5));
+    store.maintain().map(drop)
+}
+
+fn compacted() -> TopicConfig {
+    indexed().cleanup_policy(CleanupPolicy::COMPACT)
+}
+
+/// Returns a new disk, and an open store on it with the topic `t`.
+fn store_with(config: TopicConfig) -> Result<(SimDisk, Store)> {
+    store_with_clock(&ManualClock::new(START_MS), config)
+}
+
+fn store_with_clock(clock: &ManualClock, config: TopicConfig) -> Result<(SimDisk, Store)> {
+    let disk = crash_disk(seed());
+    let store = options(&disk).clock(clock.clone()).open(DIR)?;
+    store.create_topic("t", config)?;
+    Ok((disk, store))
+}
+
+/// Like [`store_with`], with a journal and two partitions.
+fn journaled_store(clock: &ManualClock) -> Result<(SimDisk, Store)> {
+    let disk = crash_disk(seed());
+    let store = journaled(&disk, clock).open(DIR)?;
+    store.create_topic("t", small().partitions(2))?;
+    Ok((disk, store))
+}
+
+/// Returns the moments before each operation of `work`, and the one after it.
+fn points_of<T>(disk: &SimDisk, work: impl FnOnce() -> Result<T>) -> Result<Vec<CrashPoint>> {
+    disk.record_states(true);
+    let _kept_until_the_end = work()?;
+    let points = disk.crash_points();
+    disk.record_states(false);
+    Ok(points)
+}
+
+/// Calls `check` with each different disk that a power cut can leave at these moments, up to `limit` for each.
+fn check_states(points: &[CrashPoint], limit: usize, check: impl Fn(&SimDisk)) {
+    let mut seen = BTreeSet::new();
+    let contents = Vec::from_iter(points.iter().map(|point| point.killed(1).content_hash()));
+    for (index, point) in points.iter().enumerate() {
+        // Only a sync takes possible states away. After any other change, the next moment has all of these too.
+        if contents.get(index + 1).is_some_and(|next| *next != contents[index]) {
+            continue;
+        }
+        for (number, disk) in point.states(cases(limit, 200), seed()).enumerate() {
+            if seen.insert(disk.content_hash()) {
+                telling(|| format!("power cut {number} at operation {}", point.op()), || check(&disk));
+            }
+        }
+    }
+}
+
+/// Checks that one step is durable (`is_complete`) at the first moment at which the next one shows (`has_begun`).
+#[track_caller]
+fn check_order(
+    points: &[CrashPoint],
+    is_complete: impl Fn(&SimDisk) -> bool,
+    has_begun: impl Fn(&SimDisk) -> bool,
+) {
+    let first = points.iter().find(|point| has_begun(&point.killed(1))).expect("the next step begins");
+    let synced = only_synced(first);
+    assert!(is_complete(&synced), "at operation {}, only these are synced: {:?}", first.op(), synced.files());
+}
+
+/// Returns the path of a file of a segment of `t-0`.
+fn segment_file(base: i64, suffix: &str) -> String {
+    format!("{DIR}/t-0/{base:020}.{suffix}")
+}
+
+/// Searches each record by its offset, and those of [`append_dated`] also by their time.
+fn check_searches(store: &Store, logs: &Logs) -> Result<()> {
+    for ((topic, number), log) in logs {
+        let partition = store.topic(topic)?.partition(*number)?;
+        for (&offset, value) in &log.values {
+            let found = partition.get(offset)?.unwrap();
+            assert_eq!(found.record().value().unwrap().trim_ascii_end(), value.as_bytes(), "at {offset}");
+            let time = DATED_FROM_MS + offset;
+            if found.record().timestamp_ms() == time {
+                assert_eq!(partition.offset_for_time(time)?, Some((offset, time)));
+            }
+        }
+    }
+    Ok(())
 }
 
 fn check_verify(disk: &SimDisk) -> Result<()> {
@@ -163,8 +361,13 @@ fn check_all(disk: &SimDisk, model: &Model) -> Result<()> {
     reader.close()?;
     let store = options(disk).open(DIR)?;
     let logs = check_store(&store, model, true)?;
+    check_searches(&store, &logs)?;
+    // The recovery adds the marker of a transaction that was open.
+    let markers = i64::from(store.topic("__transaction_state").is_ok());
     for (name, log) in &shown {
-        assert_eq!((log.start, log.end), (logs[name].start, logs[name].end), "{name:?}");
+        let recovered = &logs[name];
+        assert_eq!((log.start, &log.values), (recovered.start, &recovered.values), "{name:?}");
+        assert!((log.end..=log.end + markers).contains(&recovered.end), "{name:?}: {log:?}, {recovered:?}");
     }
     let producer = named_producer(&store)?;
     for (name, log) in &logs {
@@ -177,6 +380,11 @@ fn check_all(disk: &SimDisk, model: &Model) -> Result<()> {
 
 fn now(disk: &SimDisk) -> CrashPoint {
     disk.crash_points().pop().unwrap()
+}
+
+/// Returns the disk after a power cut that has lost all that was not synced.
+fn only_synced(point: &CrashPoint) -> SimDisk {
+    point.states(1, seed()).next().unwrap()
 }
 
 /// Cuts the power. The first state has lost all that was not synced, and the others a part of it.
@@ -192,36 +400,10 @@ fn check_power_cuts(point: &CrashPoint, count: usize, model: &Model) {
 /// Cuts the power after a close. At worst, the mark of the clean stop is the only unsynced write that is kept.
 fn check_power_cuts_after_close(disk: &SimDisk, model: &Model) -> Result<()> {
     const CLEAN_MARK: &str = "/data/.kafka_cleanshutdown";
-    let only_mark = now(disk).states(1, seed()).next().unwrap();
+    let only_mark = only_synced(&now(disk));
     only_mark.write_file(CLEAN_MARK, disk.read_file(CLEAN_MARK)?)?;
     telling(|| "only the mark is kept".to_owned(), || check_all(&only_mark, model).unwrap());
     check_power_cuts(&now(disk), fewer(12), model);
-    Ok(())
-}
-
-/// The next run writes to each partition that it finds.
-fn run_then_power_cut(killed: &SimDisk, mut model: Model) -> Result<()> {
-    let store = options(killed).open(DIR)?;
-    for (topic, partition) in check_store(&store, &model, true)?.into_keys() {
-        send_named(&store, &topic, partition)?;
-        store.topic(&topic)?.sync()?;
-    }
-    model.settle(read_logs(&store)?);
-    check_power_cuts(&now(killed), 1, &model);
-    Ok(())
-}
-
-/// The next run is killed in its recovery, or loses its power there.
-fn half_a_recovery(killed: &SimDisk, model: &Model) -> Result<()> {
-    killed.record_states(true);
-    let _store = options(killed).open(DIR)?;
-    for point in sample(killed.crash_points(), 3) {
-        let place = || format!("stop at operation {} of the recovery", point.op());
-        telling(place, || {
-            check_all(&point.killed(1), model).unwrap();
-            check_all(&point.killed(1).crash(seed() + point.op()), model).unwrap();
-        });
-    }
     Ok(())
 }
 
@@ -235,24 +417,10 @@ fn walk(prepare: fn(&Store) -> Result<()>, change: fn(&Store) -> Result<()>) -> 
     store.close()?;
     check_power_cuts_after_close(&disk, &model)?;
 
-    let store = options(&disk).open(DIR)?;
-    disk.record_states(true);
-    change(&store)?;
-    let points = disk.crash_points();
-    model.after = read_logs(&store)?;
-    // The last operations of a change are those that commit it.
-    let ending = points.len().saturating_sub(3);
-    for point in sample(&points[..ending], 1).into_iter().chain(&points[ending..]) {
-        let place = || format!("kill at operation {}", point.op());
-        telling(place, || run_then_power_cut(&point.killed(1), model.clone()).unwrap());
-    }
-    for point in sample(&points, 2) {
-        let place = || format!("kill at operation {}", point.op());
-        telling(place, || half_a_recovery(&point.killed(1), &model).unwrap());
-    }
-
-    store.close()?;
-    model.settle(model.after.clone());
+    let mut run = Run::open(&disk, options(&disk), model)?;
+    run.step(change)?;
+    run.sweep();
+    let mut model = run.close()?;
     check_power_cuts_after_close(&disk, &model)?;
     // A later run that uses another topic is killed.
     let store = options(&disk).open(DIR)?;
@@ -474,17 +642,11 @@ fn an_index_that_the_device_has_refused_is_written_again() -> Result<()> {
 
 #[test]
 fn the_only_entry_of_a_time_index_is_written_again_if_the_device_has_refused_it() -> Result<()> {
-    fn commit(store: &Store) -> Result<()> {
-        let producer = store.producer()?;
-        let transaction = producer.begin()?;
-        transaction.send(Record::to("t").value("1"))?;
-        transaction.commit()
-    }
     let prepare = |store: &Store| {
         store.create_topic("t", TopicConfig::keep_all())?;
-        commit(store)
+        commit_to_all(store, 1)
     };
-    walk_errors(prepare, commit)
+    walk_errors(prepare, |store| commit_to_all(store, 2))
 }
 
 #[test]
