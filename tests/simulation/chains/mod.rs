@@ -275,13 +275,16 @@ fn points_of<T>(disk: &SimDisk, work: impl FnOnce() -> Result<T>) -> Result<Vec<
     Ok(points)
 }
 
+/// Only a sync takes possible states away. After any other change, a power cut can still leave each earlier one.
+fn has_all_states_of(next: &CrashPoint, point: &CrashPoint) -> bool {
+    next.killed(1).content_hash() != point.killed(1).content_hash()
+}
+
 /// Calls `check` with each different disk that a power cut can leave at these moments, up to `limit` for each.
 fn check_states(points: &[CrashPoint], limit: usize, check: impl Fn(&SimDisk)) {
     let mut seen = BTreeSet::new();
-    let contents = Vec::from_iter(points.iter().map(|point| point.killed(1).content_hash()));
     for (index, point) in points.iter().enumerate() {
-        // Only a sync takes possible states away. After any other change, the next moment has all of these too.
-        if contents.get(index + 1).is_some_and(|next| *next != contents[index]) {
+        if points.get(index + 1).is_some_and(|next| has_all_states_of(next, point)) {
             continue;
         }
         for (number, disk) in point.states(cases(limit, 200), seed()).enumerate() {
@@ -347,7 +350,12 @@ fn check_store(store: &Store, model: &Model, knows_ends: bool) -> Result<Logs> {
     for ((topic, number), log) in &logs {
         let told = &stats.topic(topic).unwrap().partitions[*number as usize];
         assert_eq!(told.log_start, log.start, "{topic}-{number}");
-        assert!(told.log_end == log.end || !knows_ends && told.log_end < log.end, "{stats}");
+        // Only reading finds a gap that a power cut has left in the page cache's records before a later segment.
+        let may_have_gap = !log.is_on_disk && told.figures.segments > 1;
+        assert!(
+            told.log_end == log.end || !knows_ends && (told.log_end < log.end || may_have_gap),
+            "{stats}"
+        );
     }
     Ok(logs)
 }
@@ -362,11 +370,14 @@ fn check_all(disk: &SimDisk, model: &Model) -> Result<()> {
     let store = options(disk).open(DIR)?;
     let logs = check_store(&store, model, true)?;
     check_searches(&store, &logs)?;
-    // The recovery adds the marker of a transaction that was open.
+    // The recovery adds the marker of a transaction that was open, and completes a compaction that has begun.
     let markers = i64::from(store.topic("__transaction_state").is_ok());
     for (name, log) in &shown {
         let recovered = &logs[name];
-        assert_eq!((log.start, &log.values), (recovered.start, &recovered.values), "{name:?}");
+        assert_eq!(log.start, recovered.start, "{name:?}");
+        for offset in model.after.get(name).into_iter().flat_map(|after| after.values.keys()) {
+            assert_eq!(log.values.get(offset), recovered.values.get(offset), "{name:?} at {offset}");
+        }
         assert!((log.end..=log.end + markers).contains(&recovered.end), "{name:?}: {log:?}, {recovered:?}");
     }
     let producer = named_producer(&store)?;

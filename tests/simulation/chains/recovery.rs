@@ -14,7 +14,7 @@ use super::{
     journaled_store, now, only_synced, options, points_of, read_logs, segment_file, send_to_all, small,
     store_with, store_with_clock, turn_over,
 };
-use crate::common::{telling, used};
+use crate::common::{crash_disk, seed, telling, used};
 
 /// Gives `file` this content on a copy of `disk`. An open must change or remove it, and no power cut may undo that.
 fn check_mended(disk: &SimDisk, file: &str, content: &[u8]) -> Result<()> {
@@ -160,7 +160,10 @@ fn a_segment_that_was_shared_with_a_checkpoint_keeps_its_old_and_new_records() -
 
 #[test]
 fn what_ends_an_interrupted_transaction_is_durable() -> Result<()> {
-    let (disk, store) = store_with(small().durability(Durability::PageCache))?;
+    let disk = crash_disk(seed());
+    // A replay would mend the damage below.
+    let store = options(&disk).journal(false).open(DIR)?;
+    store.create_topic("t", small().durability(Durability::PageCache))?;
     commit_to_all(&store, 1)?;
     store.sync()?;
     let mut aborted_by_hand = 0;

@@ -10,7 +10,8 @@ use logstead::{Result, Store, StoreOptions};
 
 use super::files::{check_close_is_durable, check_recovery_is_durable};
 use super::{
-    DIR, Model, check_all, check_power_cuts, check_store, now, only_synced, options, read_logs, send_named,
+    DIR, Model, check_all, check_power_cuts, check_store, has_all_states_of, now, only_synced, options,
+    read_logs, send_named,
 };
 use crate::common::{Random, cases, plain_or, sample, seed, soak, telling};
 
@@ -144,7 +145,7 @@ impl Sweep {
         telling(|| "a reader".to_owned(), || read_then_power_cut(stop).unwrap());
         telling(|| "a kill".to_owned(), || self.next_run(&stop.point.killed(seed()), &stop.model).unwrap());
         // A kill leaves no torn write, so only a power cut gives the recovery something to truncate.
-        for _ in 0..cases(u64::from(self.random.one_in(4)), 2) {
+        if self.random.one_in(cases(4, 1)) {
             let disk = stop.point.killed(seed()).crash(self.random.next());
             telling(|| "a power cut".to_owned(), || self.next_run(&disk, &stop.model).unwrap());
         }
@@ -163,28 +164,33 @@ impl Sweep {
         }
         run.model.check(&read_logs(&options(&only_synced(&now(disk))).open_read_only(DIR)?)?);
         run.close_with_stops()?;
-        let one_in = cases(run.stops.len() as u64 / plain_or(1, 4), 1);
-        for stop in &run.stops {
-            if self.random.one_in(one_in) {
-                telling(|| format!("second stop at operation {}", stop.point.op()), || self.end_at(stop));
-            }
+        let count = run.stops.len() as u64;
+        let chosen = Vec::from_iter((0..plain_or(1, 2)).map(|_| self.random.below(count) as usize));
+        for index in cases(chosen, Vec::from_iter(0..run.stops.len())) {
+            let stop = &run.stops[index];
+            let place = || format!("second stop at operation {}", stop.point.op());
+            telling(place, || self.end_at(stop, run.stops.get(index + 1)));
         }
         Ok(())
     }
 
-    fn end_at(&mut self, stop: &Stop) {
-        let limit = if soak() { 64 } else { 8 };
-        let states = stop.point.states(limit, self.random.next()).chain([stop.point.killed(seed())]);
-        let mut states = Vec::from_iter(states.enumerate());
-        if !cases(false, true) {
-            let chosen = self.random.below(states.len() as u64);
-            states = vec![states.swap_remove(chosen as usize)];
+    /// Checks the disks that a kill or a power cut leaves at `stop`: one of them, or with `LOGSTEAD_FULL` all that the
+    /// `next` stop does not have too.
+    fn end_at(&mut self, stop: &Stop, next: Option<&Stop>) {
+        let is_covered =
+            |next: &Stop| Rc::ptr_eq(&next.model, &stop.model) && has_all_states_of(&next.point, &stop.point);
+        let mut states = vec![stop.point.killed(seed())];
+        if cases(true, !next.is_some_and(is_covered)) {
+            let limit = if soak() { 64 } else { 8 };
+            states.extend(stop.point.states(limit, self.random.next()));
         }
-        for (number, disk) in states {
+        let chosen = self.random.below(states.len() as u64) as usize;
+        for number in cases(chosen..chosen + 1, 0..states.len()) {
+            let disk = &states[number];
             let mut hasher = DefaultHasher::new();
             (disk.content_hash(), &stop.model).hash(&mut hasher);
             if self.seen.insert(hasher.finish()) {
-                telling(|| format!("state {number}"), || check_all(&disk, &stop.model).unwrap());
+                telling(|| format!("state {number}"), || check_all(disk, &stop.model).unwrap());
             }
         }
     }
