@@ -626,6 +626,8 @@ impl Segment {
                 self.remove_index_files();
                 // Write the new files, and evict the index from memory.
                 self.close_index();
+                // `close_index` has synced the directory already, after it wrote the files or removed them again. It
+                // ignores a failure of that sync, so this one reports a directory that cannot be synced.
                 self.storage.sync_dir(&self.dir)?;
             }
         }

@@ -192,6 +192,7 @@ pub(super) fn note_damage(storage: &dyn Storage, root: &Path, damaged: &[PathBuf
     if damaged.is_empty() {
         return Ok(());
     }
+    // The file has no content, so the sync of the root would make the note durable without the sync of the file.
     storage.open(&root.join(NOTE_NAME), Open::Truncate)?.sync_data()?;
     storage.sync_dir(root)
 }

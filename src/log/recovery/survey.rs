@@ -211,6 +211,8 @@ impl Opening<'_> {
             self.remove_indexes(base)?;
             self.events.push(RecoveryEvent::SegmentSetAside { file, quarantine });
         }
+        // Before the log is used, `finish` or `new_empty_segment` syncs the directory again. If a power cut brings one
+        // of these segments back before that, it follows a gap, and the next recovery sets it aside again.
         storage.sync_dir(&self.dir)
     }
 
