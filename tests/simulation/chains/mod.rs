@@ -280,7 +280,7 @@ fn has_all_states_of(next: &CrashPoint, point: &CrashPoint) -> bool {
     next.killed(1).content_hash() != point.killed(1).content_hash()
 }
 
-/// Calls `check` with each different disk that a power cut can leave at these moments, up to `limit` for each.
+/// Calls `check` with each different disk that a power cut can leave at consecutive moments, up to `limit` for each.
 fn check_states(points: &[CrashPoint], limit: usize, check: impl Fn(&SimDisk)) {
     let mut seen = BTreeSet::new();
     for (index, point) in points.iter().enumerate() {

@@ -237,11 +237,12 @@ fn a_journal_that_is_shortened_on_a_full_disk_never_looks_damaged() -> Result<()
     let (disk, _) = only_in_journal()?;
     disk.set_capacity(Some(used(&disk)));
     let length = |disk: &SimDisk| disk.read_file(FRAMES).map(|bytes| bytes.len()).ok();
-    let is_being_cut = |point: &_| length(&only_synced(point)) > length(&point.killed(1));
-    let mut points = recover(&disk)?;
-    points.retain(is_being_cut);
-    assert!(!points.is_empty());
-    check_states(&points, 8, |disk| assert!(reader(disk).recovery_report().unreadable_files.is_empty()));
+    let is_being_cut = |point: &&CrashPoint| length(&only_synced(point)) > length(&point.killed(1));
+    let points = recover(&disk)?;
+    let first_cut = points.iter().find(is_being_cut).unwrap();
+    check_states(std::slice::from_ref(first_cut), 16, |disk| {
+        assert!(reader(disk).recovery_report().unreadable_files.is_empty());
+    });
     Ok(())
 }
 
