@@ -186,7 +186,7 @@ fn the_catalog_names_a_journal_only_while_its_files_are_durable() -> Result<()> 
     let clock = ManualClock::new(START_MS);
     let points = points_of(&disk, || journaled(&disk, &clock).open(DIR)?.close())?;
     let is_named = |disk: &SimDisk| {
-        String::from_utf8_lossy(&disk.read_file("/data/logstead-topics").unwrap())
+        String::from_utf8_lossy(&disk.read_file("/data/logstead-topics").unwrap_or_default())
             .contains("logstead-journal")
     };
     check_order(&points, |disk| disk.read_file(FRAMES).is_ok(), is_named);

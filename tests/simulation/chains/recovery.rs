@@ -143,12 +143,12 @@ fn a_segment_that_was_shared_with_a_checkpoint_keeps_its_old_and_new_records() -
     store.maintain()?;
     assert_eq!(store.checkpoint("/copy")?.segments_linked, 1);
     store.close()?;
+    let disk = disk.kill();
     // Without the empty segment after it, the shared one takes the next records.
     for file in [segment_file(1, "log"), segment_file(1, "index"), segment_file(1, "timeindex")] {
         disk.delete_file(file)?;
     }
     disk.write_file("/data/t-0/logstead-committed", b"")?;
-    let disk = disk.kill();
     let store = options(&disk).open(DIR)?;
     read_logs(&store)?;
     check_durable(&disk, |path| path.ends_with(".log"));
