@@ -1,6 +1,7 @@
 //! Each way to rewrite a segment keeps its aborted records aborted, wherever the log starts and whatever holds the
 //! segment back.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use logstead::clock::ManualClock;
@@ -134,12 +135,8 @@ fn a_new_encryption_lists_overlapping_aborts_in_the_order_of_their_markers() -> 
     Ok(())
 }
 
-/// A power cut can take the snapshots that were written after the transaction had ended.
-#[test]
-fn a_transaction_that_is_open_in_a_snapshot_ends_at_the_marker_that_a_compaction_has_emptied() -> Result<()> {
-    let clock = ManualClock::new(1_800_000_000_000);
-    let disk = SimDisk::new(1);
-    let store = manual(&clock).disk(&disk).open(DIR)?;
+/// Aborts a transaction that is open in the first snapshot, and replaces its record. Returns that snapshot.
+fn abort_after_snapshot(store: &Store, disk: &SimDisk) -> Result<(PathBuf, Vec<u8>)> {
     store.create_topic("t", table().delete_retention(HOUR).segment_bytes(1_000))?;
     let producer = store.producer()?;
     // Two segments with such a value are not merged, so the snapshot between them stays in use.
@@ -148,25 +145,68 @@ fn a_transaction_that_is_open_in_a_snapshot_ends_at_the_marker_that_a_compaction
     let aborted = producer.begin()?;
     aborted.send(row("ada", "aborted"))?.wait()?;
     store.compact_now("t")?;
-    let snapshots =
-        || disk.files().into_iter().filter(|file| file.extension().is_some_and(|end| end == "snapshot"));
-    let with_open_transaction = snapshots().find(|file| file.starts_with("/s/t-0")).unwrap();
+    let with_open_transaction = snapshots(disk).remove(0);
     let content = disk.read_file(&with_open_transaction)?;
     aborted.abort()?;
     producer.send_all([row("ada", "committed"), row("second", &large)])?;
-    for _ in 0..3 {
-        producer.send_all([row("bob", "starts a pass")])?;
-        store.compact_now("t")?;
-        clock.advance(2 * HOUR);
-    }
+    Ok((with_open_transaction, content))
+}
 
-    for file in snapshots().filter(|file| *file != with_open_transaction) {
+fn snapshots(disk: &SimDisk) -> Vec<PathBuf> {
+    let is_snapshot = |file: &PathBuf| file.extension().is_some_and(|end| end == "snapshot");
+    disk.files().into_iter().filter(|file| file.starts_with("/s/t-0") && is_snapshot(file)).collect()
+}
+
+/// A power cut can take the snapshots that were written after the transaction had ended.
+fn keep_only_snapshot(disk: &SimDisk, (path, content): (PathBuf, Vec<u8>)) -> Result<()> {
+    for file in snapshots(disk) {
         disk.delete_file(file)?;
     }
-    disk.write_file(with_open_transaction, content)?;
-    let reader = manual(&clock).disk(&disk).open_read_only(DIR)?;
+    Ok(disk.write_file(path, content)?)
+}
+
+fn assert_that_a_reader_passes_the_transaction(options: StoreOptions) -> Result<()> {
+    let reader = options.open_read_only(DIR)?;
     let partition = reader.topic("t")?.partition(0)?;
     assert_eq!(partition.last_stable_offset()?, partition.try_high_watermark()?);
     assert_eq!(committed_values(&reader, "ada")?, ["committed"]);
     Ok(())
+}
+
+#[test]
+fn a_transaction_that_is_open_in_a_snapshot_ends_at_the_marker_that_a_compaction_has_emptied() -> Result<()> {
+    let clock = ManualClock::new(1_800_000_000_000);
+    let disk = SimDisk::new(1);
+    let store = manual(&clock).disk(&disk).open(DIR)?;
+    let snapshot = abort_after_snapshot(&store, &disk)?;
+    for _ in 0..3 {
+        store.producer()?.send_all([row("bob", "starts a pass")])?;
+        store.compact_now("t")?;
+        clock.advance(2 * HOUR);
+    }
+
+    keep_only_snapshot(&disk, snapshot)?;
+    assert_that_a_reader_passes_the_transaction(manual(&clock).disk(&disk))
+}
+
+#[test]
+fn a_compaction_replaces_a_lost_snapshot_before_it_removes_a_marker() -> Result<()> {
+    let clock = ManualClock::new(1_800_000_000_000);
+    let disk = SimDisk::new(1);
+    let store = manual(&clock).disk(&disk).open(DIR)?;
+    let snapshot = abort_after_snapshot(&store, &disk)?;
+    // These passes remove the aborted record, give its marker a delete horizon, and empty the marker.
+    for _ in 0..3 {
+        clock.advance(2 * HOUR);
+        store.producer()?.send_all([Record::to("t").key("bob")])?;
+        store.compact_now("t")?;
+    }
+    let disk = disk.kill();
+    keep_only_snapshot(&disk, snapshot)?;
+
+    let store = manual(&clock).disk(&disk).open(DIR)?;
+    clock.advance(2 * HOUR);
+    // The expired tombstone starts this pass, so no segment is rolled.
+    assert_eq!(store.compact_now("t")?.len(), 1);
+    assert_that_a_reader_passes_the_transaction(manual(&clock).disk(&disk))
 }
