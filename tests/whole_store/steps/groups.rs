@@ -153,7 +153,9 @@ fn lag(world: &mut World, dice: &mut Dice) -> Outcome {
             reference.groups.get(WITHOUT_MEMBER).and_then(|all| all.get(&(topic.number, partition)));
         let position = position.copied().unwrap_or(0);
         let unread = log.certain(&Selection::of(position..Offset::MAX, Visible::Committed)).count() as u64;
-        let allowed = unread..=log.end.abs_diff(position);
+        let committed = found.committed.unwrap_or(0);
+        check_offset(log, committed, position)?;
+        let allowed = unread..=log.end.abs_diff(committed.min(position));
         require(allowed.contains(&found.lag), "the lag counts the unread records", (found, allowed))?;
         has_unread |= unread > 0;
     }
