@@ -559,7 +559,7 @@ impl Log {
     /// They are written again when there is space.
     pub(crate) fn remove_index_files(self: &Arc<Self>, offset: Offset) -> Result<()> {
         // Lead the group commit, because a concurrent sync would write the index files.
-        let _lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
+        let _lead = self.lead();
         self.close_late_index();
         let _frozen = self.env.freeze_clock();
         let _names = self.lock_file_names()?;

@@ -308,9 +308,9 @@ impl Log {
         self.health.close();
         self.writer.wait_for_roll();
         self.wait_for_maintenance();
-        // Wait for a running sync, which uses the files: first for the leader of the group commit, without a deadline,
-        // and then for any other thread that syncs them.
-        drop(self.lead_until(None));
+        // Wait for a running sync, which uses the files: first for the leader of the group commit, and then for any
+        // other thread that syncs them.
+        drop(self.lead());
         drop(self.flush.file_sync.take_turn());
         self.close_late_index();
         for segment in self.segments.all().iter() {

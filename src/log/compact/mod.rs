@@ -536,8 +536,7 @@ impl<'l> Compactor<'l> {
         // The free space limits the size of merged segments, whose copies must fit later. A store that has not written
         // for long, or not at all, does not know it.
         self.log.env.measure_disk();
-        let Some(lead) = self.log.lead_until(None) else { return Ok(()) };
-        lead.commit()?;
+        self.log.lead().commit()?;
         self.log.close_late_index();
         Ok(())
     }

@@ -62,34 +62,25 @@ impl SyncLeader {
                 self.0.end_lead();
             }
         }
-        self.lead_until(None);
+        self.lead();
         Leading(self)
     }
 
-    /// Waits until this thread is the leader, after those that have waited longer. Returns false if the deadline passes
-    /// first.
-    fn lead_until(&self, deadline: Option<Instant>) -> bool {
+    /// Waits until this thread is the leader, after those that have waited longer.
+    fn lead(&self) {
         if self.try_lead() {
-            return true;
+            return;
         }
         let mut candidates = self.waiting.lock();
         let own = candidates.next_number;
         candidates.next_number += 1;
         candidates.in_order.push_back(own);
         self.waiters.fetch_add(1, Ordering::SeqCst);
-        let mut in_time = true;
-        let leads = loop {
-            if candidates.successor.take_if(|successor| *successor == own).is_some() || self.try_lead() {
-                break true;
-            }
-            if !in_time {
-                break false;
-            }
-            in_time = self.done.wait_until(&mut candidates, deadline);
-        };
+        while candidates.successor.take_if(|successor| *successor == own).is_none() && !self.try_lead() {
+            self.done.wait(&mut candidates);
+        }
         self.waiters.fetch_sub(1, Ordering::SeqCst);
         candidates.in_order.retain(|number| *number != own);
-        leads
     }
 
     fn note_sync_time(&self, took: Duration) {
@@ -204,12 +195,10 @@ impl Log {
         Some(LeaderGuard { log: self, _busy: callback::Busy::begin() })
     }
 
-    /// Waits until this thread is the leader. Returns `None` if the deadline passes first.
-    pub(in crate::log) fn lead_until(self: &Arc<Self>, deadline: Option<Instant>) -> Option<LeaderGuard<'_>> {
-        if !self.flush.leader.lead_until(deadline) {
-            return None;
-        }
-        Some(LeaderGuard { log: self, _busy: callback::Busy::begin() })
+    /// Waits until this thread is the leader.
+    pub(in crate::log) fn lead(self: &Arc<Self>) -> LeaderGuard<'_> {
+        self.flush.leader.lead();
+        LeaderGuard { log: self, _busy: callback::Busy::begin() }
     }
 
     /// Identifies the current sync, or the last one.
@@ -300,7 +289,7 @@ impl Log {
     /// Syncs everything, also in a `PageCache` topic. No other thread can sync before the returned value is
     /// dropped.
     pub(in crate::log) fn sync_everything(self: &Arc<Self>) -> Result<LeaderGuard<'_>> {
-        let lead = self.lead_until(None).ok_or(ErrorKind::Closed)?;
+        let lead = self.lead();
         self.sync(SyncScope::All)?;
         self.close_late_index();
         Ok(lead)
@@ -480,7 +469,7 @@ impl Log {
     /// Syncs the log and writes its end to `logstead-committed`. Readers in other processes then read only up to the
     /// end in that file.
     pub(in crate::log) fn start_committed_file(self: &Arc<Self>) {
-        let Some(_lead) = self.lead_until(None) else { return };
+        let _lead = self.lead();
         // If the sync fails, the next append returns the error.
         if let Ok((active, position, end)) = self.sync(SyncScope::All) {
             self.flush.committed_file.write(&active, position, end);
@@ -490,7 +479,7 @@ impl Log {
     /// Clears `logstead-committed`, so that readers in other processes return everything that is written.
     pub(in crate::log) fn clear_committed_file(self: &Arc<Self>) {
         // Waits for the current leader, because it may be about to write the file.
-        let Some(_lead) = self.lead_until(None) else { return };
+        let _lead = self.lead();
         self.flush.committed_file.clear();
     }
 }

@@ -133,7 +133,7 @@ impl LogEnv {
         let _frozen = self.freeze_clock();
         // Load the producer state, which an append needs.
         log.producers.prepare_to_write().ok()?;
-        let lead = log.lead_until(None)?;
+        let lead = log.lead();
         // From here on, each `?` drops the frame unwritten.
         let mut commit = Commit::begin(self, others.len() + 1)?;
         for other in others {

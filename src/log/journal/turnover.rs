@@ -40,9 +40,8 @@ impl Journal {
         let poisoned = std::mem::take(&mut self.state.lock().poisoned);
         for (log, error) in poisoned {
             // A closed log is left alone, because its files may already belong to the log that replaces it.
-            if let Some(_lead) = log.lead_until(None)
-                && !log.is_closed()
-            {
+            let _lead = log.lead();
+            if !log.is_closed() {
                 log.sync_failed(&error);
             }
         }

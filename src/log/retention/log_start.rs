@@ -322,7 +322,7 @@ impl<'l> Retention<'l> {
     /// Syncs the closed segments, and the directory entry of the active one. Returns the base of the active segment: no
     /// sync uses the segments before it any more.
     fn sync_closed(&self) -> Result<Offset> {
-        let lead = self.log.lead_until(None).ok_or(ErrorKind::Closed)?;
+        let lead = self.log.lead();
         // In a `Disk` topic this sync is a commit like any other, so it includes the active segment. Each write is then
         // either covered by it, or came later and still waits for its own sync.
         let is_on_disk = self.log.config().durability == Durability::Disk;
