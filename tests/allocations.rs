@@ -116,7 +116,7 @@ fn peak_of(work: impl FnOnce()) -> usize {
 fn per_record(durability: Durability, acks: Acks, count: u64) -> (f64, f64) {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path().join("store")).unwrap();
-    let topic = store.create_topic("t", TopicConfig::default().durability(durability)).unwrap();
+    let topic = store.create_topic("t", TopicConfig::keep_all().durability(durability)).unwrap();
     let config =
         ProducerConfig::default().acks(acks).compression(Compression::None).linger_ms(LONG_LINGER_MS);
     let producer = store.producer_with(config).unwrap();

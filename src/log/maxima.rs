@@ -74,7 +74,7 @@ mod tests {
     #[test]
     fn a_search_by_time_checks_few_segments_of_many() {
         let store = Store::in_memory().unwrap();
-        let config = TopicConfig::default().durability(Durability::PageCache).segment_bytes(110);
+        let config = TopicConfig::keep_all().durability(Durability::PageCache).segment_bytes(110);
         let topic = store.create_topic("t", config).unwrap();
         let partition = topic.partition(0).unwrap();
         // Each record gets a segment of its own. Some timestamps decrease.

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::Duration;
 
-use logstead::{Acks, IsolationLevel, Record, Store, TopicConfig, header};
+use logstead::{Acks, IsolationLevel, Maintenance, Record, Store, TopicConfig, header};
 use serde_json::Value;
 
 /// A directory with a store, in which the command runs.
@@ -139,7 +139,8 @@ pub(crate) fn ran(output: Output) -> Ran {
 /// without a value.
 pub(crate) fn orders() -> Shell {
     let shell = Shell::new();
-    let store = Store::open(shell.store()).unwrap();
+    // Background threads could delete the old records before the store is closed.
+    let store = Store::options().maintenance(Maintenance::Manual).open(shell.store()).unwrap();
     let topic =
         store.create_topic("orders", TopicConfig::default().partitions(2).segment_bytes(10_000)).unwrap();
     let headers = [header("by", "shop")];

@@ -15,7 +15,7 @@ use crate::common::ran_alone;
 /// A topic with `per_partition` records in each partition, each committed in a batch of its own.
 fn filled(partitions: u32, per_partition: i64) -> (Store, Topic) {
     let store = Store::in_memory().unwrap();
-    let topic = store.create_topic("t", TopicConfig::default().partitions(partitions)).unwrap();
+    let topic = store.create_topic("t", TopicConfig::keep_all().partitions(partitions)).unwrap();
     for p in 0..partitions as i32 {
         for i in 0..per_partition {
             append(&topic, p, i);
@@ -378,7 +378,7 @@ fn a_task_that_a_failed_write_wakes_may_use_the_partition() {
 #[test]
 fn a_poll_goes_on_into_the_next_segments() {
     let store = Store::in_memory().unwrap();
-    let topic = store.create_topic("t", TopicConfig::default().segment_bytes(200)).unwrap();
+    let topic = store.create_topic("t", TopicConfig::keep_all().segment_bytes(200)).unwrap();
     for i in 0..50 {
         append(&topic, 0, i);
     }
@@ -488,7 +488,7 @@ fn read_on(consumer: &mut Consumer, file: &std::path::Path) -> Vec<(i32, i64)> {
 fn a_reader_in_another_process_continues_where_it_saved_its_positions() {
     let (_home, dir, file) = home();
     let writer = Store::open(&dir).unwrap();
-    let topic = writer.create_topic("t", TopicConfig::default().partitions(2)).unwrap();
+    let topic = writer.create_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
     (0..3).for_each(|i| append(&topic, 0, i));
     let read = || {
         let store = Store::open_read_only(&dir).unwrap();
@@ -510,7 +510,7 @@ fn a_reader_in_another_process_continues_where_it_saved_its_positions() {
     assert_eq!(read(), (true, vec![(0, 3), (1, 0), (2, 0)]));
     // A topic that was created again has other records under the same offsets.
     writer.delete_topic("t").unwrap();
-    let topic = writer.create_topic("t", TopicConfig::default()).unwrap();
+    let topic = writer.create_topic("t", TopicConfig::keep_all()).unwrap();
     (0..5).for_each(|i| append(&topic, 0, i));
     assert_eq!(read(), (true, (0..5).map(|offset| (0, offset)).collect()));
 }
@@ -519,7 +519,7 @@ fn a_reader_in_another_process_continues_where_it_saved_its_positions() {
 fn a_file_of_positions_is_refused_where_it_would_do_harm() {
     let (home, dir, file) = home();
     let writer = Store::open(&dir).unwrap();
-    append(&writer.create_topic("t", TopicConfig::default()).unwrap(), 0, 0);
+    append(&writer.create_topic("t", TopicConfig::keep_all()).unwrap(), 0, 0);
     let store = Store::open_read_only(&dir).unwrap();
     let mut consumer = store.consumer().unwrap();
     let is_invalid = |error: logstead::Error| matches!(error.kind(), ErrorKind::InvalidConfig { .. });

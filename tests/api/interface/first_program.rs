@@ -9,7 +9,7 @@ fn the_first_program_runs() -> Result<()> {
     let dir = tempfile::tempdir().unwrap();
     let (row, ms) = (String::from("2013,1,1"), 1_357_034_400_000);
     let store = Store::open(dir.path().join("data"))?;
-    let flights = store.create_topic("flights", TopicConfig::default().partitions(4))?;
+    let flights = store.create_topic("flights", TopicConfig::keep_all().partitions(4))?;
     let producer = store.producer()?;
     let headers = [header("source", "csv")];
     let record = Record::to(&flights).key("N14228").value(&row).headers(&headers).timestamp_ms(ms);

@@ -470,7 +470,7 @@ fn readers_beside_a_writer_that_rolls_see_every_record_once_in_order() {
         .unwrap();
         // With small segments and an index entry for every batch, segments are closed and mapped into memory
         // all the time.
-        let config = TopicConfig::default().segment_bytes(4_000).index_interval_bytes(1).flush_ms(10);
+        let config = TopicConfig::keep_all().segment_bytes(4_000).index_interval_bytes(1).flush_ms(10);
         store.create_topic("t", config.durability(Durability::PageCache)).unwrap();
         let done = AtomicBool::new(false);
         thread::scope(|scope| {

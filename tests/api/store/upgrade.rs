@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-use logstead::{Acks, Durability, Partition, Record, Store};
+use logstead::{Acks, Durability, ManualClock, Partition, Record, Store};
 
 /// The topics and partitions with their numbers of committed records. In `crashed`, each partition has
 /// [`UNSYNCED`] records more, in two batches. In partition 0 of both topics, the second one is incomplete.
@@ -146,7 +146,9 @@ fn opens(dir: &Path, clean: bool) {
     holds(&reader, 0);
     reader.close().unwrap();
 
-    let store = Store::open(dir).unwrap();
+    // By the real clock, the records of the fixtures have expired.
+    let open = || Store::options().clock(ManualClock::new(1_700_000_000_000)).open(dir).unwrap();
+    let store = open();
     let found = store.recovery_report();
     assert_eq!(found.clean, clean);
     assert!(found.unreadable_files.is_empty(), "{found}");
@@ -170,7 +172,7 @@ fn opens(dir: &Path, clean: bool) {
         partition.append([record], Some(end), Acks::All).unwrap();
     }
     store.close().unwrap();
-    let store = Store::open(dir).unwrap();
+    let store = open();
     assert!(store.recovery_report().clean);
     holds(&store, 1);
 }
@@ -192,7 +194,7 @@ fn a_store_written_by_0_1_opens_for_ever() {
 
 /// The program that made the fixtures. It writes only to the directory in `LOGSTEAD_FIXTURES`.
 mod make {
-    use logstead::{Compression, ManualClock, Producer, ProducerConfig, SimDisk, StoreOptions, TopicConfig};
+    use logstead::{Compression, Producer, ProducerConfig, SimDisk, StoreOptions, TopicConfig};
 
     use super::*;
 

@@ -4,9 +4,9 @@
 use std::io::Read;
 
 use logstead::stream::{self, Builder, JoinWithin, Tumbling};
-use logstead::{Acks, ErrorKind, Record, SimDisk, Store, TopicConfig};
+use logstead::{Acks, ErrorKind, ManualClock, Record, SimDisk, Store, TopicConfig};
 
-use super::{count, once, run, send, values};
+use super::{DIR, count, once, run, send, values};
 
 fn app() -> Builder {
     counting(false)
@@ -59,7 +59,8 @@ fn unpack(fixture: &[u8], folder: &str) -> SimDisk {
 
 /// Returns a store with the topics, records and offsets of this text. Its first line is a comment.
 pub(super) fn load(text: &str) -> Store {
-    let store = Store::in_memory().unwrap();
+    // The records are from 1970, and the changelogs of windows have a retention of about a day.
+    let store = Store::options().disk(&SimDisk::in_memory()).clock(ManualClock::new(0)).open(DIR).unwrap();
     let bytes = |hex: &str| -> Vec<u8> {
         (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
     };
