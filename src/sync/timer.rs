@@ -113,6 +113,12 @@ impl TaskWaker {
         self.notify();
     }
 
+    /// Returns false if the task has announced a sleep, and was not woken since.
+    #[cfg(test)]
+    pub(crate) fn is_awake(&self) -> bool {
+        self.wakes_at.load(Ordering::SeqCst) == 0
+    }
+
     fn notify(&self) {
         if let Some((task, deadline)) = self.end_sleep() {
             task.queue.run_early(deadline);

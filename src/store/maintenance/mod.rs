@@ -11,6 +11,8 @@ mod full;
 mod index;
 mod reopen;
 pub(super) mod retention;
+#[cfg(test)]
+mod tests;
 pub(super) mod threads;
 
 use std::time::{Duration, Instant};
