@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use logstead::stream::{AppConfig, Builder, Hopping, JoinWithin, Running, Session, Tumbling, Windowed};
 use logstead::{ErrorKind, OnError, Record, SimDisk, Store, TopicConfig};
 
-use super::{DIR, caught_up, send, store, values};
+use super::{DIR, caught_up, run, send, store, values};
 
 /// Counts the words of all lines, which needs another partition for each word than for its line.
 fn words() -> Builder {
@@ -247,4 +247,19 @@ fn a_named_table_after_suppress_has_the_rows_that_were_emitted() {
     }
     let rows = driver.table::<Windowed<String>, u64>("closed").unwrap().rows().unwrap();
     assert_eq!(Vec::from_iter(rows.iter().map(|row| (row.key.start, row.value))), [(0, 2)]);
+}
+
+#[test]
+fn each_record_of_a_split_stream_goes_to_the_first_branch_that_takes_it() {
+    let store = store(&[("in", 1), ("long", 1), ("with-a", 1), ("rest", 1)]);
+    send(&store, "in", &[("k", "banana", 1), ("k", "fig", 2), ("k", "pear", 3), ("k", "cherry", 4)]);
+    let app = Builder::new("app");
+    let fruits = app.stream::<String, String>("in").split();
+    fruits.branch(|_, name| name.len() > 4).to("long");
+    fruits.branch(|_, name| name.contains('a')).to("with-a");
+    fruits.rest().to("rest");
+    run(app, &store, AppConfig::default()).stop().unwrap();
+    assert_eq!(values(&store, "long")["k"], ["banana", "cherry"]);
+    assert_eq!(values(&store, "with-a")["k"], ["pear"]);
+    assert_eq!(values(&store, "rest")["k"], ["fig"]);
 }
