@@ -11,9 +11,10 @@
 mod cases;
 
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
 use logstead::{
@@ -229,6 +230,52 @@ pub(crate) fn in_parallel(count: usize, work: impl Fn(usize) + Sync) {
             });
         }
     });
+}
+
+/// The file in which Linux shows the state of a thread.
+#[derive(Debug)]
+pub(crate) struct ThreadState(PathBuf);
+
+impl ThreadState {
+    /// Returns `None` on other systems.
+    pub(crate) fn of_this_thread() -> Option<ThreadState> {
+        let own = std::fs::read_link("/proc/thread-self").ok()?;
+        Some(ThreadState(Path::new("/proc").join(own).join("stat")))
+    }
+
+    /// Returns `None` if the thread has ended.
+    pub(crate) fn is_asleep(&self) -> Option<bool> {
+        let text = std::fs::read_to_string(&self.0).ok()?;
+        Some(text.rsplit_once(") ")?.1.starts_with('S'))
+    }
+}
+
+/// A blocking call in a thread of its own. A test with it fails, and does not hang, if the call never returns.
+pub(crate) struct Caller<T>(mpsc::Receiver<T>);
+
+impl<T: Send + 'static> Caller<T> {
+    /// Starts the call, and returns when it waits or has ended. Only Linux shows that, so elsewhere it returns at once.
+    pub(crate) fn start(call: impl FnOnce() -> T + Send + 'static) -> Caller<T> {
+        let (tell_state, state) = mpsc::channel();
+        let (tell_result, result) = mpsc::channel();
+        std::thread::spawn(move || {
+            tell_state.send(ThreadState::of_this_thread()).unwrap();
+            // The test may have failed already.
+            let _ = tell_result.send(call());
+        });
+        if let Some(state) = state.recv().unwrap() {
+            while state.is_asleep() == Some(false) {
+                std::thread::park_timeout(Duration::from_micros(200));
+            }
+        }
+        Caller(result)
+    }
+
+    /// Waits for the result.
+    #[track_caller]
+    pub(crate) fn finish(self) -> T {
+        self.0.recv_timeout(Duration::from_secs(120)).expect("the call has panicked, or is never woken")
+    }
 }
 
 /// For each crash point, the numbers of the disk states that no earlier point with the same `kind` has. They

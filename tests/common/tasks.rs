@@ -1,4 +1,7 @@
-//! The smallest executor for async tasks, so that tests and benchmarks need no runtime.
+//! The smallest executors for async tasks, so that tests and benchmarks need no runtime.
+//!
+//! They poll a future again only after it was woken. A test that polls in a loop, or after a pause, passes although a
+//! real runtime would leave the task asleep for ever.
 
 // Each program uses only a part of this module.
 #![allow(dead_code)]
@@ -7,6 +10,9 @@ use std::pin::Pin;
 use std::sync::{Arc, mpsc};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
+
+/// Long enough for the slowest machine. Only a lost wake-up takes this long.
+const HANG: Duration = Duration::from_secs(120);
 
 /// Sends the number of its task when that is woken.
 struct Ready(usize, mpsc::Sender<usize>);
@@ -29,7 +35,7 @@ pub(crate) fn run_all<F: Future>(tasks: impl IntoIterator<Item = F>) -> Vec<F::O
     let mut tasks: Vec<_> = tasks.into_iter().enumerate().map(start).collect();
     let mut left = tasks.len();
     while left > 0 {
-        let number = ready.recv_timeout(Duration::from_secs(120)).expect("a task is never woken");
+        let number = ready.recv_timeout(HANG).expect("a task is never woken");
         if let (task, waker, output @ None) = &mut tasks[number]
             && let Poll::Ready(done) = task.as_mut().poll(&mut Context::from_waker(waker))
         {
@@ -44,7 +50,82 @@ pub(crate) fn block_on<F: Future>(task: F) -> F::Output {
     run_all([task]).remove(0)
 }
 
-/// Polls a future, and returns its result if it is done.
+/// A future that the test runs step by step.
+///
+/// Each poll gets a new waker, and only the last one counts. That is all a runtime promises, because a future may move
+/// to another task.
+pub(crate) struct Task<F> {
+    future: Pin<Box<F>>,
+    wakes: mpsc::Receiver<usize>,
+    is_woken: bool,
+}
+
+impl<F: Future> Task<F> {
+    /// Creates a task that has not been polled yet.
+    pub(crate) fn new(future: F) -> Task<F> {
+        Task { future: Box::pin(future), wakes: mpsc::channel().1, is_woken: true }
+    }
+
+    /// Polls a future once, and checks that it has to wait.
+    #[track_caller]
+    pub(crate) fn pending(future: F) -> Task<F> {
+        let mut task = Task::new(future);
+        assert!(task.step().is_none(), "the future does not have to wait");
+        task
+    }
+
+    pub(crate) fn is_woken(&mut self) -> bool {
+        self.is_woken |= self.wakes.try_recv().is_ok();
+        self.is_woken
+    }
+
+    /// Polls the future once if it was woken, and returns its result if it is done.
+    pub(crate) fn step(&mut self) -> Option<F::Output> {
+        if !self.is_woken() {
+            return None;
+        }
+        let (sender, wakes) = mpsc::channel();
+        self.wakes = wakes;
+        self.is_woken = false;
+        let waker = Waker::from(Arc::new(Ready(0, sender)));
+        match self.future.as_mut().poll(&mut Context::from_waker(&waker)) {
+            Poll::Ready(done) => Some(done),
+            Poll::Pending => None,
+        }
+    }
+
+    /// Polls the future for as long as it is woken, and returns its result if it is done. It does not wait.
+    pub(crate) fn run(&mut self) -> Option<F::Output> {
+        while self.is_woken() {
+            if let Some(done) = self.step() {
+                return Some(done);
+            }
+        }
+        None
+    }
+
+    /// Waits until another thread has woken the task.
+    #[track_caller]
+    pub(crate) fn wait_for_wake(&mut self) {
+        if !self.is_woken() {
+            self.wakes.recv_timeout(HANG).expect("a task is never woken");
+            self.is_woken = true;
+        }
+    }
+
+    /// Waits for the result.
+    #[track_caller]
+    pub(crate) fn finish(mut self) -> F::Output {
+        loop {
+            self.wait_for_wake();
+            if let Some(done) = self.step() {
+                return done;
+            }
+        }
+    }
+}
+
+/// Polls a future with a waker that does nothing. A future that is polled again belongs in a [`Task`].
 pub(crate) fn poll<F: Future>(future: Pin<&mut F>) -> Option<F::Output> {
     match future.poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(done) => Some(done),

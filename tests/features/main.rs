@@ -9,6 +9,8 @@
 
 #[path = "../common/mod.rs"]
 mod common;
+#[path = "../common/tasks.rs"]
+mod tasks;
 
 mod encryption;
 mod events;

@@ -1,6 +1,7 @@
 //! Readers and archivers do not read the files of idle partitions, and still miss no change.
 
-use std::task::{Context, Poll, Wake, Waker};
+use std::cell::RefCell;
+use std::future::poll_fn;
 use std::time::{Duration, Instant};
 
 use logstead::admin::Maintenance;
@@ -8,6 +9,7 @@ use logstead::archive::{ArchiveConfig, Directory};
 use logstead::{Acks, Consumer, ConsumerConfig, ErrorKind, IsolationLevel, Record, Store, TopicConfig};
 
 use crate::common::ran_alone;
+use crate::tasks::Task;
 
 const PARTITIONS: u32 = 100;
 const HANG: Duration = Duration::from_secs(60);
@@ -214,28 +216,15 @@ fn a_partition_with_uncommitted_records_does_not_become_idle() {
 
 #[test]
 fn idle_partitions_wake_a_task_and_show_new_partitions_and_a_replaced_topic() {
-    struct Task(std::sync::mpsc::Sender<()>);
-    impl Wake for Task {
-        fn wake(self: std::sync::Arc<Self>) {
-            let _ = self.0.send(());
-        }
-    }
     for level in crate::common::every_nth(LEVELS, 2, 1) {
         let mut pair = Pair::new(PARTITIONS, level);
-        let (woken, wakes) = std::sync::mpsc::channel();
-        let waker = Waker::from(std::sync::Arc::new(Task(woken)));
-        let mut context = Context::from_waker(&waker);
-        // Parks the task, makes a change, and returns the first result of a poll that follows a wake-up.
-        let mut result_after = |pair: &mut Pair, change: &dyn Fn(&Pair)| {
+        // Parks a task, makes a change, and returns the first result of a poll that follows a wake-up.
+        let result_after = |pair: &mut Pair, change: &dyn Fn(&Pair)| {
             pair.become_idle();
-            assert!(pair.consumer.poll_ready(&mut context).is_pending());
-            change(pair);
-            loop {
-                wakes.recv_timeout(HANG).unwrap();
-                if let Poll::Ready(result) = pair.consumer.poll_ready(&mut context) {
-                    return result.map(|records| records.len());
-                }
-            }
+            let pair = RefCell::new(pair);
+            let task = Task::pending(poll_fn(|cx| pair.borrow_mut().consumer.poll_ready(cx)));
+            change(&pair.borrow());
+            task.finish().map(|records| records.len())
         };
         assert_eq!(result_after(&mut pair, &|pair| pair.append(7, Acks::All)).unwrap(), 1);
         let grow = |pair: &Pair| {

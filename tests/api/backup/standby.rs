@@ -11,6 +11,7 @@ use logstead::{
 };
 
 use crate::common::{self, Random, manual, prove, seed, soak, value};
+use crate::tasks::Task;
 
 const DATA: &str = "/s/data";
 const COPY: &str = "/b/copy";
@@ -277,12 +278,6 @@ fn while_a_checkpoint_is_updated_its_reader_sees_a_consistent_prefix() {
 
 #[test]
 fn a_task_that_waits_for_records_of_a_checkpoint_is_woken_by_its_refresh() {
-    struct Task(std::sync::mpsc::Sender<()>);
-    impl std::task::Wake for Task {
-        fn wake(self: std::sync::Arc<Self>) {
-            let _ = self.0.send(());
-        }
-    }
     for (name, durability) in
         [("t", Durability::Disk), ("t", Durability::PageCache), ("keys", Durability::Disk)]
     {
@@ -296,8 +291,6 @@ fn a_task_that_waits_for_records_of_a_checkpoint_is_woken_by_its_refresh() {
         let mut consumer = reader.consumer().unwrap();
         consumer.assign_all([name]).unwrap();
         consumer.seek_to_end().unwrap();
-        let (woken, wakes) = std::sync::mpsc::channel();
-        let waker = std::task::Waker::from(std::sync::Arc::new(Task(woken)));
         let mut next = 20;
         // First the last segment grows. Then new segments follow, and the topic with keys is compacted.
         for count in [1, 30, 30] {
@@ -306,20 +299,13 @@ fn a_task_that_waits_for_records_of_a_checkpoint_is_woken_by_its_refresh() {
                 source.compact_now(name).unwrap();
             }
             let end = partition.try_high_watermark().unwrap();
-            let mut context = std::task::Context::from_waker(&waker);
-            let mut refreshed = false;
-            while next < end {
-                match consumer.poll_ready(&mut context) {
-                    std::task::Poll::Ready(records) => next = records.unwrap().next_offset().unwrap(),
-                    std::task::Poll::Pending if refreshed => {
-                        wakes.recv_timeout(Duration::from_secs(20)).unwrap();
-                    }
-                    std::task::Poll::Pending => {
-                        source.checkpoint(&copy).unwrap();
-                        refreshed = true;
-                    }
+            let read_all = Task::pending(async {
+                while next < end {
+                    next = consumer.recv_async().await.unwrap().next_offset().unwrap();
                 }
-            }
+            });
+            source.checkpoint(&copy).unwrap();
+            read_all.finish();
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Tests what consumers guarantee beyond returning every record once.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::future::poll_fn;
 use std::sync::{Arc, mpsc};
-use std::task::{Context, Poll, Wake};
+use std::task::{Context, Wake};
 use std::time::{Duration, Instant};
 
 use logstead::{
@@ -11,6 +11,7 @@ use logstead::{
 };
 
 use crate::common::ran_alone;
+use crate::tasks::Task;
 
 /// A topic with `per_partition` records in each partition, each committed in a batch of its own.
 fn filled(partitions: u32, per_partition: i64) -> (Store, Topic) {
@@ -220,34 +221,18 @@ fn the_last_records_can_be_read_without_the_others() {
     assert_eq!(offsets(99), [0, 1, 2, 3, 4]);
 }
 
-/// Counts how often a runtime would be told to poll again.
-#[derive(Default)]
-struct Counter(AtomicUsize);
-
-impl Wake for Counter {
-    fn wake(self: Arc<Self>) {
-        self.0.fetch_add(1, Ordering::SeqCst);
-    }
-}
-
 #[test]
 fn a_task_is_woken_when_there_is_more() {
     let (store, topic) = filled(1, 0);
     let mut consumer = reader(&store, ConsumerConfig::default());
-    let counter = Arc::new(Counter::default());
-    let waker = Arc::clone(&counter).into();
-    let mut cx = Context::from_waker(&waker);
-    assert!(consumer.poll_ready(&mut cx).is_pending());
-    assert_eq!(counter.0.load(Ordering::SeqCst), 0);
+    let waker = consumer.waker();
+    let mut task = Task::pending(poll_fn(|cx| consumer.poll_ready(cx)));
+    assert!(!task.is_woken());
     append(&topic, 0, 0);
-    assert_eq!(counter.0.load(Ordering::SeqCst), 1);
-    let Poll::Ready(records) = consumer.poll_ready(&mut cx) else { panic!("woken for nothing") };
-    assert_eq!(records.unwrap().len(), 1);
-    assert!(consumer.poll_ready(&mut cx).is_pending());
-    consumer.waker().wake();
-    assert!(
-        matches!(consumer.poll_ready(&mut cx), Poll::Ready(Err(e)) if matches!(e.kind(), ErrorKind::Woken))
-    );
+    assert_eq!(task.step().unwrap().unwrap().len(), 1);
+    let mut task = Task::pending(consumer.recv_async());
+    waker.wake();
+    assert!(matches!(task.step().unwrap().unwrap_err().kind(), ErrorKind::Woken));
 }
 
 #[test]

@@ -1,10 +1,13 @@
 //! Tests of consumer groups through the public API: the numbered cases N16 to N27, the results of N1 to N15,
 //! and what Kafka's tests do not cover: threads, tasks, crashes and damage.
 
+use std::cell::RefCell;
 use std::collections::BTreeSet;
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
-use std::task::{Context, Poll, Wake};
+use std::task::{Context, Wake};
 use std::time::Duration;
 
 use logstead::{
@@ -13,6 +16,9 @@ use logstead::{
     PartitionIndex, ProducerConfig, RebalanceListener, Record, RecoveryEvent, ResetTo, Result, SimDisk,
     Store, StoreOptions, TopicConfig, TopicPartition,
 };
+
+use crate::common::Caller;
+use crate::tasks::{Task, poll_and_drop};
 
 const OFFSETS: &str = "__consumer_offsets";
 const DIR: &str = "/s";
@@ -361,31 +367,128 @@ fn a_stalled_member_is_removed_in_the_background() {
 
 #[test]
 fn a_task_in_a_group_is_woken_too() {
-    #[derive(Default)]
-    struct Flag(AtomicUsize);
-    impl Wake for Flag {
-        fn wake(self: Arc<Self>) {
-            self.0.fetch_add(1, Ordering::SeqCst);
-        }
-    }
     let bench = Bench::new();
-    let mut a = bench.member();
-    let flag = Arc::new(Flag::default());
-    let waker = Arc::clone(&flag).into();
-    let mut cx = Context::from_waker(&waker);
-    assert!(a.poll_ready(&mut cx).is_pending());
-    assert_eq!(owned(&a).len(), 4);
+    let a = RefCell::new(bench.member());
+    let mut task = Task::pending(poll_fn(|cx| a.borrow_mut().poll_ready(cx)));
+    assert_eq!(owned(&a.borrow()).len(), 4);
     bench.pass(100_000);
     let mut b = bench.member();
     poll(&mut b);
-    assert_eq!(flag.0.load(Ordering::SeqCst), 1);
-    assert!(a.poll_ready(&mut cx).is_pending(), "it slept for long and is a member all the same");
-    assert_eq!(owned(&a).len(), 2);
-    let taken = (0..4).find(|p| owned(&a).contains(p)).unwrap();
+    assert!(task.step().is_none(), "it slept for long and is a member all the same");
+    assert_eq!(owned(&a.borrow()).len(), 2);
+    let taken = owned(&a.borrow()).into_iter().next().unwrap();
     bench.fill("t", taken, 1);
-    assert_eq!(flag.0.load(Ordering::SeqCst), 2);
-    let Poll::Ready(records) = a.poll_ready(&mut cx) else { panic!("a record is there") };
-    assert_eq!(places(&records.unwrap()), [(taken, 0)]);
+    assert_eq!(places(&task.step().unwrap().unwrap()), [(taken, 0)]);
+}
+
+#[test]
+fn a_task_that_waits_for_the_partitions_of_another_member_is_woken_whatever_frees_them() {
+    type Release = fn(&Bench, &mut Consumer);
+    let releases: [(&str, Release); 6] = [
+        ("a poll", |_, owner| drop(poll(owner))),
+        ("leaving", |_, owner| owner.unsubscribe().unwrap()),
+        ("maintenance", |bench, _| {
+            bench.pass(2_000);
+            bench.store.maintain().unwrap();
+        }),
+        ("a late commit", |bench, owner| {
+            bench.pass(2_000);
+            assert_eq!(kind(owner.commit_offsets([("t", 0, 1)])), "RemovedFromGroup");
+        }),
+        ("a late commit of nothing", |bench, owner| {
+            bench.pass(2_000);
+            assert_eq!(kind(owner.commit_offsets([("t", 0, 0); 0])), "RemovedFromGroup");
+        }),
+        ("a late transaction", |bench, owner| {
+            let metadata = owner.group_metadata().unwrap();
+            let txn = bench.store.producer().unwrap().begin().unwrap();
+            txn.commit_offsets_of(&metadata, [("t", 0, 1)]).unwrap();
+            bench.pass(2_000);
+            assert!(txn.commit().is_err());
+        }),
+    ];
+    for (name, release) in releases {
+        let bench = Bench::new();
+        for partition in 0..4 {
+            bench.fill("t", partition, 1);
+        }
+        let mut owner = bench.member();
+        assert_eq!(poll(&mut owner).len(), 4);
+        let mut next = bench.member();
+        let mut task = Task::pending(next.recv_async());
+        assert!(task.run().is_none());
+        release(&bench, &mut owner);
+        assert!(task.run().is_some_and(|records| records.is_ok()), "{name}");
+    }
+}
+
+#[test]
+fn a_task_without_partitions_is_woken_when_the_owner_leaves() {
+    let bench = Bench::new();
+    bench.store.create_topic("one", TopicConfig::default()).unwrap();
+    let [mut owner, mut standby] = [(); 2].map(|()| {
+        let mut consumer = bench.group().consumer_with(config()).unwrap();
+        consumer.subscribe(["one"]).unwrap();
+        poll(&mut consumer);
+        consumer
+    });
+    bench.fill("one", 0, 1);
+    assert_eq!(poll(&mut owner).len(), 1);
+    let mut task = Task::pending(standby.recv_async());
+    assert!(task.run().is_none());
+    drop(owner);
+    assert_eq!(task.run().unwrap().unwrap().len(), 1);
+}
+
+#[test]
+fn a_task_is_woken_when_another_consumer_takes_its_instance_id() {
+    let bench = Bench::new();
+    let [mut old, mut new] = [(); 2].map(|()| member(&bench.group(), config().group_instance_id("a")));
+    let mut task = Task::pending(old.recv_async());
+    assert!(task.run().is_none());
+    poll(&mut new);
+    assert_eq!(kind(task.run().unwrap()), "FencedInstance");
+    drop(task);
+    assert_eq!(kind(old.poll(Duration::ZERO)), "FencedInstance", "it does not take the id back");
+}
+
+#[test]
+fn a_task_that_waits_for_the_assignor_of_another_member_takes_over_if_that_panics() {
+    /// Its first call tells the test, waits until the test has dropped its sender, and panics.
+    struct Failing(Mutex<Option<(mpsc::Sender<()>, mpsc::Receiver<()>)>>);
+    impl Assignor for Failing {
+        fn name(&self) -> &str {
+            "failing"
+        }
+
+        fn assign(&self, group: &GroupSpec) -> Vec<Vec<PartitionIndex>> {
+            let first_call = self.0.lock().unwrap().take();
+            if let Some((tell_start, held)) = first_call {
+                tell_start.send(()).unwrap();
+                // This prints no message.
+                resume_unwind(Box::new(held.recv()));
+            }
+            AssignmentStrategy::Range.assign(group)
+        }
+    }
+    let bench = Bench::new();
+    for partition in 0..4 {
+        bench.fill("t", partition, 1);
+    }
+    let (tell_start, has_started) = mpsc::channel();
+    let (hold, held) = mpsc::channel();
+    let group = bench.group().assignor(Failing(Mutex::new(Some((tell_start, held)))));
+    let [mut first, mut second] = [(); 2].map(|()| member(&group, config()));
+    let first = Caller::start(move || {
+        let _ = catch_unwind(AssertUnwindSafe(|| first.poll(Duration::ZERO)));
+        first
+    });
+    has_started.recv().unwrap();
+    let mut task = Task::pending(second.recv_async());
+    assert!(task.run().is_none());
+    drop(hold);
+    let _still_a_member = first.finish();
+    assert_eq!(task.run().unwrap().unwrap().len(), 2);
 }
 
 #[test]
@@ -949,6 +1052,35 @@ fn offsets_expire_only_for_topics_without_a_subscription() {
 }
 
 #[test]
+fn no_offset_expires_while_damage_may_hide_a_later_commit() {
+    let mut bench = Bench::new();
+    bench.fill("t", 0, 9);
+    for offset in [3, 4] {
+        bench.group().commit_offsets([("t", 0, offset)]).unwrap();
+    }
+    bench.store.clone().close().unwrap();
+    let log = format!("{DIR}/{OFFSETS}-0/00000000000000000000.log");
+    let last_byte = bench.disk.read_file(&log).unwrap().len() as u64 - 1;
+    bench.disk.rot(&log, last_byte, 1).unwrap();
+    bench.store = options(&bench.clock).disk(&bench.disk).offsets_retention_minutes(60).open(DIR).unwrap();
+    bench.pass(70 * 60_000);
+    // It may report the damage.
+    let _ = bench.store.maintain();
+    assert_eq!(kind(bench.member().committed([("t", 0)])), "OffsetsDamaged");
+}
+
+#[test]
+fn a_closed_store_refuses_even_a_commit_that_changes_nothing() {
+    let bench = Bench::new();
+    bench.fill("t", 0, 1);
+    let mut a = bench.member();
+    poll(&mut a);
+    a.commit().unwrap();
+    bench.store.clone().close().unwrap();
+    assert_eq!(kind(a.commit()), "Closed");
+}
+
+#[test]
 fn after_a_restart_a_group_has_no_members() {
     let mut bench = Bench::new();
     bench.fill("t", 0, 2);
@@ -1439,8 +1571,7 @@ fn an_automatic_commit_is_made_also_while_the_consumer_waits() {
     assert_eq!(bench.committed(0), Some(3));
 
     bench.fill("t", 0, 2);
-    let mut task = std::task::Context::from_waker(std::task::Waker::noop());
-    assert!(a.poll_ready(&mut task).is_ready() && a.poll_ready(&mut task).is_pending());
+    assert!(poll_and_drop(a.recv_async()).is_some() && poll_and_drop(a.recv_async()).is_none());
     assert_eq!(bench.committed(0), Some(5));
 }
 

@@ -10,7 +10,8 @@ use logstead::{
     IsolationLevel, ManualClock, Record, Result, SimDisk, Store, TopicConfig, Transaction,
 };
 
-use crate::common::manual;
+use crate::common::{Caller, manual};
+use crate::tasks::Task;
 
 const NOW_MS: u64 = 1_800_000_000_000;
 
@@ -427,39 +428,28 @@ fn a_reader_of_whole_topics_gets_added_partitions() {
 fn a_waiting_poll_finds_an_added_partition() {
     let bench = Bench::new(1);
     let read_only = Store::options().disk(&bench.disk).open_read_only("/s").unwrap();
-    std::thread::scope(|scope| {
-        for store in [&bench.store, &read_only] {
-            let mut consumer = store.consumer().unwrap();
-            consumer.assign_all(["t"]).unwrap();
-            scope.spawn(move || assert_eq!(consumer.poll(Duration::from_secs(120)).unwrap().len(), 1));
-        }
-        bench.grow(2);
-        bench.fill(1, 1);
+    let polls = [&bench.store, &read_only].map(|store| {
+        let mut consumer = store.consumer().unwrap();
+        consumer.assign_all(["t"]).unwrap();
+        assert_eq!(poll(&mut consumer), []);
+        Caller::start(move || consumer.poll(Duration::MAX).unwrap().len())
     });
+    bench.grow(2);
+    bench.fill(1, 1);
+    assert_eq!(polls.map(Caller::finish), [1, 1]);
 }
 
 #[test]
 fn a_waiting_task_is_woken_for_an_added_partition() {
-    struct Task(std::sync::mpsc::Sender<()>);
-    impl std::task::Wake for Task {
-        fn wake(self: std::sync::Arc<Self>) {
-            let _ = self.0.send(());
-        }
-    }
     for is_read_only in [false, true] {
         let bench = Bench::new(1);
         let read_only = Store::options().disk(&bench.disk).open_read_only("/s").unwrap();
         let mut consumer = if is_read_only { &read_only } else { &bench.store }.consumer().unwrap();
         consumer.assign_all(["t"]).unwrap();
-        let (tell, woken) = std::sync::mpsc::channel();
-        let waker = std::sync::Arc::new(Task(tell)).into();
-        let mut poll =
-            || consumer.poll_ready(&mut std::task::Context::from_waker(&waker)).map(|r| r.unwrap().len());
-        assert!(poll().is_pending());
+        let task = Task::pending(consumer.recv_async());
         bench.grow(2);
         bench.fill(1, 1);
-        let polled = std::iter::from_fn(|| woken.recv_timeout(Duration::from_secs(60)).ok()).map(|()| poll());
-        assert_eq!({ polled }.find(std::task::Poll::is_ready), Some(std::task::Poll::Ready(1)));
+        assert_eq!(task.finish().unwrap().len(), 1);
     }
 }
 

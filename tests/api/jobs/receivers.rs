@@ -1,27 +1,16 @@
 //! Jobs that the program's own threads and tasks receive.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
 use logstead::{Clock, ErrorKind, Job, OnError, OrderBy, PoolConfig, ProducerConfig, Record, TopicConfig};
 
 use super::{PATIENCE, SECOND, World, next, number, ready, until, until_buffered};
 use crate::common::{Random, cases, seed, telling};
-use crate::tasks::{block_on, poll, run_all};
+use crate::tasks::{Task, block_on};
 
 fn by_key() -> PoolConfig {
     PoolConfig::default().order_by(OrderBy::Key).on_error(OnError::dead_letter("dead"))
-}
-
-struct Woken(AtomicBool);
-
-impl Wake for Woken {
-    fn wake(self: Arc<Self>) {
-        self.0.store(true, Ordering::SeqCst);
-    }
 }
 
 /// Futures are made, polled only when they were woken, and dropped at random, and jobs end in every way.
@@ -47,20 +36,14 @@ fn walk(seed: u64) {
                 && held.iter().all(|job| number(job.record()) != n)
         };
         match random.below(10) {
-            0..=1 if futures.len() < 4 => {
-                futures.push((Box::pin(jobs.recv_async()), Arc::new(Woken(true.into()))))
-            }
+            0..=1 if futures.len() < 4 => futures.push(Task::new(jobs.recv_async())),
             2 if !futures.is_empty() => drop(futures.swap_remove(any % futures.len())),
             3..=6 if !futures.is_empty() => {
                 if open.keys().any(|n| may_begin(*n)) {
-                    until(|| futures.iter().any(|(_, woken)| woken.0.load(Ordering::SeqCst)));
+                    until(|| futures.iter_mut().any(Task::is_woken));
                 }
                 let at = any % futures.len();
-                let (future, woken) = &mut futures[at];
-                let waker = Waker::from(Arc::clone(woken));
-                if woken.0.swap(false, Ordering::SeqCst)
-                    && let Poll::Ready(job) = future.as_mut().poll(&mut Context::from_waker(&waker))
-                {
+                if let Some(job) = futures[at].step() {
                     let job = job.unwrap().unwrap();
                     let n = number(job.record());
                     assert!(may_begin(n) && job.attempt() == open[&n].0 + 1, "{job:?}");
@@ -89,7 +72,7 @@ fn walk(seed: u64) {
         }
     }
     block_on(jobs.stop_async()).unwrap();
-    assert!(run_all(futures.into_iter().map(|(future, _)| future)).iter().all(|end| matches!(end, Ok(None))));
+    assert!(futures.into_iter().all(|future| matches!(future.finish(), Ok(None))));
     assert_eq!(jobs.progress().handled, u64::from(RECORDS) - dead.len() as u64);
     assert_eq!(world.numbers("dead"), dead);
     assert_eq!(world.store.group("g").committed().unwrap()[0].1.offset, i64::from(RECORDS));
@@ -126,11 +109,12 @@ fn a_stop_waits_for_received_jobs_but_not_for_ever() {
     let world = World::new();
     world.send("t", 0..3);
     let jobs = world.jobs(by_key());
-    let (first, kept, mut stop) = (next(&jobs), next(&jobs), Box::pin(jobs.stop_async()));
-    assert!(poll(stop.as_mut()).is_none() && jobs.recv().unwrap().is_none());
+    let [first, kept] = [(); 2].map(|()| next(&jobs));
+    let stop = Task::pending(jobs.stop_async());
+    assert!(jobs.recv().unwrap().is_none());
     first.ack();
     world.run_until(|| jobs.progress().partitions.is_empty());
-    block_on(stop).unwrap();
+    stop.finish().unwrap();
     kept.ack();
     assert_eq!(number(next(&world.jobs(by_key())).record()), 1);
 }
@@ -211,4 +195,21 @@ fn a_job_can_send_to_its_own_full_queue() {
     assert!(producer.send(record).unwrap_err().is_full());
     block_on(job.send_async(&producer, record)).unwrap().wait().unwrap();
     assert!(producer.send(record).unwrap_err().is_full());
+}
+
+#[test]
+fn a_job_that_awaits_room_for_its_result_is_woken_by_the_reader_of_that_queue() {
+    let world = World::new();
+    let results = world.store.create_topic("results", TopicConfig::queue_for("reader", 2_000)).unwrap();
+    let producer = world.store.producer().unwrap();
+    let result = Record::to(&results).value(&[0; 1_500]);
+    producer.send_all([result]).unwrap();
+    world.send("t", 0..1);
+    let job = next(&world.jobs(by_key()));
+    let mut send = Task::pending(job.send_async(&producer, result));
+    world.store.maintain().unwrap();
+    assert!(send.run().is_none());
+    world.store.group("reader").commit_offsets([("results", 0, 1)]).unwrap();
+    world.store.maintain().unwrap();
+    assert_eq!(send.run().unwrap().unwrap().wait().unwrap().offset, 1);
 }

@@ -10,7 +10,7 @@ use logstead::{Clock, ManualClock, Record, SimDisk, TopicConfig};
 
 use super::{DIR, SECOND, World, next, number, until};
 use crate::common::manual;
-use crate::tasks::{block_on, poll};
+use crate::tasks::{Task, block_on};
 
 fn without_retries() -> PoolConfig {
     PoolConfig::default().order_by(OrderBy::Key).retries(0).on_error(OnError::Skip)
@@ -133,22 +133,10 @@ fn a_receiver_that_is_not_polled_delays_no_job() {
     let jobs = world.jobs(PoolConfig::default());
     let first = next(&jobs);
     assert_eq!(number_now(&jobs), None);
-    let mut neglected = pin!(jobs.recv_async());
-    assert!(poll(neglected.as_mut()).is_none());
-    // This one is polled again only if it is woken.
-    let second = block_on(async {
-        let mut waiting = pin!(jobs.recv_async());
-        let mut first = Some(first);
-        std::future::poll_fn(|cx| {
-            let polled = waiting.as_mut().poll(cx);
-            if let Some(first) = first.take() {
-                first.ack();
-            }
-            polled
-        })
-        .await
-    });
-    assert_eq!(number(second.unwrap().unwrap().record()), 1);
+    let _neglected = Task::pending(jobs.recv_async());
+    let waiting = Task::pending(jobs.recv_async());
+    first.ack();
+    assert_eq!(number(waiting.finish().unwrap().unwrap().record()), 1);
 }
 
 #[test]
@@ -175,4 +163,27 @@ fn a_dead_letter_that_waits_for_room_delays_no_retry() {
     assert_eq!(jobs.progress().dead_lettered, 0);
     world.store.group("operator").commit_offsets([("letters", 0, 1)]).unwrap();
     until(|| jobs.progress().dead_lettered == 1);
+}
+
+#[test]
+fn a_receiver_that_asks_for_a_job_is_woken_when_the_pool_has_read() {
+    let world = World::new();
+    let (hold, held) = std::sync::mpsc::channel::<()>();
+    let held = std::sync::Mutex::new(held);
+    let test = std::thread::current().id();
+    let group = world.store.group("g").from_beginning();
+    let mut consumer = group.consumer().unwrap();
+    // The thread of the pool waits in this function until the sender is dropped.
+    let is_wanted = move |topic: &str| {
+        if std::thread::current().id() != test {
+            let _ = held.lock().unwrap().recv();
+        }
+        topic == "t"
+    };
+    consumer.subscribe_matching(is_wanted).unwrap();
+    world.store.create_topic("new", TopicConfig::keep_all()).unwrap();
+    let jobs = group.jobs_with(consumer, PoolConfig::default()).unwrap();
+    let asking = Task::pending(jobs.try_recv_async());
+    drop(hold);
+    assert!(matches!(asking.finish().unwrap(), Received::NoneNow));
 }

@@ -12,6 +12,7 @@ use logstead::{
 };
 
 use crate::common::{self, in_parallel, manual, seed, soak, telling, value};
+use crate::tasks::Task;
 
 const STORE: &str = "/s/data";
 const BROKER: &str = "/k/data";
@@ -534,22 +535,13 @@ fn a_taken_topic_has_no_committed_offsets_of_a_deleted_one() {
 
 #[test]
 fn a_task_that_waits_for_a_topic_is_woken_when_it_is_taken() {
-    #[derive(Default)]
-    struct Woken(std::sync::atomic::AtomicBool);
-    impl std::task::Wake for Woken {
-        fn wake(self: std::sync::Arc<Self>) {
-            self.0.store(true, std::sync::atomic::Ordering::SeqCst);
-        }
-    }
     let disk = with_broker(2);
     let store = open(&disk, "/t/data");
     let mut consumer = store.group("g").consumer().unwrap();
     consumer.subscribe(["orders"]).unwrap();
-    let woken = std::sync::Arc::new(Woken::default());
-    let waker = std::task::Waker::from(std::sync::Arc::clone(&woken));
-    assert!(consumer.poll_ready(&mut std::task::Context::from_waker(&waker)).is_pending());
+    let mut task = Task::pending(consumer.recv_async());
     store.take_from_broker(BROKER, "orders", TopicConfig::default()).unwrap();
-    assert!(woken.0.load(std::sync::atomic::Ordering::SeqCst));
+    assert!(task.is_woken());
 }
 
 #[test]

@@ -12,6 +12,7 @@ use logstead::{
 };
 
 use crate::common;
+use crate::tasks::Task;
 
 const LONG: Duration = Duration::from_secs(20);
 
@@ -663,36 +664,23 @@ fn without_file_events_a_waiting_reader_checks_every_ten_milliseconds() {
 
 #[test]
 fn a_task_is_woken_by_the_thread_or_by_maintain() {
-    struct Task(std::sync::mpsc::Sender<()>);
-    impl std::task::Wake for Task {
-        fn wake(self: std::sync::Arc<Self>) {
-            let _ = self.0.send(());
-        }
-    }
     for maintenance in [Maintenance::Threads, Maintenance::Manual] {
         let mut writer = Writer::new(TopicConfig::default());
         let reader = Store::options().maintenance(maintenance).open_read_only(writer.dir()).unwrap();
         let mut consumer = consumer(&reader);
-        let (woken, wakes) = std::sync::mpsc::channel();
-        let waker = std::task::Waker::from(std::sync::Arc::new(Task(woken)));
-        let mut context = std::task::Context::from_waker(&waker);
         assert_eq!(reader.maintain().unwrap().next_due, None, "nobody waits");
         for number in 0..3 {
-            assert!(consumer.poll_ready(&mut context).is_pending());
+            let mut task = Task::pending(consumer.recv_async());
             let due = reader.maintain().unwrap().next_due;
             assert_eq!(due.is_some(), maintenance == Maintenance::Manual);
-            assert!(wakes.try_recv().is_err());
+            assert!(!task.is_woken());
             writer.append(1, Acks::All);
             if maintenance == Maintenance::Manual {
                 reader.maintain().unwrap();
             }
-            wakes.recv_timeout(LONG).unwrap();
-            match consumer.poll_ready(&mut context) {
-                std::task::Poll::Ready(records) => {
-                    assert_eq!(records.unwrap().iter().next().unwrap().offset(), number);
-                }
-                std::task::Poll::Pending => panic!("woken for nothing"),
-            }
+            task.wait_for_wake();
+            let records = task.step().expect("woken for nothing");
+            assert_eq!(records.unwrap().iter().next().unwrap().offset(), number);
         }
         // Dropping the consumer and the store ends the thread that watches the files.
         drop((consumer, reader));
@@ -701,12 +689,6 @@ fn a_task_is_woken_by_the_thread_or_by_maintain() {
 
 #[test]
 fn a_waiting_reader_finds_changes_without_file_events() {
-    struct Task(std::sync::mpsc::Sender<()>);
-    impl std::task::Wake for Task {
-        fn wake(self: std::sync::Arc<Self>) {
-            let _ = self.0.send(());
-        }
-    }
     for durability in [Durability::Disk, Durability::PageCache] {
         let mut writer = Writer::new(TopicConfig::default().durability(durability));
         writer.append(1, Acks::All);
@@ -733,11 +715,10 @@ fn a_waiting_reader_finds_changes_without_file_events() {
         let reader = writer.reader();
         let mut consumer = consumer(&reader);
         expect(&mut consumer, 0, 1);
-        let (woken, wakes) = std::sync::mpsc::channel();
-        let waker = std::task::Waker::from(std::sync::Arc::new(Task(woken)));
-        assert!(consumer.poll_ready(&mut std::task::Context::from_waker(&waker)).is_pending());
+        let mut task = Task::pending(consumer.recv_async());
         write(&after);
-        wakes.recv_timeout(LONG).unwrap();
+        task.wait_for_wake();
+        drop(task);
         expect(&mut consumer, 1, 2);
     }
 }

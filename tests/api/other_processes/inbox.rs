@@ -15,6 +15,7 @@ use logstead::{
 use tempfile::TempDir;
 
 use crate::common::{copy_dir, manual};
+use crate::tasks::Task;
 use crate::waiting::{PATIENCE, until};
 
 /// A program with an inbox and the topic `t`, and the inbox of another process.
@@ -555,4 +556,17 @@ fn keys_are_placed_again_if_the_topic_grows_while_their_request_waits() {
     });
     let expected = keys.map(|key| store.topic("t").unwrap().partition_for_key(key));
     assert_eq!(Vec::from_iter(receipts.iter().map(|receipt| receipt.partition)), expected);
+}
+
+#[test]
+fn a_forced_reset_wakes_the_member_that_waits_at_the_end() {
+    let (_dir, store, inbox) = start(Store::options());
+    send(&inbox, &["again"]).unwrap();
+    let group = store.group("g");
+    let mut member = group.consumer().unwrap();
+    member.subscribe(["t"]).unwrap();
+    let mut task = Task::pending(member.recv_async());
+    assert!(task.run().is_none());
+    inbox.force_reset(&group.plan_reset("t", ResetTo::Offset(0)).unwrap()).unwrap();
+    assert_eq!(texts(&task.finish().unwrap()), ["again"]);
 }

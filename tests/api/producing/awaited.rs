@@ -1,6 +1,6 @@
 //! Awaiting deliveries and the commits of transactions from async code, with the simplest possible executors.
 
-use std::future::Future;
+use std::future::{Future, poll_fn};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -13,7 +13,7 @@ use logstead::{
 };
 
 use crate::common::{Random, cases, seed, telling};
-use crate::tasks::{block_on, drop_after, poll_and_drop, run_all};
+use crate::tasks::{Task, block_on, drop_after, poll_and_drop, run_all};
 
 #[derive(Default)]
 struct Count(AtomicUsize);
@@ -107,15 +107,12 @@ fn a_task_is_woken_and_told_when_its_record_cannot_be_written_or_synced() {
         let options = Store::options().maintenance(Maintenance::Manual).clock(clock.clone()).disk(&disk);
         let store = options.open("/s").unwrap();
         let (topic, producer) = slow(&store, Acks::All);
-        let mut sent = producer.send(Record::to(&topic).value("v")).unwrap();
-        let count: Arc<Count> = Arc::default();
-        assert!(poll(&mut sent, &Arc::clone(&count).into()).is_pending());
+        let mut sent = Task::pending(producer.send(Record::to(&topic).value("v")).unwrap());
         disk.fail_nth(op, 1, FaultKind::Io, false);
         for _ in 0..3 {
             let _ = store.maintain();
         }
-        assert_eq!(count.0.load(Ordering::SeqCst), 1, "{op:?}");
-        let Poll::Ready(Err(error)) = poll(&mut sent, Waker::noop()) else { panic!("{op:?}: no error") };
+        let Some(Err(error)) = sent.step() else { panic!("{op:?}: no error") };
         assert!(!matches!(error.kind(), ErrorKind::TimedOut { .. }), "{error}");
     }
 }
@@ -319,8 +316,7 @@ fn a_member_that_has_dropped_its_future_must_poll_again_in_time() {
         store.maintain().unwrap();
         store.group("g").describe().unwrap().members.len()
     };
-    let mut future = Box::pin(consumer.recv_async());
-    assert!(crate::tasks::poll(future.as_mut()).is_none());
+    let future = Task::pending(consumer.recv_async());
     assert_eq!(members_later(), 1);
     drop(future);
     assert_eq!(members_later(), 0);
@@ -331,11 +327,12 @@ fn the_stream_of_a_consumer_ends_with_its_store() {
     use futures_core::Stream;
     let store = Store::in_memory().unwrap();
     store.create_topic("t", TopicConfig::keep_all()).unwrap();
-    store.producer().unwrap().send_all([Record::to("t"); 2]).unwrap();
     let mut consumer = store.group("g").from_beginning().consumer().unwrap();
     consumer.subscribe(["t"]).unwrap();
-    let mut next = || block_on(std::future::poll_fn(|cx| Pin::new(&mut consumer).poll_next(cx)));
-    assert_eq!(next().unwrap().unwrap().len(), 2);
+    let next = Task::pending(poll_fn(|cx| Pin::new(&mut consumer).poll_next(cx)));
+    store.producer().unwrap().send_all([Record::to("t"); 2]).unwrap();
+    assert_eq!(next.finish().unwrap().unwrap().len(), 2);
+    let next = Task::pending(poll_fn(|cx| Pin::new(&mut consumer).poll_next(cx)));
     store.close().unwrap();
-    assert!(next().is_none());
+    assert!(next.finish().is_none());
 }

@@ -1,14 +1,14 @@
 //! Appends, commands and subscriptions in async tasks.
 
 use std::future::poll_fn;
-use std::pin::{Pin, pin};
+use std::pin::Pin;
 
 use futures_core::Stream;
 use logstead::events::{Event, Expected, Query};
-use logstead::{ErrorKind, FaultKind, FaultOp, SimDisk};
+use logstead::{Error, ErrorKind, FaultKind, FaultOp, SimDisk};
 
 use super::room::{Room, book, open_manual, open_threaded};
-use super::tasks::{block_on, poll, poll_and_drop, run_all};
+use crate::tasks::{Task, block_on, poll_and_drop, run_all};
 
 fn happened() -> [Event; 1] {
     [Event::new("happened", "")]
@@ -25,18 +25,16 @@ fn no_task_syncs_and_one_sync_completes_them_all() {
     let rooms = events.aggregates::<Room>();
     events.append("first", 0, happened()).unwrap();
     let before = disk.counts().syncs;
-    let mut appends: Vec<_> =
-        (0..50).map(|_| Box::pin(sent(events.append_async("a", Expected::Any, happened())))).collect();
-    let mut late = pin!(events.append_async("a", 0, happened()));
-    let mut command = pin!(sent(rooms.command("room").once("r").run(book(1))));
-    assert!(appends.iter_mut().all(|append| poll(append.as_mut()).is_none()));
-    assert!(poll(late.as_mut()).is_none() && poll(command.as_mut()).is_none());
+    let append = |expected| Task::pending(sent(events.append_async("a", expected, happened())));
+    let mut appends = Vec::from_iter((0..50).map(|_| append(Expected::Any)));
+    let mut late = append(0.into());
+    let mut command = Task::pending(sent(rooms.command("room").once("r").run(book(1))));
     assert_eq!((disk.counts().syncs, events.last_position().unwrap()), (before, Some(0)));
 
     store.maintain().unwrap();
-    assert!(appends.iter_mut().map(|append| poll(append.as_mut()).unwrap().unwrap().start).eq(1..=50));
-    assert!(poll(late).unwrap().unwrap_err().is_conflict());
-    assert_eq!(poll(command).unwrap().unwrap().positions(), 51..52);
+    assert!(appends.iter_mut().map(|append| append.run().unwrap().unwrap().start).eq(1..=50));
+    assert!(late.run().unwrap().unwrap_err().is_conflict());
+    assert_eq!(command.run().unwrap().unwrap().positions(), 51..52);
     assert_eq!(open_manual(&disk.crash(1)).1.last_position().unwrap(), Some(51));
 }
 
@@ -120,10 +118,9 @@ fn an_awaited_subscription_stores_its_position_and_another_one_takes_over() {
     assert_eq!(block_on(first.next()).unwrap().unwrap().kind(), "two");
     assert_eq!(first.progress().position(), Some(1));
     {
-        let mut commit = pin!(sent(first.commit()));
-        assert!(poll(commit.as_mut()).is_none());
+        let mut commit = Task::pending(sent(first.commit()));
         store.maintain().unwrap();
-        poll(commit).unwrap().unwrap();
+        commit.run().unwrap().unwrap();
     }
     assert_eq!(open_manual(&disk.crash(1)).1.subscription_position("mail").unwrap(), Some(2));
     let tasks: [Pin<Box<dyn Future<Output = ()>>>; 2] = [
@@ -131,4 +128,27 @@ fn an_awaited_subscription_stores_its_position_and_another_one_takes_over() {
         Box::pin(async { drop(first) }),
     ];
     run_all(tasks);
+}
+
+#[test]
+fn a_waiting_subscription_gets_its_event_behind_thousands_of_others() {
+    let (_store, events) = open_manual(&SimDisk::new(1));
+    let mut feed = events.follow(Query::kinds(["rare"]), None).unwrap().into_async();
+    let mut next = Task::pending(feed.next());
+    events.append("a", 0, vec![Event::new("usual", ""); 2_000]).unwrap();
+    events.append("b", 0, [Event::new("rare", "")]).unwrap();
+    assert_eq!(next.run().unwrap().unwrap().unwrap().position(), 2_000);
+}
+
+#[test]
+fn a_waiting_transactional_subscription_is_woken_by_its_events() {
+    let (_store, events) = open_threaded();
+    let mut saga = events.subscribe("saga", Query::all()).unwrap().into_async();
+    let one = Task::pending(saga.next_transactional(|_, _| Ok::<_, Error>(())));
+    events.append("a", 0, happened()).unwrap();
+    assert!(one.finish().unwrap());
+    let batch = Task::pending(saga.next_batch_transactional(5, |_, _| Ok::<_, Error>(())));
+    events.append("a", 1, vec![Event::new("happened", ""); 2]).unwrap();
+    assert_eq!(batch.finish().unwrap(), 2);
+    assert_eq!(events.subscription_position("saga").unwrap(), Some(2));
 }

@@ -1,7 +1,6 @@
 //! Event types that change after events were stored: their forms, and the queries that name their kinds.
 
 use std::fmt::Debug;
-use std::pin::pin;
 use std::time::Duration;
 
 use logstead::codec::CodecError;
@@ -11,7 +10,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::room::open_manual;
-use super::tasks::poll;
+use crate::tasks::{Task, poll_and_drop};
 
 fn stored(event: Event) -> RecordedEvent {
     let (_store, events) = open_manual(&SimDisk::new(1));
@@ -241,11 +240,10 @@ fn a_condition_sees_an_earlier_kind_that_is_committed_or_only_written() {
     assert!(events.commit(unless("Welcomed")).unwrap_err().is_conflict());
     events.commit(unless("Withdrawn")).unwrap();
 
-    assert!(poll(pin!(events.append_async("t", 0, [Event::new("Revoked", "")]))).is_none());
-    let mut late = pin!(events.commit_async(unless("Withdrawn")));
-    assert!(poll(late.as_mut()).is_none());
+    assert!(poll_and_drop(events.append_async("t", 0, [Event::new("Revoked", "")])).is_none());
+    let mut late = Task::pending(events.commit_async(unless("Withdrawn")));
     store.maintain().unwrap();
-    assert!(poll(late).unwrap().unwrap_err().is_conflict());
+    assert!(late.run().unwrap().unwrap_err().is_conflict());
 }
 
 #[test]

@@ -1,6 +1,5 @@
 //! Commands with options, commands over queries, and appends that do more than add to one stream.
 
-use std::pin::pin;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Barrier, mpsc};
 use std::time::Duration;
@@ -9,7 +8,7 @@ use logstead::events::{Aggregates, Append, Command, Event, Events, Expected, Que
 use logstead::{Error, ErrorKind, SimDisk};
 
 use super::room::{Change, Failure, Room, book, open_manual, open_threaded};
-use super::tasks::{block_on, poll, run_all};
+use crate::tasks::{Task, block_on, poll_and_drop, run_all};
 
 fn command<'a>(rooms: &'a Aggregates<Room>, over_query: bool) -> Command<'a, Room> {
     if over_query { rooms.command_over(Query::kinds(["Booked"])) } else { rooms.command("room") }
@@ -87,10 +86,9 @@ fn a_command_whose_events_are_committed_succeeds_although_the_store_was_closed()
     for over_query in [false, true] {
         let (store, events) = open_manual(&SimDisk::new(1));
         let rooms = events.aggregates::<Room>();
-        let mut running = pin!(command(&rooms, over_query).run(book(1)));
-        assert!(poll(running.as_mut()).is_none());
+        let mut running = Task::pending(command(&rooms, over_query).run(book(1)));
         store.close().unwrap();
-        let outcome = poll(running).unwrap().unwrap();
+        let outcome = running.run().unwrap().unwrap();
         assert_eq!((&outcome.days[..], outcome.version()), (&[1][..], 1));
     }
 }
@@ -166,21 +164,17 @@ fn commands_of_threads_and_tasks_take_turns_and_are_decided_about_once() {
 fn a_dropped_or_panicking_command_passes_its_turn_on_and_a_thread_never_waits_for_its_own_task() {
     let (store, events) = open_manual(&SimDisk::new(1));
     let rooms = events.aggregates::<Room>();
-    let [mut first, mut second, mut third] =
-        [1, 2, 3].map(|day| Box::pin(rooms.command("room").run(book(day))));
-    assert!(
-        [&mut first, &mut second, &mut third].into_iter().all(|command| poll(command.as_mut()).is_none())
-    );
+    let [first, second, mut third] = [1, 2, 3].map(|day| Task::pending(rooms.command("room").run(book(day))));
     // The first has written, and the second is dropped just when it has got the turn.
     drop((first, second));
     store.maintain().unwrap();
-    assert!(poll(third.as_mut()).is_none());
+    assert!(third.run().is_none());
     assert_eq!(rooms.execute("room", book(4)).unwrap().days, [1, 3, 4]);
-    assert_eq!(poll(third.as_mut()).unwrap().unwrap().days, [1, 3]);
+    assert_eq!(third.run().unwrap().unwrap().days, [1, 3]);
 
     let panics = || rooms.execute("room", |_| -> Result<[Change; 0], Error> { panic!("a part of the test") });
     assert!(std::panic::catch_unwind(std::panic::AssertUnwindSafe(panics)).is_err());
-    assert!(poll(pin!(rooms.command("room").run(book(4)))).unwrap().is_err());
+    assert!(poll_and_drop(rooms.command("room").run(book(4))).unwrap().is_err());
 }
 
 #[test]
@@ -221,11 +215,10 @@ fn an_append_can_name_a_stream_twice_or_only_check() {
     assert!(events.commit(Append::new().unless(Query::stream("b"), 8)).unwrap().is_empty());
     assert!(events.commit(Append::new().unless(Query::stream("b"), 7)).unwrap_err().is_conflict());
     // A check succeeds only when the version that it has found is committed.
-    assert!(poll(pin!(events.append_async("a", 6, some(1)))).is_none());
-    let mut check = pin!(events.append_async("a", 7, []));
-    assert!(poll(check.as_mut()).is_none());
+    assert!(poll_and_drop(events.append_async("a", 6, some(1))).is_none());
+    let mut check = Task::pending(events.append_async("a", 7, []));
     store.maintain().unwrap();
-    assert_eq!(poll(check).unwrap().unwrap(), 13..13);
+    assert_eq!(check.run().unwrap().unwrap(), 13..13);
 }
 
 #[test]

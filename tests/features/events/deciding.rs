@@ -1,7 +1,6 @@
 //! What a command decides on and what that costs: committed events, several streams, and remembered states.
 
 use std::cell::Cell;
-use std::pin::pin;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 
@@ -11,7 +10,7 @@ use logstead::{Durability, Error, ErrorKind, SimDisk, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 
 use super::room::{Change, Failure, Room, book, open_manual, open_threaded};
-use super::tasks::{poll, poll_and_drop, run_all};
+use crate::tasks::{Task, poll_and_drop, run_all};
 
 thread_local!(static APPLIED: Cell<u64> = const { Cell::new(0) });
 
@@ -67,11 +66,10 @@ fn a_refusal_and_an_empty_decision_wait_for_the_request_that_was_dropped_before(
         };
         assert!(poll_and_drop(command().run(book(1))).is_none());
         let expired = |_: &Room| if refuses { Err(Failure::from("expired")) } else { Ok([]) };
-        let mut again = pin!(command().run(expired));
-        assert!(poll(again.as_mut()).is_none());
+        let mut again = Task::pending(command().run(expired));
         assert!(poll_and_drop(rooms.command("other room").run(expired)).is_some());
         store.maintain().unwrap();
-        assert!(poll(again).unwrap().unwrap().is_repeated());
+        assert!(again.run().unwrap().unwrap().is_repeated());
     }
 }
 
@@ -98,7 +96,7 @@ fn a_command_within_a_decision_with_the_priority_does_not_wait_for_one_that_give
     let (_store, events) = open_threaded();
     let stocks = events.aggregates::<Stock>();
     let take = |count| stocks.command("numbers").run(move |_| Ok::<_, Error>([Taken(count)]));
-    let mut rival = pin!(take(100));
+    let mut rival = Task::new(take(100));
     let mut decisions = 0;
     let decide = |_: &Stock| {
         decisions += 1;
@@ -107,7 +105,7 @@ fn a_command_within_a_decision_with_the_priority_does_not_wait_for_one_that_give
             thread::scope(|scope| scope.spawn(outdate).join().unwrap())?;
         } else {
             // The rival takes the turn of the stream, and keeps it while it waits for this decision.
-            thread::scope(|scope| drop(scope.spawn(|| assert!(poll(rival.as_mut()).is_none()))));
+            thread::scope(|scope| drop(scope.spawn(|| assert!(rival.step().is_none()))));
             // The first poll writes the event, unless the command has to wait.
             drop(poll_and_drop(take(1)));
         }
@@ -156,9 +154,8 @@ fn a_refusal_waits_for_what_was_written_to_another_stream() {
     let (store, events) = open_manual(&SimDisk::new(1));
     let (rooms, stocks) = (events.aggregates::<Room>(), events.aggregates::<Stock>());
     assert!(poll_and_drop(events.append_async("towels", 0, [Event::encode(&Taken(1))])).is_none());
-    let mut running = pin!(rooms.command("room").run_across(book_with_towels(&stocks, 1, 0)));
-    assert!(poll(running.as_mut()).is_none());
-    let outcome = (0..3).find_map(|_| store.maintain().ok().and_then(|_| poll(running.as_mut())));
+    let mut running = Task::pending(rooms.command("room").run_across(book_with_towels(&stocks, 1, 0)));
+    let outcome = (0..3).find_map(|_| store.maintain().ok().and_then(|_| running.run()));
     assert_eq!(outcome.unwrap().unwrap().days, [0]);
 }
 

@@ -1,14 +1,13 @@
 //! Subscriptions with a backlog: they stop, let other tasks run, and commit several events at once.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use logstead::events::{Event, Events, Query, RecordedEvent};
-use logstead::{Error, IsolationLevel, Record, Result, SimDisk, Store, TopicConfig, Transaction};
+use logstead::{Error, ErrorKind, IsolationLevel, Record, Result, SimDisk, Store, TopicConfig, Transaction};
 
 use super::room::{Failure, open_manual, open_threaded};
-use super::tasks::{block_on, drop_after, poll, poll_and_drop};
-use crate::common::{Random, seed};
+use crate::common::{Caller, Random, seed};
+use crate::tasks::{block_on, drop_after, poll_and_drop};
 
 fn with_backlog((store, events): (Store, Events), count: usize) -> (Store, Events) {
     store.create_topic("out", TopicConfig::keep_all()).unwrap();
@@ -83,7 +82,7 @@ fn each_event_takes_effect_once_whichever_awaited_transactions_are_dropped() {
         future
     }
     while saga.progress().position() != Some(59) {
-        drop(poll(pin!(sent(saga.next_batch_transactional(3, copy)))));
+        drop(poll_and_drop(sent(saga.next_batch_transactional(3, copy))));
         if saga.progress().position().is_none_or(|position| position < 50) {
             assert!(
                 block_on(saga.next_transactional(|event, txn| copy(std::slice::from_ref(event), txn)))
@@ -126,4 +125,21 @@ fn each_event_takes_effect_once_at_whichever_poll_a_future_or_its_subscription_i
     let last = events.subscription_position("saga").unwrap().unwrap();
     assert_eq!(copied(&store), Vec::from_iter(0..=last as u8));
     assert_eq!(followed, Vec::from_iter(0..followed.len() as i64));
+}
+
+#[test]
+fn a_thread_that_waits_for_the_progress_of_a_subscription_is_woken_by_it_and_by_its_end() {
+    let (_store, events) = with_backlog(open_manual(&SimDisk::new(1)), 2);
+    let mut feed = events.follow(Query::all(), None).unwrap();
+    let progress = feed.progress();
+    let wait_for = |position| {
+        let progress = progress.clone();
+        Caller::start(move || progress.wait_for(position, Duration::MAX))
+    };
+    let handled = wait_for(0);
+    assert_eq!(feed.by_ref().take(2).count(), 2);
+    assert!(handled.finish().unwrap());
+    let never_handled = wait_for(1);
+    drop(feed);
+    assert!(matches!(never_handled.finish().unwrap_err().kind(), ErrorKind::Closed));
 }

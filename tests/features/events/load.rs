@@ -7,8 +7,8 @@ use std::time::Duration;
 use logstead::events::{Append, Event, Events, Expected, Query, Recorded};
 use logstead::{Durability, ErrorKind, Offset, Store, TopicConfig};
 
-use super::tasks::{block_on, poll_and_drop};
 use crate::common::{Random, seed, soak};
+use crate::tasks::{block_on, poll_and_drop};
 
 const THREADS: usize = 8;
 const STREAMS: u64 = 12;

@@ -19,7 +19,5 @@ mod reading;
 mod resume;
 mod room;
 mod store;
-#[path = "../../common/tasks.rs"]
-mod tasks;
 mod types;
 mod views;

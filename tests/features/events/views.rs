@@ -12,7 +12,9 @@ use logstead::events::{Event, Events, Expected, Query, Recorded, Rows, TypedView
 use logstead::state::StateStorage;
 use logstead::{Durability, Error, ErrorKind, ManualClock, SimDisk, Store, TopicConfig};
 
-use crate::common::{self, CHILD_BEGINS, Random, in_parallel, manual, run_and_kill, seed, soak, telling};
+use crate::common::{
+    self, CHILD_BEGINS, Caller, Random, in_parallel, manual, run_and_kill, seed, soak, telling,
+};
 
 type Failure = Box<dyn StdError + Send + Sync>;
 
@@ -355,4 +357,16 @@ fn threads_that_open_a_new_version_of_a_view_at_once_all_get_its_rows() {
         };
         std::thread::scope(|scope| [(); 3].map(|()| scope.spawn(open)).map(|thread| thread.join().unwrap()));
     }
+}
+
+#[test]
+fn a_reader_that_waits_for_another_one_is_woken_when_the_function_of_the_view_fails() {
+    let events = Events::open(&Store::in_memory().unwrap(), "e").unwrap();
+    let (hold, held) = std::sync::mpsc::channel::<()>();
+    // The function waits until the sender is dropped, and then fails.
+    let view = events.view("v", Query::all(), move |_, _| Ok(held.recv()?)).unwrap();
+    events.append("s", 0, [Event::new("added", "")]).unwrap();
+    let readers = [view.clone(), view].map(|view| Caller::start(move || view.get("k")));
+    drop(hold);
+    assert!(readers.map(Caller::finish).iter().all(Result::is_err));
 }

@@ -183,13 +183,13 @@ pub(super) mod thanks {
     include_guide::program!("docs/events.md", "async fn thank_customers");
 
     use std::pin::Pin;
-    use std::task::{Context, Poll, Waker};
 
     use crate::guides::site::{Outcome, Program, Site, Started};
+    use crate::tasks::Task;
 
-    type Task = Pin<Box<dyn Future<Output = logstead::Result<()>>>>;
+    type Thanking = Pin<Box<dyn Future<Output = logstead::Result<()>>>>;
 
-    struct Shop(Events, Option<Task>);
+    struct Shop(Events, Option<Task<Thanking>>);
 
     pub(in crate::guides) fn start(site: &Site) -> Started {
         Ok(Box::new(Shop(super::open_without_position(site, "thanks")?, None)))
@@ -202,10 +202,9 @@ pub(super) mod thanks {
 
         fn step(&mut self, _: &Site) -> Outcome {
             let events = self.0.clone();
-            let task = self.1.get_or_insert_with(|| Box::pin(async move { thank_customers(&events).await }));
-            let Poll::Ready(ended) = task.as_mut().poll(&mut Context::from_waker(Waker::noop())) else {
-                return Ok(());
-            };
+            let thank = async move { thank_customers(&events).await };
+            let task = self.1.get_or_insert_with(|| Task::new(Box::pin(thank)));
+            let Some(ended) = task.step() else { return Ok(()) };
             self.1 = None;
             Ok(ended?)
         }

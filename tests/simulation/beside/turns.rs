@@ -5,11 +5,12 @@
 //! lets both threads run at once, which every call must bear too.
 
 use std::cell::Cell;
-use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
 use logstead::testing::{FaultOp, SimDisk};
+
+use crate::common::ThreadState;
 
 /// A thread that has done no file operation for this long counts as waiting, unless its state is known.
 const PAUSE: Duration = Duration::from_millis(15);
@@ -40,15 +41,7 @@ struct Progress {
     /// The actor waits for its next turn.
     is_stopped: bool,
     has_ended: bool,
-    /// The file in which Linux shows the state of the thread.
-    state_file: Option<PathBuf>,
-}
-
-impl Progress {
-    fn is_asleep(&self) -> Option<bool> {
-        let text = std::fs::read_to_string(self.state_file.as_ref()?).ok()?;
-        Some(text.rsplit_once(") ")?.1.starts_with('S'))
-    }
+    state: Option<ThreadState>,
 }
 
 #[derive(Default)]
@@ -102,7 +95,7 @@ impl Actor {
                 continue;
             }
             // Two looks are needed, because the thread also sleeps while this one holds `progress`.
-            match progress.is_asleep() {
+            match progress.state.as_ref().and_then(ThreadState::is_asleep) {
                 Some(true) if was_asleep => return,
                 Some(is_asleep) => was_asleep = is_asleep,
                 None if seen.1.elapsed() > PAUSE => return,
@@ -144,10 +137,8 @@ impl Stage {
         let actor = &self.actors[number];
         let _exit = Exit(actor);
         OWN_NUMBER.set(Some(number));
-        if self.owner_of_threads != Some(number)
-            && let Ok(own) = std::fs::read_link("/proc/thread-self")
-        {
-            actor.progress.lock().unwrap().state_file = Some(PathBuf::from("/proc").join(own).join("stat"));
+        if self.owner_of_threads != Some(number) {
+            actor.progress.lock().unwrap().state = ThreadState::of_this_thread();
         }
         actor.step();
         work()

@@ -9,6 +9,7 @@ mod hooks;
 mod loads;
 mod priority;
 mod single;
+mod waking;
 
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Condvar, Mutex};

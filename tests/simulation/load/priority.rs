@@ -1,6 +1,5 @@
 //! A command does not fail because of other commands, and its priority stops none of them for good.
 
-use std::pin::pin;
 use std::thread;
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use logstead::{Error, Maintenance, Result};
 
 use super::single::Counter;
 use crate::common::options;
-use crate::tasks::{block_on, poll, run_all};
+use crate::tasks::{Task, block_on, run_all};
 
 /// The decision that follows the tenth conflict.
 const WITH_PRIORITY: u64 = 11;
@@ -40,9 +39,9 @@ fn after_its_tenth_conflict_a_command_decides_while_no_other_one_appends() {
     let outcome = counters.command_over(query_of(0)).execute(|_| {
         decisions += 1;
         // The first poll writes the event of the rival, unless that has to give way.
-        let mut rival = Box::pin(count(&counters, decisions));
+        let mut rival = Task::new(count(&counters, decisions));
         on_another_thread(|| {
-            if poll(rival.as_mut()).is_none() {
+            if rival.step().is_none() {
                 rivals.push(rival);
             }
         });
@@ -50,7 +49,9 @@ fn after_its_tenth_conflict_a_command_decides_while_no_other_one_appends() {
     });
     assert_eq!(outcome.unwrap().positions().start as u64, WITH_PRIORITY - 1);
     assert_eq!(decisions, WITH_PRIORITY);
-    assert!(run_all(rivals).iter().all(Result::is_ok));
+    for rival in rivals {
+        rival.finish().unwrap();
+    }
     assert_eq!(events.read(&Query::all(), ..).unwrap().count() as u64, WITH_PRIORITY + 1);
 }
 
@@ -102,14 +103,14 @@ fn a_task_that_is_no_longer_polled_loses_its_turn_to_a_task_and_to_a_thread() {
         let events = open(&SimDisk::new(1), Maintenance::Threads);
         let counters = events.aggregates::<Counter>();
         // It gives way to the first command, and gets the turn when that has appended.
-        let mut abandoned = pin!(counters.command("abandoned").run(|_| Ok::<_, Error>([()])));
-        let begin_task = || on_another_thread(|| assert!(poll(abandoned.as_mut()).is_none()));
+        let mut abandoned = Task::new(counters.command("abandoned").run(|_| Ok::<_, Error>([()])));
+        let begin_task = || on_another_thread(|| assert!(abandoned.step().is_none()));
         counters.execute("first", outdated_ten_times(&events, "first", begin_task)).unwrap();
         assert_eq!(events.version("abandoned").unwrap(), 0);
 
         let (rival, decide) = (counters.command("rival"), outdated_ten_times(&events, "rival", || {}));
         if rival_is_task { block_on(rival.run(decide)) } else { rival.execute(decide) }.unwrap();
-        block_on(abandoned).unwrap();
+        abandoned.finish().unwrap();
         let versions = ["first", "rival", "abandoned"].map(|stream| events.version(stream).unwrap());
         assert_eq!(versions, [WITH_PRIORITY, WITH_PRIORITY, 1]);
     }

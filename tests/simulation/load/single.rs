@@ -2,7 +2,7 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
+use std::sync::atomic::{AtomicI64, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
@@ -11,12 +11,12 @@ use logstead::archive::{ArchiveConfig, Directory, Objects};
 use logstead::events::{Aggregate, Event, Events, Expected, Query, RecordedEvent};
 use logstead::testing::{FaultOp, SimDisk};
 use logstead::{
-    Acks, CleanupPolicy, Compression, Durability, Error, ErrorKind, GroupPositions, Maintenance, Partition,
-    ProducerConfig, Record, Store, TopicConfig,
+    Acks, CleanupPolicy, Clock, Compression, Durability, Error, ErrorKind, GroupPositions, Maintenance,
+    Partition, ProducerConfig, Record, Store, TopicConfig,
 };
 
 use super::{LONG, Outcome};
-use crate::common::options;
+use crate::common::{Caller, options};
 use crate::tasks::{block_on, poll_and_drop};
 
 #[derive(Clone, Default)]
@@ -43,8 +43,10 @@ fn without_threads(disk: &SimDisk) -> logstead::StoreOptions {
 }
 
 /// Stops the next thread that passes it while it is armed, until the test lets that go on.
+#[derive(Debug)]
 pub(super) struct Gate {
-    is_armed: AtomicBool,
+    /// The pass that lowers this from 1 is stopped.
+    passes_left: AtomicI64,
     arrived: (mpsc::Sender<()>, Mutex<mpsc::Receiver<()>>),
     opened: (mpsc::Sender<()>, Mutex<mpsc::Receiver<()>>),
 }
@@ -55,7 +57,7 @@ impl Gate {
             let (sender, receiver) = mpsc::channel();
             (sender, Mutex::new(receiver))
         };
-        Arc::new(Gate { is_armed: AtomicBool::new(false), arrived: channel(), opened: channel() })
+        Arc::new(Gate { passes_left: AtomicI64::new(0), arrived: channel(), opened: channel() })
     }
 
     fn before_writes(disk: &SimDisk) -> Arc<Gate> {
@@ -70,11 +72,21 @@ impl Gate {
     }
 
     pub(super) fn arm(&self) {
-        self.is_armed.store(true, SeqCst);
+        self.arm_for(1);
+    }
+
+    /// Stops the `nth` pass from now.
+    pub(super) fn arm_for(&self, nth: i64) {
+        self.passes_left.store(nth, SeqCst);
+    }
+
+    /// Lets all later threads pass. Returns whether the gate has stopped one.
+    pub(super) fn disarm(&self) -> bool {
+        self.passes_left.swap(0, SeqCst) <= 0
     }
 
     pub(super) fn pass(&self) {
-        if self.is_armed.swap(false, SeqCst) {
+        if self.passes_left.fetch_sub(1, SeqCst) == 1 {
             self.arrived.0.send(()).unwrap();
             self.opened.1.lock().unwrap().recv_timeout(LONG).unwrap();
         }
@@ -86,6 +98,22 @@ impl Gate {
 
     pub(super) fn open(&self) {
         self.opened.0.send(()).unwrap();
+    }
+}
+
+/// A clock that stands still. A thread that reads it passes the gate.
+#[derive(Debug)]
+pub(super) struct GatedClock(pub(super) Arc<Gate>);
+
+impl Clock for GatedClock {
+    fn now_ms(&self) -> i64 {
+        self.0.pass();
+        0
+    }
+
+    fn monotonic(&self) -> Duration {
+        self.0.pass();
+        Duration::ZERO
     }
 }
 
@@ -200,6 +228,34 @@ fn a_close_does_not_blame_a_writer_that_only_waits_for_space() {
 }
 
 #[test]
+fn a_writer_that_finds_space_only_after_a_close_refuses_its_record() {
+    for nth in 1.. {
+        let gate = Gate::new();
+        let options = without_threads(&SimDisk::new(1)).clock(GatedClock(Arc::clone(&gate)));
+        let store = options.open("/s").unwrap();
+        let jobs = store.create_topic("jobs", TopicConfig::queue_for("workers", 1_500)).unwrap();
+        let jobs = jobs.partition(0).unwrap();
+        let job = || Record::without_topic().value(&[0; 1_000]);
+        jobs.append([job()], None, Acks::All).unwrap();
+        let mut writer = jobs.writer(ProducerConfig::default()).unwrap();
+        gate.arm_for(nth);
+        let sender = Caller::start(move || (writer.send(job()), writer));
+        let is_stopped = gate.disarm();
+        let closing = Caller::start(move || {
+            store.update_topic("jobs", TopicConfig::queue_for("workers", 9_000)).unwrap();
+            store.close()
+        });
+        gate.open();
+        let closed = closing.finish();
+        let (sent, _writer) = sender.finish();
+        assert!(sent.is_err() || closed.is_err(), "the record is lost without an error, after {nth} steps");
+        if !is_stopped {
+            break;
+        }
+    }
+}
+
+#[test]
 fn a_command_returns_its_conflict_after_a_hundred_in_a_row() {
     let events = Events::open(&Store::in_memory().unwrap(), "e").unwrap();
     let counters = events.aggregates::<Counter>();
@@ -240,7 +296,11 @@ struct Outpaced {
     directory: Directory,
     partition: Partition,
     puts_left: Arc<AtomicU64>,
+    /// The name of the last object with the first record.
+    first_piece: Arc<Mutex<String>>,
 }
+
+const FIRST_VALUE: [u8; 900] = [1; 900];
 
 impl Objects for Outpaced {
     fn location(&self) -> String {
@@ -250,6 +310,9 @@ impl Objects for Outpaced {
     fn put_new(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
         if self.puts_left.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
             self.partition.append([Record::without_topic().value(&[0; 900])], None, Acks::All).unwrap();
+        }
+        if bytes.windows(FIRST_VALUE.len()).any(|part| part == FIRST_VALUE) {
+            name.clone_into(&mut self.first_piece.lock().unwrap());
         }
         self.directory.put_new(name, bytes)
     }
@@ -273,17 +336,25 @@ fn a_full_round_ends_although_ordinary_ones_interrupt_it_and_the_store_outgrows_
     let disk = SimDisk::new(1);
     let store = without_threads(&disk).open("/s").unwrap();
     let topic = store.create_topic("t", TopicConfig::keep_all().segment_bytes(1_000)).unwrap();
+    for value in [FIRST_VALUE, [0; 900], [0; 900]] {
+        topic.partition(0).unwrap().append([Record::to(&topic).value(&value)], None, Acks::All).unwrap();
+    }
     let puts_left = Arc::new(AtomicU64::new(PUTS_MAX));
+    let first_piece = Arc::default();
     let objects = Outpaced {
         directory: Directory::with_options("/archive", options().disk(&disk)),
         partition: topic.partition(0).unwrap(),
         puts_left: Arc::clone(&puts_left),
+        first_piece: Arc::clone(&first_piece),
     };
     let config = ArchiveConfig::default().interval(Some(Duration::from_nanos(1))).close_timeout(LONG);
     let archiver = store.archive_to(objects, config).unwrap();
-    archiver.wait().unwrap();
-    archiver.resend().unwrap();
+    let before = archiver.wait().unwrap().number;
+    let full = archiver.resend().unwrap().number;
     assert!(puts_left.swap(0, SeqCst) > 0);
+    // The name of a piece has the number of its round: `FOLDER/ROUND-HASH`.
+    let begun_as: u64 = first_piece.lock().unwrap().split(['/', '-']).nth(1).unwrap().parse().unwrap();
+    assert!(before < begun_as && begun_as < full, "it was not interrupted: {before}, {begun_as}, {full}");
     archiver.stop().unwrap();
 }
 
@@ -314,7 +385,7 @@ fn a_record_without_a_key_finds_the_partition_with_space_after_another_thread_ha
     gate.arm();
     thread::scope(|scope| {
         scope.spawn(|| {
-            while gate.is_armed.load(SeqCst) {
+            while gate.passes_left.load(SeqCst) > 0 {
                 assert_eq!(producer.send(job()).unwrap().wait().unwrap().partition, 1);
             }
         });
