@@ -5,7 +5,8 @@
 use std::path::{Path, PathBuf};
 
 use logstead::{
-    Acks, Durability, Error, ErrorKind, ManualClock, Partition, Record, SimDisk, StoreOptions, TopicConfig,
+    Acks, Durability, Error, ErrorKind, IsolationLevel, ManualClock, Partition, Record, RecoveryEvent,
+    SimDisk, StoreOptions, TopicConfig,
 };
 
 use crate::common::{self, in_parallel, manual, producer_config, soak, telling, value};
@@ -373,5 +374,70 @@ fn leftovers_of_interrupted_operations_are_removed_and_unknown_files_stay() {
     }
     for name in strange {
         assert!(files.contains(&dir.join(name)), "{name}");
+    }
+}
+
+/// Flips a bit in the last byte of the batch with this offset, in the first segment of the topic `t`.
+fn damage_batch(disk: &SimDisk, offset: i64) {
+    let log = format!("{DIR}/t-0/00000000000000000000.log");
+    let bytes = disk.read_file(&log).unwrap();
+    let mut end = 0;
+    for _ in 0..=offset {
+        // Each batch has one record. Its length follows the base offset, and counts neither of the two.
+        end += 12 + u32::from_be_bytes(bytes[end + 8..end + 12].try_into().unwrap()) as usize;
+    }
+    disk.rot(&log, end as u64 - 1, 1).unwrap();
+}
+
+fn append(partition: &Partition, count: usize) {
+    for _ in 0..count {
+        partition.append([Record::without_topic().value(&[7; 200])], None, Acks::All).unwrap();
+    }
+}
+
+#[test]
+fn damage_among_the_unsynced_batches_of_a_killed_process_is_not_cut_off_as_a_torn_tail() {
+    let open = |disk: &SimDisk| manual(&ManualClock::new(T0 as u64)).disk(disk).open(DIR).unwrap();
+    // In the small segments, the damaged batch is the last one of its file.
+    for segment_bytes in [10_000, 600] {
+        let disk = SimDisk::new(1);
+        let store = open(&disk);
+        let config = TopicConfig::default().durability(Durability::PageCache).segment_bytes(segment_bytes);
+        append(&store.create_topic("t", config).unwrap().partition(0).unwrap(), 3);
+        let killed = disk.kill();
+        damage_batch(&killed, 1);
+        let store = open(&killed);
+        let report = store.recovery_report();
+        assert!(matches!(report.partitions[0].events[..], [RecoveryEvent::Rot { .. }, ..]), "{report}");
+        let partition = store.topic("t").unwrap().partition(0).unwrap();
+        assert!(partition.get(1).unwrap_err().is_corrupt());
+        assert!(partition.get(2).unwrap().is_some());
+    }
+}
+
+#[test]
+fn a_transaction_whose_marker_is_damaged_stays_in_doubt_after_more_records_and_restarts() {
+    let disk = SimDisk::new(1);
+    let open = |interval_bytes| {
+        let options = manual(&ManualClock::new(T0 as u64)).restart_interval_bytes(interval_bytes);
+        options.disk(&disk).open(DIR).unwrap()
+    };
+    let store = open(1 << 20);
+    // An open reads only what follows the last index entry, so it does not find the damage.
+    let topic = store.create_topic("t", TopicConfig::default().index_interval_bytes(1)).unwrap();
+    let txn = store.producer().unwrap().begin().unwrap();
+    txn.send(Record::to(&topic).value("in doubt")).unwrap();
+    txn.commit().unwrap();
+    append(&topic.partition(0).unwrap(), 3);
+    store.close().unwrap();
+    let marker = 1;
+    damage_batch(&disk, marker);
+    for start in 0..3 {
+        let store = open(512);
+        let partition = store.topic("t").unwrap().partition(0).unwrap();
+        append(&partition, 4);
+        let read = partition.isolation_level(IsolationLevel::ReadCommitted).get(0);
+        assert!(read.as_ref().is_err_and(Error::is_corrupt), "start {start}: {read:?}");
+        store.close().unwrap();
     }
 }

@@ -376,6 +376,8 @@ fn a_closed_producer_returns_closed_while_the_store_stays_open() {
     let delivery = producer.send(Record::to("t").partition(0).value("v")).unwrap();
     producer.close().unwrap();
     refused(other.send(Record::to("t").value("v")), is!(ErrorKind::Closed), &["closed"]);
+    refused(other.on_delivery(|_| ()), is!(ErrorKind::Closed), &["closed"]);
+    refused(other.last_offset("t", 0), is!(ErrorKind::Closed), &["closed"]);
     assert_eq!(delivery.wait().unwrap().offset, 1);
     bench.still_works();
 }

@@ -2,7 +2,8 @@
 //! directory reports them, and `read_committed` consumers can get past them.
 
 use logstead::{
-    Acks, ConsumerConfig, IsolationLevel, ManualClock, Record, RecoveryEvent, SimDisk, Store, TopicConfig,
+    Acks, CleanupPolicy, ConsumerConfig, IsolationLevel, ManualClock, Record, RecoveryEvent, SimDisk, Store,
+    TopicConfig,
 };
 
 use crate::common::manual;
@@ -12,10 +13,15 @@ const STORE: &str = "/s/data";
 
 /// A batch of format 2 with one record, in a transaction of this producer if one is given.
 fn batch(offset: i64, value: &str, producer: Option<i64>) -> Vec<u8> {
+    const TRANSACTIONAL: i16 = 0x10;
+    batch_with(if producer.is_some() { TRANSACTIONAL } else { 0 }, offset, value, producer)
+}
+
+fn batch_with(attributes: i16, offset: i64, value: &str, producer: Option<i64>) -> Vec<u8> {
     let mut record = vec![0, 0, 0, 1, (value.len() as u8) << 1];
     record.extend(value.as_bytes());
     record.push(0);
-    let mut counted = if producer.is_some() { 0x10_i16 } else { 0 }.to_be_bytes().to_vec();
+    let mut counted = attributes.to_be_bytes().to_vec();
     counted.extend(0_i32.to_be_bytes());
     counted.extend([1_700_000_000_000_i64.to_be_bytes(); 2].concat());
     counted.extend(producer.unwrap_or(-1).to_be_bytes());
@@ -132,4 +138,29 @@ fn taking_a_topic_reports_open_transactions() {
     assert_eq!((open.partition, open.first_offset, open.producer_id), (1, 1, known.producer_id));
     assert!(taken.to_string().contains("never ended its transaction that starts at offset 1"), "{taken}");
     goes_on_behind_the_transaction(&store);
+}
+
+#[test]
+fn a_compaction_keeps_the_last_sequence_number_of_each_producer_of_a_broker() {
+    // The first producer of a broker has the id 0.
+    for producer in [0, 7] {
+        let disk = broker(true);
+        let log = [batch_with(0, 0, "without a key", Some(producer)), batch(1, "last", None)].concat();
+        disk.write_file(format!("{BROKER}/pay-1/00000000000000000000.log"), log).unwrap();
+        let open = || manual(&ManualClock::new(1_700_000_000_000)).disk(&disk).open(BROKER).unwrap();
+        let store = open();
+        store.update_topic("pay", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+        store.compact_now("pay").unwrap();
+        assert!(committed(&store).is_empty());
+        store.close().unwrap();
+        // Without snapshots, only the batches show what a producer has sent.
+        for file in
+            disk.files().iter().filter(|file| file.extension().is_some_and(|found| found == "snapshot"))
+        {
+            disk.delete_file(file).unwrap();
+        }
+        let known = open().describe_producers("pay", 1).unwrap();
+        let sequences = Vec::from_iter(known.iter().map(|known| (known.producer_id, known.last_sequence)));
+        assert_eq!(sequences, [(producer, 0)]);
+    }
 }

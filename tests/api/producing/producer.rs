@@ -792,3 +792,40 @@ fn each_task_with_a_clone_gets_the_error_for_its_lost_records_on_any_thread() {
         tasks.iter().chain([&idle]).for_each(|task| task.flush().unwrap());
     }
 }
+
+#[test]
+fn a_send_in_a_hook_is_refused_at_once_if_the_buffer_is_full() {
+    let store = Store::in_memory().unwrap();
+    store.create_topic("t", TopicConfig::default()).unwrap();
+    let audit = store.create_topic("audit", TopicConfig::default()).unwrap();
+    let config = ProducerConfig::default().buffer_memory(3_000).max_request_size(3_000).batch_size(2_500);
+    let full = store.producer_with(config.linger_ms(60_000)).unwrap();
+    let entry = Record::to("audit").value(&[0; 2_000]);
+    full.send(entry).unwrap();
+    let (tell, told) = std::sync::mpsc::channel();
+    let producer = store.producer().unwrap();
+    let in_hook = full.clone();
+    producer.on_delivery(move |_| tell.send(in_hook.send(entry).map(drop)).unwrap()).unwrap();
+    producer.send(Record::to("t").value("v")).unwrap().wait().unwrap();
+    let refusal = told.recv_timeout(crate::waiting::PATIENCE).unwrap().unwrap_err();
+    assert!(matches!(refusal.kind(), ErrorKind::BufferFull { waited: Duration::ZERO, .. }), "{refusal}");
+    full.flush().unwrap();
+    assert_eq!(audit.partition(0).unwrap().try_high_watermark().unwrap(), 1);
+}
+
+#[test]
+fn a_flush_after_a_recovery_reports_the_records_that_a_failed_sync_has_lost() {
+    let (disk, _clock, store) = still();
+    let partition = store.create_topic("t", TopicConfig::default()).unwrap().partition(0).unwrap();
+    let producer = store.producer_with(ProducerConfig::default().linger_ms(0)).unwrap();
+    drop(producer.send(Record::to("t").value("lost")).unwrap());
+    while partition.try_log_end_offset().unwrap() == 0 {
+        store.maintain().unwrap();
+    }
+    disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+    assert!(store.sync().is_err());
+    store.recover("t", 0).unwrap();
+    producer.send(Record::to("t").value("stored")).unwrap();
+    assert!(matches!(producer.flush().unwrap_err().kind(), ErrorKind::Poisoned { .. }));
+    producer.flush().unwrap();
+}

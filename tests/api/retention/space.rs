@@ -211,6 +211,24 @@ fn transact(store: &Store, name: &str) {
 }
 
 #[test]
+fn no_transactional_id_expires_while_damage_may_hide_its_last_state() {
+    let mut bench = Bench::new(|options| options);
+    bench.topic(TopicConfig::keep_all());
+    for id in ["first", "second"] {
+        transact(&bench.store, id);
+    }
+    bench.restart(|options| options);
+    let first_record = 70;
+    bench.disk.rot("/s/__transaction_state-0/00000000000000000000.log", first_record, 1).unwrap();
+    let states = bench.store.topic("__transaction_state").unwrap().partition(0).unwrap();
+    let end = states.try_log_end_offset().unwrap();
+    bench.clock.advance(10 * DAY);
+    // It may report the damage.
+    let _ = bench.store.run_retention_now();
+    assert_eq!(states.try_log_end_offset().unwrap(), end);
+}
+
+#[test]
 fn transactional_ids_expire_after_a_week_without_use_and_can_be_used_again() {
     let ways: [fn(&mut Bench); 3] = [
         |bench| bench.store.maintain().map(drop).unwrap(),

@@ -8,6 +8,8 @@ use std::time::Duration;
 
 use logstead::{Acks, Consumer, Durability, Producer, ProducerConfig, Record, SimDisk, Store, TopicConfig};
 
+use crate::common::Caller;
+
 /// Long enough for the slowest machine. Only a hang takes this long.
 const HANG: Duration = Duration::from_secs(60);
 
@@ -136,4 +138,28 @@ fn a_hook_is_dropped_with_its_producer_although_batches_failed_and_deliveries_ar
     let _ = store.close();
     assert!(owned_by_hooks.iter().all(|owned| owned.strong_count() == 0));
     assert!(kept.iter().all(|delivery| delivery.try_receipt().unwrap().is_err()));
+}
+
+#[test]
+fn a_hook_that_drops_its_own_producer_does_not_wait_for_the_batch_that_calls_it() {
+    let disk = SimDisk::new(1);
+    let store = Store::options().disk(&disk).open("/s").unwrap();
+    store.create_topic("t", TopicConfig::default()).unwrap();
+    // With these acks, the thread that appends a batch calls the hook before it takes the next one.
+    let producer =
+        store.producer_with(ProducerConfig::default().acks(Acks::Leader).linger_ms(60_000)).unwrap();
+    let last_handle = Mutex::new(Some(producer.clone()));
+    let hook = move |_: &logstead::Result<_>| {
+        let producer = last_handle.lock().unwrap().take();
+        if let Some(producer) = producer {
+            producer.send(Record::to("t").value("it lingers")).unwrap();
+        }
+    };
+    producer.on_delivery(hook).unwrap();
+    let first = producer.send(Record::to("t").value("first")).unwrap();
+    drop(producer);
+    Caller::start(move || first.wait()).finish().unwrap();
+    store.close().unwrap();
+    let store = Store::options().disk(&disk).open("/s").unwrap();
+    assert_eq!(store.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap(), 2);
 }
