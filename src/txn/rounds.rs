@@ -295,6 +295,10 @@ fn write_commit_markers(env: &LogEnv, commits: &[&Arc<Commit>]) {
         }
     }
     for commit in commits {
+        // The records are readable now also where no marker was written, and so no reader was woken.
+        for log in commit.logs.iter().filter(|log| !marker_ends.contains_key(&log.instance())) {
+            log.waiters.notify();
+        }
         commit.slot.committed(|log| marker_ends.get(&log.instance()).copied());
         commit.end(Ok(()));
     }

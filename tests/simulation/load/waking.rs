@@ -344,6 +344,29 @@ fn a_panic_during_a_roll_wakes_the_writers_that_wait_for_it() {
 // ───────── tasks
 
 #[test]
+fn a_task_gets_the_records_of_a_committed_transaction_whose_marker_finds_the_disk_full() {
+    for nth in 1.. {
+        let site = Site::manual(&["a"]);
+        let mut reader = site.reader("a");
+        let txn = site.producer.begin().unwrap();
+        txn.send(record("a")).unwrap().wait().unwrap();
+        let mut task = Task::pending(reader.recv_async());
+        assert!(task.run().is_none());
+        site.disk.fail_nth(FaultOp::Write, nth, FaultKind::NoSpace, true);
+        if txn.commit().is_err() {
+            continue;
+        }
+        assert_eq!(task.run().map(|records| records.unwrap().len()), Some(1), "write {nth}");
+        let has_marker =
+            site.store.topic("a").unwrap().partition(0).unwrap().try_log_end_offset().unwrap() == 3;
+        if has_marker {
+            assert!(nth > 2, "no marker has failed");
+            break;
+        }
+    }
+}
+
+#[test]
 fn a_task_that_waits_for_a_sync_is_woken_by_its_outcome() {
     type Awaited = fn(Arc<Site>) -> std::pin::Pin<Box<dyn Future<Output = Result<()>>>>;
     let calls: [(&str, Awaited); 5] = [
