@@ -125,17 +125,9 @@ impl<F: Future> Task<F> {
     }
 }
 
-/// Polls a future with a waker that does nothing. A future that is polled again belongs in a [`Task`].
-pub(crate) fn poll<F: Future>(future: Pin<&mut F>) -> Option<F::Output> {
-    match future.poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(done) => Some(done),
-        Poll::Pending => None,
-    }
-}
-
 /// Polls a future once and drops it.
 pub(crate) fn poll_and_drop<F: Future>(future: F) -> Option<F::Output> {
-    poll(std::pin::pin!(future))
+    Task::new(future).step()
 }
 
 /// Polls a future up to `polls` times, each time when it was woken, and drops it. This is what a time-out does.

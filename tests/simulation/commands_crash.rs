@@ -3,7 +3,6 @@
 //! for commands across streams, and for an erasure by tag.
 
 use std::ops::Range;
-use std::pin::Pin;
 
 use logstead::codec::Json;
 use logstead::events::{
@@ -13,7 +12,7 @@ use logstead::{Error, ManualClock, Offset, SimDisk, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 
 use crate::common::{Random, cases, crash_disk, in_parallel, manual, sample, seed, telling};
-use crate::tasks::poll;
+use crate::tasks::Task;
 
 #[derive(Serialize, Deserialize)]
 enum Step {
@@ -67,10 +66,10 @@ fn run(disk: &SimDisk, random: &mut Random, requests: u64) -> Vec<(u64, Range<Of
                 acknowledged.push((request, outcome.positions(), disk.op_count()));
             }
             0 => drop(running.remove(chosen)),
-            1 | 2 => running.push((request, Box::pin(command(&steps, request).run(decide(request))))),
+            1 | 2 => running.push((request, Task::new(command(&steps, request).run(decide(request))))),
             3 | 4 => drop(store.maintain().unwrap()),
             _ => {
-                if let Some(outcome) = running.get_mut(chosen).and_then(|(_, future)| poll(future.as_mut())) {
+                if let Some(outcome) = running.get_mut(chosen).and_then(|(_, task)| task.step()) {
                     acknowledged.push((
                         running.remove(chosen).0,
                         outcome.unwrap().positions(),
@@ -155,8 +154,8 @@ fn a_request_that_is_dropped_at_any_poll_and_repeated_happens_once() {
         let across = |own: &Steps, others: &mut OtherStreams<'_>| {
             others.append(&steps, "other", [Step::Taken(1, 0)]).map(|()| [Step::Taken(1, own.0)])
         };
-        let request = || -> Pin<Box<dyn Future<Output = Result<(), Error>> + '_>> {
-            Box::pin(async {
+        let request = || {
+            Task::new(async {
                 match kind {
                     0 => command(&steps, 1).run(decide(1)).await.map(drop),
                     1 => command(&steps, 1).run_across(across).await.map(drop),
@@ -169,15 +168,14 @@ fn a_request_that_is_dropped_at_any_poll_and_repeated_happens_once() {
             })
         };
         // The request waits for the turn of this one, then for its events, and then for its own.
-        let mut earlier = Some(Box::pin(command(&steps, 4).run(decide(4))));
-        assert!(poll(earlier.as_mut().unwrap().as_mut()).is_none());
+        let mut earlier = Some(Task::pending(command(&steps, 4).run(decide(4))));
         for polls in [polls, 10] {
             let mut request = request();
             let done = (0..polls).find_map(|number| {
                 if number > 0 && earlier.take().is_none() {
                     store.maintain().unwrap();
                 }
-                poll(Pin::new(&mut request))
+                request.step()
             });
             assert!(
                 done.map_or(polls < 4, |done| done.err().is_none_or(|error| kind > 1 && error.is_conflict()))

@@ -2,8 +2,6 @@
 
 use std::io;
 use std::ops::Range;
-use std::pin::pin;
-use std::task::{Context, Waker};
 use std::time::Duration;
 
 use logstead::archive::{Archiver, Directory, Objects, Restore};
@@ -13,7 +11,7 @@ use super::support::{
     DATA, DAY, Fault, Faulty, Site, append, append_numbered, assert_same, directory, numbered, on_request,
     values,
 };
-use crate::tasks::block_on;
+use crate::tasks::{Task, block_on};
 
 fn faulty(config: logstead::archive::ArchiveConfig) -> (Site, Store, Faulty, Archiver) {
     let site = Site::new();
@@ -74,14 +72,12 @@ fn all_who_wait_share_the_next_round_and_appends_go_on_while_a_put_hangs() {
     let mut waiting = Vec::new();
     for n in 1..30 {
         append_numbered(&store, n..n + 1);
-        waiting.push(Box::pin(archiver.wait_async()));
-        let polled = pin!(waiting.last_mut().unwrap()).poll(&mut Context::from_waker(Waker::noop()));
-        assert!(polled.is_pending());
+        waiting.push(Task::pending(archiver.wait_async()));
     }
     site.clock.advance(DAY / 2);
     assert_eq!(store.stats().archives[0].age, Some(DAY / 2));
     objects.heal();
-    assert!(waiting.into_iter().all(|wait| block_on(wait).unwrap().number == 3));
+    assert!(waiting.into_iter().all(|wait| wait.finish().unwrap().number == 3));
     assert_eq!(site.restore(Restore::round(2)).unwrap().values(), numbered(0..1));
     assert_eq!(site.restore(Restore::latest()).unwrap().values(), numbered(0..30));
     assert_eq!(archiver.stats().age, Some(Duration::ZERO));

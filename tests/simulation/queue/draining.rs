@@ -1,6 +1,5 @@
 //! A full queue drains, and says what holds it if it does not.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use logstead::pool::{OrderBy, PoolConfig};
@@ -9,7 +8,7 @@ use logstead::{Acks, Durability, ErrorKind, Record, Store, TopicConfig};
 
 use super::{LIMIT, PATIENCE, Site, job};
 use crate::common::options;
-use crate::tasks::poll;
+use crate::tasks::Task;
 
 #[test]
 fn jobs_that_each_send_a_next_one_go_on_behind_a_job_that_was_put_off() {
@@ -115,12 +114,11 @@ fn records_without_a_key_go_to_a_partition_with_room_and_wait_for_any() {
 
     let patient = site.producer(60_000);
     for partition in 0..4 {
-        let mut send = pin!(patient.send_async(job("four")));
-        assert!(poll(send.as_mut()).is_none());
+        let mut send = Task::pending(patient.send_async(job("four")));
         let end = queue.partition(partition).unwrap().try_high_watermark().unwrap();
         site.store.group("g").commit_offsets([("four", partition, end)]).unwrap();
         site.store.maintain().unwrap();
-        assert_eq!(poll(send).unwrap().unwrap().wait().unwrap().partition, partition);
+        assert_eq!(send.run().unwrap().unwrap().wait().unwrap().partition, partition);
         while impatient.send(job("four")).is_ok() {}
         impatient.flush().unwrap();
     }
@@ -132,14 +130,13 @@ fn a_commit_wakes_a_task_that_waits_for_room() {
     site.fill("q");
     site.store.group("g").commit_offsets([("q", 0, 1)]).unwrap();
     let producer = site.producer(60_000);
-    let mut send = pin!(producer.send_async(job("q")));
-    assert!(poll(send.as_mut()).is_none());
+    let mut send = Task::pending(producer.send_async(job("q")));
     site.store.maintain().unwrap();
-    assert!(poll(send.as_mut()).is_none());
+    assert!(send.run().is_none());
 
     site.commit_all();
     site.store.maintain().unwrap();
-    poll(send).unwrap().unwrap();
+    send.run().unwrap().unwrap();
 }
 
 #[test]

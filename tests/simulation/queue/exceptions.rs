@@ -1,6 +1,5 @@
 //! What may exceed the default headroom or a size limit, and what a full store spends on compactions.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use logstead::inbox::Inbox;
@@ -12,7 +11,7 @@ use logstead::{
 use super::headroom::{MIB, fill, put, site_with};
 use super::{PATIENCE, Site, work_off_jobs};
 use crate::common::{Random, cases, manual, options, seed};
-use crate::tasks::{block_on, poll};
+use crate::tasks::{block_on, poll_and_drop};
 
 impl Site {
     fn restart(&mut self, set: impl Fn(StoreOptions) -> StoreOptions) {
@@ -67,8 +66,8 @@ fn an_async_sender_keeps_a_topic_turning_over_inside_the_headroom() {
     site.store.create_topic("bounded", config).unwrap();
     let producer = site.producer(0);
     for _ in 0..200 {
-        let send = pin!(producer.send_async(Record::to("bounded").value(&[7; 30_000])));
-        poll(send).unwrap().unwrap().wait().unwrap();
+        let send = producer.send_async(Record::to("bounded").value(&[7; 30_000]));
+        poll_and_drop(send).unwrap().unwrap().wait().unwrap();
     }
     assert!(site.store.stats().failures.is_empty());
 }

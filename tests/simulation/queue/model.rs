@@ -10,7 +10,7 @@ use logstead::{Acks, Compression, ProducerConfig, Record, Result, StoreOptions, 
 
 use super::{LIMIT, Site};
 use crate::common::{Random, cases, fewer, manual, prove, seed, telling, value};
-use crate::tasks::poll;
+use crate::tasks::Task;
 
 /// The records by their numbers.
 #[derive(Default)]
@@ -70,9 +70,9 @@ impl Model {
                 6..=7 => {
                     let task =
                         async move { patient.send_async(Record::to("q").key("k").value(&value)).await };
-                    tasks.push((number, Box::pin(task)));
+                    tasks.push((number, Task::new(task)));
                 }
-                8..=9 => tasks.retain_mut(|(number, task)| match poll(task.as_mut()) {
+                8..=9 => tasks.retain_mut(|(number, task)| match task.step() {
                     Some(result) => {
                         unflushed.extend(self.accept(*number, result).map(|_| *number));
                         false

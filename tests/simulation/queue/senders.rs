@@ -1,6 +1,5 @@
 //! What the senders of a full queue or store get.
 
-use std::pin::pin;
 use std::time::Duration;
 
 use logstead::inbox::Inbox;
@@ -8,7 +7,7 @@ use logstead::{ErrorKind, ProducerConfig, Record, Store, TopicConfig};
 
 use super::{LIMIT, PATIENCE, Site, job};
 use crate::common::manual;
-use crate::tasks::{block_on, poll};
+use crate::tasks::{Task, block_on};
 
 #[test]
 fn a_refusal_costs_no_sync_and_does_not_advise_deleting_unread_records() {
@@ -81,8 +80,7 @@ fn small_records_do_not_take_the_room_for_which_a_large_one_waits() {
     let (site, value) = (Site::manual(), vec![0; 60_000]);
     let (producer, large) = (site.store.producer().unwrap(), Record::to("q").value(&value));
     producer.send(large).unwrap().wait().unwrap();
-    let mut waiting = Box::pin(producer.send_async(large));
-    assert!(poll(waiting.as_mut()).is_none());
+    let waiting = Task::pending(producer.send_async(large));
     assert!(site.producer(0).send(job("q")).unwrap_err().is_full());
     drop(waiting);
     assert_eq!(site.producer(0).send(job("q")).unwrap().wait().unwrap().offset, 1);
@@ -123,10 +121,10 @@ fn a_task_leaves_the_syncs_that_make_room_to_maintenance() {
     site.fill("q");
     site.commit_all();
     let (producer, syncs) = (site.producer(0), site.disk.counts().syncs);
-    let mut send = pin!(sendable(producer.send_async(job("q"))));
-    assert!(poll(send.as_mut()).is_none() && site.disk.counts().syncs == syncs);
+    let mut send = Task::pending(sendable(producer.send_async(job("q"))));
+    assert_eq!(site.disk.counts().syncs, syncs);
     site.store.maintain().unwrap();
-    poll(send).unwrap().unwrap();
+    send.run().unwrap().unwrap();
 }
 
 #[test]
