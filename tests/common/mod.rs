@@ -140,6 +140,11 @@ pub(crate) fn crash_disk(seed: u64) -> SimDisk {
     if std::env::var_os("LOGSTEAD_WINDOWS").is_some() { SimDisk::windows(seed) } else { SimDisk::new(seed) }
 }
 
+/// Returns the disk after a power cut that has lost all that was not synced.
+pub(crate) fn after_power_cut(disk: &SimDisk) -> SimDisk {
+    disk.crash_points().last().unwrap().states(1, 1).next().unwrap()
+}
+
 /// The size of all files at one moment.
 pub(crate) fn used(disk: &SimDisk) -> u64 {
     let disk = disk.kill();

@@ -1,7 +1,5 @@
 //! The stores of a run, the handles that are kept, and the references that they are compared with.
 
-use std::pin::pin;
-use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use logstead::clock::{Clock, ManualClock};
@@ -15,6 +13,7 @@ use crate::outcome::{Outcome, Stop, refused_if};
 use crate::plan::{Dice, KEYS, Settings, TOPICS};
 use crate::reference::{self, Reference, TopicNumber};
 use crate::steps::{KeptConsumer, KeptEvents, KeptTransaction, KeptWriter};
+use crate::tasks::Task;
 
 pub(crate) const DIR: &str = "/data";
 pub(crate) const COPY_DIR: &str = "/copy";
@@ -300,9 +299,9 @@ pub(crate) fn complete<T>(
     call: impl Future<Output = logstead::Result<T>>,
 ) -> logstead::Result<T> {
     const SYNCS_MAX: usize = 8;
-    let mut call = pin!(call);
+    let mut call = Task::new(call);
     for _ in 0..SYNCS_MAX {
-        if let Poll::Ready(result) = call.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+        if let Some(result) = call.run() {
             return result;
         }
         store.sync()?;

@@ -25,8 +25,8 @@ use std::fmt::Debug;
 use logstead::Result;
 use logstead::testing::{FaultKind, FaultOp, OpCounts, SimDisk};
 
-use self::site::{DIR, Facts, Site, after_power_cut, facts, stored};
-use crate::common::{every_nth, telling};
+use self::site::{DIR, Facts, Site, facts, stored};
+use crate::common::{after_power_cut, every_nth, telling};
 
 /// A plain `cargo test` fails one in this many operations.
 const PLAIN_STEP: usize = 16;

@@ -7,10 +7,9 @@ use logstead::testing::{FaultOp, SimDisk};
 use logstead::{Acks, CleanupPolicy, Durability, IsolationLevel, Result, TopicConfig};
 
 use super::Sweep;
-use super::site::{
-    DIR, Facts, RETRY_PAUSE, Site, after_power_cut, begin, check_failures, facts, record, small, stored,
-};
+use super::site::{DIR, Facts, RETRY_PAUSE, Site, begin, check_failures, facts, record, small, stored};
 use super::writing::{journaled, send_to_both};
+use crate::common::after_power_cut;
 
 fn open(site: &mut Site) -> Result<()> {
     if site.store.is_none() {

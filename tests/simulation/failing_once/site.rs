@@ -39,11 +39,6 @@ pub(super) fn record(name: &str) -> Record<'_> {
     Record::to("t").partition(0).key(&name[..1]).value(name).headers(&PADDING)
 }
 
-/// Returns the disk after a power cut that has lost all that was not synced.
-pub(super) fn after_power_cut(disk: &SimDisk) -> SimDisk {
-    disk.crash_points().last().unwrap().states(1, 1).next().unwrap()
-}
-
 impl Site {
     pub(super) fn on(disk: SimDisk) -> Site {
         let clock = ManualClock::new(NOW_MS.cast_unsigned());

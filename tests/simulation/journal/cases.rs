@@ -8,10 +8,9 @@ use logstead::{
 };
 
 use super::{
-    DIR, FILE_BYTES, JOURNAL, PARTITIONS, Site, after_power_cut, assert_has_all, contains, eager,
-    has_journal, numbers, plain,
+    DIR, FILE_BYTES, JOURNAL, PARTITIONS, Site, assert_has_all, contains, eager, has_journal, numbers, plain,
 };
-use crate::common::{crash_disk, sample, seed};
+use crate::common::{after_power_cut, crash_disk, sample, seed};
 
 #[test]
 fn a_store_has_a_journal_only_while_commits_over_several_partitions_are_frequent() {

@@ -7,11 +7,8 @@ use std::time::Duration;
 use logstead::archive::{ArchiveConfig, Directory, Repair};
 use logstead::{Error, ErrorKind, FaultKind, FaultOp, Record, SimDisk, Store, TopicConfig};
 
-use super::{
-    DIR, JOURNAL, PARTITIONS, Site, after_power_cut, assert_has_all, contains, eager, has_journal, numbers,
-    plain,
-};
-use crate::common::{cases, sample, seed, telling, used};
+use super::{DIR, JOURNAL, PARTITIONS, Site, assert_has_all, contains, eager, has_journal, numbers, plain};
+use crate::common::{after_power_cut, cases, sample, seed, telling, used};
 
 /// Returns the new content of a file of the journal, or `None` if it is lost.
 type Damage = fn(&str, Vec<u8>) -> Option<Vec<u8>>;

@@ -53,11 +53,6 @@ fn eager() -> StoreOptions {
     plain().restart_interval_bytes(512).eager_journal(FILE_BYTES, true)
 }
 
-/// Returns the disk after a power cut that has lost all that was not synced.
-fn after_power_cut(disk: &SimDisk) -> SimDisk {
-    disk.crash_points().last().unwrap().states(1, 1).next().unwrap()
-}
-
 fn contains(disk: &SimDisk, text: &str) -> bool {
     let has = |bytes: Vec<u8>| bytes.windows(text.len()).any(|part| part == text.as_bytes());
     disk.files().iter().any(|file| has(disk.read_file(file).unwrap()))

@@ -13,7 +13,7 @@ use logstead::{ManualClock, PoolConfig, Record, RecordRef, Result, Store, Worker
 use super::deadlines::Deadlines;
 use super::topology::{self, Tables};
 use super::{INPUTS, be_slow};
-use crate::tasks::poll_and_drop;
+use crate::tasks::Task;
 
 /// What handlers have done outside of the store.
 #[derive(Default)]
@@ -118,8 +118,7 @@ impl Programs {
             Box::new(move || subscription.next_within(Duration::ZERO))
         } else {
             let mut awaited = subscription.into_async();
-            // In a backlog it sometimes lets other tasks run, so only a second pending poll means the end.
-            Box::new(move || (0..2).find_map(|_| poll_and_drop(awaited.next())).flatten().transpose())
+            Box::new(move || Task::new(awaited.next()).run().flatten().transpose())
         };
         let (act_on_event, stop) = (act(|effects| &mut effects.events), Arc::new(AtomicBool::new(false)));
         let (stopped, updated) = (Arc::clone(&stop), view.clone());
