@@ -235,20 +235,20 @@ impl<'r> Filter<'r> {
             });
         }
         // The delete horizon is the time from which tombstones and obsolete markers may go. The first pass that keeps
-        // one sets it.
+        // one sets it. A tombstone beyond the offset map, which has the latest offset of each key for this pass, is
+        // left to a later pass: it has not replaced its value yet, and could otherwise be removed together with it.
+        let keeps_mapped_tombstone = keeps_tombstone && header.last_offset() <= self.rules.map.latest();
         let needs_horizon = !header.is_legacy()
             && header.delete_horizon().is_none()
-            && (keeps_tombstone || is_obsolete && header.is_control());
+            && (keeps_mapped_tombstone || is_obsolete && header.is_control());
         let horizon = if needs_horizon {
             Some(self.rules.now_ms.saturating_add(self.rules.delete_retention_ms))
         } else {
             header.delete_horizon()
         };
-        // Schedule the pass that removes the tombstones. A batch beyond the offset map, which has the latest offset of
-        // each key for this pass, is left to a later pass.
+        // Schedule the pass that removes the tombstones.
         if let Some(horizon) = horizon
-            && keeps_tombstone
-            && header.last_offset() <= self.rules.map.latest()
+            && keeps_mapped_tombstone
         {
             let recheck_ms = self.rules.now_ms.saturating_add(self.rules.delete_retention_ms.max(RECHECK_MS));
             // A tombstone that remains after its horizon is needed for another partition, so it is checked again later.

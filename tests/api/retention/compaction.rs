@@ -87,6 +87,34 @@ fn check(found: &[(i64, Put)], history: &[Put], end: usize) {
     }
 }
 
+/// A log that starts inside a segment has that segment rewritten, although the lag holds its records back.
+#[test]
+fn a_tombstone_outlasts_the_value_that_it_deletes() -> logstead::Result<()> {
+    const LAG: Duration = Duration::from_millis(2 * RETENTION_MS);
+    let clock = ManualClock::new(1_700_000_000_000);
+    let store = manual(&clock).disk(&SimDisk::new(1)).open(DIR)?;
+    let config = config(Durability::Disk).cleanup_policy(Cleanup::COMPACT_DELETE).min_compaction_lag(LAG);
+    let partition = store.create_topic("c", config)?.partition(0)?;
+    let producer = store.producer()?;
+    let value = |key| Record::to("c").key(key).value("v");
+    // When this tombstone has expired, it starts a pass.
+    producer.send_all([Record::to("c").key("old")])?;
+    clock.advance(LAG);
+    store.compact_now("c")?;
+    clock.advance(LAG);
+    producer.send_all([value("deleted")])?;
+    store.delete_records("c", 0, 2)?;
+    producer.send_all([value("ada"), Record::to("c").key("ada")])?;
+    store.compact_now("c")?;
+    assert_eq!(partition.last(10)?.len(), 2);
+
+    clock.advance(LAG);
+    store.compact_now("c")?;
+    // A consumer that has just read the value still gets the tombstone.
+    assert_eq!(read_from(&partition, 2)?.len(), 1);
+    Ok(())
+}
+
 // ───────── random schedules
 
 /// A consumer that reads the log from the beginning, a few records at a time.
