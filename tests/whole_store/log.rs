@@ -124,6 +124,7 @@ pub(crate) struct Log {
     pub(crate) durable_end: Offset,
     /// The last record of the named producer, unless a power cut may have taken it.
     pub(crate) last_of_named: Option<Offset>,
+    pub(crate) has_markers: bool,
 }
 
 impl Log {
@@ -156,16 +157,21 @@ impl Log {
             has_records = true;
         }
         self.end += Offset::from(has_records);
+        self.has_markers |= has_records;
         has_records
+    }
+
+    pub(crate) fn has_open_transaction(&self) -> bool {
+        self.rows.values().any(|row| matches!(row.fate, Fate::Open(_)))
     }
 
     /// Returns true if a transaction was open. The caller adopts the end, which the markers have moved.
     pub(crate) fn abort_open_transactions(&mut self) -> bool {
-        let open = Vec::from_iter(self.rows.values_mut().filter(|row| matches!(row.fate, Fate::Open(_))));
-        let has_any = !open.is_empty();
-        for row in open {
+        let has_any = self.has_open_transaction();
+        for row in self.rows.values_mut().filter(|row| matches!(row.fate, Fate::Open(_))) {
             row.fate = Fate::Aborting;
         }
+        self.has_markers |= has_any;
         has_any
     }
 

@@ -155,7 +155,8 @@ fn release(world: &mut World, dice: &mut Dice) -> Outcome {
 
 fn skip(world: &mut World, dice: &mut Dice) -> Outcome {
     let (name, partition) = world.existing(Side::Writer, dice)?;
-    let has_open_transaction = !world.handles.transactions.is_empty();
+    let has_open_transaction =
+        !world.handles.transactions.is_empty() || world.live.log(name, partition).has_open_transaction();
     if has_open_transaction || !world.live.topics[name].deletes() {
         return Err(Stop::Impossible);
     }

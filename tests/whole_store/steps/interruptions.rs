@@ -36,6 +36,8 @@ const INTERRUPTIBLE: [&Step; 6] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Loss {
     None,
+    /// What the process had not written yet.
+    Unwritten,
     Unsynced,
 }
 
@@ -62,8 +64,10 @@ pub(super) fn adopt_restart(world: &mut World, loss: Loss) -> Outcome {
     for (name, topic) in &mut world.live.topics {
         for (number, log) in (0..).zip(&mut topic.logs) {
             let has_aborted = log.abort_open_transactions();
+            // The recovery may repeat a marker that a compaction has removed.
+            let may_get_marker = has_aborted || loss == Loss::Unwritten && log.has_markers;
             // A partition that has nothing to decide stays unopened.
-            if loss == Loss::None && !has_aborted && log.committed_end == log.end {
+            if loss != Loss::Unsynced && !may_get_marker && log.committed_end == log.end {
                 continue;
             }
             let partition = store.topic(name)?.partition(number)?;
@@ -136,7 +140,7 @@ fn kill(world: &mut World, _: &mut Dice) -> Outcome {
     }
     world.drop_store(Side::Writer);
     world.disk.clear_faults();
-    adopt_restart(world, Loss::None)
+    adopt_restart(world, Loss::Unwritten)
 }
 
 /// Ends all stores, and goes on with another disk.
@@ -175,10 +179,10 @@ fn crash_in_step(world: &mut World, dice: &mut Dice) -> Outcome {
     world.disk.record_states(false);
     has_ended?;
     let point = points.get(dice.below(points.len())).ok_or(Stop::Impossible)?;
-    let loss = dice.pick(&[Loss::None, Loss::Unsynced]);
+    let loss = dice.pick(&[Loss::Unwritten, Loss::Unsynced]);
     note!(world, "  ended at operation {} of {}, loss {loss:?}", point.op() - points[0].op(), points.len());
     let killed = point.killed(dice.next());
-    let disk = if loss == Loss::None { killed } else { killed.crash(dice.next()) };
+    let disk = if loss == Loss::Unwritten { killed } else { killed.crash(dice.next()) };
     continue_on(world, disk, loss)
 }
 
