@@ -162,7 +162,7 @@ fn keep_only_snapshot(disk: &SimDisk, (path, content): (PathBuf, Vec<u8>)) -> Re
     for file in snapshots(disk) {
         disk.delete_file(file)?;
     }
-    Ok(disk.write_file(path, content)?)
+    disk.write_file(path, content)
 }
 
 fn assert_that_a_reader_passes_the_transaction(options: StoreOptions) -> Result<()> {

@@ -1,7 +1,6 @@
 //! Event stores: appends, subscriptions, views and erasure.
 
 use std::collections::BTreeSet;
-use std::pin::pin;
 use std::time::Duration;
 
 use logstead::events::{Event, Events, Query, RecordedEvent};
@@ -10,7 +9,7 @@ use logstead::{Record, Result, TopicConfig, Transaction};
 
 use super::Sweep;
 use super::site::Site;
-use crate::tasks::{block_on, poll};
+use crate::tasks::{Task, block_on};
 
 fn events(site: &Site) -> Result<Events> {
     Events::open(site.store(), "e")
@@ -65,11 +64,11 @@ fn awaiting_and_committing_a_subscription() {
         while handled.len() < 3 {
             handled.push(block_on(subscription.next()).unwrap()?.position());
         }
-        let mut commit = pin!(subscription.commit());
-        match poll(commit.as_mut()) {
+        let mut commit = Task::new(subscription.commit());
+        match commit.run() {
             Some(committed) => committed?,
             // A store without threads leaves the sync to another call.
-            None => site.store().sync().and_then(|()| block_on(commit))?,
+            None => site.store().sync().and_then(|()| commit.finish())?,
         }
         Ok(handled.clone())
     });
