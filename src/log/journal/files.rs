@@ -192,7 +192,7 @@ pub(super) fn note_damage(storage: &dyn Storage, root: &Path, damaged: &[PathBuf
     if damaged.is_empty() {
         return Ok(());
     }
-    // The file has no content, so the sync of the root would make the note durable without the sync of the file.
+    // The file has no content, so on usual file systems the sync of the root is enough. POSIX also asks for this one.
     storage.open(&root.join(NOTE_NAME), Open::Truncate)?.sync_data()?;
     storage.sync_dir(root)
 }
