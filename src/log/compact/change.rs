@@ -156,6 +156,7 @@ impl Compactor<'_> {
             now_ms: now.now_ms,
             delete_retention_ms: 0,
             drops_commits: false,
+            keeps_marker_headers: true,
             high_watermark: self.log.high_watermark(),
         });
         for group in groups {

@@ -65,6 +65,9 @@ pub(super) struct FilterRules<'r> {
     /// left. If false, it is kept like a tombstone, so a log holds the markers of all commits within
     /// `delete.retention.ms`.
     pub(super) drops_commits: bool,
+    /// Whether an obsolete marker leaves its header. That is needed while the snapshot of the producers at the active
+    /// segment is missing: an older one can have the transaction open, and a reader would wait for its end.
+    pub(super) keeps_marker_headers: bool,
     /// The batch that ends here remains even if it is empty, so that the log's end stays known. Kafka does
     /// this since version 4.4; before, it kept the last batch of each pass.
     pub(super) high_watermark: Offset,
@@ -195,9 +198,10 @@ impl<'r> Filter<'r> {
         // `drops_commits` is set, an obsolete commit marker that this crate has written is dropped at once too.
         let may_drop_marker = horizon_passed || self.rules.drops_commits && is_own_commit;
         let is_dropped = is_obsolete && (!header.is_control() || may_drop_marker);
-        // If no record remains, the batch is kept as a bare header if that has the last state of its producer, or if it
-        // marks the end of the log (only in format 2).
+        // If no record remains, the batch is kept as a bare header if that has the last state of its producer, ends a
+        // transaction for a reader, or marks the end of the log (only in format 2).
         let keeps_header = self.is_last_of_producer(header)
+            || header.is_control() && self.rules.keeps_marker_headers
             || header.next_offset() == self.rules.high_watermark && !header.is_legacy();
         self.counted.read += u64::from(header.count.unsigned_abs());
         if is_dropped {

@@ -459,8 +459,6 @@ impl<'l> Compactor<'l> {
         let aborted =
             pass.closed.aborts_below(self.log, cleanable.first_uncleanable.max(cleanable.first_dirty))?;
         let last_batches = self.log.producers.last_of_each(pass.closed.active_base)?;
-        // The snapshot is a hint, and a full disk must not stop the pass.
-        let _ = self.replace_lost_snapshot(pass.closed.active_base);
         let (map, map_was_full) = pass.build_offset_map(&cleanable, &aborted)?;
         let end = map.latest() + 1;
         let mut report = CompactionReport {
@@ -485,18 +483,6 @@ impl<'l> Compactor<'l> {
         self.log.env.ask_for_offset_files();
         report.time = began.elapsed();
         Ok(Some(report))
-    }
-
-    /// Writes the producers' snapshot at `active_base` again if a power cut has taken it. A transaction can be open in
-    /// an older one, and a reader that starts from there would wait for a marker that the pass removes.
-    fn replace_lost_snapshot(&self, active_base: Offset) -> Result<()> {
-        let producers = &self.log.producers;
-        if !producers.has_only_snapshots_before(active_base) {
-            return Ok(());
-        }
-        let state = producers.state_at(active_base)?;
-        let _names = self.log.lock_file_names()?;
-        producers.renew_snapshot(&state)
     }
 
     /// Saves that, for the keys below `offset` in this log, the older records in the other partitions of a grown topic

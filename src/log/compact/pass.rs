@@ -349,6 +349,7 @@ impl<'p> CompactionPass<'p> {
             now_ms: self.now_ms,
             delete_retention_ms: i64::try_from(self.config.delete_retention_ms).unwrap_or(i64::MAX),
             drops_commits: self.config.delete_retention_ms == TopicConfig::DELETE_RETENTION_MS,
+            keeps_marker_headers: self.log.producers.has_only_snapshots_before(self.closed.active_base),
             high_watermark: self.log.high_watermark(),
         });
         filter.is_needed = self.is_needed;

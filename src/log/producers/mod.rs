@@ -536,17 +536,8 @@ impl Producers {
     }
 
     /// Returns true if a load of the state would start from a snapshot before `end`.
-    pub(super) fn has_only_snapshots_before(&self, end: Offset) -> bool {
+    pub(crate) fn has_only_snapshots_before(&self, end: Offset) -> bool {
         self.cache.lock().snapshots.last().is_some_and(|newest| *newest < end)
-    }
-
-    /// Writes `state` as a snapshot, without a sync, unless there is one as new. The caller has locked `file_names`.
-    pub(super) fn renew_snapshot(&self, state: &ProducerState) -> Result<()> {
-        if !self.has_only_snapshots_before(state.end()) {
-            return Ok(());
-        }
-        let sync = false;
-        self.write_snapshot(state.end(), &snapshot::encode(state), sync)
     }
 
     /// Writes a durable snapshot at `first` if it may be needed, because the segments before it will be

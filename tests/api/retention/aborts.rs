@@ -190,7 +190,7 @@ fn a_transaction_that_is_open_in_a_snapshot_ends_at_the_marker_that_a_compaction
 }
 
 #[test]
-fn a_compaction_replaces_a_lost_snapshot_before_it_removes_a_marker() -> Result<()> {
+fn a_compaction_keeps_the_header_of_a_marker_while_the_newest_snapshot_is_lost() -> Result<()> {
     let clock = ManualClock::new(1_800_000_000_000);
     let disk = SimDisk::new(1);
     let store = manual(&clock).disk(&disk).open(DIR)?;
