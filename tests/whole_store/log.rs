@@ -161,15 +161,12 @@ impl Log {
         has_records
     }
 
-    pub(crate) fn has_open_transaction(&self) -> bool {
-        self.rows.values().any(|row| matches!(row.fate, Fate::Open(_)))
-    }
-
     /// Returns true if a transaction was open. The caller adopts the end, which the markers have moved.
     pub(crate) fn abort_open_transactions(&mut self) -> bool {
-        let has_any = self.has_open_transaction();
+        let mut has_any = false;
         for row in self.rows.values_mut().filter(|row| matches!(row.fate, Fate::Open(_))) {
             row.fate = Fate::Aborting;
+            has_any = true;
         }
         self.has_markers |= has_any;
         has_any

@@ -22,6 +22,10 @@ impl Store {
     /// needs no keys here, and **retention applies to its old records**. Groups have no positions in it. If a crash
     /// interrupts the call, the topic exists completely or not at all. No topic can be created or deleted meanwhile.
     ///
+    /// An open transaction whose records are all deleted does not prevent the call, and no reader waits for it. But it
+    /// stays open, so [`Partition::skip_to`](crate::Partition::skip_to) is refused. To end it, open the store again and
+    /// call [`Store::recover`].
+    ///
     /// ```
     /// use logstead::{Record, Store, TopicConfig};
     /// # let dir = tempfile::tempdir().unwrap();

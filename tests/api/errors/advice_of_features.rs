@@ -377,6 +377,29 @@ fn a_topic_with_an_open_transaction_is_restored_from_a_copy_that_was_opened_for_
     assert_eq!(committed.scan(0).map(|records| records.unwrap().len()).sum::<usize>(), 3);
 }
 
+#[test]
+fn a_restored_transaction_without_records_stops_no_reader_and_ends_at_a_recovery() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let store = options(&disk).open("/s")?;
+    store.create_topic("t", TopicConfig::default())?;
+    let open = store.producer()?.begin()?;
+    open.send(Record::to("t").value("deleted"))?.wait()?;
+    store.delete_records("t", 0, 1)?;
+    store.checkpoint("/copy")?;
+    store.delete_topic("t")?;
+    store.restore_topic("t", &options(&disk).open_read_only("/copy")?)?;
+    store.producer()?.send_all([Record::to("t").value("later")])?;
+    assert_eq!(partition(&store).last_stable_offset()?, 2);
+    store.delete_records("t", 0, 2)?;
+    told(partition(&store).skip_to(10), "a transaction is open");
+
+    drop(open);
+    store.close()?;
+    let store = options(&disk).open("/s")?;
+    store.recover("t", 0)?;
+    partition(&store).skip_to(10)
+}
+
 #[cfg(target_os = "linux")]
 #[test]
 fn a_store_that_was_moved_or_has_lost_its_lock_is_written_again_after_the_advice() {

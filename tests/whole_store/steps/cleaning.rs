@@ -155,8 +155,7 @@ fn release(world: &mut World, dice: &mut Dice) -> Outcome {
 
 fn skip(world: &mut World, dice: &mut Dice) -> Outcome {
     let (name, partition) = world.existing(Side::Writer, dice)?;
-    let has_open_transaction =
-        !world.handles.transactions.is_empty() || world.live.log(name, partition).has_open_transaction();
+    let has_open_transaction = !world.handles.transactions.is_empty();
     if has_open_transaction || !world.live.topics[name].deletes() {
         return Err(Stop::Impossible);
     }
@@ -206,14 +205,6 @@ fn recover(world: &mut World, dice: &mut Dice) -> Outcome {
     note!(world, "recover({name}.{partition})");
     let report = may_refuse(world.writer()?.recover(name, partition), &[])?;
     world.handles.writers.clear();
-    let handle = world.writer()?.topic(name)?.partition(partition)?;
-    let log = world.live.log(name, partition);
-    // A restored topic can have an open transaction whose records are all deleted.
-    if log.abort_open_transactions() {
-        log.end = handle.try_log_end_offset()?;
-        handle.wait_committed(log.end, None)?;
-        log.note_committed();
-    }
     // The files of deleted segments can still be there.
     let mut events = report.iter().flat_map(|report| &report.events);
     let is_sound = events.all(|event| matches!(event, RecoveryEvent::LeftoverRemoved { .. }));

@@ -4,7 +4,7 @@ use logstead::archive::{Archive, ArchiveConfig, Directory, Restore};
 
 use super::{Step, audit, step};
 use crate::log::{Fate, Row};
-use crate::outcome::{Outcome, may_refuse};
+use crate::outcome::{Outcome, Stop, may_refuse};
 use crate::plan::Dice;
 use crate::world::{COPY_DIR, Side, World, note};
 
@@ -38,6 +38,12 @@ fn restore_topic(world: &mut World, dice: &mut Dice) -> Outcome {
     }
     world.wait_for(Side::Copy);
     let (name, _) = world.existing(Side::Copy, dice)?;
+    let mut topic = world.reference(Side::Copy).topics[name].clone();
+    let is_undecided = |row: &Row| matches!(row.fate, Fate::Open(_) | Fate::Aborting);
+    // Such a transaction would stay open in the restored topic, without a handle.
+    if topic.logs.iter().any(|log| log.rows.range(..log.latest_start).any(|(_, row)| is_undecided(row))) {
+        return Err(Stop::Impossible);
+    }
     let copy = world.store(Side::Copy)?;
     let store = world.writer()?;
     note!(world, "delete_topic({name}), restore_topic({name}, Copy)");
@@ -45,8 +51,6 @@ fn restore_topic(world: &mut World, dice: &mut Dice) -> Outcome {
         store.delete_topic(name)?;
         world.live.delete(name);
     }
-    let mut topic = world.reference(Side::Copy).topics[name].clone();
-    let is_undecided = |row: &Row| matches!(row.fate, Fate::Open(_) | Fate::Aborting);
     let has_undecided =
         topic.logs.iter().any(|log| log.rows.values().any(is_undecided) || log.committed_end < log.end);
     let restored = store.restore_topic(name, &copy);
@@ -61,11 +65,6 @@ fn restore_topic(world: &mut World, dice: &mut Dice) -> Outcome {
         log.check_high_watermark(end)?;
         log.end = end;
         log.last_of_named = None;
-        // Deleted records do not prevent the restore. Their transaction has no handle for this topic, so the next start
-        // or recovery aborts it.
-        for row in log.rows.values_mut().filter(|row| matches!(row.fate, Fate::Open(_))) {
-            row.fate = Fate::Open(topic.number);
-        }
         log.note_synced();
     }
     world.live.topics.insert(name, topic);
