@@ -86,7 +86,7 @@ fn read_logs(store: &Store) -> Result<Logs> {
 #[derive(Clone, Default, Hash)]
 struct Model {
     before: Logs,
-    /// What the store had in between, without a sync.
+    /// The unsynced logs between `before` and `after`.
     unsynced: Logs,
     after: Logs,
     /// The last acknowledged offset of the named producer, also if that record was deleted since.

@@ -1,4 +1,4 @@
-//! What a running store must have synced before its next step, or before a call returns.
+//! Tests the order of syncs: a state must be durable before the next step begins or a call returns.
 
 use std::time::Duration;
 

@@ -56,7 +56,7 @@ struct Sweep {
     only: Option<FaultOp>,
 }
 
-/// What the call does on a disk that does not fail.
+/// The result of the call on a disk without faults.
 struct Expected {
     answer: String,
     /// The content of the store, if it stays open.

@@ -36,7 +36,7 @@ const INTERRUPTIBLE: [&Step; 6] = [
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Loss {
     None,
-    /// What the process had not written yet.
+    /// Only data in the memory of the killed process is lost.
     Unwritten,
     Unsynced,
 }
