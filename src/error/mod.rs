@@ -186,7 +186,7 @@ impl Error {
         use std::io::ErrorKind::{InvalidData, IsADirectory, NotADirectory, NotFound, UnexpectedEof};
         match self.kind() {
             // After a failed sync, written data is in doubt.
-            ErrorKind::Io { op: "sync" | "sync directory", .. } => false,
+            _ if self.is_failed_sync() => false,
             // These kinds mean that a file is missing, too short, or not what it should be.
             ErrorKind::Io { kind, .. } => {
                 !matches!(kind, InvalidData | IsADirectory | NotADirectory | NotFound | UnexpectedEof)
@@ -299,6 +299,16 @@ impl Error {
     /// Returns true if the device could not read a file (EIO). That can be the result of a failed write.
     pub(crate) fn is_unreadable(&self) -> bool {
         matches!(self.kind(), ErrorKind::Io { op: "read", code: Some(code), .. } if code::DEVICE_FAILED.contains(code))
+    }
+
+    fn is_failed_sync(&self) -> bool {
+        matches!(self.kind(), ErrorKind::Io { op: "sync" | "sync directory", .. })
+    }
+
+    /// Returns true if this error is a failed sync, or follows from one.
+    pub(crate) fn is_caused_by_sync(&self) -> bool {
+        let cause = std::error::Error::source(self).and_then(|cause| cause.downcast_ref::<Error>());
+        self.is_failed_sync() || cause.is_some_and(Error::is_caused_by_sync)
     }
 
     /// Returns true if this user, or this mount of the file system, does not allow the call.

@@ -206,7 +206,10 @@ impl PendingSnapshot {
         } = self;
         // A writable log is synced if captured records are unsynced or above the high watermark, or if a closed segment
         // is unfinished: its length and its indexes are not synced yet.
-        let are_files_synced = log.is_synced(end) && log.flush.unsynced.first_unfinished().is_none();
+        // An empty last segment has no record to sync. If a power cut took its name, the one before would grow again.
+        let has_unsynced_name = position == 0 && segments.last().is_some_and(|last| last.is_dirty());
+        let are_files_synced =
+            log.is_synced(end) && log.flush.unsynced.first_unfinished().is_none() && !has_unsynced_name;
         if !log.env.is_read_only() && (!are_files_synced || log.high_watermark() < end) {
             log.sync_all()?;
         }

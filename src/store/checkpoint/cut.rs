@@ -92,8 +92,8 @@ fn partitions(topic: &TopicInner) -> std::ops::Range<i32> {
 }
 
 /// Returns the logs of these topics that can be opened.
-fn opened<'t>(topics: impl IntoIterator<Item = &'t Arc<TopicInner>>) -> Vec<Arc<Log>> {
-    topics.into_iter().flat_map(|topic| partitions(topic).filter_map(|p| topic.log(p).ok())).collect()
+fn opened(topics: &[Arc<TopicInner>]) -> Vec<Arc<Log>> {
+    topics.iter().flat_map(|topic| partitions(topic).filter_map(|p| topic.log(p).ok())).collect()
 }
 
 /// Returns the entries of the topics that are neither being created nor deleted.

@@ -94,7 +94,9 @@ impl Store {
     ///
     /// This also works for a store that was opened with [`Store::open_read_only`], so a second process can make
     /// the backup. It cannot stop the writer, so the partitions are copied as they were at slightly different times.
-    /// Transactions are still whole, and a group that continues in the copy misses no record.
+    /// Transactions are still whole, and a group that continues in the copy misses no record. A read-only store cannot
+    /// poison a partition: if a sync of the source has failed, a later call may copy records that the store then loses.
+    /// The next refresh is refused, and needs a new directory.
     ///
     /// Opening the copy read-only does not change it. Opening it for writing turns it into an independent store, which
     /// can no longer be updated. Changes in the copy do not affect the source, nor the other way round. But **a hard

@@ -6,7 +6,7 @@ use logstead::{
     Acks, CleanupPolicy, ErrorKind, ManualClock, Record, SimDisk, Store, StoreOptions, TopicConfig,
 };
 
-use crate::common::{fixed_sample, manual};
+use crate::common::{after_power_cut, fixed_sample, manual};
 
 const DATA: &str = "/s/data";
 const COPY: &str = "/b/copy";
@@ -162,5 +162,24 @@ fn a_store_and_its_reader_refresh_one_checkpoint_in_turns_when_the_last_segment_
             assert_eq!(copy.topic("t")?.partition(0)?.last(10)?.len(), records);
         }
     }
+    Ok(())
+}
+
+#[test]
+fn a_checkpoint_that_ends_with_an_empty_segment_is_refreshed_after_a_power_cut() -> logstead::Result<()> {
+    let disk = SimDisk::new(1);
+    let store = on(&disk).open(DATA)?;
+    let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT);
+    let partition = store.create_topic("t", config)?.partition(0)?;
+    partition.append([Record::to("t").key("a").value("v")], None, Acks::All)?;
+    store.compact_now("t")?;
+    store.checkpoint(COPY)?;
+    assert_eq!(disk.read_file(format!("{COPY}/t-0/{:020}.log", 1))?, []);
+
+    let disk = after_power_cut(&disk);
+    let store = on(&disk).open(DATA)?;
+    store.topic("t")?.partition(0)?.append([Record::to("t").key("b").value("v")], None, Acks::All)?;
+    store.checkpoint(COPY)?;
+    assert_eq!(on(&disk).open_read_only(COPY)?.topic("t")?.partition(0)?.last(10)?.len(), 2);
     Ok(())
 }

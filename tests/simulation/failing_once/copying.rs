@@ -1,11 +1,11 @@
 //! Checkpoints and restores.
 
-use logstead::ErrorKind;
 use logstead::archive::{Archive, ArchiveConfig, Directory, Restore};
-use logstead::testing::SimDisk;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Acks, ErrorKind};
 
 use super::Sweep;
-use super::site::{Site, small};
+use super::site::{DIR, Site, record, small};
 
 const COPY: &str = "/copy";
 
@@ -34,6 +34,25 @@ fn updating_a_checkpoint() {
     site.write(&["d", "e"]);
     site.store().delete_records("t", 0, 2).unwrap();
     sweep_checkpoint(site.closed(), true);
+}
+
+#[test]
+fn a_checkpoint_of_a_read_only_store_passes_over_no_failed_sync() {
+    // After a kill, the reader syncs the records that no committed end proves.
+    let site = Site::with(small(), &["commit a", "abort b"]);
+    site.partition().unwrap().append([record("c")], None, Acks::Leader).unwrap();
+    let killed = site.killed();
+    let checkpoint = |failing_sync: Option<u64>| {
+        let site = Site::on(killed.kill());
+        let reader = site.options().open_read_only(DIR).unwrap();
+        let before = site.disk.counts().syncs;
+        failing_sync.inspect(|nth| site.disk.fail_nth(FaultOp::SyncData, *nth, FaultKind::Io, false));
+        reader.checkpoint(COPY).map(|_| site.disk.counts().syncs - before)
+    };
+    for nth in 1..=checkpoint(None).unwrap() {
+        let error = checkpoint(Some(nth)).expect_err(&format!("sync {nth} has failed"));
+        assert!(error.to_string().contains("could not sync"), "{error}");
+    }
 }
 
 #[test]

@@ -9,7 +9,7 @@
 //! - All partitions end between the same two decisions of transactions. So each transaction is decided and has all its
 //!   records in the cut, or has no marker there.
 
-use super::{Cut, opened, partitions, usable};
+use super::{Cut, partitions, usable};
 use crate::error::{Error, ErrorKind, Result};
 use crate::group::OFFSETS_TOPIC;
 use crate::log::offset_files::{LOG_STARTS, Offsets, read_offsets};
@@ -31,6 +31,35 @@ const END_ATTEMPTS: u32 = 2_000;
 /// first to be kept open.
 pub(crate) type ChangingPartitions = SortedSet<(String, i32)>;
 
+/// The errors that stand for their partitions in the cut, even if a later open succeeds.
+#[derive(Default)]
+struct LastingErrors(SortedMap<(String, i32), Error>);
+
+impl LastingErrors {
+    /// Keeps a failed sync, because a second one proves nothing. Also keeps a disk error in `__transaction_state`,
+    /// without whose ends the cut cannot tell whether a transaction was decided.
+    fn note(&mut self, key: (String, i32), error: &Error) {
+        let is_disk_error = matches!(error.kind(), ErrorKind::Io { .. }) && !error.is_moved();
+        if error.is_caused_by_sync() || is_disk_error && key.0 == STATE_TOPIC {
+            self.0.entry(key).or_insert_with(|| error.clone());
+        }
+    }
+
+    /// Returns the logs of these topics that can be opened.
+    fn open<'t>(&mut self, topics: impl Iterator<Item = &'t Arc<TopicInner>>) -> Vec<Arc<Log>> {
+        let mut logs = Vec::new();
+        for topic in topics {
+            for partition in partitions(topic) {
+                match topic.log(partition) {
+                    Ok(log) => logs.push(log),
+                    Err(error) => self.note(key(topic, partition), &error),
+                }
+            }
+        }
+        logs
+    }
+}
+
 /// The ends of all partitions between two decisions.
 struct EndsBetweenDecisions {
     states: Vec<Arc<Log>>,
@@ -49,8 +78,9 @@ impl Checkpointer<'_> {
     pub(super) fn cut_read_only(&self, changing: &mut ChangingPartitions) -> Result<Cut> {
         journal::check_for_backup(self.env, &self.store.report)?;
         let mut starts = Offsets::new();
+        let mut errors = LastingErrors::default();
         for _ in 0..ATTEMPTS {
-            if let Some(cut) = self.try_cut(changing, &mut starts)? {
+            if let Some(cut) = self.try_cut(changing, &mut starts, &mut errors)? {
                 // Read the names of producers after the records, so that the backup has the name of each named producer
                 // with records in the cut. If a name were missing there, a new producer could get the id that belongs
                 // to that name.
@@ -66,7 +96,12 @@ impl Checkpointer<'_> {
 
     /// Makes one attempt at a cut. Returns `None` if a concurrent change of the writer has made it inconsistent, and
     /// adds the partitions concerned to `changing`. `starts` has the log starts that earlier attempts have seen.
-    fn try_cut(&self, changing: &mut ChangingPartitions, starts: &mut Offsets) -> Result<Option<Cut>> {
+    fn try_cut(
+        &self,
+        changing: &mut ChangingPartitions,
+        starts: &mut Offsets,
+        errors: &mut LastingErrors,
+    ) -> Result<Option<Cut>> {
         let storage = self.env.storage.as_ref();
         // Raise `starts` to the log starts in `log-start-offset-checkpoint`, before the offsets of groups are read. If
         // that file is damaged, the check of the log starts below can fail this attempt, but it leaves the right values
@@ -75,7 +110,7 @@ impl Checkpointer<'_> {
             let start = starts.entry(key).or_default();
             *start = saved_start.max(*start);
         }
-        let decided_ends = self.ends_between_decisions()?;
+        let decided_ends = self.ends_between_decisions(errors)?;
         // Take the snapshots of `__consumer_offsets` first. In `taken`, `Ok(None)` marks a partition that the writer
         // has changed, so that the attempt fails.
         let is_offsets = |topic: &Arc<TopicInner>| topic.name.as_str() == OFFSETS_TOPIC;
@@ -119,6 +154,11 @@ impl Checkpointer<'_> {
             }
             taken.push((key, snapshot));
         }
+        for (key, snapshot) in &taken {
+            if let Err(error) = snapshot {
+                errors.note(key.clone(), error);
+            }
+        }
         let changed = taken.iter().filter(|(_, snapshot)| matches!(snapshot, Ok(None)));
         let changed: ChangingPartitions = changed.map(|(key, _)| key.clone()).collect();
         if !changed.is_empty() {
@@ -131,6 +171,7 @@ impl Checkpointer<'_> {
         }
         // The cut is consistent. Group the snapshots by topic.
         let mut taken: SortedMap<_, _> = taken.into_iter().collect();
+        taken.extend(errors.0.iter().map(|(key, error)| (key.clone(), Err(error.clone()))));
         let with_snapshots = |topic: Arc<TopicInner>| {
             let snapshots =
                 partitions(&topic).filter_map(|partition| taken.remove(&key(&topic, partition))?.transpose());
@@ -163,7 +204,7 @@ impl Checkpointer<'_> {
     /// and the markers after that. So it is enough that this topic has the same ends before and after the other ends
     /// are read: each transaction is then either decided with all its records below these ends, or has no marker below
     /// them.
-    fn ends_between_decisions(&self) -> Result<Option<EndsBetweenDecisions>> {
+    fn ends_between_decisions(&self, errors: &mut LastingErrors) -> Result<Option<EndsBetweenDecisions>> {
         for attempt in 0..END_ATTEMPTS {
             self.check_open()?;
             // `has_transactions_now` reads the writer's list of topics again, and is called only at the first and every
@@ -172,12 +213,13 @@ impl Checkpointer<'_> {
                 return Ok(None);
             }
             let topics = self.topics.sorted();
-            let logs_of = |name: &str| opened(topics.iter().filter(|topic| topic.name.as_str() == name));
+            let mut logs_of =
+                |name: &str| errors.open(topics.iter().filter(|topic| topic.name.as_str() == name));
             let is_other =
                 |topic: &&Arc<TopicInner>| ![STATE_TOPIC, OFFSETS_TOPIC].contains(&topic.name.as_str());
             let state_logs = logs_of(STATE_TOPIC);
             let offset_logs = logs_of(OFFSETS_TOPIC);
-            let other_logs = opened(topics.iter().filter(is_other));
+            let other_logs = errors.open(topics.iter().filter(is_other));
             // Read the ends of `__transaction_state` first, and those of the offsets of groups before the records.
             let mut between = EndsBetweenDecisions { ends: ends_of(&state_logs)?, states: state_logs };
             between.ends.extend(ends_of(&offset_logs)?);
