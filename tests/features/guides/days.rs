@@ -225,7 +225,8 @@ impl<'r> Life<'r> {
             failures = work.state().failures_of_piece;
             time += round;
             if runs == Runs::Briefly {
-                self = self.restart("/data", round);
+                // A retry just before the stop must not pass for the attempt of the next run.
+                self = self.restart_after("/data", round, || failures = work.state().failures_of_piece);
             } else {
                 work.clock.advance(round);
             }
@@ -298,9 +299,14 @@ impl<'r> Life<'r> {
     }
 
     fn restart(self, dir: &str, time_off: Duration) -> Self {
+        self.restart_after(dir, time_off, || ())
+    }
+
+    fn restart_after(self, dir: &str, time_off: Duration, while_off: impl FnOnce()) -> Self {
         let Site { disk, store, work } = self.site;
         self.program.stop().unwrap();
         store.close().unwrap();
+        while_off();
         work.clock.advance(time_off);
         Life::begin(self.row, Site::open(disk, dir, work), self.next_piece)
     }
