@@ -322,6 +322,15 @@ impl Log {
         self.notify_failure();
     }
 
+    /// Truncates the preallocated zeros of an abandoned log before its files are removed. The store's size never
+    /// included them, and the length of each removed file is subtracted from it.
+    pub(crate) fn cut_preallocation(&self) {
+        if let Some(active) = self.segments.last() {
+            // The deletion must go on. After an error the size is too low by these zeros until the next open.
+            let _ = active.cut_zeros();
+        }
+    }
+
     /// Waits for a running compaction, work on the index by key, or removal. None of them starts in a closed log.
     fn wait_for_maintenance(&self) {
         self.compaction.wait();

@@ -592,3 +592,22 @@ fn all_writers_go_on_when_one_of_them_has_freed_the_disk() {
         }
     });
 }
+
+#[test]
+fn deleting_a_topic_frees_only_the_bytes_that_it_had_used() -> logstead::Result<()> {
+    let Bench { disk, store, .. } = Bench::new(|options| options.max_store_bytes(4 * MIB));
+    let append = |topic: &Topic, value: &[u8]| {
+        topic.partition(0)?.append([Record::to(topic.name()).value(value)], None, Acks::All)
+    };
+    append(&store.create_topic("kept", TopicConfig::default())?, &[0; 100_000])?;
+    let used_bytes = store.used_bytes()?;
+    let deleted = store.create_topic("deleted", TopicConfig::default())?;
+    for _ in 0..8 {
+        append(&deleted, b"small")?;
+    }
+    let file = disk.read_file(format!("/s/deleted-0/{:020}.log", 0))?;
+    assert!(file.ends_with(&[0; 1_000]), "small syncs preallocate");
+    store.delete_topic("deleted")?;
+    assert_eq!(store.used_bytes()?, used_bytes);
+    Ok(())
+}

@@ -166,6 +166,7 @@ fn statistics(world: &mut World, dice: &mut Dice) -> Outcome {
             log.check_high_watermark(figures.high_watermark)?;
         }
     }
-    let has_records = stats.total().bytes > 0;
-    require(store.used_bytes()? > 0 || !has_records, "records use space", stats.total())
+    let used_bytes = store.used_bytes()?;
+    let least_bytes = if side == Side::Writer { stats.total().bytes } else { 0 };
+    require(used_bytes >= least_bytes, "each record counts as used", (used_bytes, stats.total()))
 }
