@@ -206,10 +206,7 @@ impl PendingSnapshot {
         } = self;
         // A writable log is synced if captured records are unsynced or above the high watermark, or if a closed segment
         // is unfinished: its length and its indexes are not synced yet.
-        // An empty last segment has no record to sync. If a power cut took its name, the one before would grow again.
-        let has_unsynced_name = position == 0 && segments.last().is_some_and(|last| last.is_dirty());
-        let are_files_synced =
-            log.is_synced(end) && log.flush.unsynced.first_unfinished().is_none() && !has_unsynced_name;
+        let are_files_synced = log.is_synced(end) && log.flush.unsynced.first_unfinished().is_none();
         if !log.env.is_read_only() && (!are_files_synced || log.high_watermark() < end) {
             log.sync_all()?;
         }
@@ -278,6 +275,17 @@ impl LogSnapshot {
     /// Keeps the files of the log from being renamed, replaced or removed until the guard is dropped.
     pub(crate) fn keep_file_names(&self) -> Result<MutexGuard<'_, ()>> {
         self.log.keep_file_names()
+    }
+
+    /// Makes the name of the last segment durable, which no sync of records has done if that segment is empty. After a
+    /// power loss the one before it would grow again, and a copy would seem to be ahead of the log.
+    pub(crate) fn sync_last_name(&self) -> Result<()> {
+        match self.last.sync_name() {
+            // A file system that has turned read-only must not prevent the rescue of its records.
+            Err(error) if error.is_not_permitted() => Ok(()),
+            Err(error) if !error.is_transient() => Err(self.log.poison(&error)),
+            synced => synced,
+        }
     }
 
     /// Returns true if the segment is still in the log, so that its file names still refer to its files.

@@ -246,6 +246,7 @@ impl CheckpointWriter<'_> {
         // Both guards are held during the copy: the user's clock is not called, and no segment is renamed or removed.
         let _frozen = topic.env.freeze_clock();
         let _file_names = snapshot.keep_file_names()?;
+        snapshot.sync_last_name()?;
         let copied = self.copier.copy_partition(
             &source.join(&dir),
             &self.target.root.join(&dir),

@@ -1,15 +1,23 @@
 //! A checkpoint that is damaged or has half of a transaction never passes for a good one.
 
+use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::SeqCst;
+use std::time::Duration;
+
 use logstead::admin::RecoveryEvent;
 use logstead::archive::Repair;
+use logstead::testing::{FaultKind, FaultOp};
 use logstead::{
-    Acks, CleanupPolicy, ErrorKind, ManualClock, Record, SimDisk, Store, StoreOptions, TopicConfig,
+    Acks, CleanupPolicy, Clock, Durability, ErrorKind, ManualClock, Producer, Record, SimDisk, Store,
+    StoreOptions, TopicConfig,
 };
 
 use crate::common::{after_power_cut, fixed_sample, manual};
 
 const DATA: &str = "/s/data";
 const COPY: &str = "/b/copy";
+const HOUR: Duration = Duration::from_secs(3_600);
 
 fn on(disk: &SimDisk) -> StoreOptions {
     manual(&ManualClock::new(1_800_000_000_000)).disk(disk)
@@ -142,7 +150,6 @@ fn the_folder_of_another_program_stays_and_does_not_fail_a_refresh() {
 #[test]
 fn a_store_and_its_reader_refresh_one_checkpoint_in_turns_when_the_last_segment_is_empty()
 -> logstead::Result<()> {
-    const HOUR: std::time::Duration = std::time::Duration::from_secs(3_600);
     let disk = SimDisk::new(1);
     let clock = ManualClock::new(1_800_000_000_000);
     let options = manual(&clock).disk(&disk);
@@ -165,21 +172,83 @@ fn a_store_and_its_reader_refresh_one_checkpoint_in_turns_when_the_last_segment_
     Ok(())
 }
 
+/// Returns a store whose topic `t` has one synced record, and an empty last segment with a name that is not durable.
+fn rolled_while_idle(disk: &SimDisk) -> logstead::Result<Store> {
+    let clock = ManualClock::new(1_800_000_000_000);
+    let store = manual(&clock).disk(disk).open(DATA)?;
+    let config = TopicConfig::default().segment_duration(HOUR).durability(Durability::PageCache);
+    store.create_topic("t", config)?.partition(0)?.append([Record::to("t").value("v")], None, Acks::All)?;
+    store.sync()?;
+    clock.advance(2 * HOUR);
+    for _ in 0..6 {
+        store.maintain()?;
+        clock.advance(HOUR / 60);
+    }
+    let last = format!("{DATA}/t-0/{:020}.log", 1);
+    assert!(disk.read_file(&last).is_ok() && after_power_cut(disk).read_file(&last).is_err());
+    Ok(store)
+}
+
 #[test]
 fn a_checkpoint_that_ends_with_an_empty_segment_is_refreshed_after_a_power_cut() -> logstead::Result<()> {
     let disk = SimDisk::new(1);
-    let store = on(&disk).open(DATA)?;
-    let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT);
-    let partition = store.create_topic("t", config)?.partition(0)?;
-    partition.append([Record::to("t").key("a").value("v")], None, Acks::All)?;
-    store.compact_now("t")?;
+    let store = rolled_while_idle(&disk)?;
     store.checkpoint(COPY)?;
-    assert_eq!(disk.read_file(format!("{COPY}/t-0/{:020}.log", 1))?, []);
-
     let disk = after_power_cut(&disk);
     let store = on(&disk).open(DATA)?;
-    store.topic("t")?.partition(0)?.append([Record::to("t").key("b").value("v")], None, Acks::All)?;
+    store.topic("t")?.partition(0)?.append([Record::to("t").value("v")], None, Acks::All)?;
     store.checkpoint(COPY)?;
     assert_eq!(on(&disk).open_read_only(COPY)?.topic("t")?.partition(0)?.last(10)?.len(), 2);
+    Ok(())
+}
+
+/// A clock that lets a writer commit a transaction over the partitions of `t` each time that it is read.
+#[derive(Debug)]
+struct CommittingClock {
+    producer: Producer,
+    commits_left: Arc<AtomicUsize>,
+}
+
+fn commit_to_both(producer: &Producer) -> logstead::Result<()> {
+    let txn = producer.begin()?;
+    for partition in 0..2 {
+        txn.send(Record::to("t").partition(partition).value("v"))?;
+    }
+    txn.commit()
+}
+
+impl Clock for CommittingClock {
+    fn now_ms(&self) -> i64 {
+        1_800_000_000_000
+    }
+
+    fn monotonic(&self) -> Duration {
+        if self.commits_left.fetch_update(SeqCst, SeqCst, |left| left.checked_sub(1)).is_ok() {
+            commit_to_both(&self.producer).unwrap();
+        }
+        Duration::ZERO
+    }
+}
+
+#[test]
+fn a_reader_that_fails_to_open_one_file_copies_no_half_of_a_transaction() -> logstead::Result<()> {
+    for nth in 1..=12 {
+        let disk = SimDisk::new(1);
+        let store = on(&disk).journal(false).open(DATA)?;
+        store.create_topic("t", TopicConfig::keep_all().partitions(2))?;
+        let producer = store.producer()?;
+        commit_to_both(&producer)?;
+        let commits_left = Arc::new(AtomicUsize::new(0));
+        let clock = CommittingClock { producer, commits_left: Arc::clone(&commits_left) };
+        let reader = on(&disk).clock(clock).open_read_only(DATA)?;
+        commits_left.store(100, SeqCst);
+        disk.fail_nth(FaultOp::Open, nth, FaultKind::TooManyFiles, false);
+        if reader.checkpoint(COPY).is_ok() {
+            let copy = on(&disk).open(COPY)?.topic("t")?;
+            let committed =
+                |partition| Ok::<_, logstead::Error>(copy.partition(partition)?.range(..)?.count());
+            assert_eq!(committed(0)?, committed(1)?, "open {nth} has failed");
+        }
+    }
     Ok(())
 }

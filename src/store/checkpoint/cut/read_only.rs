@@ -31,16 +31,13 @@ const END_ATTEMPTS: u32 = 2_000;
 /// first to be kept open.
 pub(crate) type ChangingPartitions = SortedSet<(String, i32)>;
 
-/// The errors that stand for their partitions in the cut, even if a later open succeeds.
+/// The partitions whose sync has failed. They keep that error in the cut, because a second sync proves nothing.
 #[derive(Default)]
-struct LastingErrors(SortedMap<(String, i32), Error>);
+struct FailedSyncs(SortedMap<(String, i32), Error>);
 
-impl LastingErrors {
-    /// Keeps a failed sync, because a second one proves nothing. Also keeps a disk error in `__transaction_state`,
-    /// without whose ends the cut cannot tell whether a transaction was decided.
+impl FailedSyncs {
     fn note(&mut self, key: (String, i32), error: &Error) {
-        let is_disk_error = matches!(error.kind(), ErrorKind::Io { .. }) && !error.is_moved();
-        if error.is_caused_by_sync() || is_disk_error && key.0 == STATE_TOPIC {
+        if error.is_caused_by_sync() {
             self.0.entry(key).or_insert_with(|| error.clone());
         }
     }
@@ -78,9 +75,9 @@ impl Checkpointer<'_> {
     pub(super) fn cut_read_only(&self, changing: &mut ChangingPartitions) -> Result<Cut> {
         journal::check_for_backup(self.env, &self.store.report)?;
         let mut starts = Offsets::new();
-        let mut errors = LastingErrors::default();
+        let mut failed_syncs = FailedSyncs::default();
         for _ in 0..ATTEMPTS {
-            if let Some(cut) = self.try_cut(changing, &mut starts, &mut errors)? {
+            if let Some(cut) = self.try_cut(changing, &mut starts, &mut failed_syncs)? {
                 // Read the names of producers after the records, so that the backup has the name of each named producer
                 // with records in the cut. If a name were missing there, a new producer could get the id that belongs
                 // to that name.
@@ -100,7 +97,7 @@ impl Checkpointer<'_> {
         &self,
         changing: &mut ChangingPartitions,
         starts: &mut Offsets,
-        errors: &mut LastingErrors,
+        failed_syncs: &mut FailedSyncs,
     ) -> Result<Option<Cut>> {
         let storage = self.env.storage.as_ref();
         // Raise `starts` to the log starts in `log-start-offset-checkpoint`, before the offsets of groups are read. If
@@ -110,7 +107,7 @@ impl Checkpointer<'_> {
             let start = starts.entry(key).or_default();
             *start = saved_start.max(*start);
         }
-        let decided_ends = self.ends_between_decisions(errors)?;
+        let decided_ends = self.ends_between_decisions(failed_syncs)?;
         // Take the snapshots of `__consumer_offsets` first. In `taken`, `Ok(None)` marks a partition that the writer
         // has changed, so that the attempt fails.
         let is_offsets = |topic: &Arc<TopicInner>| topic.name.as_str() == OFFSETS_TOPIC;
@@ -156,7 +153,7 @@ impl Checkpointer<'_> {
         }
         for (key, snapshot) in &taken {
             if let Err(error) = snapshot {
-                errors.note(key.clone(), error);
+                failed_syncs.note(key.clone(), error);
             }
         }
         let changed = taken.iter().filter(|(_, snapshot)| matches!(snapshot, Ok(None)));
@@ -171,7 +168,7 @@ impl Checkpointer<'_> {
         }
         // The cut is consistent. Group the snapshots by topic.
         let mut taken: SortedMap<_, _> = taken.into_iter().collect();
-        taken.extend(errors.0.iter().map(|(key, error)| (key.clone(), Err(error.clone()))));
+        taken.extend(failed_syncs.0.iter().map(|(key, error)| (key.clone(), Err(error.clone()))));
         let with_snapshots = |topic: Arc<TopicInner>| {
             let snapshots =
                 partitions(&topic).filter_map(|partition| taken.remove(&key(&topic, partition))?.transpose());
@@ -204,7 +201,7 @@ impl Checkpointer<'_> {
     /// and the markers after that. So it is enough that this topic has the same ends before and after the other ends
     /// are read: each transaction is then either decided with all its records below these ends, or has no marker below
     /// them.
-    fn ends_between_decisions(&self, errors: &mut LastingErrors) -> Result<Option<EndsBetweenDecisions>> {
+    fn ends_between_decisions(&self, failed_syncs: &mut FailedSyncs) -> Result<Option<EndsBetweenDecisions>> {
         for attempt in 0..END_ATTEMPTS {
             self.check_open()?;
             // `has_transactions_now` reads the writer's list of topics again, and is called only at the first and every
@@ -214,12 +211,12 @@ impl Checkpointer<'_> {
             }
             let topics = self.topics.sorted();
             let mut logs_of =
-                |name: &str| errors.open(topics.iter().filter(|topic| topic.name.as_str() == name));
+                |name: &str| failed_syncs.open(topics.iter().filter(|topic| topic.name.as_str() == name));
             let is_other =
                 |topic: &&Arc<TopicInner>| ![STATE_TOPIC, OFFSETS_TOPIC].contains(&topic.name.as_str());
             let state_logs = logs_of(STATE_TOPIC);
             let offset_logs = logs_of(OFFSETS_TOPIC);
-            let other_logs = errors.open(topics.iter().filter(is_other));
+            let other_logs = failed_syncs.open(topics.iter().filter(is_other));
             // Read the ends of `__transaction_state` first, and those of the offsets of groups before the records.
             let mut between = EndsBetweenDecisions { ends: ends_of(&state_logs)?, states: state_logs };
             between.ends.extend(ends_of(&offset_logs)?);
@@ -257,6 +254,10 @@ fn snapshot(
 ) -> Result<Option<LogSnapshot>> {
     let log = topic.snapshot_log(partition, file_budget)?;
     let Some(between) = between else { return LogSnapshot::take(&log).map(Some) };
+    // This partition could not be opened when the ends were read, so its decisions since then were not noticed.
+    if log.topic() == STATE_TOPIC && !between.ends.contains_key(&log.key()) {
+        return Ok(None);
+    }
     // `__consumer_offsets` always uses its earlier end, because the offsets of groups must not be newer than the ends
     // that were read for the other partitions.
     let needs_earlier_end = log.topic() == OFFSETS_TOPIC || !between.is_current()?;
