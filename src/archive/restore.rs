@@ -228,6 +228,8 @@ impl Archive {
     /// left at the time of the [round](crate::archive::Round), and is closed and durable when this returns.
     ///
     /// If this is interrupted, the directory cannot be opened. Call it again: what has arrived is not fetched again.
+    /// After an error in the last steps the store can be complete already. Then the second call is refused, and the
+    /// store opens.
     ///
     /// **Timers and worker pools act at once** when a program uses the new store. They repeat what was done after the
     /// time of the round.

@@ -136,8 +136,9 @@ pub struct PartitionStats {
     /// Whether the partition is open, which happens at its first use. Before that its offsets and sizes are
     /// determined from its files, without reading records, and its counters are 0. In a read-only store the
     /// offsets can be older than those of the writer: they are the last that it has saved, or for an open partition
-    /// those of its last use. Offsets are -1 if they are not known, because the partition is being opened or its
-    /// files cannot be read.
+    /// those of its last use. After a power loss, the end of a `PageCache` partition can be too high there until the
+    /// partition is opened. Offsets are -1 if they are not known, because the partition is being opened or its files
+    /// cannot be read.
     pub opened: bool,
     /// The error if the partition accepts no more records ([`Poisoned`](crate::ErrorKind::Poisoned)) or
     /// cannot be used at all ([`Damaged`](crate::ErrorKind::Damaged)).

@@ -582,7 +582,8 @@ impl Store {
     }
 
     /// Returns the transactions that have written something and have not ended, oldest first. This opens all
-    /// partitions, because a broker may have left transactions in them.
+    /// partitions, because a broker may have left transactions in them. Those in a partition that cannot be opened are
+    /// missing, so that it does not prevent the abort of others.
     ///
     /// ```
     /// use logstead::{Record, Store, TopicConfig};

@@ -593,7 +593,8 @@ impl Store {
     }
 
     /// Runs retention for all topics now, without waiting for their deadlines. [`Store::explain_retention`]
-    /// tells what is kept and why.
+    /// tells what is kept and why. A partition that has failed or cannot be opened is skipped without an error; its
+    /// readers and writers get that.
     ///
     /// Before [retention](crate::guide::retention) deletes segments, it writes files of a few kilobytes. On a full
     /// disk their space comes from the store's reserve. A store without one removes the indexes of these segments and
