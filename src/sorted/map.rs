@@ -82,7 +82,7 @@ impl<K, V> SortedMap<K, V> {
         Keys(self.full_range())
     }
 
-    pub(crate) fn values(&self) -> impl DoubleEndedIterator<Item = &V> + Clone {
+    pub(crate) fn values(&self) -> impl DoubleEndedIterator<Item = &V> {
         self.full_range().map(|(_, value)| value)
     }
 
@@ -421,12 +421,6 @@ pub(crate) struct Range<'m, K, V> {
     back: EntryPosition,
 }
 
-impl<K, V> Clone for Range<'_, K, V> {
-    fn clone(&self) -> Self {
-        Range { ..*self }
-    }
-}
-
 impl<'m, K, V> Iterator for Range<'m, K, V> {
     type Item = (&'m K, &'m V);
 
@@ -462,12 +456,6 @@ pub(crate) struct Iter<'m, K, V> {
     len: usize,
 }
 
-impl<K, V> Clone for Iter<'_, K, V> {
-    fn clone(&self) -> Self {
-        Iter { entries: self.entries.clone(), len: self.len }
-    }
-}
-
 impl<'m, K, V> Iterator for Iter<'m, K, V> {
     type Item = (&'m K, &'m V);
 
@@ -500,12 +488,6 @@ impl<'m, K, V> IntoIterator for &'m SortedMap<K, V> {
 }
 
 pub(crate) struct Keys<'m, K, V>(pub(super) Range<'m, K, V>);
-
-impl<K, V> Clone for Keys<'_, K, V> {
-    fn clone(&self) -> Self {
-        Keys(self.0.clone())
-    }
-}
 
 impl<'m, K, V> Iterator for Keys<'m, K, V> {
     type Item = &'m K;

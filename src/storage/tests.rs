@@ -188,3 +188,84 @@ fn a_lock_is_held_once() {
         assert_eq!(disk.list(dir).unwrap().len(), 1);
     });
 }
+
+/// Creates the files `a` and `b` in a new directory below `root`.
+fn folder_with_two_files(disk: &dyn Storage, root: &Path) -> Arc<Path> {
+    let dir = root.join("folder");
+    disk.create_dir(&dir).unwrap();
+    for name in ["a", "b"] {
+        write_new(disk, &dir.join(name), name.as_bytes()).unwrap();
+    }
+    dir.into()
+}
+
+/// Returns the result of each kind of change in a directory, other than a rename and a removal of a file.
+fn other_changes(disk: &dyn Storage, dir: &Path) -> [Result<()>; 5] {
+    [
+        disk.open(&dir.join("a"), Open::Write).map(drop),
+        disk.hard_link(&dir.join("a"), &dir.join("c")).map(drop),
+        disk.create_dir(&dir.join("d")),
+        disk.remove_dir(dir),
+        disk.lock(&dir.join("lock")).map(drop),
+    ]
+}
+
+fn is_read_only(change: &Result<()>) -> bool {
+    change.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::ReadOnly { .. }))
+}
+
+#[test]
+fn a_dry_run_changes_nothing_on_its_disk() {
+    let sim = SimDisk::new(1);
+    let dir = folder_with_two_files(&sim, Path::new("/"));
+    let before = sim.content_hash();
+    let dry_run = DryRun::new(Arc::new(sim.clone()));
+    assert!(other_changes(&dry_run, &dir).iter().all(is_read_only));
+    dry_run.rename(&dir.join("a"), &dir.join("b")).unwrap();
+    assert_eq!(read_small(&dry_run, &dir.join("b")).unwrap().unwrap(), b"a");
+    assert_eq!(sim.content_hash(), before);
+}
+
+#[test]
+fn a_snapshot_refuses_changes_in_its_directory_and_passes_on_the_others() {
+    let sim = SimDisk::new(1);
+    let disk: Arc<dyn Storage> = Arc::new(sim.clone());
+    let dir = folder_with_two_files(&sim, Path::new("/"));
+    let pin = |entry: Entry| SnapshotFile { name: entry.name.clone(), entry, kept: Kept::Named };
+    let snapshot = SnapshotStorage::new(&disk, &dir, sim.list(&dir).unwrap().into_iter().map(pin).collect());
+    let before = sim.content_hash();
+    assert!(other_changes(&snapshot, &dir).iter().all(is_read_only));
+    assert!(is_read_only(&snapshot.rename(&dir.join("a"), Path::new("/a"))));
+    assert!(is_read_only(&snapshot.remove_file(&dir.join("a"))));
+    let file = snapshot.open(&dir.join("a"), Open::Read).unwrap();
+    let writes = [file.write_at(b"x", 0), file.set_len(0), file.set_modified_ms(1)];
+    assert!(writes.iter().all(|write| write.as_ref().is_err_and(Error::is_not_permitted)));
+    assert_eq!(sim.content_hash(), before);
+
+    // The file outlasts its name and its cache, and is never mapped.
+    sim.remove_file(&dir.join("a")).unwrap();
+    file.release(0..1);
+    file.drop_cache().unwrap();
+    file.check_name().unwrap();
+    assert!(!file.is_unlinked().unwrap() && !file.is_mapped());
+    assert_eq!(content(&*file), b"a");
+
+    snapshot.create_dir(Path::new("/other")).unwrap();
+    let other = folder_with_two_files(&snapshot, Path::new("/other"));
+    snapshot.rename(&other.join("a"), &other.join("b")).unwrap();
+    snapshot.remove_file(&other.join("b")).unwrap();
+    snapshot.remove_dir(&other).unwrap();
+    assert!(sim.list(&other).unwrap_err().is_not_found());
+    let _held = snapshot.lock(Path::new("/other/lock")).unwrap();
+    assert!(sim.lock(Path::new("/other/lock")).is_err());
+}
+
+#[test]
+fn a_simulated_disk_has_no_modes_and_leaves_sending_to_the_caller() {
+    let sim = SimDisk::new(1);
+    let dir = folder_with_two_files(&sim, Path::new("/"));
+    let lock = sim.lock(&dir.join("lock")).unwrap();
+    assert!(!lock.lacks_mode() && lock.set_mode(&dir).is_ok());
+    let target = tempfile::tempfile().unwrap();
+    assert_eq!(sim.open(&dir.join("a"), Open::Read).unwrap().send(0..1, &target), 0);
+}

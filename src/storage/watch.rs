@@ -157,6 +157,15 @@ mod tests {
         }
     }
 
+    #[test]
+    fn a_system_without_reports_promises_none_even_after_a_request() {
+        let watch = NoReports::default();
+        let dir = Path::new("store");
+        watch.ask_for_reports(dir);
+        assert!(!watch.reports_all(dir));
+        assert_eq!(watch.watch(dir), None);
+    }
+
     #[cfg(all(target_os = "linux", not(logstead_portable)))]
     #[test]
     fn a_directory_can_be_watched_again_at_once() {

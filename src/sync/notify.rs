@@ -180,6 +180,20 @@ mod tests {
     }
 
     #[test]
+    fn a_partition_keeps_only_the_flags_of_readers_that_exist() {
+        use crate::sync::changes::ChangeFlags;
+        let waiters = Waiters::default();
+        let reader = ChangeFlags::new(1);
+        waiters.add_flag(reader.flag(0));
+        for _ in 0..1_000 {
+            waiters.add_flag(ChangeFlags::new(1).flag(0));
+        }
+        assert!(waiters.flags.lock().len() < 10);
+        waiters.set_flags();
+        assert!(reader.is_any_set());
+    }
+
+    #[test]
     fn a_replaced_waker_is_dropped_with_no_lock_held() {
         let (done, waited) = mpsc::channel();
         std::thread::spawn(move || {

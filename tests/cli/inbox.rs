@@ -233,7 +233,7 @@ fn nobody_waits_for_ever_for_a_suspended_command() {
 
 #[cfg(target_os = "linux")]
 #[test]
-#[ignore = "it needs setfacl, and a file system with ACLs"]
+#[ignore = "it needs setfacl, and a file system with ACLs; .ci/run runs it"]
 fn an_acl_for_one_account_passes_to_new_files_and_opens_nothing_to_the_group() {
     for list in ["u:41007:rwX", "u:41007:rwX,d:u:41007:rwX"] {
         let shell = Shell::new();

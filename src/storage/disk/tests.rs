@@ -438,3 +438,19 @@ fn a_dangling_link_is_not_taken_for_a_removed_directory() {
         assert!(error.to_string().contains("it is not a directory"), "{error}");
     }
 }
+
+#[cfg(unix)]
+#[test]
+fn a_look_up_tells_the_kind_of_a_name_and_follows_no_link() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Disk::new(4);
+    let path = |name: &str| dir.path().join(name);
+    disk.open(&path("file"), Open::New).unwrap().write_at(b"abc", 0).unwrap();
+    disk.create_dir(&path("folder")).unwrap();
+    std::os::unix::fs::symlink(path("file"), path("link")).unwrap();
+    let found = ["file", "folder", "link", "none"].map(|name| disk.raw.look_up(&path(name)).unwrap());
+    let kinds =
+        [Some((EntryKind::File, 3)), Some((EntryKind::Directory, 0)), Some((EntryKind::Other, 0)), None];
+    assert_eq!(found, kinds);
+    assert_eq!(disk.foreign_owner(dir.path()).unwrap(), None);
+}
