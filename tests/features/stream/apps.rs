@@ -2,6 +2,7 @@
 //! in which they take records from several topics.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use logstead::stream::{AppConfig, Builder, Hopping, JoinWithin, Running, Session, Tumbling, Windowed};
 use logstead::{ErrorKind, OnError, Record, SimDisk, Store, TopicConfig};
@@ -247,6 +248,22 @@ fn a_named_table_after_suppress_has_the_rows_that_were_emitted() {
     }
     let rows = driver.table::<Windowed<String>, u64>("closed").unwrap().rows().unwrap();
     assert_eq!(Vec::from_iter(rows.iter().map(|row| (row.key.start, row.value))), [(0, 2)]);
+}
+
+#[test]
+fn a_lookup_in_a_named_table_after_suppress_finds_no_change_that_is_still_on_its_way() {
+    let app = Builder::new("app");
+    let rows = app.table::<u64, u64>("in").named("rows");
+    // This step is declared first, so it gets each change before the suppression does.
+    let changes = rows.to_stream().flatten();
+    let emitted = rows.suppress_for(Duration::from_millis(10), usize::MAX).named("emitted");
+    changes.left_join_table(&emitted, |_, row| row.copied().unwrap_or(0)).to("out");
+    let mut driver = logstead::stream::TestDriver::new(app).unwrap();
+    for (value, time) in [(1_u64, 0), (2, 9), (3, 10), (4, 11)] {
+        driver.push("in", 7_u64, value, time).unwrap();
+    }
+    let found = driver.read::<u64, u64>("out").unwrap();
+    assert_eq!(Vec::from_iter(found.iter().map(|record| record.value)), [0, 0, 0, 3]);
 }
 
 #[test]

@@ -129,7 +129,8 @@ fn changes_of_a_backlog(each: Duration, config: AppConfig) -> Vec<u64> {
 
 #[test]
 fn partial_counts_arrive_at_the_end_of_the_input_after_100_ms_and_with_each_commit() {
-    let (step, often) = (Duration::from_millis(10), AppConfig::default().commit_interval_ms(50));
+    let (step, often) =
+        (Duration::from_millis(10), AppConfig::default().commit_interval(Duration::from_millis(50)));
     assert_eq!(changes_of_a_backlog(Duration::ZERO, AppConfig::default()), [30]);
     assert_eq!(changes_of_a_backlog(step, AppConfig::default()), [10, 20, 30]);
     assert_eq!(changes_of_a_backlog(step, often), [5, 10, 15, 20, 25, 30]);

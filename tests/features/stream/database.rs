@@ -1,11 +1,16 @@
 //! Tables in the database have the rows of tables in memory, whatever has happened to the file.
 
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
 use logstead::codec::Plain;
 use logstead::encryption::Key;
 use logstead::events::{Event, Events, Expected, Query, TypedView, ViewConfig};
 use logstead::state::StateStorage;
-use logstead::stream::{self, AppConfig, Builder, Running, Tumbling, Windowed};
-use logstead::{ErrorKind, ManualClock, SimDisk, Store, TopicConfig};
+use logstead::stream::{
+    self, AppConfig, Builder, Every, Output, Processor, Running, StateStore, Tumbling, Windowed,
+};
+use logstead::{ErrorKind, HandlerError, ManualClock, OnError, SimDisk, Store, TopicConfig};
 
 use super::{DIR, PATIENCE, count, counter, next_failure, once, run, send, with_topics};
 use crate::common::{cases, manual, sample, seed, telling, used};
@@ -33,7 +38,7 @@ fn counts(running: &Running) -> Vec<(String, u64)> {
 }
 
 fn check(store: &Store, config: AppConfig) {
-    let mut expected = std::collections::BTreeMap::new();
+    let mut expected = BTreeMap::new();
     expected.extend(super::values(store, "in").into_iter().map(|(key, values)| (key, values.len() as u64)));
     let running = run(counter(), store, config);
     assert_eq!(counts(&running), Vec::from_iter(expected));
@@ -193,4 +198,71 @@ fn databases_of_3196f112_continue_or_are_built_again_if_a_compaction_has_removed
         let read = step(database);
         assert!(read.iter().all(|records| *records < 100), "{folder}, {is_compacted}: {read:?}");
     }
+}
+
+/// A database of the program that outlasts an application, and has only the methods that are required.
+#[derive(Clone, Default)]
+struct OwnStore(Arc<Mutex<BTreeMap<Vec<u8>, Vec<u8>>>>);
+
+const UNREADABLE_KEY: &str = "unreadable";
+
+impl StateStore for OwnStore {
+    fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool, HandlerError> {
+        if key == UNREADABLE_KEY.as_bytes() {
+            return Err("a bad sector".into());
+        }
+        Ok(self.0.lock().unwrap().get(key).map(|row| value.extend(row)).is_some())
+    }
+
+    fn put(&mut self, key: &[u8], value: &[u8]) -> Result<(), HandlerError> {
+        self.0.lock().unwrap().insert(key.to_vec(), value.to_vec());
+        Ok(())
+    }
+
+    fn delete(&mut self, key: &[u8]) -> Result<(), HandlerError> {
+        self.0.lock().unwrap().remove(key);
+        Ok(())
+    }
+
+    fn scan(&self, from: &[u8], visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> Result<(), HandlerError> {
+        let _ = self.0.lock().unwrap().range(from.to_vec()..).all(|(key, value)| visit(key, value));
+        Ok(())
+    }
+}
+
+#[test]
+fn a_store_of_the_program_without_a_position_is_emptied_and_filled_from_the_changelog() {
+    let store = super::store(&[("in", 1)]);
+    let own = OwnStore::default();
+    let rows = Arc::clone(&own.0);
+    let config = once().state_store(move |_, _| Ok(own.clone()));
+    send_keys(&store, ["a", "b", "a"].map(str::to_owned));
+    check(&store, config.clone());
+    let row = rows.lock().unwrap().remove(&b"a"[..]).unwrap();
+    rows.lock().unwrap().insert(b"stale".to_vec(), row);
+    check(&store, config);
+}
+
+#[test]
+fn a_row_that_a_timer_cannot_read_stops_even_an_application_that_skips_failures() {
+    struct Reads;
+    impl Processor<String, String> for Reads {
+        type Key = String;
+        type Value = u64;
+
+        fn process(&mut self, _: &String, _: &String, _: i64, _: &mut Output<'_, String, u64>) {}
+
+        fn punctuate(&mut self, now_ms: i64, output: &mut Output<'_, String, u64>) {
+            let total = output.get(&UNREADABLE_KEY.to_owned()).unwrap_or(0);
+            output.send("total".to_owned(), total, now_ms);
+        }
+    }
+    let store = super::store(&[("in", 1), ("out", 1)]);
+    send(&store, "in", &[("a", "v", 1)]);
+    let app = Builder::new("app");
+    app.stream("in").process(Every::stream_ms(10), || Reads).to("out");
+    let config = AppConfig::default().on_error(OnError::Skip).state_store(|_, _| Ok(OwnStore::default()));
+    let error = app.start_with(&store, config).unwrap().wait_caught_up(PATIENCE).unwrap_err().to_string();
+    assert!(error.contains("a timer") && error.contains("cannot be used: a bad sector"), "{error}");
+    assert!(super::values(&store, "out").is_empty(), "the row was taken for a missing one");
 }

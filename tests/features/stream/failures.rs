@@ -110,6 +110,22 @@ fn the_test_driver_undoes_a_record_that_fails() {
     assert_eq!(Vec::from_iter(counts.iter().map(|count| count.value)), [1, 2]);
 }
 
+#[test]
+fn a_record_that_fails_leaves_no_pair_in_a_join_of_windows() {
+    let app = Builder::new("app");
+    let [left, right] = ["left", "right"].map(|topic| app.stream::<u64, u64>(topic));
+    let [left_sums, right_sums] = [&left, &right]
+        .map(|side| side.group_by_key().windowed_by(Tumbling::of_ms(10)).reduce(|sum, more| sum + more));
+    left_sums.join(&right_sums, |a, b| a + b).to_stream().select_key(|window, _| window.key).to("out");
+    left.for_each(|_, value| assert_ne!(*value, 13));
+    let mut driver = TestDriver::new(app).unwrap();
+    for (topic, value) in [("left", 1_u64), ("right", 100), ("left", 13), ("right", 100)] {
+        assert_eq!(driver.push(topic, 7_u64, value, 0).is_err(), value == 13);
+    }
+    let sums = driver.read::<u64, u64>("out").unwrap();
+    assert_eq!(Vec::from_iter(sums.iter().map(|sum| sum.value)), [101, 201]);
+}
+
 /// Has each kind of state. A value that begins with `!` and a digit fails after that many repartitions.
 fn every_state() -> Builder {
     let app = Builder::new("app");

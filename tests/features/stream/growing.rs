@@ -371,3 +371,25 @@ fn windows_that_an_earlier_version_has_closed_before_a_growth_stay_closed() {
         assert_eq!(counts.get(&Windowed::new(key, 0, 10)).unwrap(), Some(2));
     }
 }
+
+#[test]
+fn a_moved_key_that_finds_its_partner_after_the_growth_is_not_also_emitted_alone() {
+    let store = store(&[("in", 1), ("out", 1)]);
+    let moved = &keys_of(1)[..2];
+    let steps: Steps = |input| {
+        let early = input.filter(|_, time| time == "1");
+        let late = input.filter(|_, time| time != "1");
+        early.left_join(&late, JoinWithin::of_ms(10), |one, other| format!("{one} {other:?}")).to("out");
+    };
+    send(&store, moved, None, 1);
+    let running = start(steps, &store, 1);
+    grow(&store, 2);
+    send(&store, &moved[..1], None, 2);
+    caught_up(&running);
+    send(&store, &keys_of(0), None, 100);
+    caught_up(&running);
+    running.stop().unwrap();
+    let out = values(&store, "out");
+    assert_eq!(out[&moved[0]], [r#"1 Some("2")"#]);
+    assert_eq!(out[&moved[1]], ["1 None"]);
+}

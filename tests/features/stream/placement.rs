@@ -4,10 +4,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use logstead::stream::{AppConfig, Builder, Every, Output, Processor, Tumbling, Windowed};
-use logstead::{FaultKind, FaultOp, OnError, Record, SimDisk, Store, TopicConfig};
+use logstead::{
+    CleanupPolicy, ErrorKind, FaultKind, FaultOp, ManualClock, OnError, Record, SimDisk, Store, TopicConfig,
+};
 
 use super::{DIR, PATIENCE, caught_up, count, old, once, run, send, store, values, with_topics};
-use crate::common::{cases, seed};
+use crate::common::{cases, manual, seed};
 
 fn grow(store: &Store, topic: &str, partitions: u32) {
     store.update_topic(topic, TopicConfig::default().partitions(partitions)).unwrap();
@@ -293,5 +295,64 @@ fn rows_are_moved_once_whichever_write_fails_before_a_power_cut() {
             assert!(nth > 1);
             break;
         }
+    }
+}
+
+/// Returns a store whose topic `in` has grown to two partitions, and a key that has its old value in partition 0 and
+/// its new one in partition 1. The new value has the earlier timestamp.
+fn with_moved_key(disk: &SimDisk, config: TopicConfig) -> (Store, String) {
+    let store = manual(&ManualClock::new(10)).disk(disk).open(DIR).unwrap();
+    store.create_topic("in", config).unwrap();
+    let grown = super::store(&[("in", 2)]).topic("in").unwrap();
+    let key = (0..20).map(|n| n.to_string()).find(|key| grown.partition_for_key(key) == 1).unwrap();
+    send(&store, "in", &[(&key, "old", 2)]);
+    grow(&store, "in", 2);
+    send(&store, "in", &[(&key, "new", 1)]);
+    (store, key)
+}
+
+#[test]
+fn a_table_has_the_new_value_of_a_moved_key_although_the_growth_is_not_recorded() {
+    let disk = SimDisk::new(1);
+    let (store, key) = with_moved_key(&disk, TopicConfig::keep_all());
+    store.close().unwrap();
+    disk.delete_file(format!("{DIR}/in-0/logstead-growth")).unwrap();
+    let store = manual(&ManualClock::new(10)).disk(&disk).open(DIR).unwrap();
+    let app = Builder::new("app");
+    app.table::<String, String>("in").named("rows");
+    let running = run(app, &store, once());
+    assert_eq!(running.table::<String, String>("rows").unwrap().get(&key).unwrap().unwrap(), "new");
+}
+
+#[test]
+fn the_new_value_of_a_moved_key_is_not_deleted_if_its_old_one_cannot_be_read() {
+    let disk = SimDisk::new(1);
+    let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT_DELETE);
+    let (store, _) = with_moved_key(&disk, config);
+    disk.make_unreadable(format!("{DIR}/in-0/00000000000000000000.log")).unwrap();
+    let error = store.delete_records("in", 1, 1).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::Io { .. }) && error.to_string().contains("in-0"), "{error}");
+    assert_eq!(store.topic("in").unwrap().partition(1).unwrap().try_log_start_offset().unwrap(), 0);
+}
+
+#[test]
+fn a_join_by_a_foreign_key_follows_its_right_rows_to_other_tasks() {
+    let store = store(&[("orders", 1), ("customers", 3)]);
+    let ids = Vec::from_iter((0..8).map(|n| (format!("order {n}"), format!("customer {n}"))));
+    send(&store, "orders", &Vec::from_iter(ids.iter().map(|(order, customer)| (&**order, &**customer, 1))));
+    for (name, has_one_task) in [("ann", false), ("bob", true), ("eve", false)] {
+        send(&store, "customers", &Vec::from_iter(ids.iter().map(|(_, customer)| (&**customer, name, 1))));
+        let app = Builder::new("app");
+        let customers = app.table::<String, String>("customers").named("customers");
+        let orders = app.table::<String, String>("orders").named("orders");
+        orders.join_foreign(&customers, String::clone, |_, name| name.clone()).named("names");
+        if has_one_task {
+            // A table without keys needs all records of its topic in one task.
+            app.table::<(), String>("customers").named("last");
+        }
+        let running = run(app, &store, once());
+        let rows = running.table::<String, String>("names").unwrap().rows().unwrap();
+        assert_eq!(Vec::from_iter(rows.iter().map(|row| &*row.value)), [name; 8]);
+        running.stop().unwrap();
     }
 }

@@ -5,8 +5,8 @@ use std::sync::{Arc, Barrier, Mutex};
 use std::time::Duration;
 
 use logstead::stream::{
-    AppConfig, Builder, Every, JoinWithin, Output, Processor, Session, Sliding, Stream, Table, Tumbling,
-    Windowed,
+    AppConfig, Builder, Every, JoinWithin, Output, Processor, Session, Sliding, Stream, Table, TestDriver,
+    Tumbling, Windowed,
 };
 use logstead::{Clock, ErrorKind, ManualClock, OnError, Record, SimDisk, Store, TopicConfig};
 
@@ -206,6 +206,24 @@ fn a_daily_timer_fires_each_day_although_the_application_runs_for_hours_only() {
 }
 
 #[test]
+fn the_clock_of_the_test_driver_fires_only_the_timers_of_the_wall_clock() {
+    let app = Builder::new("app");
+    let records = app.stream("in");
+    records.process(Every::wall_clock(HOUR), || Ticks(None)).to("wall");
+    records.process(Every::stream_minutes(1), || Ticks(None)).to("stream");
+    let mut driver = TestDriver::new(app).unwrap();
+    for time in [0, 59_999, 60_000] {
+        driver.push("in", "a".to_owned(), "v".to_owned(), time).unwrap();
+        driver.advance(HOUR / 2).unwrap();
+    }
+    let mut ticks = |topic| {
+        Vec::from_iter(driver.read::<String, String>(topic).unwrap().into_iter().map(|tick| tick.value))
+    };
+    assert_eq!(ticks("wall"), ["3600000"]);
+    assert_eq!(ticks("stream"), ["0", "60000"]);
+}
+
+#[test]
 fn a_timer_that_panics_is_counted_and_makes_no_record_a_dead_letter() {
     let clock = ManualClock::new(0);
     let store = by_hand(&clock, &[("in", 1), ("out", 1), ("dead", 1)]);
@@ -299,7 +317,7 @@ fn a_record_from_the_far_future_is_handled_by_the_error_policy_or_its_effect_is_
     };
     assert_eq!(run(app("unlimited"), &store, once()).dropped().late, 1);
 
-    let limited = once().max_future_ms(60_000);
+    let limited = once().max_future(Duration::from_secs(60));
     let error =
         app("stops").start_with(&store, limited.clone()).unwrap().wait_caught_up(PATIENCE).unwrap_err();
     assert!(error.to_string().contains("offset 1 of in-0"), "{error}");
