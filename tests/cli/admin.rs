@@ -24,6 +24,10 @@ fn topics_and_their_partitions_are_listed() {
     assert!(shell.good(&["describe", "orders"]).contains("1970-01-01 02:00:00"));
     assert!(shell.good(&["stats"]).contains("total"));
     assert_eq!(shell.json(&["stats", "orders"])[0]["segments"][0]["end_offset"], 3);
+    let segments = shell.good(&["stats", "orders"]);
+    let rows = Vec::from_iter(segments.lines().map(|row| Vec::from_iter(row.split_whitespace())));
+    assert_eq!([&rows[1][..3], &rows[2][..3]], [["0", "0", "3"], ["1", "0", "1"]], "{segments}");
+    assert_has(&segments, &["1970-01-01 02:00:00  -  ", "will be deleted: it is older than retention.ms"]);
 }
 
 #[test]

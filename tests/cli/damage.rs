@@ -2,7 +2,9 @@
 
 use std::fs;
 
-use crate::shell::{assert_has, flip_last_byte, orders, words};
+use logstead::{Record, Store, TopicConfig};
+
+use crate::shell::{Shell, assert_has, flip_last_byte, orders, words};
 
 #[test]
 fn damage_is_found_and_named() {
@@ -57,12 +59,36 @@ fn the_files_of_a_segment_are_dumped_as_json() {
     shell.file("00000000000000000005.index", [0, 0, 0, 2, 0, 0, 0, 9]);
     let entry = &shell.objects(&["dump-log", "00000000000000000005.index"])[1];
     assert_eq!((&entry["offset"], &entry["position"]), (&7.into(), &9.into()));
+    let time_index = "00000000000000000005.timeindex";
+    shell.file(time_index, [0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 2]);
+    let entry = &shell.objects(&["dump-log", time_index])[1];
+    assert_eq!((&entry["offset"], &entry["timestamp"]), (&7.into(), &256.into()));
+    assert_has(&shell.good(&["dump-log", time_index]), &["\ntimestamp: 256 offset: 7\n"]);
 
     flip_last_byte(&shell.path(log));
     shell.file(log, [fs::read(shell.path(log)).unwrap(), vec![1; 5]].concat());
     let ran = shell.run(&["dump-log", log, "--json"]);
     assert_eq!(ran.code, 1);
     assert_has(&ran.out, &[r#""valid":false"#, r#""bytes":5"#]);
+}
+
+#[test]
+fn a_dump_says_how_each_transaction_has_ended() {
+    let shell = Shell::new();
+    let store = Store::open(shell.store()).unwrap();
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    let producer = store.producer().unwrap();
+    for commits in [true, false] {
+        let txn = producer.begin().unwrap();
+        txn.send(Record::to("t").value("v")).unwrap().wait().unwrap();
+        if commits { txn.commit().unwrap() } else { txn.abort().unwrap() }
+    }
+    store.close().unwrap();
+    let line = words("dump-log data/t-0/00000000000000000000.log --deep-iteration");
+    let batches = shell.objects(&line);
+    let markers = Vec::from_iter(batches.iter().filter_map(|batch| batch["records"][0]["marker"].as_str()));
+    assert_eq!(markers, ["COMMIT", "ABORT"]);
+    assert_has(&shell.good(&line), &["endTxnMarker: COMMIT", "endTxnMarker: ABORT"]);
 }
 
 #[test]

@@ -4,6 +4,9 @@ use std::fs::{self, File};
 use std::io::Write;
 use std::time::{Duration, Instant, SystemTime};
 
+use logstead::{Record, Store};
+use serde_json::json;
+
 use crate::common::{self, Random};
 use crate::shell::{Running, Shell, assert_has, words};
 
@@ -292,9 +295,9 @@ fn after_its_topic_is_restored_it_continues_behind_the_lines_that_the_topic_has(
     // A program restores only the topic itself, from a backup that has all lines or from an older one.
     shell.good(&words("backup newer"));
     let restore = |from: &str| {
-        let store = logstead::Store::open(shell.store()).unwrap();
+        let store = Store::open(shell.store()).unwrap();
         store.delete_topic("t").unwrap();
-        store.restore_topic("t", &logstead::Store::open_read_only(shell.path(from)).unwrap()).unwrap();
+        store.restore_topic("t", &Store::open_read_only(shell.path(from)).unwrap()).unwrap();
         store.close().unwrap();
     };
     restore("newer");
@@ -335,4 +338,38 @@ fn topics_with_long_names_that_begin_alike_keep_their_own_positions_through_a_re
         shell.good(&["restore-topic", name, "copy"]);
     }
     names.iter().for_each(|name| run(name, 3));
+}
+
+#[test]
+fn a_position_of_an_unknown_format_stops_the_command_until_its_topic_is_deleted() {
+    let shell = with_log("");
+    // The command stops at the invalid line, when everything before it is stored.
+    append(&shell, "app.log", b"a\n\xff\n");
+    let first_run = shell.run(&words(&format!("{FOLLOW} --json")));
+    let store = Store::open(shell.store()).unwrap();
+    let position = store.topic_names().into_iter().find(|name| name.starts_with("t.position.")).unwrap();
+    let start: serde_json::Value = serde_json::from_str(first_run.out.lines().next().unwrap()).unwrap();
+    assert_eq!(start, json!({ "topic": "t", "position": position, "line": 1 }));
+    store.producer().unwrap().send_all([Record::to(&*position).key("position").value("{}")]).unwrap();
+    store.close().unwrap();
+
+    assert_has(&shell.bad(1, &words(FOLLOW)), &[&position, "unknown format", "delete this topic"]);
+    assert_eq!(shell.values("t"), ["a"]);
+    shell.good(&["delete", &position]);
+    assert_has(&shell.bad(1, &words(FOLLOW)), &["not UTF-8"]);
+    assert_eq!(shell.values("t"), ["a", "a"]);
+}
+
+#[cfg(unix)]
+#[test]
+fn a_log_that_cannot_be_opened_after_a_rotation_stops_the_command() {
+    let shell = with_log("a\n");
+    let mut follower = follow(&shell, "");
+    expect(&shell, &["a"]);
+    fs::rename(shell.path("app.log"), shell.path("app.log.1")).unwrap();
+    // Not even root can open a link to itself.
+    std::os::unix::fs::symlink("app.log", shell.path("app.log")).unwrap();
+    let cause = File::open(shell.path("app.log")).unwrap_err();
+    let ran = follower.wait();
+    assert_eq!((ran.code, ran.err), (1, format!("logstead: app.log: {cause}\n")));
 }

@@ -3,7 +3,9 @@
 use std::io::Write as _;
 use std::time::Duration;
 
-use logstead::{HandlerError, OnError, PoolConfig, Record, Store, TopicConfig};
+use logstead::inbox::Inbox;
+use logstead::inbox::command::Stay;
+use logstead::{HandlerError, Maintenance, OnError, PoolConfig, Record, Store, TopicConfig};
 
 use crate::common::{Random, cases, fewer, seed};
 use crate::shell::{Shell, assert_has, words};
@@ -251,4 +253,21 @@ fn an_acl_for_one_account_passes_to_new_files_and_opens_nothing_to_the_group() {
             assert_eq!(shell.script(&format!("getfacl -acn data/{name}")).out.trim(), expected);
         }
     }
+}
+
+#[test]
+#[expect(deprecated, reason = "the command of an earlier version makes these calls")]
+fn the_former_calls_of_the_command_check_settings_and_reach_a_store() {
+    use logstead::inspect::check_topic_config;
+    check_topic_config(&TopicConfig::default()).unwrap();
+    check_topic_config(&TopicConfig::default().partitions(0)).unwrap_err();
+
+    let shell = Shell::new();
+    let open =
+        || Inbox::for_command(Store::options(), &shell.store(), Maintenance::Manual, Stay::Short).unwrap();
+    let alone = open();
+    assert!(!alone.is_beside());
+    alone.close().unwrap();
+    let _store = service(&shell);
+    assert!(open().is_beside());
 }

@@ -140,6 +140,29 @@ fn a_guess_that_is_not_certain_is_refused_with_the_option_that_decides() {
     }
 }
 
+#[test]
+fn the_columns_of_a_table_without_a_header_are_counted_from_one() {
+    let shell = Shell::new();
+    shell.file("a.csv", "2013-01-01,fig\n");
+    let command = "write t a.csv --create --no-header --time 1 --key";
+    for key in ["0", "3", "fig"] {
+        let error = shell.bad(1, &words(&format!("{command} {key}")));
+        assert_has(&error, &[&format!("the columns are 1 to 2, not {key:?}")]);
+    }
+    shell.good(&words(&format!("{command} 2")));
+    let stored = &shell.stored("t")[0];
+    assert_eq!((stored.key.as_deref(), stored.time_ms), (Some(&b"fig"[..]), 1_356_998_400_000));
+}
+
+#[test]
+fn a_file_that_begins_with_broken_utf_16_is_refused_with_the_cause() {
+    let shell = Shell::new();
+    // The byte order mark, the second half of a surrogate pair, and a line end.
+    shell.file("a.csv", [0xff, 0xfe, 0x00, 0xdc, b'\n', 0]);
+    let error = shell.bad(1, &words("write t a.csv --create"));
+    assert_has(&error, &["a.csv: the text is not valid UTF-16", "nothing was stored"]);
+}
+
 /// A random table, and one of the ways in which it can be saved.
 struct Table {
     rows: Vec<Vec<String>>,

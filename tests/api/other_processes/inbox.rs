@@ -570,3 +570,15 @@ fn a_forced_reset_wakes_the_member_that_waits_at_the_end() {
     inbox.force_reset(&group.plan_reset("t", ResetTo::Offset(0)).unwrap()).unwrap();
     assert_eq!(texts(&task.finish().unwrap()), ["again"]);
 }
+
+#[test]
+fn an_answer_of_another_kind_leaves_the_request_in_doubt() {
+    let (dir, store, inbox) = start(manual(&ManualClock::new(1)));
+    let mut other = Vec::new();
+    let keep = |file: &Path| other = std::fs::read(file).unwrap();
+    delayed(&dir, &store, || inbox.abort_transaction("none"), keep).unwrap();
+    let replace = |file: &Path| std::fs::write(file, other).unwrap();
+    let error = delayed(&dir, &store, || send(&inbox, &["v"]), replace).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::RequestInDoubt { is_running: false, .. }), "{error}");
+    assert!(error.to_string().contains("that of another request"), "{error}");
+}
