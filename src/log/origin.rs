@@ -14,7 +14,15 @@ pub(crate) const FIRST_LINES: &str = "version=1\nnode.id=1\ncluster.id=";
 /// Returns `true` if this crate created the store, and no broker has taken it over. Such a store has a catalog of its
 /// topics, and only this crate has changed their files.
 pub(crate) fn is_of_ours(storage: &dyn Storage, root: &Path) -> Result<bool> {
-    let text = unless_lost(read_small(storage, &root.join(FILE_NAME)))?.flatten().unwrap_or_default();
+    Ok(unless_lost(is_of_ours_for_certain(storage, root))? == Some(true))
+}
+
+/// Like [`is_of_ours`], but a file that cannot be read is an error, and does not count as that of a broker.
+pub(crate) fn is_of_ours_for_certain(storage: &dyn Storage, root: &Path) -> Result<bool> {
+    let text = match read_small(storage, &root.join(FILE_NAME)) {
+        Err(error) if !error.is_transient() => Vec::new(),
+        read => read?.unwrap_or_default(),
+    };
     let has_directory_id = text.split(|byte| *byte == b'\n').any(|line| line.starts_with(b"directory.id="));
     Ok(text.starts_with(FIRST_LINES.as_bytes()) && has_directory_id)
 }

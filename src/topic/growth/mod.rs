@@ -21,7 +21,7 @@ use super::TopicInner;
 use super::catalog::TopicId;
 use super::partitioner::{murmur2, partition_of_hash};
 use crate::error::Result;
-use crate::log::origin::is_of_ours;
+use crate::log::origin::is_of_ours_for_certain;
 use crate::log::{Log, LogEnv, RecordRef};
 use crate::sorted::{SortedMap, sort};
 use crate::storage::read_small;
@@ -278,7 +278,7 @@ impl TopicInner {
         // broker is ruled out if the file accounts for all partitions, and no broker has taken over the store.
         if file.placement == Some(Placement::Hash) {
             let lists_last_growth = file.growths.last().is_some_and(|last| last.to == partitions);
-            let has_no_broker = lists_last_growth && is_of_ours(storage, &self.env.root)?;
+            let has_no_broker = lists_last_growth && is_of_ours_for_certain(storage, &self.env.root)?;
             if !has_no_broker {
                 file.placement = Some(Placement::Sender);
             }

@@ -336,6 +336,20 @@ fn the_new_value_of_a_moved_key_is_not_deleted_if_its_old_one_cannot_be_read() {
 }
 
 #[test]
+fn no_failed_read_lets_a_deletion_uncover_the_old_value_of_a_moved_key() {
+    for nth in 1..=4 {
+        let disk = SimDisk::new(1);
+        let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT_DELETE);
+        let (store, _) = with_moved_key(&disk, config);
+        disk.fail_nth(FaultOp::Read, nth, FaultKind::Io, false);
+        store.delete_records("in", 1, 1).or_else(|_| store.delete_records("in", 1, 1)).unwrap();
+        disk.clear_faults();
+        let former = store.topic("in").unwrap().partition(0).unwrap();
+        assert_eq!(former.last(1).unwrap().len(), 0, "read {nth} has failed");
+    }
+}
+
+#[test]
 fn a_join_by_a_foreign_key_follows_its_right_rows_to_other_tasks() {
     let store = store(&[("orders", 1), ("customers", 3)]);
     let ids = Vec::from_iter((0..8).map(|n| (format!("order {n}"), format!("customer {n}"))));
