@@ -9,8 +9,8 @@ use logstead::admin::RecoveryEvent;
 use logstead::archive::Repair;
 use logstead::testing::{FaultKind, FaultOp};
 use logstead::{
-    Acks, CleanupPolicy, Clock, Durability, ErrorKind, ManualClock, Producer, Record, SimDisk, Store,
-    StoreOptions, TopicConfig,
+    Acks, CleanupPolicy, Clock, Durability, ErrorKind, ManualClock, Producer, ReadVisibility, Record,
+    SimDisk, Store, StoreOptions, TopicConfig,
 };
 
 use crate::common::{after_power_cut, fixed_sample, manual};
@@ -249,6 +249,44 @@ fn a_reader_that_fails_to_open_one_file_copies_no_half_of_a_transaction() -> log
                 |partition| Ok::<_, logstead::Error>(copy.partition(partition)?.range(..)?.count());
             assert_eq!(committed(0)?, committed(1)?, "open {nth} has failed");
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_reader_of_all_written_records_sees_each_refresh_of_a_checkpoint() -> logstead::Result<()> {
+    let disk = SimDisk::new(1);
+    let store = on(&disk).open(DATA)?;
+    let partition = store.create_topic("t", TopicConfig::keep_all())?.partition(0)?;
+    store.checkpoint(COPY)?;
+    let reader = on(&disk).read_only(ReadVisibility::Written).open_read_only(COPY)?;
+    let copied = reader.topic("t")?.partition(0)?;
+    for records in 0..4 {
+        assert_eq!(copied.last(10)?.len(), records);
+        partition.append([Record::to("t").value("v")], None, Acks::All)?;
+        store.checkpoint(COPY)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_reader_opens_no_partition_of_a_checkpoint_until_its_interrupted_refresh_is_finished()
+-> logstead::Result<()> {
+    for nth in 1.. {
+        let disk = SimDisk::new(1);
+        let store = before_a_refresh(&disk);
+        let topic = on(&disk).open_read_only(COPY)?.topic("a")?;
+        disk.fail_nth(logstead::FaultOp::Rename, nth, logstead::FaultKind::Io, true);
+        store.checkpoint(COPY).unwrap_err();
+        disk.clear_faults();
+        if on(&disk).verify(COPY).is_ok() {
+            continue;
+        }
+        let error = topic.last_of("k").unwrap_err();
+        assert!(error.to_string().contains("not finished"), "{error}");
+        store.checkpoint(COPY)?;
+        assert_eq!(topic.last_of("k")?.unwrap().value(), Some(b"new".as_slice()));
+        break;
     }
     Ok(())
 }

@@ -201,14 +201,20 @@ fn shared_records_outlive_their_batch() {
 }
 
 #[test]
-fn values_come_as_bytes_without_a_copy() {
-    let (store, _topic) = filled(1, 1);
+fn keys_and_values_come_as_bytes_without_a_copy() {
+    let (store, topic) = filled(1, 1);
+    topic.partition(0).unwrap().append([Record::to(&topic).key("k")], None, Acks::All).unwrap();
     let records = reader(&store, ConsumerConfig::default()).poll(Duration::ZERO).unwrap();
     let record = records.iter().next().unwrap();
     let bytes = record.value_bytes().unwrap();
     assert_eq!(bytes.as_ptr(), record.value().unwrap().as_ptr());
+    assert_eq!(record.key_bytes(), None);
+    let with_key = records.iter().nth(1).unwrap();
+    let key = with_key.key_bytes().unwrap();
+    assert_eq!(key.as_ptr(), with_key.key().unwrap().as_ptr());
     drop(records);
     assert_eq!(&bytes[..], b"0/0");
+    assert_eq!(&key[..], b"k");
 }
 
 #[test]

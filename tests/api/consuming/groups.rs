@@ -1070,6 +1070,54 @@ fn no_offset_expires_while_damage_may_hide_a_later_commit() {
 }
 
 #[test]
+fn a_commit_before_the_start_of_the_offsets_topic_is_reported_as_lost_and_not_taken_for_none() {
+    let mut bench = Bench::new();
+    bench.fill("t", 0, 9);
+    bench.fill("t", 1, 9);
+    bench.group().commit_offsets([("t", 0, 3)]).unwrap();
+    // This begins a new segment.
+    bench.store.compact_now(OFFSETS).unwrap();
+    bench.group().commit_offsets([("t", 1, 4)]).unwrap();
+    bench.store.clone().close().unwrap();
+    let dir = format!("{OFFSETS}-0");
+    bench.disk.delete_file(format!("{DIR}/{dir}/00000000000000000000.log")).unwrap();
+    bench
+        .disk
+        .write_file(format!("{DIR}/log-start-offset-checkpoint"), format!("0\n1\n{OFFSETS} 0 1\n"))
+        .unwrap();
+    bench.reopen(bench.disk.clone());
+    let member = bench.member();
+    let error = member.committed([("t", 0)]).unwrap_err();
+    assert!(
+        matches!(error.kind(), ErrorKind::OffsetsDamaged { file, .. } if file.ends_with(&dir)),
+        "{error}"
+    );
+    assert_eq!(member.committed([("t", 1)]).unwrap()[0].as_ref().unwrap().offset, 4);
+}
+
+#[test]
+fn a_group_gets_no_older_offset_while_the_outcome_of_its_transaction_cannot_be_read() {
+    let mut bench = Bench::new();
+    bench.fill("t", 0, 9);
+    bench.group().commit_offsets([("t", 0, 3)]).unwrap();
+    let mut member = bench.member();
+    poll(&mut member);
+    let producer = bench.store.producer().unwrap();
+    let txn = producer.begin().unwrap();
+    txn.commit_offsets(&member).unwrap();
+    txn.commit().unwrap();
+    // The power cut takes the marker, so only the state of the transaction says that it is committed.
+    let disk = crate::common::after_power_cut(&bench.disk);
+    let readable = disk.kill();
+    disk.make_unreadable(format!("{DIR}/__transaction_state-0/00000000000000000000.log")).unwrap();
+    bench.reopen(disk);
+    let error = bench.group().committed().unwrap_err();
+    assert!(error.to_string().contains("__transaction_state"), "{error}");
+    bench.reopen(readable);
+    assert_eq!(bench.committed(0), Some(9));
+}
+
+#[test]
 fn a_closed_store_refuses_even_a_commit_that_changes_nothing() {
     let bench = Bench::new();
     bench.fill("t", 0, 1);

@@ -3,6 +3,7 @@
 mod advice;
 mod advice_of_features;
 mod bad_input;
+mod changed_batches;
 mod failures;
 mod panics;
 mod warnings;

@@ -4,7 +4,8 @@ use std::io;
 use std::time::Duration;
 
 use logstead::{
-    Acks, ConsumerConfig, Durability, Error, ErrorKind, ProducerConfig, Record, RecordRef, Store, TopicConfig,
+    Acks, CleanupPolicy, ConsumerConfig, Durability, Error, ErrorKind, ProducerConfig, Record, RecordRef,
+    Store, TopicConfig, header,
 };
 use serde_json::{from_str, from_value, json};
 
@@ -101,6 +102,27 @@ fn computed_records_are_read_back_borrowed_or_owned() -> logstead::Result<()> {
     }
     assert_eq!(lens, [(4, Some(3), 4), (3, Some(2), 3)]);
     Ok(())
+}
+
+#[test]
+fn a_loop_borrows_the_headers_of_an_owned_record() -> logstead::Result<()> {
+    let store = Store::in_memory()?;
+    let partition = store.create_topic("t", TopicConfig::keep_all())?.partition(0)?;
+    let sent = [header("by", "shop"), header("for", "ada")];
+    partition.append([Record::to("t"), Record::to("t").headers(&sent)], None, Acks::All)?;
+    let owned = partition.get(1)?.unwrap();
+    let mut read = Vec::new();
+    for header in &owned.headers() {
+        read.push(header);
+    }
+    assert_eq!(read, sent);
+    Ok(())
+}
+
+#[test]
+fn the_default_cleanup_policy_is_that_of_a_default_topic() {
+    assert_eq!(CleanupPolicy::default(), CleanupPolicy::DELETE);
+    assert_eq!(CleanupPolicy::default(), TopicConfig::default().get_cleanup_policy());
 }
 
 #[test]

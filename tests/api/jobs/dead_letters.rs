@@ -125,3 +125,25 @@ fn a_record_that_is_a_dead_letter_itself_comes_back_with_the_headers_of_its_firs
     let stored = committed(&world.store, "t", headers);
     assert_eq!(stored[1], stored[0]);
 }
+
+#[test]
+fn a_handle_for_some_partitions_lists_and_sends_back_only_their_letters() -> logstead::Result<()> {
+    let world = World::new();
+    world.send("t", [1, 2]);
+    fail_all(&world);
+    let dead = world.store.create_topic("two", TopicConfig::keep_all().partitions(2))?;
+    for (partition, letter) in (0..).zip(&world.store.topic("dead")?.partition(0)?.last(2)?) {
+        let headers = Vec::from_iter(letter.headers());
+        let copy = Record::to(&dead).optional_value(letter.value()).headers(&headers);
+        dead.partition(partition)?.append([copy], None, Acks::All)?;
+    }
+    let second = world.store.dead_letters("two")?.only_partitions([1])?;
+    assert_eq!(second.list()?.count(), 1);
+    assert_eq!(second.send_back()?.sent, 1);
+    assert_eq!(world.numbers("t"), [1, 2, 2]);
+    assert_eq!(world.store.dead_letters("two")?.send_back()?.sent, 1);
+    assert_eq!(world.numbers("t"), [1, 2, 2, 1]);
+    let error = second.only_partitions([2]).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::UnknownPartition { partition: 2, .. }), "{error}");
+    Ok(())
+}

@@ -109,6 +109,36 @@ fn a_released_job_uses_no_attempt_and_does_not_close_the_breaker() {
 }
 
 #[test]
+fn a_trial_of_the_breaker_that_is_released_is_followed_by_another_without_a_pause() {
+    let world = World::new();
+    world.send("t", 0..2);
+    let jobs = world.jobs(without_retries().breaker_failures(1).breaker_pause(SECOND));
+    next(&jobs).fail("down");
+    assert_eq!(number_now(&jobs), None);
+    world.clock.advance(SECOND);
+    let trial = next(&jobs);
+    assert_eq!(jobs.progress().breaker, logstead::pool::BreakerState::Trying);
+    trial.release();
+    assert!(number_now(&jobs).is_some());
+    assert_eq!(jobs.progress().breaker, logstead::pool::BreakerState::Closed);
+}
+
+#[test]
+fn a_receiver_does_not_wait_for_records_that_a_full_buffer_keeps_out() {
+    let world = World::new();
+    for first in [0, 500, 1_000] {
+        world.send("t", first..first + 500);
+    }
+    let jobs = world.jobs(PoolConfig::default().buffered_records(2));
+    let first = next(&jobs);
+    assert_eq!(number_now(&jobs), None);
+    let progress = jobs.progress();
+    assert!(progress.partitions[0].is_paused && progress.partitions[0].buffered < 1_500, "{progress:?}");
+    first.ack();
+    assert_eq!(number_now(&jobs), Some(1));
+}
+
+#[test]
 fn a_receiver_learns_whether_a_committed_job_is_there_now() {
     let world = World::new();
     world.send("t", 0..3);

@@ -1,14 +1,15 @@
-//! A second process reports no damage while the writer replaces a segment or a whole topic.
+//! A second process reports and copies no damage while the writer replaces a segment or a whole topic.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use logstead::testing::SimDisk;
-use logstead::{Acks, ErrorKind, ManualClock, Record, Result, Store, TopicConfig};
+use logstead::{Acks, CleanupPolicy, ErrorKind, ManualClock, Record, Result, Store, TopicConfig};
 
 use crate::common::manual;
 
 const DIR: &str = "/s";
+const COPY: &str = "/copy";
 
 fn create_with_record(store: &Store, value: &str) -> Result<()> {
     let partition = store.create_topic("t", TopicConfig::keep_all())?.partition(0)?;
@@ -122,5 +123,137 @@ fn a_reader_gets_its_record_or_topic_deleted_while_the_topic_is_created_again() 
             }
         }
     }
+    Ok(())
+}
+
+#[test]
+fn verify_reports_no_damage_for_a_topic_that_is_deleted_meanwhile() -> Result<()> {
+    for stop in (0..).step_by(crate::common::plain_or(3, 1)) {
+        let disk = SimDisk::new(1);
+        let options = manual(&ManualClock::new(0)).disk(&disk);
+        let store = options.clone().open(DIR)?;
+        create_with_record(&store, "v")?;
+        let writer = store.clone();
+        let operations = before_each_operation(&disk, move |number| {
+            if number == stop {
+                writer.delete_topic("t").unwrap();
+            }
+        });
+        let report = options.verify(DIR);
+        disk.observe(|_| ());
+        assert_eq!(report?.damaged, [], "operation {stop}");
+        if operations.load(Ordering::SeqCst) <= stop {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// The deleted topic has the name of a directory of the other one.
+#[test]
+fn a_checkpoint_leaves_out_a_topic_that_is_deleted_after_its_cut_and_keeps_the_others() -> Result<()> {
+    for is_refresh in [false, true] {
+        let disk = SimDisk::new(1);
+        let options = manual(&ManualClock::new(0)).disk(&disk);
+        let store = options.clone().open(DIR)?;
+        let deleted = store.create_topic("t-1", TopicConfig::keep_all())?;
+        deleted.partition(0)?.append([Record::to(&deleted).value("deleted")], None, Acks::All)?;
+        if is_refresh {
+            store.checkpoint(COPY)?;
+        }
+        let kept = store.create_topic("t", TopicConfig::keep_all().partitions(2))?;
+        kept.partition(1)?.append(["a", "b"].map(|value| Record::to(&kept).value(value)), None, Acks::All)?;
+        store.delete_records("t", 1, 1)?;
+        let same_disk = disk.clone();
+        let writer = store.clone();
+        before_each_operation(&disk, move |_| {
+            let has_begun = same_disk.read_file(format!("{COPY}/t-0/partition.metadata")).is_ok();
+            if has_begun && writer.topic("t-1").is_ok() {
+                writer.delete_topic("t-1").unwrap();
+            }
+        });
+        let copied = store.checkpoint(COPY);
+        disk.observe(|_| ());
+        copied?;
+
+        assert_eq!(options.clone().verify(COPY)?.damaged, []);
+        assert!(!disk.files().iter().any(|file| file.starts_with(format!("{COPY}/t-1-0"))));
+        let copy = options.open(COPY)?;
+        assert!(matches!(copy.topic("t-1").unwrap_err().kind(), ErrorKind::UnknownTopic { .. }));
+        let partition = copy.topic("t")?.partition(1)?;
+        assert_eq!(partition.try_log_start_offset()?..partition.try_high_watermark()?, 1..2);
+    }
+    Ok(())
+}
+
+/// The reader lists a partition twice in a row, and opens the listed segments a few operations later.
+#[test]
+fn the_checkpoint_of_a_reader_has_the_last_value_if_a_listed_segment_is_compacted() -> Result<()> {
+    for stop in 0.. {
+        let disk = SimDisk::new(1);
+        let options = manual(&ManualClock::new(0)).disk(&disk);
+        let store = options.clone().open(DIR)?;
+        let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT);
+        let partition = store.create_topic("t", config)?.partition(0)?;
+        for value in ["first", "last"] {
+            partition.append([Record::to("t").key("k").value(value)], None, Acks::All)?;
+        }
+        let reader = options.clone().open_read_only(DIR)?;
+        let writer = store.clone();
+        let same_disk = disk.clone();
+        let listings_before = Mutex::new(Vec::new());
+        let pairs = Arc::new(AtomicU64::new(0));
+        let counted = Arc::clone(&pairs);
+        before_each_operation(&disk, move |_| {
+            let mut listings = listings_before.lock().unwrap();
+            listings.push(same_disk.counts().lists);
+            let follows_pair = matches!(listings[..], [.., before, _, after, _, _, _] if after == before + 2);
+            if follows_pair && counted.fetch_add(1, Ordering::SeqCst) == stop {
+                writer.compact_now("t").unwrap();
+                listings.clear();
+            }
+        });
+        let copied = reader.checkpoint(COPY);
+        disk.observe(|_| ());
+        copied?;
+        assert_eq!(options.clone().verify(COPY)?.damaged, [], "pair {stop}");
+        let last = options.open_read_only(COPY)?.topic("t")?.partition(0)?.get(1)?.unwrap();
+        assert_eq!(last.value(), Some(b"last".as_slice()), "pair {stop}");
+        if pairs.load(Ordering::SeqCst) <= stop {
+            assert!(stop > 0);
+            break;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_reader_gives_up_its_checkpoint_if_the_writer_deletes_records_without_a_pause() -> Result<()> {
+    const OPERATIONS_PER_DELETION: u64 = 30;
+    let disk = SimDisk::new(1);
+    let options = manual(&ManualClock::new(0)).disk(&disk);
+    let store = options.clone().open(DIR)?;
+    let partition = store.create_topic("t", TopicConfig::keep_all())?.partition(0)?;
+    partition.append(std::iter::repeat_n(Record::to("t").value("v"), 2_000), None, Acks::All)?;
+    store.group("g").commit_offsets([("t", 0, 0)])?;
+    let reader = options.clone().open_read_only(DIR)?;
+    let writer = store.clone();
+    let operations = AtomicU64::new(0);
+    let observed = std::thread::current().id();
+    disk.observe(move |_| {
+        if std::thread::current().id() != observed {
+            return;
+        }
+        let number = operations.fetch_add(1, Ordering::SeqCst);
+        if number.is_multiple_of(OPERATIONS_PER_DELETION) {
+            let delete = || writer.delete_records("t", 0, (number / OPERATIONS_PER_DELETION) as i64).unwrap();
+            std::thread::scope(|scope| drop(scope.spawn(delete)));
+        }
+    });
+    let refused = reader.checkpoint(COPY);
+    disk.observe(|_| ());
+    assert!(matches!(refused.unwrap_err().kind(), ErrorKind::TransactionsInCopy { .. }));
+    reader.checkpoint(COPY)?;
+    assert_eq!(options.verify(COPY)?.damaged, []);
     Ok(())
 }

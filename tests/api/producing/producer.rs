@@ -281,7 +281,11 @@ impl Partitioner for ByLength {
 fn a_custom_partitioner_applies_to_records_without_a_partition() {
     let (_disk, _clock, store) = still();
     let topic = store.create_topic("t", TopicConfig::default().partitions(4)).unwrap();
-    let producer = store.producer_with(ProducerConfig::default().partitioner(ByLength)).unwrap();
+    let config = ProducerConfig::default().partitioner(ByLength);
+    // Partitioners cannot be compared, so each is equal only to itself.
+    assert_eq!(config, config.clone());
+    assert_ne!(config, ProducerConfig::default().partitioner(ByLength));
+    let producer = store.producer_with(config).unwrap();
     let partition = |record| producer.send(record).unwrap().wait().unwrap().partition;
     assert_eq!(partition(Record::to(&topic).key("abc")), 3);
     assert_eq!(partition(Record::to(&topic).key("abc").partition(1)), 1);
@@ -828,4 +832,57 @@ fn a_flush_after_a_recovery_reports_the_records_that_a_failed_sync_has_lost() {
     producer.send(Record::to("t").value("stored")).unwrap();
     assert!(matches!(producer.flush().unwrap_err().kind(), ErrorKind::Poisoned { .. }));
     producer.flush().unwrap();
+}
+
+#[test]
+fn a_partition_forgets_a_closed_producer_without_a_name_after_the_expiration_time() -> logstead::Result<()> {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let clock = ManualClock::new(1_000_000);
+    let options = crate::common::manual(&clock).producer_id_expiration(3 * HOUR);
+    let store = options.disk(&SimDisk::new(1)).open("/s")?;
+    store.create_topic("t", TopicConfig::keep_all())?;
+    let unnamed = ProducerConfig::default().enable_idempotence(true);
+    for config in [unnamed, ProducerConfig::default().producer_name("import")] {
+        store.producer_with(config)?.send_all([Record::to("t").value("v")])?;
+    }
+    let mut known = Vec::new();
+    for _ in 0..5 {
+        clock.advance(HOUR);
+        store.maintain()?;
+        known.push(store.describe_producers("t", 0)?.len());
+    }
+    // The time counts from the first maintenance after the write.
+    assert_eq!(known, [2, 2, 2, 1, 1]);
+    assert_eq!(store.describe_producers("t", 0)?[0].name.as_deref(), Some("import"));
+    Ok(())
+}
+
+#[test]
+fn an_append_whose_record_is_written_does_not_say_that_the_disk_is_full() -> logstead::Result<()> {
+    let mut written_failures = 0;
+    for nth in 1.. {
+        let (disk, _clock, store) = still();
+        let partition =
+            store.create_topic("t", TopicConfig::keep_all().segment_bytes(1_000))?.partition(0)?;
+        let producer = store.producer()?;
+        let txn = producer.begin()?;
+        txn.send(Record::to("t").value("aborted"))?.wait()?;
+        // The index of aborted transactions cannot be created, and must be complete when its segment is closed.
+        disk.fail_nth(FaultOp::Create, 1, FaultKind::NoSpace, true);
+        txn.abort()?;
+        disk.clear_faults();
+        let end = partition.try_log_end_offset()?;
+        disk.fail_nth(FaultOp::Write, nth, FaultKind::NoSpace, true);
+        let appended = partition.append([Record::to("t").value(&[7; 900][..])], None, Acks::All);
+        let Err(error) = appended else { break };
+        let is_written = partition.try_log_end_offset()? > end;
+        assert_eq!(matches!(error.kind(), ErrorKind::Full { .. }), !is_written, "{error}");
+        disk.clear_faults();
+        if is_written {
+            written_failures += 1;
+            assert!(partition.wait_committed(end + 1, None)?);
+        }
+    }
+    assert!(written_failures > 0);
+    Ok(())
 }

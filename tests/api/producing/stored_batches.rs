@@ -68,6 +68,10 @@ fn files_and_sockets_get_the_bytes_of_the_segments() {
     partition.read_stored(0..1, 1).unwrap().send_to(&read_only).unwrap_err();
     store.close().unwrap();
     assert!(segments(&home) == bytes);
+
+    let reader = Store::open_read_only(&home).unwrap();
+    send(&reader.topic("t").unwrap().partition(0).unwrap(), 0..300, &File::create(&copy).unwrap());
+    assert!(fs::read(&copy).unwrap() == bytes);
 }
 
 #[test]

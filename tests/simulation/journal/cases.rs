@@ -398,3 +398,19 @@ fn no_commit_succeeds_a_second_after_another_program_has_deleted_its_segment() {
     let error = write().unwrap_err();
     assert!(error.to_string().contains("0.log"), "{error}");
 }
+
+#[test]
+fn a_reader_sees_each_commit_through_a_journal_that_is_begun_after_a_clean_restart() -> logstead::Result<()> {
+    let mut site = Site::new(plain());
+    site.flush()?;
+    site.store.clone().close()?;
+    site.store = plain().clock(site.clock.clone()).disk(&site.disk).open(DIR)?;
+    site.producer = site.store.producer()?;
+    // The files are opened while the store still has the mark of its clean shutdown.
+    assert_has_all(&site.store, 1);
+    site.be_busy();
+    site.flush()?;
+    assert_eq!(site.syncs_of(Site::flush), 1);
+    assert_has_all(&plain().disk(&site.disk).open_read_only(DIR)?, site.written);
+    Ok(())
+}
