@@ -29,6 +29,7 @@ fn keys_are_sorted_like_their_values() {
     for (a, b) in tuples.iter().flat_map(|a| tuples.iter().map(move |b| (a, b))) {
         sorts_like_its_values(a, b);
         sorts_like_its_values(&a.0, &b.0);
+        sorts_like_its_values(&(a.0.clone().into_bytes(), a.1), &(b.0.clone().into_bytes(), b.1));
         sorts_like_its_values(&(a.2, a.1 as u64), &(b.2, b.1 as u64));
     }
 }

@@ -293,6 +293,35 @@ fn what_json_cannot_tell_apart_is_accepted_only_if_the_type_reads_it_back() {
 }
 
 #[test]
+fn formatted_text_and_bytes_are_accepted_only_if_they_are_read_back_the_same() {
+    /// Reading drops the spaces around the text.
+    #[derive(Serialize, Deserialize)]
+    struct Name(#[serde(serialize_with = "formatted", deserialize_with = "trimmed")] String);
+    fn formatted<S: serde::Serializer>(text: &str, to: S) -> Result<S::Ok, S::Error> {
+        to.collect_str(text)
+    }
+    fn trimmed<'de, D: serde::Deserializer<'de>>(from: D) -> Result<String, D::Error> {
+        String::deserialize(from).map(|text| text.trim().to_owned())
+    }
+    /// Reading sorts the bytes.
+    #[derive(Serialize, Deserialize)]
+    struct Blob(#[serde(serialize_with = "as_bytes", deserialize_with = "sorted")] Vec<u8>);
+    fn as_bytes<S: serde::Serializer>(bytes: &[u8], to: S) -> Result<S::Ok, S::Error> {
+        to.serialize_bytes(bytes)
+    }
+    fn sorted<'de, D: serde::Deserializer<'de>>(from: D) -> Result<Vec<u8>, D::Error> {
+        let mut bytes = Vec::deserialize(from)?;
+        bytes.sort_unstable();
+        Ok(bytes)
+    }
+    // The refusals come first, because a shape that was accepted once is not decoded again.
+    assert!(Json.to_vec(&Name(" ada".to_owned())).is_err());
+    assert!(Json.to_vec(&Blob(vec![2, 1])).is_err());
+    assert_eq!(Json.to_vec(&Name("ada".to_owned())).unwrap(), br#""ada""#);
+    assert_eq!(Json.to_vec(&Blob(vec![1, 2])).unwrap(), b"[1,2]");
+}
+
+#[test]
 fn json_of_any_depth_is_an_error_or_a_value() {
     let decode =
         |levels: usize| Codec::<Value>::decode(&Json, ("[".repeat(levels) + &"]".repeat(levels)).as_bytes());

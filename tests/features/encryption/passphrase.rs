@@ -179,3 +179,20 @@ fn a_new_passphrase_reads_the_old_records_unchanged() {
     key.change(&store, "old", "new").unwrap();
     assert_eq!((log(), read(&disk, DIR, "new").unwrap()), (before, 1));
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn a_cost_above_the_available_memory_is_an_error_that_stores_no_key() {
+    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+    const GIB_IN_KIB: u32 = 1 << 20;
+    if crate::common::ran_alone(a_cost_above_the_available_memory_is_an_error_that_stores_no_key) {
+        return;
+    }
+    setrlimit(Resource::As, Rlimit { current: Some(2 << 30), ..getrlimit(Resource::As) }).unwrap();
+    let disk = SimDisk::new(1);
+    let key = PassphraseKey::new().cost(2 * GIB_IN_KIB, 1);
+    let error = key.unlock(&open(&disk, &key), "first").unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::KeyringFailed { .. }), "{error}");
+    let key = cheap();
+    key.unlock(&open(&disk, &key), "second").unwrap();
+}

@@ -398,3 +398,61 @@ fn errors_of_subject_keys_name_their_store() {
     assert!(matches!(error.kind(), ErrorKind::KeyringFailed { .. }), "{error}");
     assert!(error.to_string().contains("the store with the keys of the subjects"), "{error}");
 }
+
+/// Has a key for each subject and one for tombstones, and cannot find that of `bob`.
+struct WithoutBob;
+
+fn key_of(name: &[u8]) -> Key {
+    Key::from_bytes([name[0]; 32])
+}
+
+impl Keyring for WithoutBob {
+    fn key_for(&self, _: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
+        Ok(key_of(record_key.unwrap_or(b"ada")))
+    }
+
+    fn keys_for(&self, _: &str, record_keys: &[Option<&[u8]>]) -> Result<Vec<Key>, KeyringError> {
+        Ok(Vec::from_iter(record_keys.iter().map(|key| key_of(key.unwrap_or(b"many")))))
+    }
+
+    fn key_for_tombstone(&self, _: &str, _: Option<&[u8]>) -> Result<Key, KeyringError> {
+        Ok(key_of(b"tombstone"))
+    }
+
+    fn find(&self, id: KeyId) -> Result<Found, KeyringError> {
+        let keys = ["ada", "many", "tombstone"].map(|name| key_of(name.as_bytes()));
+        Ok(keys.into_iter().find(|key| key.id() == id).map_or(Found::Unknown, Found::Key))
+    }
+
+    fn lost(&self) -> Result<Vec<KeyId>, KeyringError> {
+        Ok(vec![key_of(b"bob").id()])
+    }
+}
+
+#[test]
+fn a_keyring_in_an_arc_gives_its_own_answers_and_not_the_defaults() {
+    let shared = Arc::new(WithoutBob);
+    assert_eq!(shared.keys_for("t", &[None]).unwrap()[0].id(), key_of(b"many").id());
+    assert_eq!(shared.key_for_tombstone("t", None).unwrap().id(), key_of(b"tombstone").id());
+    assert_eq!(shared.lost().unwrap(), [key_of(b"bob").id()]);
+}
+
+#[test]
+fn a_read_returns_the_records_of_a_batch_up_to_the_first_whose_key_is_missing() -> logstead::Result<()> {
+    let store = Store::options().keyring(WithoutBob).disk(&logstead::SimDisk::new(1)).open("/s")?;
+    let partition = store.create_topic("t", TopicConfig::keep_all().encrypted())?.partition(0)?;
+    partition.append(
+        ["ada", "bob", "ada"].map(|key| Record::to("t").key(key).value(SECRET)),
+        None,
+        Acks::All,
+    )?;
+    for offset in [0, 2] {
+        let records = partition.read(offset, 1 << 20)?;
+        let read = Vec::from_iter(records.iter().map(|record| (record.offset(), record.value())));
+        assert_eq!(read, [(offset, Some(SECRET.as_bytes()))]);
+        assert_eq!(records.next_offset(), Some(offset + 1));
+    }
+    let error = partition.read(1, 1 << 20).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::KeyNotFound { .. }), "{error}");
+    Ok(())
+}

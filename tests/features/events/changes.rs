@@ -182,6 +182,10 @@ fn an_event_that_is_split_or_skipped_counts_as_one_version() {
     assert_eq!((after.0.join(" "), after.version()), ("Registered Moved Left".to_owned(), 3));
     let moved = seen.command_over(Query::kinds(["Moved"])).execute(|_| Ok::<_, Error>([])).unwrap();
     assert_eq!(moved.0, ["Moved"]);
+    for (stream, expected) in [("s", "Moved"), ("other", "")] {
+        let query = Query::stream(stream).with_kinds(["Moved"]);
+        assert_eq!(seen.command_over(query).execute(|_| Ok::<_, Error>([])).unwrap().0.concat(), expected);
+    }
     let first = events.get(0).unwrap().unwrap();
     assert_eq!(first.decode_all::<Offer>().unwrap(), [Offer::Registered, Offer::Moved]);
     assert!(first.decode::<Offer>().unwrap_err().to_string().contains("decode_all"));

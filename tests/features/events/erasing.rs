@@ -224,6 +224,22 @@ fn an_open_iterator_over_a_view_goes_on_without_the_rows_of_an_erased_customer()
 }
 
 #[test]
+fn an_open_iterator_drops_the_erased_events_that_it_has_read_ahead_and_keeps_the_others()
+-> logstead::Result<()> {
+    let (_store, events) = open_manual(&SimDisk::new(1));
+    let streams = ["ada", "bob", "eve"];
+    for stream in streams {
+        events.append(stream, 0, [Event::new("happened", "")])?;
+    }
+    let query = Query::stream("ada").or(Query::stream("bob")).or(Query::stream("eve"));
+    let mut read = events.read(&query, ..)?.map(|event| event.unwrap().stream().to_owned());
+    assert_eq!(read.next().unwrap(), "ada");
+    events.erase(["bob"])?;
+    assert_eq!(Vec::from_iter(read), ["eve"]);
+    Ok(())
+}
+
+#[test]
 fn a_subscription_does_not_continue_in_a_new_event_store_of_the_same_name() {
     let (store, events) = open_manual(&SimDisk::new(1));
     let mut all = events.subscribe("all", Query::all()).unwrap();

@@ -481,3 +481,20 @@ fn after_a_kill_a_database_has_the_rows_of_the_log() {
         store.close().unwrap();
     }
 }
+
+#[test]
+fn a_page_begins_after_a_borrowed_key_also_in_a_clone_of_the_view() -> logstead::Result<()> {
+    let (_store, events) = open(&SimDisk::new(1));
+    let view: TypedView<u64, String> =
+        events.view_with("v", Query::all(), ViewConfig::new(Json), |event, rows| {
+            Ok(rows.put(&event.version(), &event.kind().to_owned())?)
+        })?;
+    let clone = view.clone();
+    events.append("s", 0, ["a", "b", "c"].map(|kind| Event::new(kind, "")))?;
+    for handle in [view, clone] {
+        let first_page = handle.range(1_u64..).take(1)?;
+        let (last_key, _) = &first_page[0];
+        assert_eq!(handle.range(1_u64..).after(last_key).take(1)?, [(2, "b".to_owned())]);
+    }
+    Ok(())
+}

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use logstead::codec::{Json, Plain};
-use logstead::events::{Event, EventType, Expected};
+use logstead::codec::{CodecError, Json, Plain};
+use logstead::events::{Aggregate, Event, EventType, Expected, RecordedEvent};
 use logstead::{ErrorKind, SimDisk};
 use serde::{Deserialize, Serialize};
 
@@ -102,6 +102,7 @@ fn old_forms_are_converted_and_unknown_ones_are_named() {
     events.append("room", 0, [Event::new("Cleared", "null"), Event::new("reserved", "4")]).unwrap();
     let rooms = events.aggregates::<Room>();
     assert_eq!(rooms.execute("room", book(5)).unwrap().days, [4, 5]);
+    assert_eq!(Room::decode(&events.get(1).unwrap().unwrap()).unwrap(), Change::Booked { day: 4 });
     assert!(events.get(2).unwrap().unwrap().tags().eq(["day:5"]));
     for (kind, data) in [("painted", ""), ("Booked", "{"), ("Booked", r#"{"day":"monday"}"#)] {
         let at =
@@ -128,6 +129,34 @@ fn a_codec_writes_the_snapshots_and_the_events_replace_those_that_it_cannot_read
     let other = logstead::codec::Codec::to_vec(&Plain, &7_u32).unwrap();
     assert!(events.snapshots("rooms").unwrap().save("room", 6, &other).unwrap());
     assert_eq!(rooms().load("room").unwrap().applied, 6);
+}
+
+#[test]
+fn an_aggregate_without_an_encoding_of_its_state_writes_no_snapshot_and_reads_none() {
+    #[derive(Clone, Default)]
+    struct Count(u32);
+    impl Aggregate for Count {
+        type Event = ();
+
+        fn apply(&mut self, (): &()) {
+            self.0 += 1;
+        }
+
+        fn encode((): &()) -> Event {
+            Event::new("counted", "")
+        }
+
+        fn decode(_: &RecordedEvent) -> Result<(), CodecError> {
+            Ok(())
+        }
+    }
+    let (_store, events) = open_manual(&SimDisk::new(1));
+    let counts = || events.aggregates::<Count>().snapshots("counts", 1).unwrap();
+    counts().execute("s", |_| Ok::<_, logstead::Error>([(); 3])).unwrap();
+    let snapshots = events.snapshots("counts").unwrap();
+    assert_eq!(snapshots.load("s"), None);
+    assert!(snapshots.save("s", 2, b"2").unwrap());
+    assert_eq!(counts().load("s").unwrap().0, 3);
 }
 
 #[test]
