@@ -276,7 +276,7 @@ fn a_reader_opens_no_partition_of_a_checkpoint_until_its_interrupted_refresh_is_
         let disk = SimDisk::new(1);
         let store = before_a_refresh(&disk);
         let topic = on(&disk).open_read_only(COPY)?.topic("a")?;
-        disk.fail_nth(logstead::FaultOp::Rename, nth, logstead::FaultKind::Io, true);
+        disk.fail_nth(FaultOp::Rename, nth, FaultKind::Io, true);
         store.checkpoint(COPY).unwrap_err();
         disk.clear_faults();
         if on(&disk).verify(COPY).is_ok() {
