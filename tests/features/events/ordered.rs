@@ -487,7 +487,7 @@ fn a_page_begins_after_a_borrowed_key_also_in_a_clone_of_the_view() -> logstead:
     let (_store, events) = open(&SimDisk::new(1));
     let view: TypedView<u64, String> =
         events.view_with("v", Query::all(), ViewConfig::new(Json), |event, rows| {
-            Ok(rows.put(&event.version(), &event.kind().to_owned())?)
+            Ok(rows.put(event.version(), &event.kind().to_owned())?)
         })?;
     let clone = view.clone();
     events.append("s", 0, ["a", "b", "c"].map(|kind| Event::new(kind, "")))?;
