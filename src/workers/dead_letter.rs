@@ -194,7 +194,9 @@ impl DeadLetters {
         let timestamp = record.timestamp_ms().to_string();
         let worker = failed.worker.to_string();
         let message = truncate(&failed.error.to_string());
-        let trace = trace(failed.error, &message);
+        let handler_type = stored_name(self.handler);
+        let error_type = stored_name(failed.error.kind());
+        let trace = trace(failed.error, &error_type, &message);
         let origin_headers = [
             header("__connect.errors.topic", record.topic()),
             header("__connect.errors.partition", &partition),
@@ -205,8 +207,8 @@ impl DeadLetters {
             header("__connect.errors.connector.name", &self.group),
             header("__connect.errors.task.id", &worker),
             header("__connect.errors.stage", "TASK_PUT"),
-            header("__connect.errors.class.name", self.handler),
-            header("__connect.errors.exception.class.name", failed.error.kind()),
+            header("__connect.errors.class.name", &handler_type),
+            header("__connect.errors.exception.class.name", &error_type),
             header("__connect.errors.exception.message", &message),
             header("__connect.errors.exception.stacktrace", &trace),
         ];
@@ -288,9 +290,15 @@ fn truncate(message: &str) -> String {
     message.chars().take(MESSAGE_CHARS_MAX).collect()
 }
 
+/// Removes the layer from the paths of this crate's errors and handlers. Programs compare the names in letters of all
+/// versions.
+fn stored_name(type_name: &str) -> String {
+    type_name.replace("logstead::base::", "logstead::").replace("logstead::features::", "logstead::")
+}
+
 /// Formats the error and its causes, one per line, as Java prints them.
-fn trace(error: &HandlerError, message: &str) -> String {
-    let mut trace = format!("{}: {message}", error.kind());
+fn trace(error: &HandlerError, error_type: &str, message: &str) -> String {
+    let mut trace = format!("{error_type}: {message}");
     for cause in error.causes() {
         // Writing to a string cannot fail.
         let _ = write!(trace, "\nCaused by: {}", truncate(&cause.to_string()));

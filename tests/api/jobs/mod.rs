@@ -17,6 +17,7 @@ mod service;
 mod stopping;
 mod timer_faults;
 mod timers;
+mod type_names;
 
 use std::time::Duration;
 
