@@ -6,7 +6,7 @@ shopt -s inherit_errexit
 export CARGO_TERM_COLOR=never RUST_BACKTRACE=1
 # Nothing is built twice here, so a setting of the developer would only take time.
 export CARGO_INCREMENTAL=0
-# More crash points and schedules than in a plain `cargo test`: see src/cases.rs.
+# More crash points and schedules than in a plain `cargo test`: see src/base/cases.rs.
 export LOGSTEAD_MORE=1
 # There are hundreds of short runs, for which the JVM's optimizing compiler is not worth its time.
 export KAFKA_ORACLE_JAVA_OPTS="-Xmx1g -XX:TieredStopAtLevel=1"

@@ -164,68 +164,54 @@
 //! [compiles, but is untested](guide::platforms).
 
 #![cfg_attr(docsrs, feature(doc_cfg))]
+#![warn(clippy::self_named_module_files)]
 
-pub mod archive;
-#[cfg(test)]
-mod cases;
-mod catch_up;
-mod cipher;
-pub mod codec;
-mod config;
-mod consumer;
+mod base;
+mod client;
+mod disk;
+mod features;
+mod format;
+mod log;
+mod ops;
+mod store;
+mod topic;
+
+// The public modules. Their paths do not depend on the folder of their layer.
+pub use features::codec;
 #[cfg(feature = "encryption")]
-pub mod encryption;
-mod error;
+pub use features::encryption;
 #[cfg(feature = "events")]
-pub mod events;
-mod failures;
+pub use features::events;
+pub use features::pool;
+#[cfg(any(feature = "events", feature = "stream"))]
+pub use features::state;
+#[cfg(feature = "stream")]
+pub use features::stream;
+pub use features::timers;
+pub use features::typed;
+pub use ops::archive;
 #[cfg(feature = "testing")]
 #[doc(hidden)]
-pub mod fuzzing;
-mod group;
-pub mod inbox;
+pub use ops::fuzzing;
+pub use ops::inbox;
 #[cfg(feature = "cli")]
 #[doc(hidden)]
-pub mod inspect;
-mod key_index;
-mod limits;
-mod log;
-mod metrics;
-pub mod pool;
-mod producer;
-mod record;
-mod segment;
+pub use ops::inspect;
 #[cfg(feature = "cli")]
-pub mod shell;
-mod sorted;
-#[cfg(any(feature = "events", feature = "stream"))]
-pub mod state;
-mod storage;
-mod store;
-#[cfg(feature = "stream")]
-pub mod stream;
-mod sync;
-mod sys;
-mod time;
-pub mod timers;
-mod topic;
-mod txn;
-pub mod typed;
-mod types;
-mod workers;
+pub use ops::shell;
 
-pub use config::{
+pub use base::config::{
     AutoOffsetReset, CleanupPolicy, ConsumerConfig, IsolationLevel, ProducerConfig, TopicConfig,
 };
-pub use consumer::Consumer;
-pub use error::{Error, ErrorKind, Result};
-pub use group::Group;
+pub use base::error::{Error, ErrorKind, Result};
+pub use base::types::{Acks, Compression, Durability, Offset, TopicPartition};
+pub use client::consumer::Consumer;
+pub use client::group::Group;
+pub use client::producer::{Delivery, Producer, Receipt};
+pub use format::record::{Header, Headers, header};
 pub use log::{RecordRef, Records};
-pub use producer::{Delivery, Producer, Receipt};
-pub use record::{Header, Headers, header};
 pub use store::{Store, StoreOptions, Transaction};
 pub use topic::{Partition, Record, Topic};
-pub use types::{Acks, Compression, Durability, Offset, TopicPartition};
 
 // These items can also be imported from the root, as in earlier versions. New items get only the path of their module.
 #[doc(hidden)]
@@ -239,15 +225,15 @@ pub use assignor::{AssignmentStrategy, Assignor, GroupSpec, MemberSpec, Partitio
 #[doc(hidden)]
 pub use clock::{Clock, ManualClock, SystemClock};
 #[doc(hidden)]
-pub use groups::{
-    GroupDescription, GroupLag, GroupMetadata, GroupState, MemberDescription, OffsetAndMetadata, OffsetMove,
-    PartitionLag, RebalanceListener, ResetPlan, ResetTo,
-};
-#[doc(hidden)]
-pub use pool::{
+pub use features::pool::{
     BreakerState, DeadLetter, DeadLetterTopic, HandlerError, InFlight, Job, Jobs, OnError, OrderBy, Origin,
     PartitionProgress, PoolConfig, PoolProgress, RefusedLetter, SendBackReport, StopHandle, WorkerPool,
     current_attempt,
+};
+#[doc(hidden)]
+pub use groups::{
+    GroupDescription, GroupLag, GroupMetadata, GroupState, MemberDescription, OffsetAndMetadata, OffsetMove,
+    PartitionLag, RebalanceListener, ResetPlan, ResetTo,
 };
 #[doc(hidden)]
 pub use reading::{
@@ -295,21 +281,21 @@ pub mod admin {
 /// Choose one of Kafka's strategies with [`ConsumerConfig::partition_assignment_strategy`], or pass your own
 /// [`Assignor`] to [`Group::assignor`].
 pub mod assignor {
-    pub use crate::config::AssignmentStrategy;
-    pub use crate::group::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
+    pub use crate::base::config::AssignmentStrategy;
+    pub use crate::client::group::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};
 }
 
 /// The source of time of a store, which [`StoreOptions::clock`] sets. Tests use a clock that they move themselves.
 pub mod clock {
-    pub use crate::time::{Clock, ManualClock, SystemClock};
+    pub use crate::base::time::{Clock, ManualClock, SystemClock};
 }
 
 /// The members, offsets and lag of a consumer [`Group`], its rebalances, and resets of its offsets.
 ///
 /// See [`guide::groups`].
 pub mod groups {
-    pub use crate::consumer::RebalanceListener;
-    pub use crate::group::{
+    pub use crate::client::consumer::RebalanceListener;
+    pub use crate::client::group::{
         GroupDescription, GroupLag, GroupMetadata, GroupState, MemberDescription, OffsetAndMetadata,
         OffsetMove, PartitionLag, ResetPlan, ResetTo,
     };
@@ -318,22 +304,22 @@ pub mod groups {
 /// Iterators over records and batches, owned records, and other types for reading with a [`Consumer`] or from a
 /// [`Partition`].
 pub mod reading {
+    pub use crate::base::types::ReadVisibility;
     #[doc(hidden)]
-    pub use crate::consumer::Batches;
-    pub use crate::consumer::{Gap, Waker};
+    pub use crate::client::consumer::Batches;
+    pub use crate::client::consumer::{Gap, Waker};
+    pub use crate::disk::SendTarget;
+    pub use crate::format::record::{ControlType, HeaderIter};
     pub use crate::log::key_index::KeyRecords;
     pub use crate::log::{BatchRef, RecordsIter, SharedRecord, StoredBatch, StoredBatches};
-    pub use crate::record::{ControlType, HeaderIter};
-    pub use crate::storage::SendTarget;
     pub use crate::topic::Scan;
-    pub use crate::types::ReadVisibility;
 }
 
 /// Reports of retention and compaction: which segments are deleted, and why the others are kept.
 ///
 /// The settings are in [`TopicConfig`]. See [`guide::retention`] and [`guide::compaction`].
 pub mod retention {
-    pub use crate::error::{HeldSpace, QueueHolder};
+    pub use crate::base::error::{HeldSpace, QueueHolder};
     pub use crate::log::{AgeBasis, CompactionReport, GroupPositions, RetentionDecision};
     pub use crate::store::{PartitionRetention, RetentionReport, RetentionRun, SegmentRetention};
 }
@@ -342,8 +328,8 @@ pub mod retention {
 ///
 /// See [`guide::metrics`].
 pub mod stats {
-    pub use crate::failures::{Failure, Work};
-    pub use crate::metrics::{SyncTimes, Traffic};
+    pub use crate::base::failures::{Failure, Work};
+    pub use crate::base::metrics::{SyncTimes, Traffic};
     pub use crate::store::{ArchiveStats, FailedPool, PartitionMetrics, PartitionStats, Stats, TopicStats};
 }
 
@@ -352,16 +338,16 @@ pub mod stats {
 /// Pass it to [`StoreOptions::disk`]. It needs the feature `testing`.
 #[cfg(feature = "testing")]
 pub mod testing {
-    pub use crate::storage::{CrashPoint, FaultKind, FaultOp, OpCounts, SimDisk};
+    pub use crate::disk::{CrashPoint, FaultKind, FaultOp, OpCounts, SimDisk};
 }
 
 /// Custom partitioners, a faster writer for one partition, and other types for writing with a [`Producer`] or to a
 /// [`Partition`].
 pub mod writing {
-    pub use crate::config::Partitioner;
-    pub use crate::producer::Writer;
+    pub use crate::base::config::Partitioner;
+    pub use crate::base::types::TimestampType;
+    pub use crate::client::producer::Writer;
     pub use crate::topic::{BatchReceipt, TopicRef};
-    pub use crate::types::TimestampType;
 }
 
 /// Guides to topics that concern several types.
@@ -496,13 +482,13 @@ const _: () = {
     shared::<SharedRecord>();
     shared::<Group>();
     shared::<ResetPlan>();
-    shared::<archive::Archiver>();
-    shared::<timers::Timers>();
-    shared::<inbox::Inbox>();
+    shared::<ops::archive::Archiver>();
+    shared::<features::timers::Timers>();
+    shared::<ops::inbox::Inbox>();
     #[cfg(feature = "events")]
-    shared::<events::Events>();
+    shared::<features::events::Events>();
     #[cfg(feature = "stream")]
-    shared::<stream::RunningApp>();
+    shared::<features::stream::RunningApp>();
     sent::<Consumer>();
     sent::<Delivery>();
     sent::<KeyRecords>();

@@ -8,13 +8,13 @@ use std::cell::OnceCell;
 use std::path::Path;
 
 use super::LogEnv;
-use crate::error::Result;
-use crate::limits::FUTURE_MS;
-use crate::segment::name::SegmentFile;
-use crate::segment::{Fault, Segment};
-use crate::sorted::sort;
-use crate::time::CheckedTime;
-use crate::types::Offset;
+use crate::base::error::Result;
+use crate::base::limits::FUTURE_MS;
+use crate::base::sorted::sort;
+use crate::base::time::CheckedTime;
+use crate::base::types::Offset;
+use crate::format::segment::name::SegmentFile;
+use crate::format::segment::{Fault, Segment};
 
 /// Stands for the largest timestamp of a segment in which no record has one.
 const NO_RECORD_TIMESTAMP: i64 = -1;

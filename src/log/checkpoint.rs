@@ -19,13 +19,13 @@ use super::producers::snapshot;
 use super::producers::state::ProducerState;
 use super::recovery::start::{below, epochs_from, read_records_end};
 use super::{Log, LogEnv};
-use crate::error::{Error, ErrorKind, Result};
-use crate::segment::{AbortedTxn, Fault, Segment, name};
-use crate::storage::{Storage, check_sum, read_small};
-use crate::sync::{Arc, MutexGuard, callback};
-use crate::types::Offset;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::{Arc, MutexGuard, callback};
+use crate::base::types::Offset;
+use crate::disk::{Storage, check_sum, read_small};
+use crate::format::segment::{AbortedTxn, Fault, Segment, name};
 
-pub(crate) use super::state::CHECKPOINT_MARK as MARKER;
+pub(crate) use super::store_status::CHECKPOINT_MARK as MARKER;
 
 /// The second line of the marker while the directory cannot be used as a store.
 pub(crate) const INCOMPLETE: &str = "incomplete";

@@ -6,18 +6,18 @@ use std::path::Path;
 
 use super::ends::Ends;
 use super::env::LogEnv;
-use super::records::Source;
+use super::read::records::Source;
 use super::segments::Segments;
 use super::settings::Settings;
-use crate::config::TopicConfig;
-use crate::error::{Error, ErrorKind, Result};
-use crate::failures::{FailureSite, WarnOnce, Work};
-use crate::metrics::TrafficCounter;
-use crate::segment::name::SegmentFile;
-use crate::segment::{Origin, SegmentConfig};
-use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, MutexGuard, OnceLock, Ordering};
-use crate::time::ClockFreeze;
-use crate::types::{Durability, Offset, TopicName, TopicRole};
+use crate::base::config::TopicConfig;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::failures::{FailureSite, WarnOnce, Work};
+use crate::base::metrics::TrafficCounter;
+use crate::base::sync::{Arc, AtomicBool, AtomicU64, Mutex, MutexGuard, OnceLock, Ordering};
+use crate::base::time::ClockFreeze;
+use crate::base::types::{Durability, Offset, TopicName, TopicRole};
+use crate::format::segment::name::SegmentFile;
+use crate::format::segment::{Origin, SegmentConfig};
 
 #[derive(Debug)]
 pub(crate) struct LogCore {

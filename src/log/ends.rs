@@ -3,8 +3,8 @@
 //! `log_start` ≤ `high_watermark` ≤ `log_end`. All but `log_start` are one past the last offset that they
 //! include.
 
-use crate::sync::{AtomicI64, Ordering};
-use crate::types::Offset;
+use crate::base::sync::{AtomicI64, Ordering};
+use crate::base::types::Offset;
 
 #[derive(Debug)]
 pub(super) struct Ends {

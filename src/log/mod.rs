@@ -22,36 +22,28 @@ mod append;
 pub(crate) mod checkpoint;
 pub(crate) mod compact;
 mod core;
-mod cursor;
-pub(crate) mod encryption;
+pub(crate) mod encrypted;
 mod ends;
 pub(crate) mod env;
-mod expired_batch;
 pub(crate) mod flush;
 mod follower;
 pub(crate) mod journal;
 pub(crate) mod key_index;
-mod maxima;
 pub(crate) mod offset_files;
 mod open;
 pub(crate) mod origin;
-mod placement;
-mod position;
 pub(crate) mod producers;
 mod read;
-mod records;
 pub(crate) mod recovery;
 pub(crate) mod retention;
 mod retry;
-mod roll;
 mod segments;
 mod settings;
 mod sizes;
 mod skip;
 pub(crate) mod space;
-pub(crate) mod state;
 mod stats;
-mod stored;
+pub(crate) mod store_status;
 #[cfg(test)]
 mod tests;
 mod unopened;
@@ -59,11 +51,11 @@ mod verify;
 
 use std::ops::Deref;
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::failures::Work;
-use crate::segment::{Segment, name};
-use crate::sync::{Arc, Waiters};
-use crate::types::Offset;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::failures::Work;
+use crate::base::sync::{Arc, Waiters};
+use crate::base::types::Offset;
+use crate::format::segment::{Segment, name};
 use append::LogWriter;
 use compact::Compactor;
 use core::LogCore;
@@ -77,9 +69,9 @@ use space::capacity::{Demand, Space};
 pub use age::AgeBasis;
 pub(crate) use age::Ages;
 pub(crate) use append::AppendOutcome;
+pub(crate) use append::placement::PlacementWatch;
 pub(crate) use checkpoint::{LogSnapshot, PendingSnapshot};
 pub use compact::CompactionReport;
-pub(crate) use cursor::{Cursor, CursorItem};
 pub(crate) use env::opened::OpenedLog;
 pub(crate) use env::{EnvOptions, FEW_COMMITS_INTERVAL, LogEnv, Mode, OFFSET_FILES_INTERVAL};
 pub(crate) use flush::completions::{Completion, wait_for_due_completions};
@@ -87,17 +79,18 @@ pub(crate) use flush::multi_log::SyncRequest;
 pub(crate) use follower::snapshot::{open_snapshot, open_written};
 pub(crate) use follower::watcher::Watcher;
 pub(crate) use key_index::{IndexMemory, SearchTerm};
-pub(crate) use placement::PlacementWatch;
-pub(crate) use position::{
-    bytes_from, deleted_records_end, read_up_to, record_sum, records_end, still_has, sync_below,
-};
 pub(crate) use producers::markers::{Markers, marker, publish_commits};
 pub(crate) use producers::names::Identity;
 pub(crate) use producers::outcomes::{Decided, Decision};
 pub(crate) use producers::stable_offset::{stable_ends, stable_ends_of};
+pub(crate) use read::cursor::{Cursor, CursorItem};
+pub(crate) use read::position::{
+    bytes_from, deleted_records_end, read_up_to, record_sum, records_end, still_has, sync_below,
+};
+pub(crate) use read::records::ReadAhead;
+pub use read::records::{BatchRef, RecordRef, Records, RecordsIter, SharedRecord};
+pub use read::stored::{StoredBatch, StoredBatches};
 pub(crate) use read::{ReadCursor, ReadOptions};
-pub(crate) use records::ReadAhead;
-pub use records::{BatchRef, RecordRef, Records, RecordsIter, SharedRecord};
 pub use recovery::classify::{PartitionReport, RecoveryEvent};
 pub(crate) use recovery::marks::OpenHints;
 pub(crate) use retention::log_start::{LogStartMove, RemovedSegments};
@@ -108,7 +101,6 @@ pub(crate) use space::capacity::wait::{CapacityWait, poll_interval};
 pub(crate) use space::capacity::{CapacityClaim, Credit, Shortage};
 pub(crate) use space::purpose::{Handling, JobSource, Purpose};
 pub(crate) use stats::LogStats;
-pub use stored::{StoredBatch, StoredBatches};
 pub(crate) use unopened::UnopenedStats;
 pub(crate) use verify::findings::readable;
 pub use verify::findings::{Finding, VerifyReport};
@@ -133,8 +125,8 @@ pub(crate) struct Log {
     /// `Some` only in a read-only store. Boxed, because a writable store may have ten thousand logs.
     follow: Option<Box<FollowerState>>,
     /// `Some` only in encrypted topics. Boxed to keep the other logs small.
-    encryption: Option<Box<encryption::Encryption>>,
-    pub(crate) placement: placement::PlacementGate,
+    encryption: Option<Box<encrypted::Encryption>>,
+    pub(crate) placement: append::placement::PlacementGate,
 }
 
 impl std::fmt::Debug for Log {

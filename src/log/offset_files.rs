@@ -3,10 +3,10 @@
 use std::fmt::Write as _;
 use std::path::Path;
 
-use crate::error::{Error, Result};
-use crate::sorted::SortedMap;
-use crate::storage::{Storage, read_small, replace};
-use crate::types::Offset;
+use crate::base::error::{Error, Result};
+use crate::base::sorted::SortedMap;
+use crate::base::types::Offset;
+use crate::disk::{Storage, read_small, replace};
 
 /// The recovery point of each partition: everything below it is synced.
 pub(crate) const RECOVERY_POINTS: &str = "recovery-point-offset-checkpoint";
@@ -113,7 +113,7 @@ fn text_of(lines: impl ExactSizeIterator<Item = String>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::SimDisk;
+    use crate::disk::SimDisk;
 
     fn disk(name: &str, text: &str) -> SimDisk {
         let disk = SimDisk::in_memory();

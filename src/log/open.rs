@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use super::age::Ages;
 use super::append::LogWriter;
-use super::encryption::Encryption;
+use super::encrypted::Encryption;
 use super::ends::Ends;
 use super::flush::LogFlush;
 use super::follower::while_moving;
 use super::key_index::LazyKeyIndex;
 use super::producers::Producers;
-use super::records::Source;
+use super::read::records::Source;
 use super::recovery::marks::{Marks, OpenHints};
 use super::recovery::open::Opening;
 use super::segments::Segments;
@@ -18,15 +18,15 @@ use super::settings::Settings;
 use super::sizes::span_ms;
 use super::space::purpose::Purpose;
 use super::{Log, LogCore, LogEnv, RecoveryEvent, compact};
-use crate::config::TopicConfig;
-use crate::error::Result;
-use crate::failures::{FailureSite, Work};
+use crate::base::config::TopicConfig;
+use crate::base::error::Result;
+use crate::base::failures::{FailureSite, Work};
+use crate::base::metrics::TrafficCounter;
+use crate::base::sync::{Arc, Mutex, Rank, Waiters};
+use crate::base::time::CheckedTime;
+use crate::base::types::{Durability, Offset, TopicName};
+use crate::format::segment::Segment;
 use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
-use crate::metrics::TrafficCounter;
-use crate::segment::Segment;
-use crate::sync::{Arc, Mutex, Rank, Waiters};
-use crate::time::CheckedTime;
-use crate::types::{Durability, Offset, TopicName};
 
 impl Log {
     /// Opens the log of a partition. Also returns what recovery has found and done.
@@ -103,7 +103,7 @@ impl Log {
         let source = Source { topic: topic.shared(), partition, instance, pins, read, has_events };
         source.configure(config);
         let log = Arc::new(Log {
-            placement: super::placement::PlacementGate::default(),
+            placement: super::append::placement::PlacementGate::default(),
             core: LogCore {
                 env: Arc::clone(env),
                 topic: topic.clone(),

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use crate::error::{Result, unless_lost};
-use crate::storage::{Storage, read_small};
+use crate::base::error::{Result, unless_lost};
+use crate::disk::{Storage, read_small};
 
 pub(crate) const FILE_NAME: &str = "meta.properties";
 

@@ -10,8 +10,8 @@
 //! the retries was not caused by such a change.
 
 use super::{Log, LogCore, LogEnv};
-use crate::error::{Error, ErrorKind, Result};
-use crate::sync::callback;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::callback;
 
 /// How often a read is repeated while files change.
 const RETRIES_MAX: usize = 100;

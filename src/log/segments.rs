@@ -9,10 +9,10 @@
 
 use std::ops::Range;
 
-use super::maxima::Maxima;
-use crate::segment::Segment;
-use crate::sync::{Arc, AtomicU64, Ordering, Rank, RwLock};
-use crate::types::Offset;
+use super::read::maxima::Maxima;
+use crate::base::sync::{Arc, AtomicU64, Ordering, Rank, RwLock};
+use crate::base::types::Offset;
+use crate::format::segment::Segment;
 
 #[derive(Debug)]
 pub(super) struct Segments {

@@ -1,8 +1,8 @@
 //! The topic's settings, as far as they concern one log.
 
-use crate::config::TopicConfig;
-use crate::sync::{Arc, AtomicBool, AtomicU64, Ordering, RwLock};
-use crate::types::{Durability, TimestampType};
+use crate::base::config::TopicConfig;
+use crate::base::sync::{Arc, AtomicBool, AtomicU64, Ordering, RwLock};
+use crate::base::types::{Durability, TimestampType};
 
 /// All settings, and copies of those that every append and every sync reads without a lock. They change only
 /// while the tail is locked.

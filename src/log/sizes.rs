@@ -9,10 +9,10 @@
 use std::time::Duration;
 
 use super::LogCore;
-use crate::config::TopicConfig;
+use crate::base::config::TopicConfig;
+use crate::base::sync::Ordering;
+use crate::base::types::TopicRole;
 use crate::log::env::cleaner::CHECK_PAUSE;
-use crate::sync::Ordering;
-use crate::types::TopicRole;
 
 /// A limit is divided into this many segments, so it is exceeded by at most one such part.
 const PARTS: u64 = 4;
@@ -254,7 +254,7 @@ impl LogCore {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::CleanupPolicy;
+    use crate::base::config::CleanupPolicy;
 
     const MIB: u64 = 1 << 20;
 

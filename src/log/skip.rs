@@ -8,14 +8,14 @@
 //! - Before that, the new segment is empty and does not follow the old one. So a recovery removes it.
 //! - The new segment and the snapshot of the producers are durable before the start.
 
-use super::position::{read_up_to, records_end};
+use super::read::position::{read_up_to, records_end};
 use super::recovery::start::write_start;
 use super::{Log, LogCore};
-use crate::config::IsolationLevel;
-use crate::error::{Error, ErrorKind, Result};
-use crate::segment::Segment;
-use crate::sync::Arc;
-use crate::types::Offset;
+use crate::base::config::IsolationLevel;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::format::segment::Segment;
 
 /// The greatest offset to which a log can skip. It leaves half of all offsets for records.
 const SKIP_MAX: Offset = 1 << 62;

@@ -2,10 +2,10 @@
 
 use super::Log;
 use super::key_index::KeyIndexStats;
-use crate::error::Error;
-use crate::metrics::{SyncTimes, Traffic};
-use crate::sync::Ordering;
-use crate::types::Offset;
+use crate::base::error::Error;
+use crate::base::metrics::{SyncTimes, Traffic};
+use crate::base::sync::Ordering;
+use crate::base::types::Offset;
 
 /// The metrics of one log. Each is correct, but they are not all from exactly the same moment.
 #[derive(Debug)]

@@ -4,8 +4,8 @@ use std::path::Path;
 
 use super::recovery::marks::{Listing, Marks};
 use super::{LogEnv, OpenHints};
-use crate::error::Result;
-use crate::types::Offset;
+use crate::base::error::Result;
+use crate::base::types::Offset;
 
 /// The statistics of a partition that is not open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

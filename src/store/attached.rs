@@ -7,9 +7,9 @@ use std::sync::OnceLock;
 use std::time::Duration;
 
 use super::{FailedPool, Maintenance, MaintenanceReport, Store, StoreOptions};
-use crate::error::{Error, Result};
-use crate::sorted::SortedMap;
-use crate::sync::{Arc, Mutex, Weak};
+use crate::base::error::{Error, Result};
+use crate::base::sorted::SortedMap;
+use crate::base::sync::{Arc, Mutex, Weak};
 
 /// A value that all handles of a store share.
 pub(crate) trait Attachment: Any + Send + Sync {
@@ -19,7 +19,7 @@ pub(crate) trait Attachment: Any + Send + Sync {
     }
 }
 
-impl Attachment for crate::sync::Turn {}
+impl Attachment for crate::base::sync::Turn {}
 
 pub(super) struct Attachments {
     values: Mutex<SortedMap<(TypeId, usize), Weak<dyn Attachment>>>,

@@ -11,15 +11,15 @@ use super::open::{LOCK, check_ours};
 use super::stop_mark;
 use super::verify::verify_store;
 use super::{Maintenance, Store, StoreOptions};
-use crate::error::{ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result};
+use crate::base::sorted::{SortedMap, SortedSet};
+use crate::base::sync::{Arc, OpenStore};
+use crate::base::types::{Offset, TopicName};
+use crate::disk::{DryRun, Entry, EntryKind, LockGuard, Storage, write_new};
 use crate::log::journal::{self, JournalView};
-use crate::log::state::{CLEAN_MARK, RecoveryMark, is_marked_clean};
+use crate::log::store_status::{CLEAN_MARK, RecoveryMark, is_marked_clean};
 use crate::log::{LockHolder, VerifyReport};
-use crate::sorted::{SortedMap, SortedSet};
-use crate::storage::{DryRun, Entry, EntryKind, LockGuard, Storage, write_new};
-use crate::sync::{Arc, OpenStore};
 use crate::topic::catalog::Catalog;
-use crate::types::{Offset, TopicName};
 
 pub(crate) use super::meta::sync_above;
 

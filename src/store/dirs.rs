@@ -6,23 +6,23 @@
 use std::path::Path;
 
 use super::meta;
-use crate::error::{Error, ErrorKind, Result, each, unless_lost};
-use crate::key_index::range_of;
+use crate::base::error::{Error, ErrorKind, Result, each, unless_lost};
+use crate::base::sorted::{SortedMap, SortedSet};
+use crate::base::sync::OnceLock;
+use crate::base::types::TopicName;
+use crate::disk::{DirStamp, Entry, EntryKind, Storage};
+use crate::format::key_runs::range_of;
+use crate::format::segment::name::{DELETED_SUFFIX, LOG_SUFFIX, QUARANTINE_PREFIX, SegmentFile};
 use crate::log::compact;
 use crate::log::flush::committed_file;
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets,
 };
-use crate::log::state::CLEAN_MARK;
-use crate::segment::name::{DELETED_SUFFIX, LOG_SUFFIX, QUARANTINE_PREFIX, SegmentFile};
-use crate::sorted::{SortedMap, SortedSet};
-use crate::storage::{DirStamp, Entry, EntryKind, Storage};
-use crate::sync::OnceLock;
+use crate::log::store_status::CLEAN_MARK;
 use crate::topic::catalog::{Catalog, TopicState};
 use crate::topic::identity::read_id;
-use crate::types::TopicName;
 
-pub(super) use crate::log::state::is_neutral;
+pub(super) use crate::log::store_status::is_neutral;
 pub(crate) use crate::topic::identity::METADATA;
 
 /// The partitions of topics whose directories were found.

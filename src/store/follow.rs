@@ -9,11 +9,11 @@
 
 use super::dirs::KnownDirs;
 use super::{RecoveryReport, StoreInner, open};
-use crate::error::{Result, each};
+use crate::base::error::{Result, each};
+use crate::base::sync::{Arc, Ordering};
+use crate::base::types::TopicName;
 use crate::log::checkpoint::is_unfinished;
-use crate::sync::{Arc, Ordering};
 use crate::topic::catalog::{Catalog, TopicState};
-use crate::types::TopicName;
 
 impl StoreInner {
     /// In a read-only store, picks up the topics that the writer has created, changed or deleted. With a `name`,

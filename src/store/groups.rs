@@ -1,15 +1,15 @@
 //! The consumer groups of a store, by name.
 
 use super::Store;
-use crate::error::Result;
-use crate::group::Group;
-use crate::sync::Arc;
+use crate::base::error::Result;
+use crate::base::sync::Arc;
+use crate::client::group::Group;
 
 impl Store {
     /// Returns the time between two commits of a group, which is shorter while one of its queues is nearly full.
     #[cfg(feature = "stream")]
     pub(crate) fn commit_interval(&self, group: &str, interval: std::time::Duration) -> std::time::Duration {
-        self.shared().groups.commit_interval(group, crate::config::to_ms(interval))
+        self.shared().groups.commit_interval(group, crate::base::config::to_ms(interval))
     }
 
     /// Returns a consumer group by name, whether it exists or not. See [`Group`].

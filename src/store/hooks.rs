@@ -1,12 +1,12 @@
 //! Answers the calls that lower layers make to the store.
 
 use super::{StoreInner, space, stored_bytes};
-use crate::config::TopicConfig;
-use crate::error::{ErrorKind, Result};
+use crate::base::config::TopicConfig;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::sync::Arc;
+use crate::base::types::{Offset, TopicName};
 use crate::log::env::hooks::{Need, Scan, StoreHooks, TopicSize};
 use crate::log::{Decided, Decision, Purpose};
-use crate::sync::Arc;
-use crate::types::{Offset, TopicName};
 
 /// The number of partitions of internal topics. Kafka's `offsets.topic.num.partitions` is 50, to distribute
 /// the groups over the brokers of a cluster. Here one process coordinates all groups, and each partition is a

@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::{OpenState, Store, StoreHandle};
-use crate::error::{Error, ErrorKind, Result, each};
+use crate::base::error::{Error, ErrorKind, Result, each};
+use crate::base::sorted::sort_by_key;
+use crate::base::sync::{Arc, Mutex};
+use crate::disk::{EntryKind, Open, Storage, read_small};
+use crate::format::record::crc32c;
 use crate::log::LogEnv;
 use crate::log::space::reserve::{ReserveFiles, is_disk_full};
-use crate::log::state::StoreState;
-use crate::record::crc32c;
-use crate::sorted::sort_by_key;
-use crate::storage::{EntryKind, Open, Storage, read_small};
-use crate::sync::{Arc, Mutex};
+use crate::log::store_status::StoreState;
 
 pub(crate) const DIR_NAME: &str = "logstead-inbox";
 

@@ -7,13 +7,13 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{RecoveryReport, StoreInner};
-use crate::error::{ErrorKind, Result};
-use crate::failures::Work;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::failures::Work;
+use crate::base::sync::{Mutex, Rank};
+use crate::disk::Entry;
 use crate::log::LogEnv;
 use crate::log::journal::{DIR_NAME, JournalWork, NOTE_NAME, damage, is_named, replay_all};
-use crate::log::state::is_in_use;
-use crate::storage::Entry;
-use crate::sync::{Mutex, Rank};
+use crate::log::store_status::is_in_use;
 
 /// What damage to the journal means, and what to do.
 pub(super) const DAMAGE: &str = "it was missing or damaged after a crash, so the last commits before that may be lost; \

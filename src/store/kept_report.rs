@@ -10,12 +10,12 @@
 use std::path::{Path, PathBuf};
 
 use super::{RecoveryReport, log_recovery_events};
-use crate::error::Result;
-use crate::failures::Work;
+use crate::base::error::Result;
+use crate::base::failures::Work;
+use crate::disk::{read_small, remove_if_exists, replace};
+use crate::format::record::fields::{Malformed, Reader, Writer};
+use crate::format::record::frame;
 use crate::log::{LogEnv, PartitionReport, RecoveryEvent};
-use crate::record::fields::{Malformed, Reader, Writer};
-use crate::record::frame;
-use crate::storage::{read_small, remove_if_exists, replace};
 
 const FILE_NAME: &str = "logstead-recovery";
 const VERSION: i16 = 1;

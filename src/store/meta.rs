@@ -2,9 +2,9 @@
 
 use std::path::Path;
 
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::disk::{Storage, read_small, replace};
 use crate::log::origin::FIRST_LINES;
-use crate::storage::{Storage, read_small, replace};
 use crate::topic::catalog::TopicId;
 
 pub(super) use crate::log::origin::{FILE_NAME, is_of_ours};

@@ -9,8 +9,8 @@ use ::metrics::{Label, SharedString, Unit};
 
 use super::StoreInner;
 use super::stats::{PartitionStats, Stats};
-use crate::error::ErrorKind;
-use crate::sync::{Mutex, Rank};
+use crate::base::error::ErrorKind;
+use crate::base::sync::{Mutex, Rank};
 
 /// How often the metrics are exported.
 const INTERVAL: Duration = Duration::from_secs(5);

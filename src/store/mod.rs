@@ -13,14 +13,14 @@ mod broker;
 mod checkpoint;
 mod closed;
 mod dirs;
-#[cfg(feature = "encryption")]
-mod encryption;
 mod follow;
 mod groups;
 mod hooks;
 pub(crate) mod inbox;
 mod journal;
 mod kept_report;
+#[cfg(feature = "encryption")]
+mod key_rotation;
 mod maintenance;
 mod meta;
 #[cfg(feature = "metrics")]
@@ -47,24 +47,24 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::cipher::SharedKeyring;
-use crate::config::{ConsumerConfig, ProducerConfig};
-use crate::consumer::Consumer;
-use crate::error::{ErrorKind, Result};
-use crate::failures::{Failures, Work};
-use crate::group::Groups;
+use crate::base::config::{ConsumerConfig, ProducerConfig};
+use crate::base::error::{ErrorKind, Result};
+use crate::base::failures::{Failures, Work};
+use crate::base::metrics::span;
+use crate::base::sync::{Arc, AtomicBool, Mutex, OpenStore, Ordering, Rank, Weak, callback};
+use crate::base::time::Clock;
+use crate::client::consumer::Consumer;
+use crate::client::group::Groups;
+use crate::client::producer::{Lingering, Producer, ProducerShared};
+use crate::client::txn::{Coordinator, Ended, STATE_TOPIC};
+use crate::disk::{LockGuard, Open, Storage, resolve};
+use crate::format::cipher::SharedKeyring;
 use crate::log::env::hooks::StoreHooks;
 use crate::log::journal::JournalView;
-use crate::log::state::CLEAN_MARK;
+use crate::log::store_status::CLEAN_MARK;
 use crate::log::{EnvOptions, IndexMemory, LogEnv, Mode, PartitionReport, Purpose, RecoveryEvent, Watcher};
-use crate::metrics::span;
-use crate::producer::{Lingering, Producer, ProducerShared};
-use crate::storage::{LockGuard, Open, Storage, resolve};
-use crate::sync::{Arc, AtomicBool, Mutex, OpenStore, Ordering, Rank, Weak, callback};
-use crate::time::Clock;
 use crate::topic::catalog::Catalog;
 use crate::topic::{TopicInner, Topics};
-use crate::txn::{Coordinator, Ended, STATE_TOPIC};
 use maintenance::retention::{partition_bytes, stored_bytes};
 use maintenance::threads::Threads;
 use maintenance::{CLOSING_TIME, Scheduler};
@@ -173,7 +173,7 @@ struct StoreInner {
     #[cfg(feature = "metrics")]
     exporter: metrics_export::MetricsExporter,
     closed: AtomicBool,
-    running: crate::sync::in_flight::CallsInFlight,
+    running: crate::base::sync::in_flight::CallsInFlight,
 }
 
 /// The owner of a store. Dropping the last reference closes the store.
@@ -965,9 +965,9 @@ impl StoreInner {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::TopicConfig;
+    use crate::base::config::TopicConfig;
+    use crate::base::types::{Acks, Durability};
     use crate::topic::Record;
-    use crate::types::{Acks, Durability};
 
     #[test]
     fn a_group_moves_back_to_the_end_found_by_recovery_despite_later_appends() {

@@ -9,10 +9,10 @@ use std::path::Path;
 
 use super::dirs::{is_own_file, list_root, partition_dirs};
 use super::{inbox, meta};
-use crate::error::{Result, each, unless_lost};
-use crate::failures::Work;
+use crate::base::error::{Result, each, unless_lost};
+use crate::base::failures::Work;
+use crate::disk::{Entry, EntryKind, LockGuard, Storage};
 use crate::log::{LogEnv, journal};
-use crate::storage::{Entry, EntryKind, LockGuard, Storage};
 use crate::topic::catalog::Catalog;
 
 /// Sets the modes in `root`, which `lock` has locked. A failure is only reported, because the process can still read

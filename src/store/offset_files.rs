@@ -7,18 +7,18 @@
 
 use std::time::Duration;
 
-use crate::error::{Result, each};
-use crate::failures::Work;
+use crate::base::error::{Result, each};
+use crate::base::failures::Work;
+use crate::base::sync::{Arc, Mutex, Ordering, Rank};
+use crate::base::types::{Offset, TopicName};
+use crate::disk::replace_name;
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, offsets_text, read_offsets,
     write_offsets,
 };
 use crate::log::space::reserve::is_disk_full;
 use crate::log::{FEW_COMMITS_INTERVAL, Log, LogEnv, OFFSET_FILES_INTERVAL, Purpose};
-use crate::storage::replace_name;
-use crate::sync::{Arc, Mutex, Ordering, Rank};
 use crate::topic::Topics;
-use crate::types::{Offset, TopicName};
 
 /// The contents of the offset files.
 #[derive(Clone, Debug, Default)]

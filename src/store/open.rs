@@ -15,28 +15,28 @@ use super::offset_files::SavedOffsets;
 use super::partitions::{make_partitions, partition_dir, unmake_partitions, why_missing};
 use super::stop_mark::StopMark;
 use super::{RecoveryReport, journal, meta, modes};
-use crate::config::TopicConfig;
-use crate::error::{ErrorKind, Result, unless_lost};
-use crate::failures::Work;
+use crate::base::config::TopicConfig;
+use crate::base::error::{ErrorKind, Result, unless_lost};
+use crate::base::failures::Work;
+use crate::base::sorted::{SortedMap, SortedSet};
+use crate::base::sync::{Arc, Mutex, in_parallel};
+use crate::base::types::TopicName;
+use crate::client::txn::STATE_TOPIC;
+use crate::disk::{Entry, EntryKind, Ledger, LockGuard, Storage};
+use crate::format::segment::name::SegmentFile;
 use crate::log::journal::{DIR_NAME as JOURNAL_DIR, damage, has_entries};
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
 };
 use crate::log::producers::names;
 use crate::log::recovery::unchanged::{CHECKED_PARTITIONS_MAX, is_unchanged};
-use crate::log::state::{CLEAN_MARK, RecoveryMark};
+use crate::log::store_status::{CLEAN_MARK, RecoveryMark};
 use crate::log::{LogEnv, OpenHints, PartitionReport, RecoveryEvent};
-use crate::segment::name::SegmentFile;
-use crate::sorted::{SortedMap, SortedSet};
-use crate::storage::{Entry, EntryKind, Ledger, LockGuard, Storage};
-use crate::sync::{Arc, Mutex, in_parallel};
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicId, TopicState};
 use crate::topic::identity::{BrokerIds, read_id};
 use crate::topic::{TopicInner, Topics};
-use crate::txn::STATE_TOPIC;
-use crate::types::TopicName;
 
-pub(super) const LOCK: &str = crate::storage::LOCK_FILE;
+pub(super) const LOCK: &str = crate::disk::LOCK_FILE;
 
 pub(super) struct OpenedStore {
     pub(super) lock: Option<Box<dyn LockGuard>>,

@@ -6,17 +6,17 @@ use std::time::Duration;
 
 use super::Store;
 use super::maintenance::compaction::CompactorOptions;
-use crate::cipher::SharedKeyring;
-use crate::config::to_ms;
-use crate::error::{ErrorKind, Result};
-use crate::group::OffsetsRetention;
+use crate::base::config::to_ms;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::sync::{Arc, UserClock};
+use crate::base::time::{Clock, SystemClock};
+use crate::base::types::ReadVisibility;
+use crate::client::group::OffsetsRetention;
+use crate::disk::{Disk, SimDisk, Storage, Tolerant};
+use crate::format::cipher::SharedKeyring;
 use crate::log::GroupPositions;
 use crate::log::journal::JournalOptions;
 use crate::log::key_index::RUN_ENTRIES;
-use crate::storage::{Disk, SimDisk, Storage, Tolerant};
-use crate::sync::{Arc, UserClock};
-use crate::time::{Clock, SystemClock};
-use crate::types::ReadVisibility;
 
 /// How many bytes of a segment lie between two restart points.
 const RESTART_INTERVAL_BYTES: u64 = 4 << 20;
@@ -88,7 +88,7 @@ impl Default for StoreOptions {
             keep_free_bytes: None,
             group_positions: None,
             offsets_retention: OffsetsRetention::default(),
-            index_memory_bytes: crate::sys::memory_share(8).min(32 << 20),
+            index_memory_bytes: crate::base::sys::memory_share(8).min(32 << 20),
             index_run_entries: RUN_ENTRIES,
             restart_interval_bytes: RESTART_INTERVAL_BYTES,
             keyring: Default::default(),
@@ -458,7 +458,7 @@ impl StoreOptions {
     /// ```
     #[cfg(feature = "encryption")]
     #[must_use]
-    pub fn keyring(mut self, keyring: impl crate::cipher::Keyring) -> Self {
+    pub fn keyring(mut self, keyring: impl crate::format::cipher::Keyring) -> Self {
         self.keyring = SharedKeyring::new(Arc::new(keyring));
         self
     }
@@ -626,7 +626,7 @@ impl StoreOptions {
     /// Creates the storage, simulated or real, which writes `note` into the lock file. Also raises the process's limit
     /// for the uncompressed size of a batch to this store's setting.
     pub(super) fn storage_with_note(&self, note: Option<&'static str>) -> Arc<dyn Storage> {
-        crate::record::unpacked::raise_limit(self.max_unpacked_bytes);
+        crate::format::record::unpacked::raise_limit(self.max_unpacked_bytes);
         match &self.disk {
             Some(make_disk) => make_disk(note),
             None => {
@@ -664,5 +664,7 @@ impl StoreOptions {
 const MIN_OPEN_FILES: usize = 16;
 
 fn default_open_files() -> usize {
-    usize::try_from(crate::sys::open_files_max().unwrap_or(1_024) / 2).unwrap_or(512).max(MIN_OPEN_FILES)
+    usize::try_from(crate::base::sys::open_files_max().unwrap_or(1_024) / 2)
+        .unwrap_or(512)
+        .max(MIN_OPEN_FILES)
 }

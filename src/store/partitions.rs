@@ -11,13 +11,13 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use super::dirs::{METADATA, holds_records, is_neutral, is_of_user, list_root};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::{OnceLock, in_parallel};
+use crate::base::types::TopicName;
+use crate::disk::{EntryKind, Open, is_device_name, read_small, write_new};
 use crate::log::LogEnv;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
-use crate::storage::{EntryKind, Open, is_device_name, read_small, write_new};
-use crate::sync::{OnceLock, in_parallel};
 use crate::topic::catalog::TopicId;
-use crate::types::TopicName;
 
 pub(super) fn partition_dir(env: &LogEnv, name: &TopicName, partition: u32) -> PathBuf {
     env.root.join(format!("{name}-{partition}"))

@@ -3,11 +3,11 @@
 use std::collections::HashMap;
 
 use super::Store;
-use crate::config::ProducerConfig;
-use crate::error::Result;
+use crate::base::config::ProducerConfig;
+use crate::base::error::Result;
+use crate::base::sync::{Arc, callback};
+use crate::client::producer::{Producer, ProducerShared};
 use crate::log::{Identity, retried};
-use crate::producer::{Producer, ProducerShared};
-use crate::sync::{Arc, callback};
 use crate::topic::TopicInner;
 use crate::topic::weak_list::WeakList;
 
@@ -178,11 +178,11 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
-    use crate::config::TopicConfig;
-    use crate::error::ErrorKind;
-    use crate::storage::SimDisk;
+    use crate::base::config::TopicConfig;
+    use crate::base::error::ErrorKind;
+    use crate::base::time::{Clock, ManualClock};
+    use crate::disk::SimDisk;
     use crate::store::Maintenance;
-    use crate::time::{Clock, ManualClock};
     use crate::topic::Record;
 
     #[test]

@@ -4,8 +4,8 @@
 //! of topics hold the catalog, which a close locks too.
 
 use super::{Store, StoreInner};
-use crate::error::Result;
-use crate::sync::in_flight::CallInFlight;
+use crate::base::error::Result;
+use crate::base::sync::in_flight::CallInFlight;
 
 impl Store {
     /// Returns [`ErrorKind::Closed`](crate::ErrorKind::Closed) from the moment when a close begins to refuse work.

@@ -9,13 +9,13 @@ use std::time::Duration;
 use shuttle::scheduler::{PctScheduler, RandomScheduler};
 
 use super::{Maintenance, Store};
-use crate::config::{AutoOffsetReset, ConsumerConfig, IsolationLevel, ProducerConfig, TopicConfig};
-use crate::consumer::{Consumer, Waker};
-use crate::storage::SimDisk;
-use crate::sync::{AtomicUsize, Ordering};
-use crate::time::ManualClock;
+use crate::base::config::{AutoOffsetReset, ConsumerConfig, IsolationLevel, ProducerConfig, TopicConfig};
+use crate::base::sync::{AtomicUsize, Ordering};
+use crate::base::time::ManualClock;
+use crate::base::types::{Acks, Durability};
+use crate::client::consumer::{Consumer, Waker};
+use crate::disk::SimDisk;
 use crate::topic::{Record, Topic};
-use crate::types::{Acks, Durability};
 
 fn check(test: impl Fn() + Send + Sync + 'static) {
     check_some(500, test);
@@ -78,7 +78,7 @@ fn a_failed_sync_wakes_everyone_with_the_error() {
     check(|| {
         let (store, topic, disk) = store(Durability::Disk);
         let producer = store.producer().unwrap();
-        disk.fail_nth(crate::storage::FaultOp::SyncData, 1, crate::storage::FaultKind::Io, false);
+        disk.fail_nth(crate::disk::FaultOp::SyncData, 1, crate::disk::FaultKind::Io, false);
         let threads: Vec<_> = (0..2)
             .map(|_| {
                 let producer = producer.clone();
@@ -210,7 +210,7 @@ fn a_failed_sync_aborts_only_the_transactions_of_its_partition() {
             txn
         });
         // No decision is synced before a partition.
-        disk.fail_nth(crate::storage::FaultOp::SyncData, 1, crate::storage::FaultKind::Io, false);
+        disk.fail_nth(crate::disk::FaultOp::SyncData, 1, crate::disk::FaultKind::Io, false);
         let threads = open.map(|txn| shuttle::thread::spawn(move || txn.commit().is_ok()));
         let committed = threads.map(|thread| usize::from(thread.join().unwrap()));
         assert_eq!(committed.iter().sum::<usize>(), 3);

@@ -6,13 +6,13 @@
 use std::path::Path;
 
 use super::dirs::METADATA;
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
+use crate::disk::{Storage, check_sum, read_small};
 use crate::log::compact::{self, Cleaned};
-use crate::log::encryption::TOPIC_KEYS;
+use crate::log::encrypted::TOPIC_KEYS;
 use crate::log::flush::committed_file;
 use crate::log::offset_files::{LEADER_EPOCHS, read_epochs};
 use crate::log::recovery::start::{self, read_start};
-use crate::storage::{Storage, check_sum, read_small};
 use crate::topic::growth::file::{self as growth, GrowthFile};
 
 pub(crate) struct SmallFile {

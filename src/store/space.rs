@@ -4,12 +4,12 @@
 //! Invariant: index entries count only while their records exist. They are removed much later, so a full store could
 //! otherwise stay full forever.
 
-use crate::key_index::range_of;
+use crate::base::sync::Arc;
+use crate::format::key_runs::range_of;
 use crate::log::env::hooks::{Scan, TopicSize};
 use crate::log::{Credit, Log, LogEnv};
 use crate::store::dirs::holds_log;
 use crate::store::maintenance::retention::partition_bytes;
-use crate::sync::Arc;
 use crate::topic::{TopicInner, Topics};
 
 /// File systems allocate blocks of this size.

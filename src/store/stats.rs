@@ -5,11 +5,11 @@ use std::fmt;
 use std::time::Duration;
 
 use super::StoreInner;
-use crate::error::Error;
-use crate::failures::{Failure, Work};
-use crate::metrics::{SyncTimes, Traffic};
+use crate::base::error::Error;
+use crate::base::failures::{Failure, Work};
+use crate::base::metrics::{SyncTimes, Traffic};
+use crate::base::types::Offset;
 use crate::topic::PartitionStatus;
-use crate::types::Offset;
 
 /// The metrics of a store at one moment, returned by [`Store::stats`](crate::Store::stats).
 ///

@@ -6,13 +6,13 @@
 
 use std::path::Path;
 
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::disk::{Storage, read_small};
+use crate::format::segment::name;
 use crate::log::producers::names::is_for_transactions;
 use crate::log::producers::snapshot;
-use crate::log::state::CLEAN_MARK;
+use crate::log::store_status::CLEAN_MARK;
 use crate::log::{OpenHints, VerifyReport};
-use crate::segment::name;
-use crate::storage::{Storage, read_small};
 
 pub(super) const PLAIN: &[u8] = b"{\"version\":0,\"brokerEpoch\":-1}";
 pub(super) const TRANSACTIONS_ENDED: &[u8] = b"{\"version\":0,\"brokerEpoch\":-1}\n";

@@ -18,19 +18,19 @@ use std::ops::{Deref, DerefMut};
 
 use super::dirs::remove_partition_dir;
 use super::{Store, StoreInner, meta, open, partitions as dirs, transactions};
-use crate::config::{CleanupPolicy, TopicConfig};
-use crate::error::{Error, ErrorKind, Result};
-use crate::failures::Work;
-use crate::group::OFFSETS_TOPIC;
+use crate::base::config::{CleanupPolicy, TopicConfig};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::failures::Work;
+use crate::base::metrics::span;
+use crate::base::sync::{Arc, MutexGuard, callback};
+use crate::base::time::ClockFreeze;
+use crate::base::types::{Durability, TopicName, TopicRole};
+use crate::client::group::OFFSETS_TOPIC;
+use crate::client::producer::named_producers_of;
+use crate::client::txn::STATE_TOPIC;
 use crate::log::{OpenHints, Purpose};
-use crate::metrics::span;
-use crate::producer::named_producers_of;
-use crate::sync::{Arc, MutexGuard, callback};
-use crate::time::ClockFreeze;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicId, TopicState};
 use crate::topic::{Topic, TopicInner};
-use crate::txn::STATE_TOPIC;
-use crate::types::{Durability, TopicName, TopicRole};
 
 impl Store {
     /// Like [`Store::open_topic`], for a topic that a commit needs. It may use the reserve, so it works on a full disk.
@@ -55,7 +55,7 @@ impl Store {
         if inner.config().encrypted {
             // Record in a file of the topic which key its records get, so that a wrong keyring is recognized later. If
             // that fails, for example without a keyring, the first record decides which key the topic has.
-            let _ = crate::log::encryption::topic_keys::record_newest(&inner.env, &inner.name);
+            let _ = crate::log::encrypted::topic_keys::record_newest(&inner.env, &inner.name);
         }
         self.shared().topics.notify_change();
         Ok(Topic::new(inner, self.keep()))

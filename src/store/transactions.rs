@@ -5,16 +5,18 @@ use std::fmt;
 use std::time::Duration;
 
 use super::{Store, StoreHandle, StoreInner};
-use crate::consumer::Consumer;
-use crate::error::{Error, ErrorKind, Result};
-use crate::failures::Work;
-use crate::group::{GroupMetadata, InTransaction, Moment, OffsetAndMetadata, PendingOffsets, TxnOffsets};
-use crate::producer::{Delivery, Producer, Session};
-use crate::sorted::sort_by_key;
-use crate::sync::{Arc, Mutex, Oneshot, callback};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::failures::Work;
+use crate::base::sorted::sort_by_key;
+use crate::base::sync::{Arc, Mutex, Oneshot, callback};
+use crate::base::types::{Acks, TopicPartition};
+use crate::client::consumer::Consumer;
+use crate::client::group::{
+    GroupMetadata, InTransaction, Moment, OffsetAndMetadata, PendingOffsets, TxnOffsets,
+};
+use crate::client::producer::{Delivery, Producer, Session};
+use crate::client::txn::{AwaitedCommit, Committer, Coordinator, Listed, STATE_TOPIC, Status, TxnSlot};
 use crate::topic::Record;
-use crate::txn::{AwaitedCommit, Committer, Coordinator, Listed, STATE_TOPIC, Status, TxnSlot};
-use crate::types::{Acks, TopicPartition};
 
 /// The space that is freed in advance for the state records and offsets of a transaction, which are written under
 /// locks.

@@ -7,19 +7,19 @@ use super::dirs::{METADATA, PartitionDirs, list_root, parse_dir, partition_dirs}
 use super::open::{check_not_empty, lacks_catalog, list_existing_root};
 use super::stop_mark::{StopMark, report_open_transactions};
 use super::{SMALL_FILES, Store, StoreOptions, meta};
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::sync::Arc;
+use crate::base::types::TopicName;
+use crate::client::txn::STATE_TOPIC;
+use crate::disk::{File, Open, Storage, read_small};
 use crate::log::journal::{self, JournalView};
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets,
 };
 use crate::log::producers::names::{self, ProducerNames};
-use crate::log::state::{CLEAN_MARK, is_in_use};
+use crate::log::store_status::{CLEAN_MARK, is_in_use};
 use crate::log::{Claims, LockHolder, OpenHints, VerifyReport, readable, verify};
-use crate::storage::{File, Open, Storage, read_small};
-use crate::sync::Arc;
 use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicState};
-use crate::txn::STATE_TOPIC;
-use crate::types::TopicName;
 
 impl Store {
     /// Reads all records of a store, of a checkpoint, or of a directory that a broker created, and reports what is

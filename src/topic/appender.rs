@@ -7,10 +7,10 @@
 //! - After a log was reopened, the log itself decides at which number the producer continues, because it may
 //!   have lost batches or contain some that counted as failed.
 
-use crate::error::{ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result};
+use crate::base::sync::Arc;
+use crate::format::record::{BatchBuilder, Compression, Sealed, increment_sequence};
 use crate::log::{AppendOutcome, Identity, Log};
-use crate::record::{BatchBuilder, Compression, Sealed, increment_sequence};
-use crate::sync::Arc;
 
 /// A codec and its level.
 pub(crate) type Codec = (Compression, Option<i32>);
@@ -51,7 +51,7 @@ impl<O> Appender<O> {
         codec: Codec,
         identity: Option<&Identity>,
         owner: O,
-    ) -> Result<(), (O, crate::error::Error)> {
+    ) -> Result<(), (O, crate::base::error::Error)> {
         if let Some(identity) = identity {
             builder.producer(identity.id, identity.epoch, self.next_to_seal());
         }
@@ -165,7 +165,7 @@ impl<O> Appender<O> {
 }
 
 /// Returns `true` if the error concerns only one batch, so that the following ones can still be appended.
-pub(crate) fn concerns_one(error: &crate::error::Error) -> bool {
+pub(crate) fn concerns_one(error: &crate::base::error::Error) -> bool {
     matches!(error.kind(), ErrorKind::RecordTooLarge { .. })
 }
 

@@ -23,12 +23,12 @@
 use std::fmt::{self, Write as _};
 use std::path::{Path, PathBuf};
 
-use crate::config::TopicConfig;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::config::TopicConfig;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sorted::SortedMap;
+use crate::base::types::TopicName;
+use crate::disk::{Ledger, Storage, read_small, remove_if_exists};
 use crate::log::journal::{CATALOG_LINE as JOURNAL_LINE, CATALOG_NAME};
-use crate::sorted::SortedMap;
-use crate::storage::{Ledger, Storage, read_small, remove_if_exists};
-use crate::types::TopicName;
 
 pub(crate) const FILE_NAME: &str = CATALOG_NAME;
 
@@ -524,7 +524,7 @@ fn parse_line(line: &str) -> Option<(TopicName, CatalogEntry)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::SimDisk;
+    use crate::disk::SimDisk;
 
     #[test]
     fn an_id_has_kafkas_text_format() {

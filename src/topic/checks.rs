@@ -2,11 +2,11 @@
 
 use super::appender::Codec;
 use super::{Record, TopicInner};
-use crate::config::{ProducerConfig, TopicConfig};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::config::{ProducerConfig, TopicConfig};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::Ordering;
+use crate::base::types::{Compression, TopicRole};
 use crate::log::Purpose;
-use crate::sync::Ordering;
-use crate::types::{Compression, TopicRole};
 
 /// The topic that stores the committed offsets of groups.
 pub(crate) const OFFSETS_TOPIC: &str = TopicRole::Offsets.text();

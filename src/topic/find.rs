@@ -4,11 +4,11 @@ use std::ops::{Range, RangeBounds};
 
 use super::growth::KeyRange;
 use super::{Partition, Topic};
-use crate::config::IsolationLevel;
-use crate::error::Result;
+use crate::base::config::IsolationLevel;
+use crate::base::error::Result;
+use crate::base::types::{Offset, offset_range};
 use crate::log::key_index::KeyRecords;
 use crate::log::{SearchTerm, SharedRecord};
-use crate::types::{Offset, offset_range};
 
 impl Partition {
     /// Returns the last record with this key. The topic needs an index:

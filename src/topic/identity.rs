@@ -13,10 +13,10 @@ use std::path::{Path, PathBuf};
 
 use super::TopicInner;
 use super::catalog::{CatalogEntry, TopicId, TopicState};
-use crate::error::{Error, ErrorKind, Result, unless_lost};
-use crate::sorted::SortedMap;
-use crate::storage::{Storage, read_small};
-use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
+use crate::base::error::{Error, ErrorKind, Result, unless_lost};
+use crate::base::sorted::SortedMap;
+use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering};
+use crate::disk::{Storage, read_small};
 
 pub(crate) const METADATA: &str = "partition.metadata";
 

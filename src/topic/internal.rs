@@ -6,23 +6,20 @@
 use std::{ops::Range, time::Duration};
 
 use super::{Partition, Topic, TopicInner};
-use crate::config::{IsolationLevel, TopicConfig};
-use crate::error::Result;
+use crate::base::config::{IsolationLevel, TopicConfig};
+use crate::base::error::Result;
+use crate::base::sync::Arc;
+use crate::base::time::Clock;
+use crate::base::types::Offset;
 use crate::log::compact::ReadMark;
 use crate::log::{Log, ReadOptions};
-use crate::sync::Arc;
-use crate::time::Clock;
-use crate::types::Offset;
+#[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
+use crate::{base::error::ErrorKind, base::sync::Weak, disk::Storage};
 #[cfg(feature = "events")]
 use crate::{
-    cipher::Prepared,
-    log::{RecordRef, SharedRecord, key_index::KeyRecords, still_has},
-    record::Sealed,
-    sync::Task,
-    time::ClockFreeze,
+    base::sync::Task, base::time::ClockFreeze, format::cipher::Prepared, format::record::Sealed,
+    log::RecordRef, log::SharedRecord, log::key_index::KeyRecords, log::still_has,
 };
-#[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
-use crate::{error::ErrorKind, storage::Storage, sync::Weak};
 
 pub(crate) use crate::log::compact::Removal;
 pub(crate) use crate::log::{Cursor, CursorItem, Handling, JobSource, Purpose};

@@ -29,15 +29,15 @@ use std::any::Any;
 use std::fmt;
 use std::path::Path;
 
-use crate::config::{IsolationLevel, TopicConfig};
-use crate::error::{Error, ErrorKind, Result};
-use crate::failures::{FailureSite, Work};
-use crate::log::{Log, LogEnv, OpenHints, PartitionReport, RecoveryEvent, UnopenedStats, open_snapshot};
-use crate::metrics::span;
-use crate::sync::{
+use crate::base::config::{IsolationLevel, TopicConfig};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::failures::{FailureSite, Work};
+use crate::base::metrics::span;
+use crate::base::sync::{
     Arc, AtomicBool, AtomicU32, AtomicUsize, OnceLock, Ordering, Rank, RwLock, Waiters, Weak, callback,
 };
-use crate::types::TopicName;
+use crate::base::types::TopicName;
+use crate::log::{Log, LogEnv, OpenHints, PartitionReport, RecoveryEvent, UnopenedStats, open_snapshot};
 use catalog::{Catalog, CatalogEntry, TopicId};
 use table::Table;
 

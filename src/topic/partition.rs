@@ -5,13 +5,13 @@ use std::time::{Duration, Instant};
 
 use super::appender::seal;
 use super::{Record, Topic};
-use crate::config::IsolationLevel;
-use crate::error::{Error, ErrorKind, Result};
-use crate::limits::BATCH_HEADER_BYTES;
+use crate::base::config::IsolationLevel;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::limits::BATCH_HEADER_BYTES;
+use crate::base::sync::{Arc, callback};
+use crate::base::types::{Acks, Durability, Offset};
+use crate::format::record::{BatchBuilder, Compression};
 use crate::log::{Cursor, CursorItem, Log, Purpose, ReadOptions, Records, SharedRecord, StoredBatches};
-use crate::record::{BatchBuilder, Compression};
-use crate::sync::{Arc, callback};
-use crate::types::{Acks, Durability, Offset};
 
 /// The result of appending a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]

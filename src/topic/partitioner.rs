@@ -1,7 +1,7 @@
 //! Chooses the partition of a record: by Kafka's murmur2 hash of the key, or batch by batch if there is no
 //! key.
 
-use crate::sync::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
+use crate::base::sync::{AtomicU32, AtomicU64, AtomicUsize, Ordering};
 
 /// Kafka's hash of a key (`Utils.murmur2`). All Kafka clients put a key into the same partition.
 pub(crate) fn murmur2(key: &[u8]) -> u32 {

@@ -15,13 +15,13 @@ use std::ops::{Bound, Range, RangeBounds};
 use std::time::Duration;
 
 use super::Partition;
-use crate::config::IsolationLevel;
-use crate::error::{Error, Result};
-use crate::limits::FOLLOW_INTERVAL;
+use crate::base::config::IsolationLevel;
+use crate::base::error::{Error, Result};
+use crate::base::limits::FOLLOW_INTERVAL;
+use crate::base::sync::Arc;
+use crate::base::types::{Offset, offset_range};
 use crate::log::compact::ReadMark;
 use crate::log::{Cursor, CursorItem, Log, ReadAhead, ReadOptions, Records, SharedRecord, read_up_to};
-use crate::sync::Arc;
-use crate::types::{Offset, offset_range};
 
 /// The size of the first read of each end. It is small, because many callers want only a few records.
 const FIRST_STEP_BYTES: usize = 8 << 10;

@@ -1,8 +1,8 @@
 //! A record to be stored. It is borrowed and `Copy`, so the caller still has it after an error.
 
 use super::Topic;
+use crate::format::record::{Header, Headers, HeadersIn};
 use crate::log::Purpose;
-use crate::record::{Header, Headers, HeadersIn};
 
 /// The topic of a record: a name, or a handle, which saves looking up the name.
 #[derive(Clone, Copy, Debug)]

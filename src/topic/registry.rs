@@ -4,10 +4,10 @@ use std::collections::{HashMap, VecDeque};
 use std::fmt;
 
 use super::TopicInner;
-use crate::error::{ErrorKind, Result, each};
+use crate::base::error::{ErrorKind, Result, each};
+use crate::base::sorted::sort_by;
+use crate::base::sync::{Arc, AtomicBool, AtomicU64, Mutex, Ordering, RwLock, Waiters};
 use crate::log::{Log, LogEnv, SyncRequest};
-use crate::sorted::sort_by;
-use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, Ordering, RwLock, Waiters};
 
 pub(crate) struct Topics {
     pub(crate) env: Arc<LogEnv>,

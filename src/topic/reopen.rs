@@ -1,10 +1,10 @@
 //! Replaces the open log of a partition by one that a recovery has read from its files.
 
 use super::{PartitionState, TopicInner};
-use crate::error::{ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result};
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
 use crate::log::{Log, OpenHints, PartitionReport, Skip};
-use crate::sync::Arc;
-use crate::types::Offset;
 
 impl TopicInner {
     /// Closes the log of a partition and opens it again from what the device holds. Returns what recovery

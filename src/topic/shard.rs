@@ -1,10 +1,10 @@
 //! The calls of a partition for programs that use it as a write-ahead log.
 
 use super::Partition;
-use crate::error::{ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result};
+use crate::base::sync::callback;
+use crate::base::types::Offset;
 use crate::log::{Skip, bytes_from};
-use crate::sync::callback;
-use crate::types::Offset;
 
 impl Partition {
     /// Tells the store that the program no longer needs the records before `offset`, so that retention may delete them.

@@ -1,7 +1,7 @@
 //! Metrics of the partitions of a topic, whether they are open or not.
 
 use super::{PartitionSlot, PartitionState, TopicInner};
-use crate::error::Error;
+use crate::base::error::Error;
 use crate::log::{LogStats, OpenHints, UnopenedStats};
 
 /// The state of a partition, with its metrics if it is open.

@@ -1,6 +1,6 @@
 //! A growing table that is read without a lock.
 
-use crate::sync::OnceLock;
+use crate::base::sync::OnceLock;
 
 const BUCKETS: usize = 24;
 

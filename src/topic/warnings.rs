@@ -1,8 +1,8 @@
 //! Warnings about calls on a topic that work as documented, but seldom as their caller expects.
 
 use super::{Record, TopicInner, TopicRef};
-use crate::failures::WarnOnce;
-use crate::sync::Arc;
+use crate::base::failures::WarnOnce;
+use crate::base::sync::Arc;
 
 #[derive(Debug, Default)]
 pub(super) struct Warnings {

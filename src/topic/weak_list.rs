@@ -1,6 +1,6 @@
 //! A list of objects that are still in use.
 
-use crate::sync::{Arc, Weak};
+use crate::base::sync::{Arc, Weak};
 
 /// Weak references to objects. When the list is full, references to dropped objects are removed. So its size
 /// depends on the number of objects in use.

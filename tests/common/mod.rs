@@ -7,7 +7,7 @@
 // Each test program uses only a part of this module.
 #![allow(dead_code)]
 
-#[path = "../../src/cases.rs"]
+#[path = "../../src/base/cases.rs"]
 mod cases;
 
 use std::io::Read;

@@ -6,7 +6,7 @@
 //!
 //! Exit codes: 0 for success, 1 if something is wrong with the data, 2 if the command cannot be run as it was typed.
 
-// In the library, only `storage/` may access files. The command also opens files that belong to the user.
+// In the library, only `disk/` may access files. The command also opens files that belong to the user.
 #![allow(
     clippy::disallowed_types,
     clippy::disallowed_methods,

@@ -9,16 +9,16 @@
 
 use std::ops::Range;
 
-use crate::config::{IsolationLevel, TopicConfig};
-use crate::error::Result;
+use crate::base::config::{IsolationLevel, TopicConfig};
+use crate::base::error::Result;
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::format::segment::Segment;
 use crate::log::Log;
 use crate::log::age::{AgeBasis, is_plausible};
 use crate::log::retention::RetentionDecision;
 use crate::log::retention::log_start::{LogStartMove, RetentionInput};
 use crate::log::sizes::{largest_bytes, span_ms};
-use crate::segment::Segment;
-use crate::sync::Arc;
-use crate::types::Offset;
 
 /// Stands for an offset that is not inside the segment. It is below every log start.
 const NOT_INSIDE: Offset = -1;

@@ -3,10 +3,10 @@
 use std::time::Instant;
 
 use super::Tail;
+use crate::base::sync::{Arc, callback};
+use crate::format::record::Sealed;
 use crate::log::Log;
 use crate::log::sizes::BufferBounds;
-use crate::record::Sealed;
-use crate::sync::{Arc, callback};
 
 /// Returns how many of the batches may be appended before retention has to run, which is all of them unless the
 /// topic is a buffer. The result is 0 if retention has fallen behind the writers.

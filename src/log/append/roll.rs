@@ -1,18 +1,18 @@
-//! Seals the active segment and creates the next one. `log::roll` decides when that is due.
+//! Seals the active segment and creates the next one. `roll_due` decides when that is due.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;
 
 use super::{Tail, jittered_segment_ms};
-use crate::config::TopicConfig;
-use crate::error::{Error, ErrorKind, Result};
-use crate::log::roll::time_left;
+use crate::base::config::TopicConfig;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::metrics::span;
+use crate::base::sync::{Arc, MutexGuard};
+use crate::base::types::Offset;
+use crate::format::segment::Segment;
+use crate::log::append::roll_due::time_left;
 use crate::log::sizes::span_ms;
 use crate::log::{Log, LogCore};
-use crate::metrics::span;
-use crate::segment::Segment;
-use crate::sync::{Arc, MutexGuard};
-use crate::types::Offset;
 
 impl Log {
     /// Creates a new active segment at the log's end. The tail is unlocked in the meantime.

@@ -18,14 +18,17 @@ use super::transactions::TransactionTracker;
 use super::{CompactOptions, Compactor};
 #[cfg(any(feature = "events", feature = "encryption"))]
 use super::{filter::Erased, source::BatchReader};
+use crate::base::error::Result;
+use crate::base::types::Offset;
 #[cfg(feature = "encryption")]
-use crate::cipher::LogCipher;
-use crate::error::Result;
+use crate::format::cipher::LogCipher;
 use crate::log::env::cleaner::CleanerWork;
 use crate::log::sizes::WORTH_CLOSING;
-use crate::types::Offset;
 #[cfg(any(feature = "events", feature = "encryption"))]
-use crate::{record::RecordIter, segment::name::QUARANTINE_PREFIX, storage::EntryKind, sync::callback};
+use crate::{
+    base::sync::callback, disk::EntryKind, format::record::RecordIter,
+    format::segment::name::QUARANTINE_PREFIX,
+};
 
 /// The options for a rewrite that can neither be stopped nor throttled.
 #[cfg(any(feature = "events", feature = "encryption"))]

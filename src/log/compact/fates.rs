@@ -1,8 +1,8 @@
 //! Stores what the first pass of a compaction has decided about each record. The second pass, which rewrites the
 //! segments, then does not have to look up the key again.
 
-use crate::storage::Buffer;
-use crate::types::Offset;
+use crate::base::types::Offset;
+use crate::disk::Buffer;
 
 const FATE_BITS: usize = 2;
 const FATES_PER_BYTE: usize = 8 / FATE_BITS;

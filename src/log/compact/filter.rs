@@ -13,16 +13,16 @@ use std::collections::HashMap;
 
 use super::map::OffsetMap;
 use super::transactions::TransactionTracker;
+use crate::base::limits::BATCH_HEADER_BYTES;
+use crate::base::types::Offset;
 #[cfg(feature = "encryption")]
-use crate::cipher::LogCipher;
-use crate::limits::BATCH_HEADER_BYTES;
-use crate::log::producers::names::is_for_transactions;
-use crate::log::producers::state::LastOfProducer;
-use crate::record::{
+use crate::format::cipher::LogCipher;
+use crate::format::record::{
     BatchBuilder, BatchFields, BatchHeader, Compression, ControlType, Invalid, RawRecord, RecordIter, Sealed,
     empty_batch,
 };
-use crate::types::Offset;
+use crate::log::producers::names::is_for_transactions;
+use crate::log::producers::state::LastOfProducer;
 
 /// The minimum delay before a tombstone that was kept for another partition triggers another pass.
 const RECHECK_MS: i64 = 24 * 60 * 60 * 1_000;
@@ -87,7 +87,7 @@ pub(super) enum FilterOutcome {
 pub(super) enum Refused {
     Invalid(Invalid),
     #[cfg(feature = "encryption")]
-    NotEncrypted(crate::error::Error),
+    NotEncrypted(crate::base::error::Error),
 }
 
 impl From<Invalid> for Refused {

@@ -17,8 +17,8 @@ use std::ops::Range;
 use siphasher::sip128::SipHasher24;
 
 use super::fates::{Fate, Fates};
-use crate::storage::Buffer;
-use crate::types::Offset;
+use crate::base::types::Offset;
+use crate::disk::Buffer;
 
 /// The size of an entry: 16 bytes of hash and 8 bytes of offset.
 pub(crate) const ENTRY_BYTES: usize = 24;

@@ -8,13 +8,13 @@
 use std::path::Path;
 
 use super::swap::CLEANED;
-use crate::error::{ErrorKind, Result};
-use crate::limits::SEGMENT_BYTES_MAX;
-use crate::record::BatchHeader;
-use crate::segment::{AbortedTxn, DigestDraft, IndexDraft, SegmentConfig, name, txn_index};
-use crate::storage::{Buffer, File, Open, Storage};
-use crate::sync::Arc;
-use crate::types::Offset;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::limits::SEGMENT_BYTES_MAX;
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::disk::{Buffer, File, Open, Storage};
+use crate::format::record::BatchHeader;
+use crate::format::segment::{AbortedTxn, DigestDraft, IndexDraft, SegmentConfig, name, txn_index};
 
 /// The size of a write, which is the best one for a growing file.
 const WRITE_BYTES: usize = 128 * 1024;

@@ -13,16 +13,16 @@ use super::swap::{self, CLEANED, ExchangeFailure, SWAP, Swap, SwapFiles};
 use super::throttle::Throttle;
 use super::transactions::TransactionTracker;
 use super::{CompactOptions, CompactionReport};
-use crate::config::TopicConfig;
-use crate::error::{Error, Result};
+use crate::base::config::TopicConfig;
+use crate::base::error::{Error, Result};
+use crate::base::sorted::{SortedSet, sort};
+use crate::base::sync::{Arc, Ordering};
+use crate::base::types::Offset;
+use crate::disk::{Entry, EntryKind, Open};
+use crate::format::record::{RawRecord, RecordIter};
+use crate::format::segment::{AbortedTxn, Digested, Fault, Segment, SegmentConfig, name};
 use crate::log::producers::state::LastOfProducer;
 use crate::log::{Log, LogCore};
-use crate::record::{RawRecord, RecordIter};
-use crate::segment::{AbortedTxn, Digested, Fault, Segment, SegmentConfig, name};
-use crate::sorted::{SortedSet, sort};
-use crate::storage::{Entry, EntryKind, Open};
-use crate::sync::{Arc, Ordering};
-use crate::types::Offset;
 
 /// If a pass is cancelled after this many bytes without having replaced a segment, the next one covers fewer offsets.
 const LONG_WORK_BYTES: u64 = 4 * 1024 * 1024;
@@ -235,7 +235,7 @@ impl<'p> CompactionPass<'p> {
         let dirty_end = cleanable.paused.map_or(cleanable.first_uncleanable, |paused| paused.end);
         let dirty = cleanable.first_dirty..dirty_end;
         // If the process has a memory limit, the map takes at most an eighth of it.
-        let map_bytes = self.options.map_bytes.min(crate::sys::memory_share(8));
+        let map_bytes = self.options.map_bytes.min(crate::base::sys::memory_share(8));
         let mut map = OffsetMap::for_offsets(map_bytes, dirty.clone());
         self.next_base_to_replace =
             self.closed.infos.get(self.first_to_rewrite(cleanable)).map_or(Offset::MAX, |info| info.base);

@@ -4,9 +4,9 @@
 use std::ops::Range;
 
 use super::progress::{Paused, Progress};
-use crate::config::TopicConfig;
+use crate::base::config::TopicConfig;
+use crate::base::types::Offset;
 use crate::log::sizes::WORTH_CLOSING;
-use crate::types::Offset;
 
 /// Each pass rewrites the whole log. So an expired tombstone triggers a pass only after a further `delete.retention.ms`
 /// divided by this, which lets one pass remove many.
@@ -244,7 +244,7 @@ pub(crate) fn groups(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::CleanupPolicy;
+    use crate::base::config::CleanupPolicy;
 
     fn segments(bases: &[Offset]) -> Vec<SegmentInfo> {
         bases.iter().map(|base| SegmentInfo { base: *base, bytes: 100, ..SegmentInfo::default() }).collect()

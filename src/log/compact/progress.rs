@@ -6,8 +6,8 @@
 
 use std::path::Path;
 
-use crate::storage::{Open, Storage, TextFile, read_small};
-use crate::types::Offset;
+use crate::base::types::Offset;
+use crate::disk::{Open, Storage, TextFile, read_small};
 
 const FILE: TextFile = TextFile("logstead-progress");
 

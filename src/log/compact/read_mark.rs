@@ -1,9 +1,9 @@
 //! Lets a reader check, before it returns a prefetched record, that retention or compaction has not removed it since.
 
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::sync::Ordering;
+use crate::base::types::Offset;
 use crate::log::{Log, ReadOptions};
-use crate::sync::Ordering;
-use crate::types::Offset;
 
 /// The state of a log before a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

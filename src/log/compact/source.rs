@@ -7,14 +7,16 @@
 use std::borrow::Cow;
 use std::ops::Range;
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::limits::BATCH_HEADER_BYTES;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::limits::BATCH_HEADER_BYTES;
+use crate::base::sys::MappedVec;
+use crate::base::types::Offset;
+use crate::disk::{Open, ReadOnce, Region};
+use crate::format::record::{
+    BatchHeader, Compression, Invalid, check_records, decompress, unpack, verify_crc,
+};
+use crate::format::segment::{END_IS_MISSING, Fault, Segment};
 use crate::log::read::end_of_damage;
-use crate::record::{BatchHeader, Compression, Invalid, check_records, decompress, unpack, verify_crc};
-use crate::segment::{END_IS_MISSING, Fault, Segment};
-use crate::storage::{Open, ReadOnce, Region};
-use crate::sys::MappedVec;
-use crate::types::Offset;
 
 /// How many bytes are read at once.
 const CHUNK_BYTES: u64 = 1 << 20;

@@ -23,14 +23,14 @@ use std::ops::Range;
 use std::path::Path;
 use std::str::Lines;
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sorted::{SortedSet, sort};
+use crate::base::types::Offset;
+use crate::disk::{Entry, EntryKind, Open, Storage, TextFile, replace, sum_of, write_new};
+use crate::format::record::BatchHeader;
+use crate::format::segment::name::{self, SegmentFile};
+use crate::format::segment::{Digested, Scan, ScanStep};
 use crate::log::recovery::classify::RecoveryEvent;
-use crate::record::BatchHeader;
-use crate::segment::name::{self, SegmentFile};
-use crate::segment::{Digested, Scan, ScanStep};
-use crate::sorted::{SortedSet, sort};
-use crate::storage::{Entry, EntryKind, Open, Storage, TextFile, replace, sum_of, write_new};
-use crate::types::Offset;
 
 /// The file in a partition's directory that describes its compactions.
 pub(crate) const FILE_NAME: &str = "logstead-cleaned";
@@ -300,8 +300,8 @@ pub(crate) fn exchange_for(storage: &dyn Storage, dir: &Path, bases: Range<Offse
 /// Why an exchange has failed: before anything changed (`NotBegun`), or with its outcome in doubt (`Begun`).
 #[derive(Debug)]
 pub(crate) enum ExchangeFailure {
-    NotBegun(crate::error::Error),
-    Begun(crate::error::Error),
+    NotBegun(crate::base::error::Error),
+    Begun(crate::base::error::Error),
 }
 
 /// Returns true if a file has the length and the checksum of the new `.log` of `swap`. Reads from the device, not from
@@ -470,13 +470,13 @@ fn is_new_log_intact(storage: &dyn Storage, dir: &Path, swap: Swap) -> Result<bo
 /// Why an interrupted exchange could not be completed.
 #[derive(Debug)]
 pub(crate) enum SwapRecoveryError {
-    Disk(crate::error::Error),
+    Disk(crate::base::error::Error),
     /// Neither the old nor the new segments are complete.
     Neither(String),
 }
 
-impl From<crate::error::Error> for SwapRecoveryError {
-    fn from(error: crate::error::Error) -> Self {
+impl From<crate::base::error::Error> for SwapRecoveryError {
+    fn from(error: crate::base::error::Error) -> Self {
         SwapRecoveryError::Disk(error)
     }
 }

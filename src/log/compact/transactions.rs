@@ -4,10 +4,10 @@
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 
-use crate::record::{BatchHeader, ControlType};
-use crate::segment::AbortedTxn;
-use crate::sorted::SortedMap;
-use crate::types::Offset;
+use crate::base::sorted::SortedMap;
+use crate::base::types::Offset;
+use crate::format::record::{BatchHeader, ControlType};
+use crate::format::segment::AbortedTxn;
 
 /// The transactions at the current offset. Batches are read from low offsets to high ones.
 #[derive(Debug, Default)]

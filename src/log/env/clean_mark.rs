@@ -6,12 +6,12 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use crate::error::Result;
-use crate::log::state::CLEAN_MARK;
-use crate::storage::{
+use crate::base::error::Result;
+use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering};
+use crate::disk::{
     Entry, File, HintMap, LockGuard, Map, Open, SendTarget, Storage, Watch, forward, remove_if_exists,
 };
-use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
+use crate::log::store_status::CLEAN_MARK;
 
 #[derive(Debug)]
 pub(crate) struct CleanMark {
@@ -146,13 +146,13 @@ impl Storage for MarkedDisk {
         fn has_windows_rules() -> bool;
         fn foreign_owner(dir: &Path) -> Result<Option<(u32, u32)>>;
         fn use_for_copy(dir: &Path);
-        fn fork_mark() -> Option<&Arc<crate::storage::ForkMark>>;
+        fn fork_mark() -> Option<&Arc<crate::disk::ForkMark>>;
         fn free_bytes(dir: &Path) -> Option<u64>;
         fn settle_free_bytes(dir: &Path);
         fn free_inodes(dir: &Path) -> Option<u64>;
         fn open_files() -> usize;
         fn max_open_files() -> usize;
-        fn dir_stamp(dir: &Path) -> Option<crate::storage::DirStamp>;
+        fn dir_stamp(dir: &Path) -> Option<crate::disk::DirStamp>;
         fn watch() -> Box<dyn Watch>;
     }
 }

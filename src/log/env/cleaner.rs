@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use crate::base::sorted::SortedMap;
+use crate::base::sync::{AtomicBool, Mutex, Ordering, TaskWaker, Weak};
 use crate::log::Log;
-use crate::sorted::SortedMap;
-use crate::sync::{AtomicBool, Mutex, Ordering, TaskWaker, Weak};
 
 /// The minimum time between two checks of a changed partition, unless a check is urgent: Kafka's
 /// `log.cleaner.backoff.ms`.

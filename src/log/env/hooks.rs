@@ -1,10 +1,10 @@
 //! All calls from the layers below the store up to it.
 
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
 use crate::log::Log;
 use crate::log::producers::outcomes::{Decided, Decision};
-use crate::sync::Arc;
-use crate::types::Offset;
 
 /// How urgently space is needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

@@ -19,16 +19,16 @@ use super::key_index::IndexMemory;
 use super::producers::names::ProducerNames;
 use super::producers::outcomes::{DecisionWindow, Outcomes};
 use super::space::StoreSpace;
-use crate::cipher::SharedKeyring;
-use crate::error::{Error, ErrorKind, Result};
-use crate::failures::Failures;
-use crate::metrics::AllPins;
-use crate::storage::Storage;
-use crate::sync::{
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::failures::Failures;
+use crate::base::metrics::AllPins;
+use crate::base::sync::{
     Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, OnceLock, Ordering, TaskWaker, ThreadPool, Weak, callback,
 };
-use crate::time::{CheckedClock, CheckedTime, Clock, ClockFreeze};
-use crate::types::ReadVisibility;
+use crate::base::time::{CheckedClock, CheckedTime, Clock, ClockFreeze};
+use crate::base::types::ReadVisibility;
+use crate::disk::Storage;
+use crate::format::cipher::SharedKeyring;
 use cleaner::CleanerQueue;
 use hooks::StoreHooks;
 use opened::OpenedLogs;
@@ -54,7 +54,7 @@ pub(crate) struct LogEnv {
     pub(crate) clock: Arc<dyn Clock>,
     checked_clock: CheckedClock,
     /// The fork mark of `storage`. Each send reads it, so it is not fetched through the layers of the storage.
-    fork_mark: Option<Arc<crate::storage::ForkMark>>,
+    fork_mark: Option<Arc<crate::disk::ForkMark>>,
     /// When the store was opened, in milliseconds since 1970.
     pub(super) opened_ms: i64,
     /// The threads that work for a caller. Maintenance has other threads, so that it cannot delay a caller.

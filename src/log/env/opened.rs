@@ -10,9 +10,9 @@
 
 use std::collections::HashMap;
 
-use crate::sorted::SortedMap;
-use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
-use crate::types::Offset;
+use crate::base::sorted::SortedMap;
+use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering};
+use crate::base::types::Offset;
 
 /// A partition whose log was opened.
 #[derive(Clone, Debug, PartialEq, Eq)]

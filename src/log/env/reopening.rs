@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::sorted::SortedSet;
-use crate::sync::Mutex;
+use crate::base::sorted::SortedSet;
+use crate::base::sync::Mutex;
 
 /// The pause between attempts doubles, because each can read a whole segment.
 const PAUSE_MIN: Duration = Duration::from_millis(250);

@@ -1,7 +1,7 @@
 //! Mutual exclusion between skips and the calls that are retried because of one. Any number of either kind can run
 //! together.
 
-use crate::sync::{Condvar, Mutex};
+use crate::base::sync::{Condvar, Mutex};
 
 #[derive(Debug, Default)]
 pub(crate) struct Skips {

@@ -12,15 +12,15 @@
 
 use std::path::Path;
 
-use crate::error::Result;
-use crate::limits::BATCH_HEADER_BYTES;
+use crate::base::error::Result;
+use crate::base::limits::BATCH_HEADER_BYTES;
+use crate::base::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering};
+use crate::base::types::Offset;
+use crate::disk::{EntryKind, File, HintMap, Open, Storage, read_small};
+use crate::format::segment::name::{self, SegmentFile};
+use crate::format::segment::{Fault, Segment};
 use crate::log::LogCore;
-use crate::log::state::{StoreState, is_being_recovered};
-use crate::segment::name::{self, SegmentFile};
-use crate::segment::{Fault, Segment};
-use crate::storage::{EntryKind, File, HintMap, Open, Storage, read_small};
-use crate::sync::{Arc, AtomicBool, Mutex, OnceLock, Ordering};
-use crate::types::Offset;
+use crate::log::store_status::{StoreState, is_being_recovered};
 
 pub(crate) const FILE_NAME: &str = "logstead-committed";
 

@@ -8,10 +8,10 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::sync::{Arc, AtomicUsize, Mutex, Oneshot, Ordering, Task, callback};
+use crate::base::types::{Durability, Offset};
 use crate::log::Log;
-use crate::sync::{Arc, AtomicUsize, Mutex, Oneshot, Ordering, Task, callback};
-use crate::types::{Durability, Offset};
 
 /// A maintenance thread calls this many completions of one log, before it turns to those of other logs.
 const COMPLETIONS_PER_TURN: usize = 32;

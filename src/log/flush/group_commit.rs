@@ -12,14 +12,16 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::gather::gather;
-use crate::error::{Error, ErrorKind, Result};
-use crate::failures::Work;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::failures::Work;
+use crate::base::sync::{
+    Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Condvar, Mutex, Ordering, callback,
+};
+use crate::base::types::Offset;
+use crate::format::segment::Segment;
 use crate::log::Log;
 use crate::log::append::buffer;
 use crate::log::journal::Committing;
-use crate::segment::Segment;
-use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Condvar, Mutex, Ordering, callback};
-use crate::types::Offset;
 
 /// Leader election for syncs: a flag, and the threads that wait for it to be cleared.
 #[derive(Debug, Default)]

@@ -8,9 +8,9 @@
 //! - It is not deleted, compacted or linked before its indexes are complete.
 
 use super::group_commit::SyncLeader;
+use crate::base::sync::{Arc, Mutex};
+use crate::format::segment::Segment;
 use crate::log::Log;
-use crate::segment::Segment;
-use crate::sync::{Arc, Mutex};
 
 /// The largest segment whose indexes are deferred. A recovery reads all of it.
 pub(in crate::log) const LATE_BYTES_MAX: u64 = 16 << 20;

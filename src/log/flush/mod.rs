@@ -9,8 +9,8 @@ pub(super) mod multi_log;
 pub(super) mod unsynced;
 
 use super::journal::TopicTag;
-use crate::metrics::SyncCounter;
-use crate::sync::{AtomicBool, OnceLock, Ordering};
+use crate::base::metrics::SyncCounter;
+use crate::base::sync::{AtomicBool, OnceLock, Ordering};
 use committed_file::CommittedFile;
 use completions::Completions;
 use group_commit::SyncLeader;

@@ -8,11 +8,11 @@
 use std::time::{Duration, Instant};
 
 use super::gather::gather;
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
+use crate::base::sorted::{SortedMap, sort_by_key};
+use crate::base::sync::{Arc, Condvar, Mutex, OnceLock};
+use crate::base::types::Offset;
 use crate::log::Log;
-use crate::sorted::{SortedMap, sort_by_key};
-use crate::sync::{Arc, Condvar, Mutex, OnceLock};
-use crate::types::Offset;
 
 #[derive(Debug, Default)]
 pub(crate) struct SyncRounds {

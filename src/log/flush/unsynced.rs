@@ -16,12 +16,14 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::config::TopicConfig;
-use crate::error::Result;
+use crate::base::config::TopicConfig;
+use crate::base::error::Result;
+use crate::base::sync::{
+    Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, Ordering, Rank, callback,
+};
+use crate::base::types::Offset;
+use crate::format::segment::Segment;
 use crate::log::Log;
-use crate::segment::Segment;
-use crate::sync::{Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, Ordering, Rank, callback};
-use crate::types::Offset;
 
 #[derive(Debug, Default)]
 pub(in crate::log) struct Unsynced {

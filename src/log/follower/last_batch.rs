@@ -1,13 +1,13 @@
 //! The last batch that a reader has seen, by which it detects that the log was truncated or replaced.
 
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::disk::{File, Open};
+use crate::format::record::BatchHeader;
+use crate::format::segment::{Fault, Segment, name};
 use crate::log::compact;
 use crate::log::recovery::open::Opening;
-use crate::record::BatchHeader;
-use crate::segment::{Fault, Segment, name};
-use crate::storage::{File, Open};
-use crate::sync::Arc;
-use crate::types::Offset;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct LastBatch {

@@ -3,7 +3,7 @@
 //! A log becomes quiet by a check that begins after its directory is watched, and stays so until the next report. The
 //! check runs without the lock of the watcher. So each watch has a ticket, which a report withdraws.
 
-use crate::sync::{AtomicU64, Ordering};
+use crate::base::sync::{AtomicU64, Ordering};
 
 const UNWATCHED: u64 = 0;
 const QUIET: u64 = u64::MAX;

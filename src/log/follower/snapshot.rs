@@ -13,20 +13,18 @@ use std::collections::HashMap;
 use std::path::Path;
 
 use super::PAUSE;
-use crate::config::TopicConfig;
-use crate::error::{Error, ErrorKind, Result};
-use crate::key_index::range_of;
-use crate::limits::SMALL_FILE_BYTES_MAX;
+use crate::base::config::TopicConfig;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::limits::SMALL_FILE_BYTES_MAX;
+use crate::base::sorted::SortedMap;
+use crate::base::sync::Arc;
+use crate::base::types::{Offset, ReadVisibility, TopicName};
+use crate::disk::{Entry, EntryKind, File, Kept, Open, SnapshotFile, SnapshotStorage, Storage, read_small};
+use crate::format::key_runs::range_of;
+use crate::format::segment::name::{self, SegmentFile};
 use crate::log::compact::{self, Cleaned, Swap};
 use crate::log::flush::committed_file;
 use crate::log::{Log, LogEnv, OpenHints, checkpoint};
-use crate::segment::name::{self, SegmentFile};
-use crate::sorted::SortedMap;
-use crate::storage::{
-    Entry, EntryKind, File, Kept, Open, SnapshotFile, SnapshotStorage, Storage, read_small,
-};
-use crate::sync::Arc;
-use crate::types::{Offset, ReadVisibility, TopicName};
 
 /// How often the files are listed again because the writer has changed them meanwhile.
 const ATTEMPTS: usize = 1_000;

@@ -29,13 +29,15 @@ use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use crate::error::Result;
-use crate::limits::FOLLOW_INTERVAL;
+use crate::base::error::Result;
+use crate::base::limits::FOLLOW_INTERVAL;
+use crate::base::sync::{
+    Arc, AtomicBool, AtomicUsize, Mutex, Notify, OnceLock, Ordering, Rank, Weak, callback,
+};
+use crate::disk::{Changes, Storage, Watch};
 use crate::log::Log;
 use crate::log::follower::quiet::Ticket;
 use crate::log::follower::{Follower, NAMES_AGE, NAMES_AGE_ASLEEP};
-use crate::storage::{Changes, Storage, Watch};
-use crate::sync::{Arc, AtomicBool, AtomicUsize, Mutex, Notify, OnceLock, Ordering, Rank, Weak, callback};
 
 /// How often a log is checked although its changes should be reported. If nothing has changed, this takes one
 /// or two system calls.
@@ -321,7 +323,7 @@ impl Watcher {
             return;
         }
         let watcher = Arc::clone(self);
-        match crate::sync::spawn("logstead-follow", move || watcher.run()) {
+        match crate::base::sync::spawn("logstead-follow", move || watcher.run()) {
             Ok(thread) => state.thread = Some(thread),
             // If no thread can be started, waiting readers check for themselves.
             Err(_) => self.has_no_thread.store(true, Ordering::Release),

@@ -9,17 +9,17 @@ use super::format::{Entry, FIRST_FRAME, FrameBuilder};
 use super::replay::read_tag;
 use super::sharing::LentLog;
 use super::{FRAME_AGE, FrameSpace, FrameState, Journal, Journaled, JournaledLog};
-use crate::error::{Result, each};
-use crate::failures::Work;
-use crate::limits::JOURNAL_ENTRY_BYTES_MAX;
+use crate::base::error::{Result, each};
+use crate::base::failures::Work;
+use crate::base::limits::JOURNAL_ENTRY_BYTES_MAX;
+use crate::base::sync::{Arc, MutexGuard, callback};
+use crate::disk::{HintMap, Open};
+use crate::format::record::Sealed;
+use crate::format::segment::Segment;
 use crate::log::flush::committed_file::Committed;
 use crate::log::flush::group_commit::{LeaderGuard, SyncScope};
 use crate::log::flush::unsynced::Covered;
 use crate::log::{Log, LogEnv};
-use crate::record::Sealed;
-use crate::segment::Segment;
-use crate::storage::{HintMap, Open};
-use crate::sync::{Arc, MutexGuard, callback};
 
 /// With fewer logs than this, writing each committed end separately is as cheap as writing them through maps.
 const MAPPED_ENDS_MIN: usize = 4;

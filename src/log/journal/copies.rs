@@ -1,9 +1,9 @@
 //! Copies of the last batches of a log, for the next frame. They are not read from the page cache, because a page
 //! whose write-back has failed can return older bytes.
 
-use crate::limits::JOURNAL_ENTRY_BYTES_MAX;
-use crate::record::Sealed;
-use crate::segment::Segment;
+use crate::base::limits::JOURNAL_ENTRY_BYTES_MAX;
+use crate::format::record::Sealed;
+use crate::format::segment::Segment;
 
 /// A contiguous range of bytes of the active segment, from `position` on.
 #[derive(Debug, Default)]

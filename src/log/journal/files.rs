@@ -4,11 +4,11 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::format::{self, ALIGNMENT, Entry, FIRST_FRAME, Frame, FrameBuilder, Header, Mark};
-use crate::error::{Error, ErrorKind, Result};
-use crate::limits::JOURNAL_FILE_BYTES_MAX;
-use crate::log::state::is_in_use;
-use crate::storage::{Buffer, File, Open, Storage, cut, detach, replace};
-use crate::sync::Arc;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::limits::JOURNAL_FILE_BYTES_MAX;
+use crate::base::sync::Arc;
+use crate::disk::{Buffer, File, Open, Storage, cut, detach, replace};
+use crate::log::store_status::is_in_use;
 
 /// The directory in the root of a store. A broker does not start while it exists, because no partition has this name.
 pub(crate) const DIR_NAME: &str = "logstead-journal";

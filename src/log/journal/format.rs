@@ -16,10 +16,10 @@
 
 use std::ops::Range;
 
-use crate::limits::SEGMENT_BYTES_MAX;
-use crate::record::Input;
-use crate::sorted::SortedSet;
-use crate::types::{Offset, TopicName};
+use crate::base::limits::SEGMENT_BYTES_MAX;
+use crate::base::sorted::SortedSet;
+use crate::base::types::{Offset, TopicName};
+use crate::format::record::Input;
 
 const NAME: &[u8; 16] = b"logstead-journal";
 const VERSION: u32 = 3;
@@ -298,7 +298,7 @@ fn decode_entries(bytes: &[u8]) -> Option<Vec<Entry<'_>>> {
 
 /// Sorts entries by partition, segment and position.
 pub(super) fn sort(entries: &mut [Entry<'_>]) {
-    crate::sorted::sort_by_key(entries, |entry| {
+    crate::base::sorted::sort_by_key(entries, |entry| {
         (entry.topic, entry.partition, entry.base, entry.position, entry.end())
     });
 }

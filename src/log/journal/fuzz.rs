@@ -4,9 +4,9 @@ use std::path::Path;
 
 use super::format::{self, Entry, FIRST_FRAME, FrameBuilder, Header};
 use super::{JournalView, files, replay_all};
-use crate::segment::name;
-use crate::storage::{SimDisk, Storage, read_small};
-use crate::sync::Arc;
+use crate::base::sync::Arc;
+use crate::disk::{SimDisk, Storage, read_small};
+use crate::format::segment::name;
 
 /// The fuzz target for the journal. Uses the input first as the frames of a journal file, and then as the entries of
 /// one frame with a valid checksum. Nothing may panic, and a read-only store must see the same segment as a replay of

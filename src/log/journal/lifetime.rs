@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use super::format::FIRST_FRAME;
 use super::{IDLE_TIME, Journal, JournalFile, Phase, files};
-use crate::error::Result;
-use crate::failures::Work;
+use crate::base::error::Result;
+use crate::base::failures::Work;
+use crate::base::sorted::SortedMap;
 use crate::log::LogEnv;
-use crate::sorted::SortedMap;
 
 /// A store gets a journal when it would have saved this many syncs within [`COUNTING_TIME`].
 const SYNCS_TO_SAVE: usize = 250;

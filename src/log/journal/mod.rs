@@ -35,12 +35,12 @@ use std::mem::take;
 use std::time::Duration;
 
 use super::Log;
-use crate::error::Error;
-use crate::segment::Segment;
-use crate::sorted::SortedMap;
-use crate::storage::{File, HintWriter};
-use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
-use crate::types::Offset;
+use crate::base::error::Error;
+use crate::base::sorted::SortedMap;
+use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
+use crate::base::types::Offset;
+use crate::disk::{File, HintWriter};
+use crate::format::segment::Segment;
 use format::{FIRST_FRAME, FrameBuilder, Mark, TRAILER_BYTES};
 use sharing::SharedFrames;
 

@@ -4,11 +4,11 @@ use std::path::{Path, PathBuf};
 
 use super::files::{self, Content, DIR_NAME};
 use super::format::{self, Entry, TopicTag};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::{Mutex, in_parallel};
+use crate::disk::{self, File, Open, Storage, detach, read_small};
+use crate::format::segment::name::{self, SegmentFile};
 use crate::log::flush::committed_file::{self, Committed};
-use crate::segment::name::{self, SegmentFile};
-use crate::storage::{self, File, Open, Storage, detach, read_small};
-use crate::sync::{Mutex, in_parallel};
 
 /// The result of [`replay_all`].
 #[derive(Debug, Default)]
@@ -106,7 +106,7 @@ pub(super) fn other_topic(root: &Path, entry: &Entry<'_>) -> Error {
 /// Returns the `.log` in `listed` to which an entry must be written, or `None` if retention has removed it or it was
 /// compacted. A segment with a digest was compacted, so only a journal that was copied at another time has entries for
 /// it.
-pub(super) fn target<'l>(listed: &'l [storage::Entry], entry: &Entry<'_>) -> Option<&'l storage::Entry> {
+pub(super) fn target<'l>(listed: &'l [disk::Entry], entry: &Entry<'_>) -> Option<&'l disk::Entry> {
     let find = |name: String| listed.iter().find(|file| file.name == name);
     let log = find(name::log(entry.base))?;
     let is_compacted = find(name::digest(entry.base)).is_some();
@@ -114,7 +114,7 @@ pub(super) fn target<'l>(listed: &'l [storage::Entry], entry: &Entry<'_>) -> Opt
 }
 
 /// Returns true if the `.log` of an entry is missing although it was the last one, which is never removed.
-fn is_lost(listed: &[storage::Entry], entry: &Entry<'_>) -> bool {
+fn is_lost(listed: &[disk::Entry], entry: &Entry<'_>) -> bool {
     let mut files = listed.iter().filter_map(|file| SegmentFile::parse(&file.name));
     !files.any(|file| matches!(file, SegmentFile::Log(base) if base >= entry.base))
 }

@@ -10,10 +10,10 @@
 
 use std::time::{Duration, Instant};
 
+use crate::base::sync::callback::{DelayedNotifications, Notifications};
+use crate::base::sync::{Arc, AtomicBool, AtomicUsize, Condvar, Mutex, Ordering};
 use crate::log::Log;
 use crate::log::flush::gather::gather;
-use crate::sync::callback::{DelayedNotifications, Notifications};
-use crate::sync::{Arc, AtomicBool, AtomicUsize, Condvar, Mutex, Ordering};
 
 /// This many threads sync their own files at the same time, before further ones begin to share frames. So a program
 /// with one sender and one reader that commits offsets needs no journal.
@@ -169,8 +169,8 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::config::TopicConfig;
-    use crate::storage::{FaultKind, FaultOp, SimDisk};
+    use crate::base::config::TopicConfig;
+    use crate::disk::{FaultKind, FaultOp, SimDisk};
     use crate::store::{Maintenance, Store};
     use crate::topic::{Record, Topic};
 

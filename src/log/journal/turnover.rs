@@ -7,11 +7,11 @@ use std::time::Duration;
 use super::files::{self, Content};
 use super::format::{Entry, FIRST_FRAME};
 use super::{IDLE_TIME, Journal, Journaled, JournaledLog, KeptPartition, Phase, replay};
-use crate::error::{ErrorKind, Result, each};
-use crate::failures::Work;
+use crate::base::error::{ErrorKind, Result, each};
+use crate::base::failures::Work;
+use crate::base::sync::{Arc, Mutex, MutexGuard, Ordering, in_parallel};
+use crate::base::types::Offset;
 use crate::log::{Log, LogEnv};
-use crate::sync::{Arc, Mutex, MutexGuard, Ordering, in_parallel};
-use crate::types::Offset;
 
 /// A turnover uses one thread for this many logs. It syncs few files at once, because commits share the device with it.
 const LOGS_PER_THREAD: usize = 64;

@@ -14,13 +14,13 @@ use std::path::{Path, PathBuf};
 use super::files::{self, Content, DIR_NAME};
 use super::format::{self, Entry, FrameHeader};
 use super::replay::{is_of_other_topic, later_end, other_topic, target};
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::sorted::SortedMap;
+use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering};
+use crate::disk::{self, File, LockGuard, Map, Open, SendTarget, Storage, Watch, forward};
+use crate::format::segment::name::LOG_SUFFIX;
 use crate::log::flush::committed_file::{self, Committed};
-use crate::log::state::{is_being_recovered, is_in_use};
-use crate::segment::name::LOG_SUFFIX;
-use crate::sorted::SortedMap;
-use crate::storage::{self, File, LockGuard, Map, Open, SendTarget, Storage, Watch, forward};
-use crate::sync::{Arc, AtomicBool, Mutex, Ordering};
+use crate::log::store_status::{is_being_recovered, is_in_use};
 
 /// A storage layer that overlays the entries of a store's journal on its partitions.
 #[derive(Debug)]
@@ -250,7 +250,7 @@ fn lay_over(into: &mut [u8], position: u64, bytes: &[u8], at: u64) {
 
 impl Storage for JournalView {
     /// Lists a directory. A file that has a patch is listed with the length that it has with the patch.
-    fn list(&self, dir: &Path) -> Result<Vec<storage::Entry>> {
+    fn list(&self, dir: &Path) -> Result<Vec<disk::Entry>> {
         let mut entries = self.disk.list(dir)?;
         for entry in &mut entries {
             if !self.patches.exist.load(Ordering::SeqCst) {
@@ -302,10 +302,10 @@ impl Storage for JournalView {
         fn has_windows_rules() -> bool;
         fn foreign_owner(dir: &Path) -> Result<Option<(u32, u32)>>;
         fn use_for_copy(dir: &Path);
-        fn fork_mark() -> Option<&Arc<crate::storage::ForkMark>>;
+        fn fork_mark() -> Option<&Arc<crate::disk::ForkMark>>;
         fn open_files() -> usize;
         fn max_open_files() -> usize;
-        fn dir_stamp(dir: &Path) -> Option<storage::DirStamp>;
+        fn dir_stamp(dir: &Path) -> Option<disk::DirStamp>;
         fn watch() -> Box<dyn Watch>;
         fn free_bytes(dir: &Path) -> Option<u64>;
     }

@@ -4,10 +4,10 @@ use std::ops::Range;
 
 use super::IndexSpec;
 use super::unread::resume_offset;
-use crate::error::{ErrorKind, Result};
-use crate::key_index::{Entry, Mark};
+use crate::base::error::{ErrorKind, Result};
+use crate::base::types::Offset;
+use crate::format::key_runs::{Entry, Mark};
 use crate::log::{Log, ReadCursor, ReadOptions, RecordRef};
-use crate::types::Offset;
 
 /// The approximate number of entries that are passed on at once, unless a run has fewer. Searches wait while they are
 /// added.

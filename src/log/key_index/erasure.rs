@@ -5,10 +5,10 @@
 
 use super::KeyIndex;
 use super::files::{ERASURE_MARK, may_write_index, remove_unused};
-use crate::error::Result;
-use crate::storage::{Open, remove_if_exists};
-use crate::sync::{Arc, Ordering};
-use crate::types::Offset;
+use crate::base::error::Result;
+use crate::base::sync::{Arc, Ordering};
+use crate::base::types::Offset;
+use crate::disk::{Open, remove_if_exists};
 
 impl KeyIndex<'_> {
     /// Durably creates the file `ERASURE_MARK`, which says that the files of the index can have entries of erased

@@ -2,11 +2,11 @@
 
 use super::IndexSpec;
 use super::tail::RecentEntries;
-use crate::error::{Error, ErrorKind, Result, unless_lost};
-use crate::key_index::{Entry, Head, Mark, Run, range_of};
+use crate::base::error::{Error, ErrorKind, Result, unless_lost};
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::format::key_runs::{Entry, Head, Mark, Run, range_of};
 use crate::log::{Log, ReadOptions};
-use crate::sync::Arc;
-use crate::types::Offset;
 
 /// This empty file says that the files of the index can have entries of erased records.
 pub(super) const ERASURE_MARK: &str = "logstead-erasing";

@@ -7,15 +7,15 @@ use std::ops::Range;
 use super::recent_matches::{RecentMatches, RecordLocation, Unlisted};
 use super::unread::search_unread;
 use super::{IndexSpec, IndexState, KeyIndex, SearchTerm};
-use crate::config::IsolationLevel;
-use crate::error::{ErrorKind, Result};
-use crate::key_index::Run;
+use crate::base::config::IsolationLevel;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::format::key_runs::Run;
 use crate::log::compact::ReadMark;
-use crate::log::records::Picked;
+use crate::log::read::records::Picked;
 use crate::log::retry::retried;
 use crate::log::{Log, Records, SharedRecord};
-use crate::sync::Arc;
-use crate::types::Offset;
 
 /// How often a search continues after a damaged part of the index was built again. If the disk returns errors
 /// for every file, the search ends with an error.

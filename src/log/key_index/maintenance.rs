@@ -11,12 +11,12 @@ use std::ops::Range;
 
 use super::files::{may_write_index, merge_runs, remove_runs};
 use super::{KeyIndex, LoadedIndex};
-use crate::error::Result;
-use crate::key_index::{Run, range_of};
+use crate::base::error::Result;
+use crate::base::sync::{Arc, Ordering};
+use crate::base::types::Offset;
+use crate::format::key_runs::{Run, range_of};
 use crate::log::Log;
 use crate::log::env::cleaner::CleanerWork;
-use crate::sync::{Arc, Ordering};
-use crate::types::Offset;
 
 /// This many adjacent runs of about the same size are merged into one.
 const MERGED: usize = 8;

@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
+use crate::base::sync::{Arc, AtomicUsize, Mutex, Ordering, Weak};
 use crate::log::Log;
-use crate::sync::{Arc, AtomicUsize, Mutex, Ordering, Weak};
 
 /// The least memory for a store: what one partition needs before it writes a file.
 const BYTES_MIN: usize = 2 << 20;

@@ -29,16 +29,16 @@ mod unread;
 use std::ops::{Deref, Range};
 
 use super::{Log, ReadCursor, RecordRef};
-use crate::config::IndexedBy;
-use crate::error::{ErrorKind, Result, unless_lost};
-use crate::key_index::{Hasher, Run, range_of};
-use crate::log::retry::retried;
-use crate::sorted::sort_by_key;
-use crate::sync::{
+use crate::base::config::IndexedBy;
+use crate::base::error::{ErrorKind, Result, unless_lost};
+use crate::base::sorted::sort_by_key;
+use crate::base::sync::{
     Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock, Ordering, Rank, RwLock, in_parallel,
 };
-use crate::sys::MappedVec;
-use crate::types::Offset;
+use crate::base::sys::MappedVec;
+use crate::base::types::Offset;
+use crate::format::key_runs::{Hasher, Run, range_of};
+use crate::log::retry::retried;
 use build::index_records;
 use files::{
     ERASURE_MARK, may_write_index, merge_runs, remove_runs, remove_unused, trusted_part, write_entries,

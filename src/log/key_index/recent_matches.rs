@@ -4,8 +4,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use crate::key_index::Recent;
-use crate::types::Offset;
+use crate::base::types::Offset;
+use crate::format::key_runs::Recent;
 
 /// How many entries are listed first. Most values have fewer.
 const FIRST_PART: usize = 8;

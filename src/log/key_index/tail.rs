@@ -1,8 +1,8 @@
 //! The latest entries of an index, which are in no file yet.
 
 use super::IndexSpec;
-use crate::key_index::{Entry, Head, Mark, Recent};
-use crate::types::Offset;
+use crate::base::types::Offset;
+use crate::format::key_runs::{Entry, Head, Mark, Recent};
 
 /// Entries that will become a run.
 #[derive(Debug)]

@@ -7,12 +7,12 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::{IndexSpec, SearchTerm};
-use crate::config::IsolationLevel;
-use crate::error::{Error, ErrorKind, Result};
-use crate::key_index::{Entry, Hasher, Run};
+use crate::base::config::IsolationLevel;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::RwLock;
+use crate::base::types::Offset;
+use crate::format::key_runs::{Entry, Hasher, Run};
 use crate::log::{Log, ReadOptions, SharedRecord};
-use crate::sync::RwLock;
-use crate::types::Offset;
 
 /// How many bytes are read at once.
 const READ_BYTES: usize = 256 * 1024;

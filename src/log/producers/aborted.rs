@@ -15,14 +15,14 @@ use std::ops::Range;
 use super::Producers;
 use super::names::is_for_transactions;
 use super::state::{ProducerEntry, ProducerState};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sorted::sort;
+use crate::base::types::Offset;
+use crate::disk::{Open, ReadOnce};
+use crate::format::record::{BatchHeader, EndMarker};
+use crate::format::segment::txn_index::{Findings, InDoubtTransaction};
+use crate::format::segment::{AbortedTxn, BatchOrDamage, Fault, FoundBatch, Segment};
 use crate::log::segments::LocatedSegment;
-use crate::record::{BatchHeader, EndMarker};
-use crate::segment::txn_index::{Findings, InDoubtTransaction};
-use crate::segment::{AbortedTxn, BatchOrDamage, Fault, FoundBatch, Segment};
-use crate::sorted::sort;
-use crate::storage::{Open, ReadOnce};
-use crate::types::Offset;
 
 /// The transactions in a range of offsets that are not known to be committed.
 #[derive(Debug, Default)]

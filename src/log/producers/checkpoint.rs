@@ -2,11 +2,11 @@
 
 use super::state::ProducerState;
 use super::{Producers, SegmentTransactions, snapshot};
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::format::segment::Segment;
 use crate::log::segments::LocatedSegment;
-use crate::segment::Segment;
-use crate::sync::Arc;
-use crate::types::Offset;
 
 impl Producers {
     /// Returns the state at the end of the log.

@@ -1,10 +1,10 @@
 //! Writes the markers that end transactions.
 
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::format::record::{BatchBuilder, BatchFields, Compression, ControlType, Sealed};
 use crate::log::{Log, LogEnv};
-use crate::record::{BatchBuilder, BatchFields, Compression, ControlType, Sealed};
-use crate::sync::Arc;
-use crate::types::Offset;
 
 /// The size of a marker.
 const MARKER_BYTES: usize = 78;

@@ -25,10 +25,10 @@ use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;
 use std::path::Path;
 
-use crate::error::{Error, ErrorKind, Result};
-use crate::sorted::SortedMap;
-use crate::storage::{Ledger, Storage, TextFile};
-use crate::sync::{Arc, Mutex, Process, Rank};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sorted::SortedMap;
+use crate::base::sync::{Arc, Mutex, Process, Rank};
+use crate::disk::{Ledger, Storage, TextFile};
 
 pub(crate) const FILE_NAME: &str = "logstead-producers";
 
@@ -385,13 +385,13 @@ fn parse_line(line: &str) -> Option<(String, Identity)> {
 
 /// Returns true if a producer may have this name.
 pub(crate) fn is_name(name: &str) -> bool {
-    crate::types::TopicName::new(name).is_ok()
+    crate::base::types::TopicName::new(name).is_ok()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::SimDisk;
+    use crate::disk::SimDisk;
 
     #[test]
     fn a_name_keeps_its_id_and_gets_a_new_epoch_each_time() {
@@ -485,7 +485,7 @@ mod tests {
 
     #[test]
     fn opening_a_name_writes_about_one_line_however_many_names_there_are() {
-        for count in crate::cases::plain_or(vec![3_000], vec![3_000, 20_000]) {
+        for count in crate::base::cases::plain_or(vec![3_000], vec![3_000, 20_000]) {
             let (disk, root) = (SimDisk::in_memory(), Path::new("/s"));
             disk.create_dir(root).unwrap();
             let names = ProducerNames::default();

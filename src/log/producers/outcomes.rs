@@ -4,10 +4,10 @@
 use std::collections::{HashMap, HashSet};
 
 use super::names::is_for_transactions;
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
+use crate::base::sync::{Arc, AtomicU64, Mutex, Ordering, Rank, RwLock};
+use crate::base::types::Offset;
 use crate::log::LogCore;
-use crate::sync::{Arc, AtomicU64, Mutex, Ordering, Rank, RwLock};
-use crate::types::Offset;
 
 /// Publishes the outcome of a transaction atomically in all logs of a store.
 #[derive(Debug)]

@@ -16,12 +16,12 @@
 
 use super::state::ProducerState;
 use super::{ProducerCache, Producers, snapshot};
-use crate::error::Result;
-use crate::record::{Input, frame};
-use crate::segment::{AbortedTxn, Fault, Segment, txn_index};
-use crate::storage::{Open, read_small};
-use crate::sync::Ordering;
-use crate::types::Offset;
+use crate::base::error::Result;
+use crate::base::sync::Ordering;
+use crate::base::types::Offset;
+use crate::disk::{Open, read_small};
+use crate::format::record::{Input, frame};
+use crate::format::segment::{AbortedTxn, Fault, Segment, txn_index};
 
 const FILE_NAME: &str = "logstead-restart";
 const VERSION: i16 = 1;

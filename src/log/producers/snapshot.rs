@@ -4,10 +4,10 @@
 //! A file has a version (2 bytes), a CRC-32C of everything that follows (4), the number of producers (4), and
 //! 46 bytes per producer, with only its last batch.
 
+use crate::base::sorted::{SortedSet, sort_by_key};
+use crate::base::types::Offset;
+use crate::format::record::{Input, crc32c};
 use crate::log::producers::state::{BatchMeta, NO_OFFSET, NO_SEQUENCE, ProducerEntry, ProducerState};
-use crate::record::{Input, crc32c};
-use crate::sorted::{SortedSet, sort_by_key};
-use crate::types::Offset;
 
 const VERSION: i16 = 1;
 const CHECKSUMMED: usize = 6;

@@ -12,12 +12,12 @@
 //! several partitions, the order of the decisions is the common order: everything that was decided before the
 //! partitions were refreshed is visible in all of them, and everything that was decided later in none.
 
-use crate::error::{Result, each};
+use crate::base::error::{Result, each};
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
 use crate::log::producers::outcomes::{DecisionWindow, Outcome};
 use crate::log::retry::retried;
 use crate::log::{Log, LogEnv};
-use crate::sync::Arc;
-use crate::types::Offset;
 
 /// Returns the last stable offsets of these logs, atomically: a transaction that is visible in one of them is visible
 /// in all. An entry is `None` if the offset is not known; a read of that log returns the reason.

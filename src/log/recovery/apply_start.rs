@@ -4,12 +4,12 @@
 use super::classify::RecoveryEvent;
 use super::open::Opening;
 use super::start::{epochs_from, first_of, write_start};
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::disk::{remove_if_exists, replace};
+use crate::format::segment::{Segment, name};
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
-use crate::segment::{Segment, name};
-use crate::storage::{remove_if_exists, replace};
-use crate::sync::Arc;
-use crate::types::Offset;
 
 impl Opening<'_> {
     /// Returns the bases and lengths of the segments, without those that an interrupted deletion has left below the log

@@ -15,11 +15,11 @@ use std::fmt;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use crate::error::Result;
-use crate::record::BatchHeader;
-use crate::segment::{Scan, ScanStep, Segment, name};
-use crate::storage::{File, Open, Storage};
-use crate::types::Offset;
+use crate::base::error::Result;
+use crate::base::types::Offset;
+use crate::disk::{File, Open, Storage};
+use crate::format::record::BatchHeader;
+use crate::format::segment::{Scan, ScanStep, Segment, name};
 
 /// Something that opening a partition has found or done. Nothing is discarded or moved without such an event.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -7,13 +7,13 @@
 use super::classify::RecoveryEvent;
 use super::marks::{Marks, WITHOUT_LOG};
 use super::open::{CompactedPart, Opening};
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::sorted::SortedSet;
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::format::segment::name;
+use crate::format::segment::{Digested, Fault, Segment};
 use crate::log::{compact, origin};
-use crate::segment::name;
-use crate::segment::{Digested, Fault, Segment};
-use crate::sorted::SortedSet;
-use crate::sync::Arc;
-use crate::types::Offset;
 
 impl Opening<'_> {
     /// Looks for lost records in the compacted part of the log, where a gap between offsets proves no loss. Compares

@@ -10,17 +10,17 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::start::{self, StartSources, below, first_of};
-use crate::error::{Error, Result, unless_lost};
+use crate::base::error::{Error, Result, unless_lost};
+use crate::base::sorted::{SortedSet, sort};
+use crate::base::types::Offset;
+use crate::disk::{Entry, EntryKind, Open, Storage};
+use crate::format::segment::name::{self, SegmentFile};
+use crate::format::segment::{Scan, ScanStep};
 use crate::log::LogEnv;
 use crate::log::compact::{self, Cleaned};
 use crate::log::flush::committed_file::{self, Committed, Stop};
 use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS, RECOVERY_POINTS, read_epochs};
-use crate::log::state::is_marked_clean;
-use crate::segment::name::{self, SegmentFile};
-use crate::segment::{Scan, ScanStep};
-use crate::sorted::{SortedSet, sort};
-use crate::storage::{Entry, EntryKind, Open, Storage};
-use crate::types::Offset;
+use crate::log::store_status::is_marked_clean;
 
 /// How often a directory that keeps changing is listed without a segment, before it counts as having none.
 const EMPTY_LISTINGS_MAX: usize = 100;

@@ -13,8 +13,15 @@
 use std::ops::Range;
 use std::path::Path;
 
-use crate::config::TopicConfig;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::config::TopicConfig;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::metrics::Pins;
+use crate::base::sorted::{SortedMap, SortedSet};
+use crate::base::sync::{Arc, in_parallel};
+use crate::base::types::{Offset, ReadVisibility, TopicName};
+use crate::disk::{File, Open, detach};
+use crate::format::record::Invalid;
+use crate::format::segment::{BatchOrDamage, Segment, SegmentConfig, name};
 use crate::log::compact::{self, SwapRecoveryError};
 use crate::log::flush::committed_file::{self, may_be_stale, sync_unproven};
 use crate::log::flush::late_index::LATE_BYTES_MAX;
@@ -25,13 +32,6 @@ use crate::log::recovery::classify::{
 };
 use crate::log::recovery::marks::{Listing, Marks, OpenHints};
 use crate::log::{LogCore, LogEnv};
-use crate::metrics::Pins;
-use crate::record::Invalid;
-use crate::segment::{BatchOrDamage, Segment, SegmentConfig, name};
-use crate::sorted::{SortedMap, SortedSet};
-use crate::storage::{File, Open, detach};
-use crate::sync::{Arc, in_parallel};
-use crate::types::{Offset, ReadVisibility, TopicName};
 
 /// The largest number of threads that recover one partition.
 const RECOVERY_THREADS_MAX: usize = 4;

@@ -23,10 +23,10 @@ use std::ops::Range;
 use std::path::Path;
 use std::str::Lines;
 
-use crate::error::{Result, unless_lost};
+use crate::base::error::{Result, unless_lost};
+use crate::base::types::Offset;
+use crate::disk::{Storage, TextFile};
 use crate::log::offset_files::{LEADER_EPOCHS, LOG_STARTS};
-use crate::storage::{Storage, TextFile};
-use crate::types::Offset;
 
 /// The file with a start inside a segment, in a partition's directory.
 pub(crate) const FILE_NAME: &str = "logstead-start";

@@ -4,19 +4,19 @@
 //! - A file with records is never removed. It is quarantined under a name that is not read.
 //! - In a read-only store nothing is changed.
 
-use crate::error::Result;
-use crate::limits::SEGMENT_BYTES_MAX;
+use crate::base::error::Result;
+use crate::base::limits::SEGMENT_BYTES_MAX;
+use crate::base::sorted::SortedSet;
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::disk::{EntryKind, Open, read_small, remove_if_exists};
+use crate::format::record::Invalid;
+use crate::format::segment::Segment;
+use crate::format::segment::name::{self, SegmentFile};
 use crate::log::compact;
 use crate::log::producers::{ProducerCache, snapshot};
 use crate::log::recovery::classify::{RecoveryEvent, set_aside};
 use crate::log::recovery::open::Opening;
-use crate::record::Invalid;
-use crate::segment::Segment;
-use crate::segment::name::{self, SegmentFile};
-use crate::sorted::SortedSet;
-use crate::storage::{EntryKind, Open, read_small, remove_if_exists};
-use crate::sync::Arc;
-use crate::types::Offset;
 
 impl Opening<'_> {
     /// Classifies the files in the directory: records the indexes, snapshots and hard-linked segments, and removes what

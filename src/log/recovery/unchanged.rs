@@ -9,12 +9,12 @@
 
 use std::path::Path;
 
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::sorted::sort_by;
+use crate::base::types::Offset;
+use crate::disk::{Entry, Open, Storage};
 use crate::log::flush::committed_file::{self, LISTING_AT};
 use crate::log::{LogCore, OpenHints, first_segment_files};
-use crate::sorted::sort_by;
-use crate::storage::{Entry, Open, Storage};
-use crate::types::Offset;
 
 /// A store with up to this many partitions checks all after a crash. That is quick, and finds damage early.
 pub(crate) const CHECKED_PARTITIONS_MAX: usize = 64;

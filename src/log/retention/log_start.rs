@@ -16,25 +16,25 @@
 
 use std::time::Duration;
 
-use crate::config::IsolationLevel;
-use crate::error::{Error, ErrorKind, Result, each};
+use crate::base::config::IsolationLevel;
+use crate::base::error::{Error, ErrorKind, Result, each};
+use crate::base::metrics::{event, span};
+use crate::base::sync::{Arc, Ordering, callback};
+use crate::base::time::CheckedTime;
+use crate::base::types::{Durability, Offset};
+use crate::disk::replace;
+use crate::format::segment::Segment;
+use crate::format::segment::name::{self, DELETED_SUFFIX};
 use crate::log::Log;
 use crate::log::age::{Ages, Stamp};
 use crate::log::env::cleaner::PendingDelete;
 use crate::log::flush::group_commit::SyncScope;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text, read_epochs};
-use crate::log::position::{read_up_to, records_end};
+use crate::log::read::position::{read_up_to, records_end};
 use crate::log::recovery::start::{below, epochs_from, write_start};
 use crate::log::retention::{self, Held, RetentionRules, SegmentDecision, SegmentView};
 use crate::log::sizes::WORTH_CLOSING;
 use crate::log::space::purpose::Purpose;
-use crate::metrics::{event, span};
-use crate::segment::Segment;
-use crate::segment::name::{self, DELETED_SUFFIX};
-use crate::storage::replace;
-use crate::sync::{Arc, Ordering, callback};
-use crate::time::CheckedTime;
-use crate::types::{Durability, Offset};
 
 /// How long to wait before trying again to remove a file.
 const RETRY: Duration = Duration::from_secs(30);

@@ -11,10 +11,10 @@ pub(super) mod log_start;
 
 use std::fmt;
 
-use crate::config::{Hold, TopicConfig};
-use crate::error::Result;
+use crate::base::config::{Hold, TopicConfig};
+use crate::base::error::Result;
+use crate::base::types::Offset;
 use crate::log::age::Stamp;
-use crate::types::Offset;
 
 /// Knows how far groups have read. A topic's holds ([`TopicConfig::hold_for`](crate::TopicConfig::hold_for))
 /// depend on it.

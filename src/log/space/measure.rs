@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use super::quota::{Exceptions, StoreAllowance};
 use super::reserve::is_disk_full;
-use crate::error::{Error, ErrorKind, Result};
-use crate::failures::Work;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::failures::Work;
+use crate::base::sync::callback;
 use crate::log::LogEnv;
 use crate::log::env::hooks::{Need, Scan};
-use crate::sync::callback;
 
 /// The name under which a failure is reported while the headroom refuses records.
 const FREE_SPACE: &str = "the free space of the disk";

@@ -30,9 +30,9 @@ pub(crate) mod reserve;
 
 use std::path::Path;
 
-use crate::failures::Failures;
-use crate::storage::Storage;
-use crate::sync::{Arc, Mutex};
+use crate::base::failures::Failures;
+use crate::base::sync::{Arc, Mutex};
+use crate::disk::Storage;
 use capacity::wait::WaitingSenders;
 use measure::Refusal;
 use queues::Queues;

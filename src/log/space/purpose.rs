@@ -17,7 +17,7 @@ use std::cell::RefCell;
 use std::fmt;
 use std::panic::RefUnwindSafe;
 
-use crate::sync::{Arc, thread_local};
+use crate::base::sync::{Arc, thread_local};
 
 /// The purpose of a write.
 #[derive(Clone, Copy, Debug)]

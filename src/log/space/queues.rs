@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use crate::base::sorted::SortedMap;
+use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, Weak};
 use crate::log::Log;
-use crate::sorted::SortedMap;
-use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Weak};
 
 /// The longest time between two commits while a queue is tight.
 const COMMIT_INTERVAL: Duration = Duration::from_millis(10);

@@ -1,11 +1,11 @@
 //! Tests of compaction, and of opening a log when the replacement of segments was interrupted.
 
 use super::*;
-use crate::config::{CleanupPolicy, IsolationLevel};
+use crate::base::config::{CleanupPolicy, IsolationLevel};
+use crate::base::sync::AtomicU64;
+use crate::format::record::{BatchFields, BatchHeader, ControlType, header};
+use crate::format::segment::AbortedTxn;
 use crate::log::compact::{CompactOptions, CompactionReport};
-use crate::record::{BatchFields, BatchHeader, ControlType, header};
-use crate::segment::AbortedTxn;
-use crate::sync::AtomicU64;
 
 fn compacted() -> TopicConfig {
     page_cache().cleanup_policy(CleanupPolicy::COMPACT)
@@ -286,7 +286,7 @@ fn only_markers_and_index_entries_of_aborted_transactions_stay() {
         assert_eq!(records_and_markers, [3, 6, 7, 8, 9]);
         assert_eq!(log.producers.aborted_in(0..log.log_end()).unwrap(), before);
         let stored = bench.read("00000000000000000000.txnindex").unwrap();
-        assert_eq!(crate::segment::txn_index::entries(&stored).collect::<Vec<AbortedTxn>>(), before);
+        assert_eq!(crate::format::segment::txn_index::entries(&stored).collect::<Vec<AbortedTxn>>(), before);
     });
 }
 
@@ -364,7 +364,7 @@ fn a_run_that_is_too_short_to_read_all_keys_leaves_fewer_to_the_next() {
         (0..12).for_each(|_| _ = put(&log, plain(&[("k", Some(&value))], 5)));
         log.roll_active().unwrap();
         let batches = AtomicU64::new(0);
-        let stop = || batches.fetch_add(1, crate::sync::Ordering::Relaxed) >= 9;
+        let stop = || batches.fetch_add(1, crate::base::sync::Ordering::Relaxed) >= 9;
         assert_eq!(log.compactor().compact(&options(&stop)).unwrap(), None);
         log.close().unwrap();
         let (log, _) = bench.open(&compacted());
@@ -1039,7 +1039,7 @@ fn after_a_crash_during_the_last_renames_the_new_segment_has_all_of_its_files() 
     let whole = files.each_ref().map(|name| bench.read(name).unwrap());
     let mut ended = 0;
     for point in disk.crash_points() {
-        for disk in point.states(crate::cases::plain_or(8, 64), 1) {
+        for disk in point.states(crate::base::cases::plain_or(8, 64), 1) {
             let (root, clock) = (bench.root.clone(), bench.clock.clone());
             let bench = Bench { storage: Arc::new(disk), root, clock, _home: None };
             let (log, _) = bench.open(&compacted());

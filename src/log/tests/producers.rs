@@ -4,11 +4,11 @@
 use std::collections::HashMap;
 
 use super::*;
-use crate::config::IsolationLevel::{ReadCommitted, ReadUncommitted};
-use crate::record::BatchFields;
-use crate::record::ControlType::{self, Abort, Commit};
-use crate::segment::AbortedTxn;
-use crate::storage::{FaultKind, FaultOp};
+use crate::base::config::IsolationLevel::{ReadCommitted, ReadUncommitted};
+use crate::disk::{FaultKind, FaultOp};
+use crate::format::record::BatchFields;
+use crate::format::record::ControlType::{self, Abort, Commit};
+use crate::format::segment::AbortedTxn;
 
 /// Returns a log directory whose name survives a power loss.
 fn on_sim(seed: u64) -> (SimDisk, Bench) {
@@ -633,7 +633,8 @@ fn resend(seed: u64) {
                 match put(&log, batch).and_then(|at| log.wait_committed(at.end, None).map(|_| at)) {
                     Ok(at) => {
                         let values: Vec<Vec<u8>> = pending.iter().map(|(_, value)| value.clone()).collect();
-                        client.next = crate::record::increment_sequence(client.next, values.len() as i32);
+                        client.next =
+                            crate::format::record::increment_sequence(client.next, values.len() as i32);
                         client.acked.push((at.start, values));
                         client.pending = None;
                     }
@@ -731,7 +732,7 @@ fn damage_snapshots(bench: &Bench, random: &mut Random) {
 #[test]
 fn batches_that_clients_send_again_are_stored_once_and_in_order() {
     let mut seed = Random::new("the first run").0;
-    for _ in 0..crate::cases::fewer(crate::cases::cases(100, 1_000)) {
+    for _ in 0..crate::base::cases::fewer(crate::base::cases::cases(100, 1_000)) {
         let done = std::panic::catch_unwind(|| resend(seed));
         assert!(done.is_ok(), "replay with LOGSTEAD_SEED={seed}");
         seed = Random(seed).next();

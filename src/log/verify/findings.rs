@@ -3,7 +3,7 @@
 use std::fmt;
 use std::path::{Path, PathBuf};
 
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
 
 /// How many places a report lists. Others are only counted.
 const FINDINGS_MAX: usize = 1_000;

@@ -19,18 +19,18 @@ use super::recovery::classify::{
     ValidBatches, Verdict, classify, crash_window, distance_to_last_valid, last_valid,
 };
 use super::recovery::marks::{Listing, Marks, OpenHints, WITHOUT_LOG};
-use super::state::is_in_use;
+use super::store_status::is_in_use;
 use super::verify::findings::VerifyReport;
 use super::verify::transactions::Transactions;
-use crate::error::{ErrorKind, Result};
-use crate::record::{BatchHeader, Compression, Invalid, check_records, decompress, unpack};
-use crate::segment::name::{self, SegmentFile};
-use crate::segment::{
+use crate::base::error::{ErrorKind, Result};
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::disk::{DryRun, EntryKind, File, Open, ReadOnce, Storage};
+use crate::format::record::{BatchHeader, Compression, Invalid, check_records, decompress, unpack};
+use crate::format::segment::name::{self, SegmentFile};
+use crate::format::segment::{
     BatchCheck, BatchOrDamage, Batches, Digested, Disagreement, IndexCheck, OffsetRange, Scan, digest_reader,
 };
-use crate::storage::{DryRun, EntryKind, File, Open, ReadOnce, Storage};
-use crate::sync::Arc;
-use crate::types::Offset;
 
 /// The newest format that is written. Kafka reads later ones in the same way.
 const NEWEST_FORMAT: i8 = 2;
@@ -684,7 +684,7 @@ impl Verifying<'_> {
             _ if header.is_legacy() => unpack(header, batch)
                 .and_then(|(header, section)| check_records(&header, &section).map(|()| header)),
             Compression::None => {
-                let section = batch.get(crate::limits::BATCH_HEADER_BYTES..).unwrap_or_default();
+                let section = batch.get(crate::base::limits::BATCH_HEADER_BYTES..).unwrap_or_default();
                 check_records(header, section).map(|()| *header)
             }
             _ => decompress(header, batch)

@@ -2,13 +2,13 @@
 
 use std::path::Path;
 
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::types::Offset;
+use crate::disk::{Storage, read_small};
+use crate::format::record::{BatchHeader, EndMarker};
+use crate::format::segment::name;
+use crate::format::segment::{AbortedTxn, Disagreement, txn_index};
 use crate::log::producers::state::ProducerState;
-use crate::record::{BatchHeader, EndMarker};
-use crate::segment::name;
-use crate::segment::{AbortedTxn, Disagreement, txn_index};
-use crate::storage::{Storage, read_small};
-use crate::types::Offset;
 
 /// The transactions in the batches that were read so far.
 #[derive(Debug, Default)]

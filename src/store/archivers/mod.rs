@@ -12,9 +12,9 @@ use std::time::Duration;
 
 use super::stats::ArchiveStats;
 use super::{ChangingPartitions, Cut, Store, StoreInner};
-use crate::error::{Result, each};
+use crate::base::error::{Result, each};
+use crate::base::sync::{Arc, Mutex};
 use crate::log::LogEnv;
-use crate::sync::{Arc, Mutex};
 
 /// An archiver, as its store sees it.
 pub(crate) trait StoreArchiver: Send + Sync {

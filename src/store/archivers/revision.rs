@@ -1,13 +1,13 @@
 //! Lets an archiver detect that its store has not changed, without reading the files of the partitions.
 
-use crate::config::TopicConfig;
+use crate::base::config::TopicConfig;
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::disk::{LOCK_FILE, Open};
 use crate::log::Log;
 use crate::log::producers::names;
-use crate::storage::{LOCK_FILE, Open};
 use crate::store::StoreInner;
-use crate::sync::Arc;
 use crate::topic::catalog;
-use crate::types::Offset;
 
 /// If two revisions are equal, no record, start, topic, setting or named producer has changed between them.
 #[derive(PartialEq)]

@@ -5,14 +5,14 @@
 
 use std::path::Path;
 
-use crate::error::Result;
-use crate::record::{RecordIter, decompress};
-use crate::segment::name::SegmentFile;
-use crate::segment::{Scan, ScanStep};
-use crate::sorted::sort_by_key;
-use crate::storage::{Entry, Open, Storage};
+use crate::base::error::Result;
+use crate::base::sorted::sort_by_key;
+use crate::base::types::{Offset, TopicName};
+use crate::disk::{Entry, Open, Storage};
+use crate::format::record::{RecordIter, decompress};
+use crate::format::segment::name::SegmentFile;
+use crate::format::segment::{Scan, ScanStep};
 use crate::topic::catalog::TopicId;
-use crate::types::{Offset, TopicName};
 
 pub(super) const DIRECTORY: &str = "__cluster_metadata-0";
 

@@ -11,25 +11,25 @@
 
 use std::path::Path;
 
-use crate::config::IsolationLevel;
-use crate::error::Result;
+use crate::base::config::IsolationLevel;
+use crate::base::error::Result;
+use crate::base::sync::{Arc, callback};
+use crate::base::types::{Offset, TopicName};
+use crate::disk::{EntryKind, Open, remove_if_exists, write_new};
+use crate::format::segment::Segment;
+use crate::format::segment::name::{self, SegmentFile};
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LEADER_EPOCHS, LOG_STARTS, Offsets, RECOVERY_POINTS, epochs_text,
     read_offsets, write_offsets,
 };
-use crate::log::state::CLEAN_MARK;
+use crate::log::store_status::CLEAN_MARK;
 use crate::log::{Log, LogSnapshot};
-use crate::segment::Segment;
-use crate::segment::name::{self, SegmentFile};
-use crate::storage::{EntryKind, Open, remove_if_exists, write_new};
 use crate::store::METADATA;
 use crate::store::Store;
 use crate::store::broker::{Broker, BrokerTopic, SegmentCopier, SegmentSource, TransferReport};
 use crate::store::dirs::{list_root, parse_dir};
-use crate::sync::{Arc, callback};
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, TopicState};
-use crate::types::{Offset, TopicName};
 
 /// The broker's files that an exchange changes.
 const OFFSET_FILES: [&str; 4] = [RECOVERY_POINTS, HIGH_WATERMARKS, CLEANER_OFFSETS, LOG_STARTS];

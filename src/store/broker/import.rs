@@ -8,16 +8,18 @@
 
 use std::path::Path;
 
-use crate::config::TopicConfig;
-use crate::error::Result;
+use crate::base::config::TopicConfig;
+use crate::base::error::Result;
+use crate::base::sorted::sort_by_key;
+use crate::base::sync::{Arc, in_parallel};
+use crate::base::types::{Offset, TopicName};
+use crate::disk::{Entry, Open, read_small, write_new};
+use crate::format::segment::name::{self, SegmentFile};
 use crate::log::offset_files::{
     LEADER_EPOCHS, LOG_STARTS, Offsets, RECOVERY_POINTS, epochs_text, read_offsets,
 };
-use crate::log::state::CLEAN_MARK;
+use crate::log::store_status::CLEAN_MARK;
 use crate::log::{LogEnv, OpenHints};
-use crate::segment::name::{self, SegmentFile};
-use crate::sorted::sort_by_key;
-use crate::storage::{Entry, Open, read_small, write_new};
 use crate::store::broker::{
     Broker, BrokerTopic, OpenTransaction, SegmentCopier, SegmentSource, TransferReport,
 };
@@ -25,10 +27,8 @@ use crate::store::dirs::remove_partition_dir;
 use crate::store::partitions::{check_empty, partition_dir};
 use crate::store::{METADATA, SmallFile};
 use crate::store::{Store, StoreInner};
-use crate::sync::{Arc, in_parallel};
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicId, TopicState};
-use crate::types::{Offset, TopicName};
 
 impl Store {
     /// Copies a topic out of the log directory of a Kafka broker that is stopped. This is the reverse of

@@ -19,14 +19,14 @@ use self::cluster::InCluster;
 use super::dirs::{METADATA, list_root, partition_dirs};
 use super::meta;
 use super::open::LOCK;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::types::{Offset, TopicName};
+use crate::disk::{Entry, File, LockGuard, Open, Storage, read_small};
+use crate::format::record::move_to_another_cluster;
+use crate::format::segment::{Scan, ScanStep};
 use crate::log::offset_files::{HIGH_WATERMARKS, RECOVERY_POINTS, read_offsets};
 use crate::log::{LogEnv, RecoveryEvent};
-use crate::record::move_to_another_cluster;
-use crate::segment::{Scan, ScanStep};
-use crate::storage::{Entry, File, LockGuard, Open, Storage, read_small};
 use crate::topic::catalog::{Catalog, TopicId, TopicState};
-use crate::types::{Offset, TopicName};
 
 /// How many bytes are written at once.
 const WRITE_CHUNK_BYTES: usize = 256 * 1024;

@@ -13,10 +13,10 @@
 
 use std::str::Lines;
 
-use crate::error::Result;
-use crate::failures::Work;
+use crate::base::error::Result;
+use crate::base::failures::Work;
+use crate::disk::TextFile;
 use crate::log::LogEnv;
-use crate::storage::TextFile;
 use crate::store::StoreInner;
 use crate::topic::catalog::{Catalog, TopicId};
 

@@ -23,14 +23,14 @@
 use std::path::{Path, PathBuf};
 use std::str::Lines;
 
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sorted::{SortedMap, SortedSet};
+use crate::base::types::{Offset, TopicName};
+use crate::disk::{Storage, TextFile, read_small, replace};
 use crate::log::checkpoint::INCOMPLETE;
-use crate::sorted::{SortedMap, SortedSet};
-use crate::storage::{Storage, TextFile, read_small, replace};
 use crate::store::dirs::remove_partition_dir;
 use crate::store::meta;
 use crate::topic::catalog::{Catalog, TopicId, TopicState};
-use crate::types::{Offset, TopicName};
 
 pub(in crate::store) use crate::log::checkpoint::MARKER as FILE_NAME;
 
@@ -172,7 +172,7 @@ pub(in crate::store) fn adopt(storage: &dyn Storage, root: &Path, leftovers: &[P
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::storage::SimDisk;
+    use crate::disk::SimDisk;
 
     #[test]
     fn a_marker_round_trips_and_every_flipped_byte_is_detected() {

@@ -11,11 +11,11 @@
 use std::path::Path;
 
 use super::marker::{Marker, Tail};
-use crate::error::{ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result};
+use crate::base::types::Offset;
+use crate::disk::Storage;
+use crate::format::segment::name;
 use crate::log::compact::{self, Cleaned, SwapRecoveryError};
-use crate::segment::name;
-use crate::storage::Storage;
-use crate::types::Offset;
 
 /// The temporary names of complete and synced files in one partition, each with its `<end>`.
 #[derive(Default)]

@@ -3,19 +3,19 @@
 use std::path::{Component, Path, PathBuf};
 
 use super::marker::Marker;
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sorted::{SortedMap, SortedSet};
+use crate::base::types::TopicName;
+use crate::disk::{Storage, read_small, remove_if_exists, replace};
 use crate::log::offset_files::{
     HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets, write_offsets,
 };
-use crate::log::state::CLEAN_MARK;
-use crate::sorted::{SortedMap, SortedSet};
-use crate::storage::{Storage, read_small, remove_if_exists, replace};
+use crate::log::store_status::CLEAN_MARK;
 use crate::store::dirs::{is_neutral, is_own_file, partition_dirs, remove_partition_dir};
 use crate::store::meta;
 use crate::store::stop_mark;
 use crate::topic::TopicInner;
 use crate::topic::catalog::{Catalog, CatalogEntry, TopicState};
-use crate::types::TopicName;
 
 /// The topics of the source.
 type Entries = SortedMap<TopicName, CatalogEntry>;
@@ -273,8 +273,8 @@ pub(super) fn resolved(storage: &dyn Storage, store: &Path, dir: PathBuf) -> Res
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::TopicConfig;
-    use crate::storage::SimDisk;
+    use crate::base::config::TopicConfig;
+    use crate::disk::SimDisk;
     use crate::topic::catalog::TopicId;
 
     #[test]

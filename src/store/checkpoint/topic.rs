@@ -5,14 +5,14 @@
 
 use super::partition::PartitionCopier;
 use super::{ChangingPartitions, Checkpointer, Cut};
-use crate::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::callback;
+use crate::base::types::TopicName;
 use crate::log::producers::snapshot;
 use crate::log::{LogSnapshot, OpenHints};
 use crate::store::partitions::partition_dir;
 use crate::store::{Store, StoreInner};
-use crate::sync::callback;
 use crate::topic::catalog::{CatalogEntry, TopicId, TopicState};
-use crate::types::TopicName;
 
 impl Store {
     /// Copies a topic of another store into this one, which must lack it. The other store is usually one that

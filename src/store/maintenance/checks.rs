@@ -11,15 +11,15 @@ use super::IfBusy;
 use super::compaction::CompactionScheduler;
 use super::deadlines::{Check, Deadlines, Partitions};
 use super::retention::{Cleaner, PartitionToClean, SLICE};
-use crate::error::{Result, each};
-use crate::failures::Work;
+use crate::base::error::{Result, each};
+use crate::base::failures::Work;
+use crate::base::sync::{Arc, Mutex, Rank, callback};
+use crate::base::time::CheckedTime;
 use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
 use crate::log::retention::Held;
 use crate::log::space::reserve::is_disk_full;
 use crate::log::{Log, LogEnv, LogStartMove, RetentionDecision};
 use crate::store::{Maintenance, StoreOptions};
-use crate::sync::{Arc, Mutex, Rank, callback};
-use crate::time::CheckedTime;
 use crate::topic::Topics;
 
 /// How long background threads wait after a store was opened or a topic changed. So a program can give its topics

@@ -10,17 +10,17 @@
 use std::time::Duration;
 
 use super::IfBusy;
-use crate::error::{ErrorKind, Result};
-use crate::failures::Work;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::failures::Work;
+use crate::base::sorted::SortedMap;
+use crate::base::sync::{Arc, Mutex, Weak, callback};
+use crate::base::time::CheckedTime;
 use crate::log::compact::{CompactOptions, CompactionReport};
 use crate::log::env::cleaner::{CHECK_PAUSE, CleanerWork};
 use crate::log::env::hooks::{Need, Scan};
 use crate::log::{Log, LogEnv, Purpose};
-use crate::sorted::SortedMap;
 use crate::store::Store;
 use crate::store::offset_files::OffsetFiles;
-use crate::sync::{Arc, Mutex, Weak, callback};
-use crate::time::CheckedTime;
 use crate::topic::{TopicInner, Topics};
 
 /// Kafka's `log.cleaner.dedupe.buffer.size`.

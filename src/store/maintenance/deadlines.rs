@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use crate::sorted::SortedMap;
+use crate::base::sorted::SortedMap;
 
 /// The default of `log.retention.check.interval.ms`.
 const INTERVAL: Duration = Duration::from_secs(300);

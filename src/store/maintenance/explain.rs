@@ -4,13 +4,13 @@ use std::fmt;
 use std::time::Duration;
 
 use super::retention::Cleaner;
-use crate::config::CleanupPolicy;
-use crate::error::{Error, Result};
+use crate::base::config::CleanupPolicy;
+use crate::base::error::{Error, Result};
+use crate::base::types::Offset;
 use crate::log::{AgeBasis, RetentionDecision, retried};
 use crate::store::Store;
 use crate::store::stats::{size, table};
 use crate::topic::TopicInner;
-use crate::types::Offset;
 
 /// The result of [`Store::explain_retention`]. `Display` prints it as a table.
 #[derive(Clone, Debug)]
@@ -108,7 +108,7 @@ fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
     for partition in 0..i32::try_from(topic.partitions()).unwrap_or(0) {
         let log = match topic.log(partition) {
             // This is a broker's topic, and the directory contains only some of its partitions.
-            Err(error) if matches!(error.kind(), crate::error::ErrorKind::UnknownPartition { .. }) => {
+            Err(error) if matches!(error.kind(), crate::base::error::ErrorKind::UnknownPartition { .. }) => {
                 continue;
             }
             log => log?,
@@ -253,9 +253,9 @@ fn civil_date(days: i64) -> (i64, i64, i64) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::TopicConfig;
+    use crate::base::config::TopicConfig;
+    use crate::base::types::Acks;
     use crate::topic::Record;
-    use crate::types::Acks;
 
     #[test]
     fn dates_follow_the_calendar() {

@@ -8,16 +8,16 @@ use std::time::Duration;
 
 use super::compaction::{Compacted, CompactionScheduler};
 use super::retention::{Attempt, Cleaner, partition_bytes, partitions};
-use crate::error::HeldSpace;
+use crate::base::error::HeldSpace;
+use crate::base::sorted::sort_by_key;
+use crate::base::sync::Arc;
+use crate::base::types::{Offset, TopicPartition};
 use crate::log::env::cleaner::CHECK_PAUSE;
 use crate::log::env::hooks::Need;
 use crate::log::retention::Held;
 use crate::log::{Log, Purpose, bytes_from};
-use crate::sorted::sort_by_key;
 use crate::store::space;
-use crate::sync::Arc;
 use crate::topic::TopicInner;
-use crate::types::{Offset, TopicPartition};
 
 /// After a failed attempt to free space, how long to wait before the next one.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);

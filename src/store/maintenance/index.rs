@@ -6,11 +6,11 @@
 use std::task::Wake;
 use std::time::Duration;
 
-use crate::error::{Result, each};
-use crate::failures::Work;
+use crate::base::error::{Result, each};
+use crate::base::failures::Work;
+use crate::base::sync::{Arc, Mutex, Notify, Rank, Waiters, Weak, callback};
 use crate::log::env::cleaner::CleanerWork;
 use crate::log::{Log, LogEnv};
-use crate::sync::{Arc, Mutex, Notify, Rank, Waiters, Weak, callback};
 use crate::topic::Topics;
 
 /// The polling interval while records are committed.

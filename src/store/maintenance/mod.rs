@@ -19,12 +19,12 @@ use std::time::{Duration, Instant};
 
 use super::offset_files::OffsetFiles;
 use super::{Maintenance, StoreInner, StoreOptions};
-use crate::error::{Result, each};
-use crate::failures::Work;
-use crate::group::{Groups, Positions};
+use crate::base::error::{Result, each};
+use crate::base::failures::Work;
+use crate::base::sync::{Arc, Mutex, TaskWaker};
+use crate::client::group::{Groups, Positions};
+use crate::client::producer::ProducerShared;
 use crate::log::{GroupPositions, Log, LogEnv};
-use crate::producer::ProducerShared;
-use crate::sync::{Arc, Mutex, TaskWaker};
 use crate::topic::Topics;
 use checks::Checker;
 use compaction::CompactionScheduler;
@@ -189,7 +189,12 @@ struct ProgramPositionsFirst {
 }
 
 impl GroupPositions for ProgramPositionsFirst {
-    fn position(&self, group: &str, topic: &str, partition: i32) -> Result<Option<crate::types::Offset>> {
+    fn position(
+        &self,
+        group: &str,
+        topic: &str,
+        partition: i32,
+    ) -> Result<Option<crate::base::types::Offset>> {
         match self.of_program.position(group, topic, partition)? {
             Some(position) => Ok(Some(position)),
             None => self.committed.position(group, topic, partition),

@@ -1,9 +1,9 @@
 //! Opens partitions again that a transient error has stopped.
 
-use crate::error::{Result, each};
-use crate::failures::{FailureSite, Work};
+use crate::base::error::{Result, each};
+use crate::base::failures::{FailureSite, Work};
+use crate::client::txn::STATE_TOPIC;
 use crate::store::StoreInner;
-use crate::txn::STATE_TOPIC;
 
 impl StoreInner {
     pub(super) fn reopen_partitions(&self) -> Result<()> {

@@ -6,12 +6,12 @@ use std::pin::pin;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
-use crate::config::{ConsumerConfig, ProducerConfig, TopicConfig};
-use crate::storage::{FaultKind, FaultOp, SimDisk};
+use crate::base::config::{ConsumerConfig, ProducerConfig, TopicConfig};
+use crate::base::time::ManualClock;
+use crate::base::types::Acks;
+use crate::disk::{FaultKind, FaultOp, SimDisk};
 use crate::store::{Maintenance, Store};
-use crate::time::ManualClock;
 use crate::topic::Record;
-use crate::types::Acks;
 
 const NOW_MS: u64 = 1_000_000;
 const SOON: Duration = Duration::from_millis(5);

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use crossbeam_channel::{Receiver, Sender, bounded};
 
 use super::{Job, RELEASE_INTERVAL, SlowWork};
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::sync::{Arc, Background, Mutex, Task, TaskQueue};
+use crate::base::time::{ClockWatch, sleep_for};
 use crate::log::LogEnv;
 use crate::store::StoreInner;
-use crate::sync::{Arc, Background, Mutex, Task, TaskQueue};
-use crate::time::{ClockWatch, sleep_for};
 
 /// How long the search for jobs pauses while some are running or about to be due.
 const TICK: Duration = Duration::from_millis(1);

@@ -16,10 +16,10 @@
 use std::path::Path;
 use std::str::Lines;
 
-use crate::error::Result;
-use crate::sorted::SortedMap;
-use crate::storage::{Storage, TextFile};
-use crate::types::Offset;
+use crate::base::error::Result;
+use crate::base::sorted::SortedMap;
+use crate::base::types::Offset;
+use crate::disk::{Storage, TextFile};
 
 pub(crate) const FILE_NAME: &str = "logstead-growth";
 pub(crate) const OLD_FILE_NAME: &str = "logstead-spread";

@@ -20,13 +20,13 @@ mod replaced;
 use super::TopicInner;
 use super::catalog::TopicId;
 use super::partitioner::{murmur2, partition_of_hash};
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::sorted::{SortedMap, sort};
+use crate::base::sync::Arc;
+use crate::base::types::{Offset, TopicName};
+use crate::disk::read_small;
 use crate::log::origin::is_of_ours_for_certain;
 use crate::log::{Log, LogEnv, RecordRef};
-use crate::sorted::{SortedMap, sort};
-use crate::storage::read_small;
-use crate::sync::Arc;
-use crate::types::{Offset, TopicName};
 use file::{Growth, GrowthFile, Placement};
 use promise::Promise;
 

@@ -11,11 +11,11 @@ use std::ops::Range;
 use std::path::Path;
 
 use super::{History, KeyPosition};
-use crate::config::IsolationLevel;
-use crate::error::{Error, Result};
+use crate::base::config::IsolationLevel;
+use crate::base::error::{Error, Result};
+use crate::base::types::Offset;
 use crate::log::compact::{CompactOptions, OffsetMap};
 use crate::log::{Cursor, CursorItem, Log, ReadOptions, RecordRef};
-use crate::types::Offset;
 
 /// The key map, the entries of the keys, and the collected offsets each get the memory limit divided by this.
 const MEMORY_PARTS: usize = 4;
@@ -98,7 +98,7 @@ impl<'k> NewerKeys<'k> {
     ) -> Result<Self, Interrupted> {
         // The memory limit is `map_bytes`, but at most an eighth of what the process may use. The map of keys, their
         // records and the collected offsets each get `bytes` of it.
-        let bytes = options.map_bytes.min(crate::sys::memory_share(8)) / MEMORY_PARTS;
+        let bytes = options.map_bytes.min(crate::base::sys::memory_share(8)) / MEMORY_PARTS;
         let records_max = (bytes / size_of::<NewerRecord>()).max(1);
         let mut keys = NewerKeys {
             history,

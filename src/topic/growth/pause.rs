@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::sync::{AtomicU32, Condvar, Mutex, Ordering, callback};
+use crate::base::sync::{AtomicU32, Condvar, Mutex, Ordering, callback};
 use crate::topic::TopicInner;
 
 /// How long senders wait at most for a growth. The limit prevents a deadlock: a growth calls delivery hooks, which may

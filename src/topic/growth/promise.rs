@@ -9,10 +9,10 @@ use std::path::PathBuf;
 
 use super::History;
 use super::file::{GrowthFile, Placement};
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
+use crate::base::types::Offset;
 use crate::log::{LogEnv, PlacementWatch};
-use crate::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
-use crate::types::Offset;
 
 pub(super) struct Promise {
     env: Arc<LogEnv>,

@@ -16,14 +16,14 @@ use std::time::{Duration, Instant};
 
 use super::newer::{Interrupted, MovedKeysSurvey, NewerKeys, ReplacedRecords};
 use super::{History, has_never_grown};
-use crate::config::IsolationLevel;
-use crate::error::{ErrorKind, Result};
+use crate::base::config::IsolationLevel;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::sorted::{SortedMap, sort};
+use crate::base::sync::{Arc, Mutex, Turn};
+use crate::base::types::Offset;
 use crate::log::compact::CompactOptions;
 use crate::log::{Log, sync_below};
-use crate::sorted::{SortedMap, sort};
-use crate::sync::{Arc, Mutex, Turn};
 use crate::topic::TopicInner;
-use crate::types::Offset;
 
 /// The limit of needed tombstones that are listed for a partition. Beyond it, all later tombstones are kept.
 const NEEDED_MAX: usize = 1 << 20;

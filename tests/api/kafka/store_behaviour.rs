@@ -1,5 +1,5 @@
 //! Test cases from Kafka that concern a whole store, by their numbers. Those for a single partition are in
-//! `src/log/tests.rs`.
+//! `src/log/tests/mod.rs`.
 
 use std::path::Path;
 use std::time::Duration;

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Reads and writes the records of an encrypted topic, by the format that src/encryption/mod.rs describes.
+"""Reads and writes the records of an encrypted topic, by the format that src/features/encryption/mod.rs describes.
 
     encryption_python.py read PASSPHRASE SALT TOPIC PARTITION FILE.log     prints the records
     encryption_python.py append PASSPHRASE SALT TOPIC PARTITION FILE.log   appends those of standard input

@@ -9,11 +9,11 @@
 //!   tombstones and the results of jobs.
 
 use super::Space;
-use crate::config::TopicConfig;
+use crate::base::config::TopicConfig;
+use crate::base::sync::{AtomicU64, Ordering};
 use crate::log::Log;
 use crate::log::sizes::queue_segment_bytes;
 use crate::log::space::StoreSpace;
-use crate::sync::{AtomicU64, Ordering};
 
 /// A queue is exempt only if this many of its segments fit besides its limit.
 const SEGMENTS_BEYOND_QUEUE: u64 = 2;

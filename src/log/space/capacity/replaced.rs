@@ -8,13 +8,13 @@
 use std::collections::HashMap;
 
 use super::Space;
-use crate::config::IsolationLevel;
-use crate::error::Result;
-use crate::limits::BATCH_HEADER_BYTES;
+use crate::base::config::IsolationLevel;
+use crate::base::error::Result;
+use crate::base::limits::BATCH_HEADER_BYTES;
+use crate::base::sorted::sort_by_key;
+use crate::base::types::Offset;
 use crate::log::env::hooks::Scan;
 use crate::log::{BatchRef, Cursor, CursorItem, Log, ReadOptions, Records, bytes_from};
-use crate::sorted::sort_by_key;
-use crate::types::Offset;
 
 /// The sizes of at most this many rows of a log are listed. If there are more, the smaller half is forgotten.
 const LISTED_MAX: usize = 4_096;

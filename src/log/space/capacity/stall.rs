@@ -5,10 +5,10 @@
 use std::time::Duration;
 
 use super::Space;
-use crate::error::{Error, ErrorKind, QueueHolder};
-use crate::failures::Work;
+use crate::base::error::{Error, ErrorKind, QueueHolder};
+use crate::base::failures::Work;
+use crate::base::sync::Ordering;
 use crate::log::retention::Held;
-use crate::sync::Ordering;
 
 const STALL_TIME: Duration = Duration::from_secs(10);
 

@@ -11,10 +11,10 @@ use std::task::Waker;
 use std::time::{Duration, Instant};
 
 use super::{Shortage, Space};
-use crate::error::Result;
+use crate::base::error::Result;
+use crate::base::sync::{Arc, AtomicBool, AtomicU64, Mutex, Notify, OnceLock, Ordering};
 use crate::log::Log;
 use crate::log::env::hooks::Need;
-use crate::sync::{Arc, AtomicBool, AtomicU64, Mutex, Notify, OnceLock, Ordering};
 
 /// How often a sender retries without being woken. That also detects a stalled queue.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);

@@ -9,8 +9,8 @@
 use std::path::{Path, PathBuf};
 
 use super::{DiskSpace, Limit};
-use crate::error::{Error, ErrorKind, HeldSpace};
-use crate::sync::{AtomicBool, AtomicU64, Mutex, Ordering};
+use crate::base::error::{Error, ErrorKind, HeldSpace};
+use crate::base::sync::{AtomicBool, AtomicU64, Mutex, Ordering};
 
 /// The headroom is the records and the free space together, divided by this.
 const PARTS: u64 = 6;

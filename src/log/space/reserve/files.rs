@@ -7,9 +7,9 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use crate::error::Result;
-use crate::storage::{File, Open, Storage, remove_if_exists};
-use crate::sync::Arc;
+use crate::base::error::Result;
+use crate::base::sync::Arc;
+use crate::disk::{File, Open, Storage, remove_if_exists};
 
 const FILE_NAME: &str = "logstead-reserve";
 

@@ -10,16 +10,16 @@
 //!   records in the cut, or has no marker there.
 
 use super::{Cut, partitions, usable};
-use crate::error::{Error, ErrorKind, Result};
-use crate::group::OFFSETS_TOPIC;
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sorted::{SortedMap, SortedSet, sort_by_key};
+use crate::base::sync::Arc;
+use crate::client::group::OFFSETS_TOPIC;
+use crate::client::txn::STATE_TOPIC;
 use crate::log::offset_files::{LOG_STARTS, Offsets, read_offsets};
 use crate::log::{Log, LogSnapshot};
-use crate::sorted::{SortedMap, SortedSet, sort_by_key};
 use crate::store::checkpoint::Checkpointer;
 use crate::store::{journal, open};
-use crate::sync::Arc;
 use crate::topic::TopicInner;
-use crate::txn::STATE_TOPIC;
 
 /// How often the partitions are opened again because the writer has changed them meanwhile.
 const ATTEMPTS: u32 = 100;

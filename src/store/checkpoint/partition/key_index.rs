@@ -3,9 +3,9 @@
 use std::path::Path;
 
 use super::{Names, PartitionCopy};
-use crate::error::Result;
-use crate::key_index::{Run, range_of};
-use crate::storage::{Entry, Open, copy_range};
+use crate::base::error::Result;
+use crate::disk::{Entry, Open, copy_range};
+use crate::format::key_runs::{Run, range_of};
 
 impl PartitionCopy<'_, '_> {
     /// Brings the key index files in the checkpoint up to date with `in_source`, the files of the store's partition.

@@ -3,15 +3,15 @@
 use std::path::Path;
 
 use super::Names;
-use crate::error::{Error, Result};
+use crate::base::error::{Error, Result};
+use crate::base::sorted::sort_by_key;
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::disk::{Entry, Open, Storage};
+use crate::format::segment::name::{self, SegmentFile};
+use crate::format::segment::{IndexBytes, Segment};
 use crate::log::LogSnapshot;
-use crate::segment::name::{self, SegmentFile};
-use crate::segment::{IndexBytes, Segment};
-use crate::sorted::sort_by_key;
-use crate::storage::{Entry, Open, Storage};
 use crate::store::checkpoint::marker::Tail;
-use crate::sync::Arc;
-use crate::types::Offset;
 
 /// How many bytes at the end of a copied segment are compared with the source before it is extended.
 const COMPARED_BYTES: u64 = 4_096;

@@ -99,7 +99,7 @@ fn check(random: &mut Random, place: Place) {
                 let sentence =
                     "A record that is later than the grace period finds only the partners that have not";
                 assert!(!is_in_time, "a pair within the grace period is missing");
-                assert!(is_stated(include_str!("../../../../src/stream/stream_join.rs"), sentence));
+                assert!(is_stated(include_str!("../../../../src/features/stream/stream_join.rs"), sentence));
             }
             if let Some(late) = rig.late() {
                 let is_counted = late > std::mem::replace(&mut late_before, late);

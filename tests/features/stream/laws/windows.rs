@@ -171,7 +171,7 @@ impl Judge {
         if numbers.iter().any(|number| self.late.contains(number)) {
             let sentence = "A window that a later record defines includes it nevertheless.";
             assert!(windows.shape == Shape::Sliding, "a late record is in a result");
-            assert!(is_stated(include_str!("../../../../src/stream/windows.rs"), sentence));
+            assert!(is_stated(include_str!("../../../../src/features/stream/windows.rs"), sentence));
         }
     }
 
@@ -200,7 +200,7 @@ impl Judge {
             let sentence =
                 "can begin or extend a session that is near a closed one of its key, or overlaps it";
             assert!(self.is_any_beyond_grace, "two sessions are within the gap");
-            assert!(is_stated(include_str!("../../../../src/stream/session.rs"), sentence));
+            assert!(is_stated(include_str!("../../../../src/features/stream/session.rs"), sentence));
         }
     }
 

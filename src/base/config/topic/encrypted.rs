@@ -1,0 +1,78 @@
+//! `logstead.encrypted`: a topic whose values and headers are encrypted.
+
+use super::TopicConfig;
+use crate::base::config::check;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::types::Durability;
+use crate::base::types::TopicRole;
+
+pub(super) const ENCRYPTED: &str = "logstead.encrypted";
+
+impl TopicConfig {
+    /// The topic of `PassphraseKey`.
+    pub(crate) const PASSPHRASE_TOPIC: &str = TopicRole::PassphraseKey.text();
+    /// The topic of `SubjectKeys`, which is encrypted.
+    pub(crate) const SUBJECTS_TOPIC: &str = TopicRole::SubjectKeys.text();
+
+    /// `logstead.encrypted`: the topic stores the values and the headers of its records encrypted, with keys from
+    /// [`StoreOptions::keyring`](crate::StoreOptions::keyring). Keys of records, offsets and timestamps stay readable.
+    /// This can only be set when the topic is created. Default: off.
+    ///
+    /// A store without a keyring can neither write to such a topic nor read from it.
+    /// [`guide::encryption`](crate::guide::encryption) says what this protects against.
+    ///
+    /// ```
+    /// use logstead::encryption::Key;
+    /// use logstead::{Acks, Record, Store, TopicConfig};
+    ///
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// let store = Store::options().keyring(Key::random()?).open(dir.path())?;
+    /// let topic = store.create_topic("patients", TopicConfig::default().encrypted())?;
+    /// topic.partition(0)?.append([Record::to(&topic).key("4711").value("allergic to nuts")], None, Acks::All)?;
+    /// assert_eq!(topic.partition(0)?.get(0)?.unwrap().record().value(), Some(b"allergic to nuts".as_slice()));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    #[doc(alias = "logstead.encrypted")]
+    #[cfg(feature = "encryption")]
+    #[must_use]
+    pub fn encrypted(self) -> Self {
+        self.encrypted_if(true)
+    }
+
+    /// Sets whether the topic is encrypted. A topic that is derived from another one takes this from its source.
+    #[cfg(any(feature = "encryption", feature = "events", feature = "stream"))]
+    pub(crate) fn encrypted_if(mut self, encrypted: bool) -> Self {
+        self.encrypted = encrypted;
+        if encrypted { self.name(ENCRYPTED) } else { self }
+    }
+
+    /// Returns an error if the settings of a topic change from `before` to these, and encryption would be switched on
+    /// or off.
+    pub(crate) fn check_stays_encrypted(&self, before: &TopicConfig) -> Result<()> {
+        let why = "it can only be set when the topic is created; copy the records to another topic";
+        check(self.encrypted == before.encrypted, ENCRYPTED, self.encrypted, why)
+    }
+
+    /// Returns an error if the topic with this name stores encryption keys, and could lose them with these settings.
+    pub(crate) fn check_keeps_keys(&self, topic: &str) -> Result<()> {
+        let keeps_all = self.has_no_retention() && self.durability == Durability::Disk;
+        // The records of a passphrase have no key, so compaction would remove them.
+        let is_safe = keeps_all && !(self.cleanup.compact && topic == Self::PASSPHRASE_TOPIC);
+        if is_safe { Ok(()) } else { self.check_has_no_keys(topic) }
+    }
+
+    /// Returns an error if the topic with this name and these settings stores the encryption keys of other topics.
+    pub(crate) fn check_has_no_keys(&self, topic: &str) -> Result<()> {
+        if topic == Self::PASSPHRASE_TOPIC || topic == Self::SUBJECTS_TOPIC && self.encrypted {
+            let why = "it has keys without which encrypted records cannot be read, and could lose them by this; \
+                       leave its records, retention, cleanup.policy and durability as they are";
+            return Err(ErrorKind::InvalidTopic { topic: topic.to_owned(), why }.into());
+        }
+        Ok(())
+    }
+
+    /// Returns the property if it is on. Other topics do not store it, so that older versions can open their stores.
+    pub(super) fn encrypted_property(&self) -> Option<(&'static str, String)> {
+        if self.encrypted { Some((ENCRYPTED, true.to_string())) } else { None }
+    }
+}

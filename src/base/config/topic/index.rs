@@ -1,0 +1,162 @@
+//! The settings of a topic's index by keys and headers.
+
+use super::TopicConfig;
+use crate::base::config::{check, parse, parse_bool};
+use crate::base::error::Result;
+use crate::base::sorted::sort;
+
+/// The keys and headers by which records are indexed.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct IndexedBy {
+    pub(crate) keys: bool,
+    pub(crate) headers: Vec<String>,
+    /// The former numbers of partitions, which earlier versions of this crate recorded when the topic grew. Only
+    /// `topic::growth` reads them.
+    pub(crate) earlier_partitions: Vec<u32>,
+}
+
+const KEYS: &str = "logstead.index.keys";
+const HEADERS: &str = "logstead.index.headers";
+const EARLIER_PARTITIONS: &str = "logstead.index.earlier.partitions";
+
+/// The largest number of indexed headers. Each of them costs time for each record.
+const HEADERS_MAX: usize = 16;
+
+impl TopicConfig {
+    /// `logstead.index.keys`: whether records can be found by their keys, with
+    /// [`Partition::last_of`](crate::Partition::last_of) and [`Partition::of_key`](crate::Partition::of_key).
+    /// Default `false`. [`guide::keys`](crate::guide::keys) explains what the index costs.
+    ///
+    /// ```
+    /// use logstead::{Acks, Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// let topic = store.create_topic("carts", TopicConfig::default().index_keys(true))?;
+    /// topic.partition(0)?.append([Record::to(&topic).key("cart-1").value("2 apples")], None, Acks::All)?;
+    /// assert_eq!(topic.last_of("cart-1")?.unwrap().record().value(), Some(b"2 apples".as_slice()));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    #[doc(alias = "logstead.index.keys")]
+    #[must_use]
+    pub fn index_keys(mut self, index: bool) -> Self {
+        self.index.keys = index;
+        self.name(KEYS)
+    }
+
+    /// `logstead.index.headers`: the names of headers by whose values records can be found, with
+    /// [`Partition::of_header`](crate::Partition::of_header). At most 16. Default: none.
+    #[doc(alias = "logstead.index.headers")]
+    #[must_use]
+    pub fn index_headers<'h>(mut self, names: impl IntoIterator<Item = &'h str>) -> Self {
+        self.index.headers = names.into_iter().map(str::to_owned).collect();
+        sort(&mut self.index.headers);
+        self.index.headers.dedup();
+        self.name(HEADERS)
+    }
+
+    /// Returns the properties that are saved in the catalog. Those of an index are left out if there is none, so
+    /// that earlier versions can open the store.
+    pub(crate) fn saved_properties(&self) -> Vec<(&'static str, String)> {
+        let mut properties = self.values();
+        if !self.index.is_on() {
+            properties.retain(|(name, _)| ![KEYS, HEADERS, EARLIER_PARTITIONS].contains(name));
+        }
+        properties
+    }
+}
+
+impl IndexedBy {
+    /// Whether there is an index at all.
+    pub(crate) fn is_on(&self) -> bool {
+        self.keys || !self.headers.is_empty()
+    }
+
+    /// Returns a checksum of these settings. It detects an index that was built for other settings.
+    pub(crate) fn checksum(&self) -> u32 {
+        // Names cannot contain a comma.
+        crc32c::crc32c(format!("{},{}", self.keys, self.headers.join(",")).as_bytes())
+    }
+
+    pub(super) fn properties(&self) -> Vec<(&'static str, String)> {
+        let mut properties = vec![(KEYS, self.keys.to_string()), (HEADERS, self.headers.join(","))];
+        if !self.earlier_partitions.is_empty() {
+            let earlier: Vec<String> = self.earlier_partitions.iter().map(u32::to_string).collect();
+            properties.push((EARLIER_PARTITIONS, earlier.join(",")));
+        }
+        properties
+    }
+
+    /// Sets the property `name` and returns `true` if it is a setting of the index. Returns `false` for any other name.
+    pub(super) fn set(&mut self, name: &str, value: &str) -> Result<bool> {
+        let parts = || value.split(',').map(str::trim).filter(|part| !part.is_empty());
+        match name {
+            KEYS => self.keys = parse_bool(KEYS, value)?,
+            HEADERS => {
+                self.headers = parts().map(str::to_owned).collect();
+                sort(&mut self.headers);
+                self.headers.dedup();
+            }
+            EARLIER_PARTITIONS => {
+                let numbers: Result<Vec<u32>> = parts().map(|part| parse(EARLIER_PARTITIONS, part)).collect();
+                self.earlier_partitions = numbers?;
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    pub(super) fn validate(&self) -> Result<()> {
+        for name in &self.headers {
+            // The names are saved as a comma-separated list in one line of the catalog.
+            let is_plain = |c: char| !c.is_whitespace() && !c.is_control() && c != ',';
+            let is_valid = (1..=249).contains(&name.len()) && name.chars().all(is_plain);
+            let why = "it must have 1 to 249 bytes, and no spaces, commas or control characters";
+            check(is_valid, HEADERS, name, why)?;
+        }
+        let count = self.headers.len();
+        check(count <= HEADERS_MAX, HEADERS, count, "there can be at most 16 names")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn settings_are_saved_only_if_they_are_used() {
+        let names = |config: &TopicConfig| {
+            let names = config.saved_properties().into_iter().map(|(name, _)| name);
+            names.filter(|name| name.starts_with("logstead.index")).collect::<Vec<_>>()
+        };
+        assert!(names(&TopicConfig::default()).is_empty());
+        assert!(names(&TopicConfig::default().index_keys(false).index_headers([])).is_empty());
+        let config = TopicConfig::default().index_keys(true).index_headers(["type", "tag", "tag"]);
+        assert_eq!(names(&config), [KEYS, HEADERS]);
+        let mut read = TopicConfig::default();
+        for (name, value) in config.saved_properties() {
+            read.set(name, &value).unwrap();
+        }
+        assert_eq!(read, config);
+    }
+
+    #[test]
+    fn header_names_must_fit_into_the_catalog() {
+        for bad in ["", "a b", "a,b", "a\n", &"x".repeat(250)] {
+            assert!(TopicConfig::default().index_headers([bad]).validate().is_err(), "{bad:?}");
+        }
+        let names: Vec<String> = (0..17).map(|i| i.to_string()).collect();
+        let config = |count| TopicConfig::default().index_headers(names[..count].iter().map(String::as_str));
+        config(16).validate().unwrap();
+        assert!(config(17).validate().is_err());
+    }
+
+    #[test]
+    fn the_checksum_depends_on_what_is_indexed_and_not_on_its_order() {
+        let sum = |keys, names: &[&'static str]| {
+            TopicConfig::default().index_keys(keys).index_headers(names.iter().copied()).index.checksum()
+        };
+        assert_eq!(sum(true, &["a", "b"]), sum(true, &["b", "a"]));
+        assert_ne!(sum(true, &["a"]), sum(false, &["a"]));
+        assert_ne!(sum(true, &["a"]), sum(true, &["a", "b"]));
+    }
+}

@@ -1,0 +1,269 @@
+//! The settings of retention: how long a topic keeps its records.
+
+use std::time::Duration;
+
+use super::TopicConfig;
+use crate::base::config::{check, invalid, parse, to_ms};
+use crate::base::error::Result;
+use crate::base::types::TopicName;
+
+/// The settings that decide when old segments are deleted, if `cleanup.policy` contains `delete`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Retention {
+    /// `None` means no limit.
+    pub(crate) ms: Option<u64>,
+    pub(crate) bytes: Option<u64>,
+    pub(crate) file_delete_delay_ms: u64,
+    pub(crate) hold: Hold,
+    /// The size at which a queue refuses records.
+    pub(crate) queue_bytes: Option<u64>,
+}
+
+/// The groups for which unread records are kept longer, and the limits of that.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Hold {
+    pub(crate) groups: Vec<String>,
+    pub(crate) max_bytes: Option<u64>,
+    pub(crate) max_ms: Option<u64>,
+}
+
+impl Default for Retention {
+    fn default() -> Self {
+        Retention {
+            ms: Some(TopicConfig::WEEK_MS),
+            bytes: None,
+            // Kafka waits 60 s so that readers can finish with a file. Here readers keep deleted files open.
+            file_delete_delay_ms: 0,
+            hold: Hold::default(),
+            queue_bytes: None,
+        }
+    }
+}
+
+const MS: &str = "retention.ms";
+const BYTES: &str = "retention.bytes";
+const FILE_DELETE_DELAY_MS: &str = "file.delete.delay.ms";
+const HOLD_GROUPS: &str = "logstead.hold.groups";
+pub(super) const HOLD_MAX_BYTES: &str = "logstead.hold.max.bytes";
+pub(super) const HOLD_MAX_MS: &str = "logstead.hold.max.ms";
+
+impl TopicConfig {
+    /// `retention.ms`: a segment is deleted when its newest record is older than this. `None`, or -1 as a property,
+    /// means no limit. Default 7 days. A topic whose stored settings lack this one, such as a broker's topic, has no
+    /// limit. A warning is logged if a topic is created with the default, without this call.
+    ///
+    /// A record with an old timestamp counts as old as soon as it is written. The first batch that arrives older than
+    /// this limit is logged as a warning. [`guide::retention`] explains how the age is determined.
+    ///
+    /// A record can stay longer by the time for which a segment is written: a quarter of this setting, or `segment.ms`
+    /// if that differs from its default of 7 days. With `compact,delete`, add another quarter. Records that are old
+    /// when they arrive stay for 30 seconds after the last write to their segment, and so do the earlier records of
+    /// that segment. If the program ends sooner, a later run deletes them. After you lower the limit, the start of the
+    /// log moves through a longer segment, whose file stays until its last record is deleted.
+    ///
+    /// If no record of a segment has a timestamp, or one is more than an hour ahead, the time of the file counts. If
+    /// that is in the future too, the time of a later segment counts, or that at which the store was opened. Once the
+    /// clock has come within an hour of such a timestamp, it counts again. With wrong timestamps a segment can stay
+    /// active for twice the usual time, because after a restart its beginning can only be estimated.
+    ///
+    /// [`guide::retention`]: crate::guide::retention
+    #[doc(alias = "retention.ms")]
+    #[must_use]
+    pub fn retention(self, duration: impl Into<Option<Duration>>) -> Self {
+        self.retention_ms(duration.into().map(to_ms))
+    }
+
+    /// Like [`retention`](Self::retention), in milliseconds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn retention_ms(mut self, ms: impl Into<Option<u64>>) -> Self {
+        self.retention.ms = ms.into().map(within_range);
+        self.name(MS)
+    }
+
+    /// `retention.bytes`: the oldest segments of a partition are deleted as long as at least this much
+    /// remains. `None`, or -1 as a property, means no limit. Default `None`.
+    ///
+    /// ```
+    /// # use logstead::TopicConfig;
+    /// // Each partition keeps about its last gigabyte, however old that is.
+    /// let config = TopicConfig::keep_all().retention_bytes(1_000_000_000);
+    /// ```
+    #[doc(alias = "retention.bytes")]
+    #[must_use]
+    pub fn retention_bytes(mut self, bytes: impl Into<Option<u64>>) -> Self {
+        self.retention.bytes = bytes.into().map(within_range);
+        self.name(BYTES)
+    }
+
+    /// `file.delete.delay.ms`: how long the files of a deleted segment are kept under another name (with
+    /// Kafka's suffix `.deleted`). Default 0, because readers in this process can finish reading deleted
+    /// files. Kafka's default is one minute. Set a delay if other programs, such as a backup, read the files.
+    #[doc(alias = "file.delete.delay.ms")]
+    #[must_use]
+    pub fn file_delete_delay(self, duration: Duration) -> Self {
+        self.file_delete_delay_ms(to_ms(duration))
+    }
+
+    /// Like [`file_delete_delay`](Self::file_delete_delay), in milliseconds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn file_delete_delay_ms(mut self, ms: u64) -> Self {
+        self.retention.file_delete_delay_ms = ms;
+        self.name(FILE_DELETE_DELAY_MS)
+    }
+
+    /// `logstead.hold.groups`: retention keeps records that one of these groups has not read, beyond the other limits.
+    /// This is called a *hold*. So that a group that has stopped cannot fill the disk, it needs a limit of its own:
+    /// [`TopicConfig::hold_max_bytes`], [`TopicConfig::hold_max`] or both, or that of [`TopicConfig::queue_for`].
+    /// Default: none.
+    ///
+    /// A group that has never committed an offset has read nothing, and begins at the first record unless
+    /// `auto.offset.reset` is set. The offsets of these groups in the topic do not expire.
+    /// [`Store::delete_records`](crate::Store::delete_records) ignores this setting.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// // Keep records for a day, and up to 1 GB of older ones that billing has not read.
+    /// let day = Duration::from_secs(24 * 60 * 60);
+    /// let config = TopicConfig::default().retention(day).hold_for(["billing"]).hold_max_bytes(1_000_000_000);
+    /// store.create_topic("orders", config)?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    #[doc(alias = "logstead.hold.groups")]
+    #[must_use]
+    pub fn hold_for<'g>(mut self, groups: impl IntoIterator<Item = &'g str>) -> Self {
+        self.retention.hold.groups = groups.into_iter().map(str::to_owned).collect();
+        self.name(HOLD_GROUPS)
+    }
+
+    /// `logstead.hold.max.bytes`: how much of the end of each partition is kept for the groups at most.
+    /// Default: no limit.
+    #[doc(alias = "logstead.hold.max.bytes")]
+    #[must_use]
+    pub fn hold_max_bytes(mut self, bytes: impl Into<Option<u64>>) -> Self {
+        self.retention.hold.max_bytes = bytes.into().map(within_range);
+        self.name(HOLD_MAX_BYTES)
+    }
+
+    /// `logstead.hold.max.ms`: a segment whose newest record is older than this is not kept for the groups.
+    /// Default: no limit.
+    #[doc(alias = "logstead.hold.max.ms")]
+    #[must_use]
+    pub fn hold_max(self, duration: impl Into<Option<Duration>>) -> Self {
+        self.hold_max_ms(duration.into().map(to_ms))
+    }
+
+    /// Like [`hold_max`](Self::hold_max), in milliseconds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn hold_max_ms(mut self, ms: impl Into<Option<u64>>) -> Self {
+        self.retention.hold.max_ms = ms.into().map(within_range);
+        self.name(HOLD_MAX_MS)
+    }
+}
+
+impl Retention {
+    pub(super) fn properties(&self) -> Vec<(&'static str, String)> {
+        let limit = |limit: Option<u64>| limit.map_or("-1".to_owned(), |limit| limit.to_string());
+        vec![
+            (MS, limit(self.ms)),
+            (BYTES, limit(self.bytes)),
+            (FILE_DELETE_DELAY_MS, self.file_delete_delay_ms.to_string()),
+            (HOLD_GROUPS, self.hold.groups.join(",")),
+            (HOLD_MAX_BYTES, limit(self.hold.max_bytes)),
+            (HOLD_MAX_MS, limit(self.hold.max_ms)),
+        ]
+    }
+
+    /// Sets the property `name` and returns `true` if it is a setting of retention. Returns `false` for any other name.
+    pub(super) fn set(&mut self, name: &str, value: &str) -> Result<bool> {
+        match name {
+            MS => self.ms = parse_limit(MS, value)?,
+            BYTES => self.bytes = parse_limit(BYTES, value)?,
+            FILE_DELETE_DELAY_MS => self.file_delete_delay_ms = parse(FILE_DELETE_DELAY_MS, value)?,
+            HOLD_GROUPS => {
+                let names = value.split(',').map(str::trim).filter(|name| !name.is_empty());
+                self.hold.groups = names.map(str::to_owned).collect();
+            }
+            HOLD_MAX_BYTES => self.hold.max_bytes = parse_limit(HOLD_MAX_BYTES, value)?,
+            HOLD_MAX_MS => self.hold.max_ms = parse_limit(HOLD_MAX_MS, value)?,
+            TopicConfig::QUEUE_MAX_BYTES => {
+                self.queue_bytes = parse_limit(TopicConfig::QUEUE_MAX_BYTES, value)?
+            }
+            _ => return Ok(false),
+        }
+        Ok(true)
+    }
+
+    pub(super) fn validate_groups(&self) -> Result<()> {
+        for group in &self.hold.groups {
+            // The names are saved as a comma-separated list in one line of the catalog.
+            let is_valid = TopicName::new(group).is_ok();
+            check(is_valid, HOLD_GROUPS, group, "it must have 1 to 249 letters, digits, '.', '_' and '-'")?;
+        }
+        Ok(())
+    }
+
+    /// Checks the names of the hold's groups, and that a hold has a limit.
+    pub(super) fn validate(&self) -> Result<()> {
+        self.validate_groups()?;
+        let Hold { groups, max_bytes, max_ms } = &self.hold;
+        let bounded =
+            groups.is_empty() || max_bytes.is_some() || max_ms.is_some() || self.queue_bytes.is_some();
+        check(
+            bounded,
+            HOLD_GROUPS,
+            groups.join(","),
+            "a hold needs a limit: set logstead.hold.max.bytes or \
+             logstead.hold.max.ms",
+        )
+    }
+}
+
+/// Parses a limit. -1 is Kafka's notation for "no limit", and gives `None`.
+fn parse_limit(name: &'static str, value: &str) -> Result<Option<u64>> {
+    match parse::<i128>(name, value)? {
+        -1 => Ok(None),
+        limit => match u64::try_from(limit) {
+            Ok(limit) => Ok(Some(within_range(limit))),
+            Err(_) => Err(invalid(name, value, "it must be at least 0, or -1 for no limit")),
+        },
+    }
+}
+
+/// Clamps a limit to `i64::MAX`, the largest that Kafka can read. No topic reaches that size or age.
+pub(super) fn within_range(limit: u64) -> u64 {
+    limit.min(i64::MAX.unsigned_abs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_limit_that_an_earlier_version_has_saved_beyond_kafkas_range_is_read() {
+        assert_eq!(parse_limit(MS, &u64::MAX.to_string()).unwrap(), Some(i64::MAX.unsigned_abs()));
+    }
+
+    #[test]
+    fn minus_one_means_no_limit_as_in_kafka() {
+        let config =
+            TopicConfig::from_properties([("retention.ms", "-1"), ("retention.bytes", "7")]).unwrap();
+        assert_eq!(config, TopicConfig::default().retention_ms(None).retention_bytes(7));
+        assert_eq!(TopicConfig::default().retention.ms, Some(7 * 24 * 3_600_000));
+        assert!(TopicConfig::from_properties([("retention.ms", "-2")]).is_err());
+    }
+
+    #[test]
+    fn a_hold_needs_a_limit_and_valid_group_names() {
+        let held = TopicConfig::default().hold_for(["billing", "audit"]);
+        assert!(held.validate().is_err());
+        held.clone().hold_max_ms(1).validate().unwrap();
+        held.hold_max_bytes(1).validate().unwrap();
+        assert!(TopicConfig::default().hold_for(["a b"]).hold_max_ms(1).validate().is_err());
+        assert!(TopicConfig::default().hold_for(["a,b"]).hold_max_ms(1).validate().is_err());
+    }
+}

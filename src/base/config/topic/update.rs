@@ -1,0 +1,167 @@
+//! Changes the settings that a configuration names, and no others.
+
+use super::TopicConfig;
+use crate::base::config::{check, each_once, unknown};
+use crate::base::error::Result;
+use crate::base::sorted::sort;
+
+/// One setting of a configuration, in the form in which it is passed to another process.
+#[derive(Debug)]
+pub(crate) struct Setting {
+    pub(crate) name: String,
+    pub(crate) value: String,
+    /// The program has set or unset it, so an update applies it.
+    pub(crate) is_named: bool,
+    /// The program has set it: see [`TopicConfig::is_set`].
+    pub(crate) is_set: bool,
+}
+
+impl TopicConfig {
+    /// Returns the setting with this name to its default, so that [`TopicConfig::is_set`] is false for it.
+    /// [`Store::update_topic`](crate::Store::update_topic) then does the same in the topic.
+    ///
+    /// The default of `retention.ms` is 7 days. To keep records forever, use `retention(None)`.
+    ///
+    /// ```
+    /// use logstead::{Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// let topic = store.create_topic("t", TopicConfig::keep_all().segment_bytes(1 << 20))?;
+    /// store.update_topic("t", TopicConfig::default().unset("segment.bytes")?)?;
+    /// assert_eq!(topic.config(), TopicConfig::keep_all());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) if there is no such setting.
+    pub fn unset(mut self, name: &str) -> Result<Self> {
+        let defaults = TopicConfig::default().every_property();
+        let (name, value) =
+            defaults.into_iter().find(|(known, _)| *known == name).ok_or_else(|| unknown(name))?;
+        self.set(name, &value)?;
+        self.named.set.remove(name);
+        self.named.compared.insert(name);
+        Ok(self)
+    }
+
+    /// Like [`TopicConfig::from_properties`], but without validation, because the values may be valid only together
+    /// with the other settings of a topic.
+    pub(crate) fn from_changes<'a>(properties: impl IntoIterator<Item = (&'a str, &'a str)>) -> Result<Self> {
+        let mut config = TopicConfig::default();
+        each_once(properties, |name, value| {
+            config.set(name, value)?;
+            // Record that the program has set this property explicitly.
+            config.name_property(name);
+            Ok(())
+        })?;
+        // An append-only topic does not get the default `retention.ms`.
+        config.clear_default_retention();
+        Ok(config)
+    }
+
+    /// Returns a copy of these settings in which those that `changes` has set or unset have their new values. An event
+    /// store keeps the settings that it needs to be opened.
+    pub(crate) fn updated(&self, changes: &TopicConfig) -> Result<TopicConfig> {
+        // Validate the lists first: they are copied as text, where a name with a comma would become two names.
+        changes.retention.validate_groups()?;
+        changes.index.validate()?;
+        let mut new = self.clone();
+        for (name, value) in changes.every_property() {
+            if changes.named.compared.contains(name) {
+                new.set(name, &value)?;
+                if changes.named.set.contains(name) {
+                    new.named.set.insert(name);
+                } else {
+                    new.named.set.remove(name);
+                }
+            }
+        }
+        // As in a new append-only topic, the default retention does not apply.
+        if new.append_only && !new.is_set("retention.ms") {
+            new.retention.ms = None;
+        }
+        let keeps_limit_unasked =
+            new.deletes_read_records() && !changes.named.compared.contains("retention.bytes");
+        if self.deletes_read_records() && keeps_limit_unasked {
+            let why = "the topic is a buffer or a queue, whose retention.bytes=0 would still delete each record once it \
+                       is read; name retention.bytes too";
+            let value = new.retention.ms.map_or_else(|| "-1".to_owned(), |ms| ms.to_string());
+            check(new.retention.ms == self.retention.ms, "retention.ms", value, why)?;
+        }
+        if self.is_event_store() && self.partitions == 1 {
+            new.keep_event_store_settings()?;
+        }
+        Ok(new)
+    }
+
+    /// Keeps an event store usable after an update of its settings, which `self` already contains. Refuses more than
+    /// one partition and the removal of the index by key. Restores the index of the header `tag` if the update has
+    /// dropped it.
+    fn keep_event_store_settings(&mut self) -> Result<()> {
+        let why = "the topic is an event store, which could not be opened any more";
+        check(self.partitions == 1, "num.partitions", self.partitions, why)?;
+        check(self.index.keys, "logstead.index.keys", false, why)?;
+        // A program lists only its own headers, as for `Events::open_with`, so an update can have dropped `tag` from
+        // the indexed headers. `is_event_store` is false then, because it requires that index.
+        if !self.is_event_store() {
+            self.index.headers.push("tag".to_owned());
+            sort(&mut self.index.headers);
+            self.index.headers.dedup();
+        }
+        Ok(())
+    }
+
+    /// Returns the settings from which [`TopicConfig::from_settings`] rebuilds this configuration in another process:
+    /// those that the program has set or unset, and those that differ from their defaults.
+    pub(crate) fn to_settings(&self) -> Result<Vec<Setting>> {
+        // The lists are passed as text, where a name with a comma would become two names.
+        self.retention.validate_groups()?;
+        self.index.validate()?;
+        let defaults = TopicConfig::default().every_property();
+        let mut properties = self.every_property();
+        properties.retain(|property @ (name, _)| {
+            self.named.compared.contains(name) || !defaults.contains(property)
+        });
+        let setting = |(name, value): (&'static str, String)| Setting {
+            name: name.to_owned(),
+            value,
+            is_named: self.named.compared.contains(name),
+            is_set: self.named.set.contains(name),
+        };
+        Ok(properties.into_iter().map(setting).collect())
+    }
+
+    /// Rebuilds a configuration from the result of [`TopicConfig::to_settings`].
+    pub(crate) fn from_settings(settings: &[Setting]) -> Result<TopicConfig> {
+        let mut config = TopicConfig::default();
+        let all_properties = config.every_property();
+        for Setting { name, value, is_named, is_set } in settings {
+            // Look the name up to get it as a `&'static str`.
+            let (name, _) =
+                all_properties.iter().find(|(known, _)| known == name).ok_or_else(|| unknown(name))?;
+            config.set(name, value)?;
+            if *is_named {
+                config.named.compared.insert(*name);
+            }
+            if *is_set {
+                config.named.set.insert(*name);
+            }
+        }
+        Ok(config)
+    }
+
+    /// Returns all properties, including the optional ones that [`TopicConfig::properties`] omits while they are off.
+    pub(crate) fn every_property(&self) -> Vec<(&'static str, String)> {
+        let mut properties = self.values();
+        for name in [super::append_only::APPEND_ONLY, super::encrypted::ENCRYPTED] {
+            let is_omitted = properties.iter().all(|(listed, _)| *listed != name);
+            if is_omitted {
+                properties.push((name, false.to_string()));
+            }
+        }
+        if self.retention.queue_bytes.is_none() {
+            properties.push((Self::QUEUE_MAX_BYTES, "-1".to_owned()));
+        }
+        properties
+    }
+}

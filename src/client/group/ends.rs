@@ -1,0 +1,263 @@
+//! Moves committed offsets back that are beyond the end of their partition, because the group would skip the records
+//! that are written there next.
+//!
+//! This happens when a partition loses records that a group has read: in a crash, if its topic uses
+//! `PageCache`, or when its files were restored from a copy that is older than the committed offsets.
+//!
+//! Invariants:
+//! - Each partition is compared with the committed offsets when its log is opened, however the store was
+//!   closed. The comparison uses the end that was found then, and happens before any other code can append
+//!   (`log::opened`).
+//! - Each end is compared once, although several threads may start to do it. A second comparison could move back
+//!   an offset that was committed for newer records.
+//! - An offset beyond that end is set to that end, durably. As long as this cannot be written, for example on
+//!   a full disk, reading the group's offsets fails.
+//! - If the metadata lists finished records beyond that end, the list is removed in the same way.
+//! - If committed offsets cannot be read at that time, they are compared later with the same ends.
+
+use super::codec::OffsetValue;
+use super::offsets::{Change, Written};
+use super::replay::GroupOffsets;
+use super::{Groups, OFFSETS_TOPIC};
+use crate::base::error::{ErrorKind, Result, each};
+use crate::base::sorted::SortedMap;
+use crate::base::sync::{Arc, callback};
+use crate::base::types::Offset;
+use crate::log::{OpenedLog, PartitionReport, RecoveryEvent};
+
+/// A committed offset that was beyond the end of its partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct MovedOffset {
+    pub(super) group: Arc<str>,
+    pub(super) topic: Arc<str>,
+    pub(super) partition: i32,
+    pub(super) from: Offset,
+    pub(super) to: Offset,
+}
+
+impl MovedOffset {
+    /// Describes how the committed `value` of a group moves back to the end with which `log` was opened.
+    fn back_to_end_of(log: &OpenedLog, group: &Arc<str>, value: &OffsetValue) -> Self {
+        MovedOffset {
+            group: Arc::clone(group),
+            topic: Arc::clone(&log.topic),
+            partition: log.partition,
+            // Includes the records beyond the offset that a worker pool has listed as finished.
+            from: value.done_to(),
+            to: value.offset.min(log.end),
+        }
+    }
+
+    fn report(&self) -> PartitionReport {
+        let event =
+            RecoveryEvent::OffsetMovedBack { group: self.group.to_string(), from: self.from, to: self.to };
+        PartitionReport { topic: self.topic.to_string(), partition: self.partition, events: vec![event] }
+    }
+}
+
+/// The opened logs whose ends were not compared with all committed offsets yet.
+#[derive(Debug, Default)]
+pub(super) struct UncomparedLogs {
+    /// How many logs were ever added.
+    added: usize,
+    /// For each partition of the offsets topic, the logs with their numbers in the order of opening.
+    logs: SortedMap<i32, Vec<(usize, OpenedLog)>>,
+}
+
+impl UncomparedLogs {
+    fn is_empty(&self) -> bool {
+        self.logs.values().all(Vec::is_empty)
+    }
+
+    /// Adds the logs that no other thread has added. `up_to` is one past the number of the last one.
+    fn add(&mut self, opened: &[OpenedLog], up_to: usize, partitions: i32) {
+        let new = (up_to - opened.len()..).zip(opened.iter().cloned()).filter(|(no, _)| *no >= self.added);
+        for partition in 0..partitions {
+            self.logs.entry(partition).or_default().extend(new.clone());
+        }
+        self.added = self.added.max(up_to);
+    }
+
+    /// Removes and returns the logs with numbers below `up_to`, for one partition of the offsets topic.
+    fn take(&mut self, partition: i32, up_to: usize) -> Vec<OpenedLog> {
+        let logs = self.logs.entry(partition).or_default();
+        logs.extract_if(.., |(no, _)| *no < up_to).map(|(_, log)| log).collect()
+    }
+
+    /// Forgets the logs of a deleted topic.
+    pub(super) fn forget(&mut self, topic: &str) {
+        for logs in self.logs.values_mut() {
+            logs.retain(|(_, log)| *log.topic != *topic);
+        }
+    }
+}
+
+impl Groups {
+    /// Checks the committed offsets of all groups in a store that was just opened. Reports the parts of
+    /// `__consumer_offsets` that cannot be read, and the offsets that were moved back because they were beyond the end
+    /// of their partition.
+    pub(crate) fn begin(&self) -> Vec<PartitionReport> {
+        let mut reports = Vec::new();
+        if self.env.is_read_only() {
+            return reports;
+        }
+        let Ok(Some(topic)) = self.offsets_topic() else { return reports };
+        for partition in 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX) {
+            // The error is returned to the next caller that uses the partition.
+            let Ok((log, open_report)) = topic.open(partition) else { continue };
+            reports.extend(open_report);
+            let Ok(replay) = self.replay(&log) else { continue };
+            let events: Vec<RecoveryEvent> = replay.lock().damages().collect();
+            reports.extend(topic.report(partition, events));
+        }
+        // Move offsets back. The reports of these moves collect in `unreported`.
+        self.check_opened_logs();
+        reports.append(&mut self.maintenance.lock().unreported);
+        reports
+    }
+
+    /// Compares committed offsets with the ends of the logs that were opened since the last call, and moves those back
+    /// that are beyond an end.
+    pub(crate) fn check_opened_logs(&self) {
+        // A delivery hook must not block. The next call does the work instead.
+        if self.env.is_read_only() || callback::is_inside() {
+            return;
+        }
+        let (opened, opened_count) = self.env.opened.unchecked();
+        if opened.is_empty() && self.maintenance.lock().uncompared.is_empty() {
+            return;
+        }
+        self.compare(&opened, opened_count);
+        // If the moved offsets cannot be written, for example on a full disk, the maintenance retries and reports it.
+        // Until then, reading the offsets of an affected group fails.
+        let _ = self.write_moved(None);
+        self.env.opened.mark_checked(opened_count);
+    }
+
+    /// Reports which offsets of a partition were moved back since the last report, also by other threads.
+    pub(crate) fn moved_back(&self, topic: &str, partition: i32) -> Vec<PartitionReport> {
+        self.check_opened_logs();
+        let matches_partition =
+            |report: &mut PartitionReport| (&*report.topic, report.partition) == (topic, partition);
+        self.maintenance.lock().unreported.extract_if(.., matches_partition).collect()
+    }
+
+    /// Finds the committed offsets that are beyond the end which their log had when it was opened, and queues them for
+    /// being moved back and reported. It covers the first `opened_count` logs that this store has opened. `opened` has
+    /// the most recent ones of these, which were not checked yet.
+    fn compare(&self, opened: &[OpenedLog], opened_count: usize) {
+        let topic = self.offsets_topic().ok().flatten();
+        let partitions =
+            topic.as_ref().map_or(0, |topic| i32::try_from(topic.partitions()).unwrap_or(i32::MAX));
+        // Each partition of `__consumer_offsets` has its own list of the logs that it still has to be compared with.
+        self.maintenance.lock().uncompared.add(opened, opened_count, partitions);
+        let Some(topic) = topic else { return };
+        let is_any_reopened = opened.iter().any(|log| log.again);
+        if is_any_reopened {
+            // A log was reopened, and a commit that was checked against the old one may still be running. Wait for it
+            // by taking each group's lock once.
+            for cell in &self.known_cells() {
+                drop(cell.commits.lock());
+            }
+        }
+        for partition in 0..partitions {
+            let replay = topic.log_without_offset_check(partition).and_then(|log| {
+                // A commit that was checked against the old log may not be synced yet, and the replay reads only
+                // committed records. So wait for it.
+                if is_any_reopened && log.high_watermark() < log.log_end() {
+                    log.wait_committed(log.log_end(), None)?;
+                }
+                self.replay(&log)
+            });
+            match replay {
+                Ok(replay) => {
+                    // Both locks stay held, so that another thread finds a log either still in `uncompared`, or its
+                    // offsets already in `moved`.
+                    let replay = replay.lock();
+                    let mut maintenance = self.maintenance.lock();
+                    for log in maintenance.uncompared.take(partition, opened_count) {
+                        for (group, value) in replay.behind(&log.topic, log.partition, log.end) {
+                            let moved = MovedOffset::back_to_end_of(&log, group, value);
+                            maintenance.unreported.push(moved.report());
+                            maintenance.moved.push(Arc::new(moved));
+                        }
+                    }
+                }
+                // A broker's directory may contain only some of the partitions.
+                Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => {
+                    self.maintenance.lock().uncompared.take(partition, opened_count);
+                }
+                // The next call retries, and a reader of these offsets gets the error.
+                Err(_) => {}
+            }
+        }
+    }
+
+    /// Writes the new values of offsets that were moved back, for one group or for all.
+    pub(super) fn write_moved(&self, only: Option<&str>) -> Result<()> {
+        let mut moved = self.maintenance.lock().moved.clone();
+        moved.retain(|moved| only.is_none_or(|only| *moved.group == *only));
+        each(moved.chunk_by(|a, b| a.group == b.group).map(|of_group| self.write_moved_of(of_group)))
+    }
+
+    /// Durably writes the new values of one group's offsets that were found beyond the end of their partition. If two
+    /// threads do this at once, the second finds nothing left to change, even if the group has committed the old offset
+    /// again in the meantime.
+    fn write_moved_of(&self, moved: &[Arc<MovedOffset>]) -> Result<()> {
+        let Some(first) = moved.first() else { return Ok(()) };
+        let decide = |group: &GroupOffsets, _: &Written| {
+            let unwritten = self.maintenance.lock().moved.clone();
+            let mut changes = Vec::new();
+            for entry in moved {
+                // Another thread has written this one meanwhile.
+                if !unwritten.iter().any(|other| Arc::ptr_eq(other, entry)) {
+                    continue;
+                }
+                // Move the offset only if it is still the one that was found beyond the end.
+                if let Some(stored) = group.offset(&entry.topic, entry.partition)
+                    && stored.done_to() == entry.from
+                {
+                    let value = stored.clone().moved_back_to(entry.to);
+                    let topic = Arc::clone(&entry.topic);
+                    changes.push(Change::Offset { topic, partition: entry.partition, value: Some(value) });
+                }
+            }
+            Ok(changes)
+        };
+        // Append and sync the changes that `decide` returns. The ordinary `rewrite` cannot be used, because it writes
+        // the moved offsets first.
+        self.rewrite_as_written(&*self.cell(&first.group)?, decide)?;
+        let is_done = |entry: &Arc<MovedOffset>| moved.iter().any(|done| Arc::ptr_eq(done, entry));
+        self.maintenance.lock().moved.retain(|entry| !is_done(entry));
+        Ok(())
+    }
+
+    /// Returns the new value of an offset that was moved back, if it is not written yet.
+    pub(super) fn moved_to(&self, group: &str, topic: &str, partition: i32) -> Option<Offset> {
+        let maintenance = self.maintenance.lock();
+        let matches_partition = |moved: &&Arc<MovedOffset>| {
+            (&*moved.group, &*moved.topic, moved.partition) == (group, topic, partition)
+        };
+        maintenance.moved.iter().filter(matches_partition).map(|moved| moved.to).min()
+    }
+
+    /// Opens partitions, which compares their ends with the committed offsets. An error is ignored here, because the
+    /// partition's reader gets it too.
+    pub(super) fn compare_with(&self, partitions: &[(&str, i32)]) {
+        if self.env.is_read_only() {
+            return;
+        }
+        for (topic, partition) in partitions.iter().filter(|(topic, _)| *topic != OFFSETS_TOPIC) {
+            let _ = self.topics.known(topic).and_then(|topic| topic.log(*partition));
+        }
+    }
+
+    /// Limits an offset to the end of its partition in a read-only store, which cannot write the change.
+    pub(super) fn at_most_end(&self, topic: &str, partition: i32, offset: Offset) -> Offset {
+        if !self.env.is_read_only() {
+            return offset;
+        }
+        let end = self.topics.known(topic).and_then(|topic| topic.log(partition)).map(|log| log.log_end());
+        end.map_or(offset, |end| offset.min(end))
+    }
+}

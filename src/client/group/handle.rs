@@ -1,0 +1,320 @@
+//! The public handle of a consumer group.
+
+use std::any::Any;
+use std::cell::Cell;
+use std::fmt;
+
+use super::offsets::{Change, Positions};
+use super::replay::GroupOffsets;
+use super::{
+    Assignor, CommitWait, Committer, GroupCell, GroupDescription, GroupLag, Groups, OffsetAndMetadata,
+};
+use crate::base::error::{ErrorKind, Result};
+use crate::base::sync::Arc;
+use crate::base::types::TopicPartition;
+use crate::log::{GroupPositions, bytes_from};
+
+/// A consumer group: consumers that share the partitions of topics, and the offsets that they have committed.
+///
+/// [`Store::group`](crate::Store::group) returns this handle, whether the group exists or not. The group
+/// starts to exist with its first member or committed offset. The handle is cheap to clone and can be used
+/// from any thread.
+///
+/// The commits are in the topic `__consumer_offsets`, in Kafka's format. Kafka's tools can read them, and a directory
+/// that a broker wrote keeps its groups. The topic has one partition, so that all groups share their syncs. For more,
+/// create it with more partitions before the first commit. It is always compacted and synced, whatever settings you
+/// create it with. The committed offsets of a topic are deleted with it. The metadata of an offset has at most 4 KiB,
+/// as in Kafka.
+///
+/// An offset past the end of a partition is moved back to the end when the partition is opened, because the group would
+/// skip the next records. Such offsets occur if a `PageCache` topic has lost records in a crash, or if a partition was
+/// restored from an older copy. The recovery report lists this only for partitions that were opened together with the
+/// store.
+///
+/// If `__consumer_offsets` is corrupt, groups that have never committed get `ErrorKind::OffsetsDamaged` too, because
+/// their commits could be the lost ones. That ends a week after the corrupt records were written, or after
+/// `offsets.retention.minutes` if it is set.
+///
+/// ```
+/// use std::time::Duration;
+/// use logstead::{Record, Store, TopicConfig};
+///
+/// let store = Store::in_memory()?;
+/// store.open_topic("orders", TopicConfig::keep_all().partitions(4))?;
+/// store.producer()?.send(Record::to("orders").key("alice").value("2 apples"))?.wait()?;
+///
+/// let billing = store.group("billing").from_beginning(); // by default a new group begins at the end
+/// let mut consumer = billing.consumer()?;
+/// consumer.subscribe(["orders"])?;
+/// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 1);
+/// consumer.commit()?;
+/// assert_eq!(billing.lag()?.total, 0);
+/// store.producer()?.send(Record::to("orders").key("bob").value("1 pear"))?.wait()?;
+/// assert_eq!(billing.lag()?.total, 1);
+/// # Ok::<(), logstead::Error>(())
+/// ```
+#[derive(Clone)]
+pub struct Group {
+    pub(crate) groups: Arc<Groups>,
+    id: Arc<str>,
+    /// An assignor set by the user. It takes precedence over those of the configuration.
+    pub(crate) assignor: Option<Arc<dyn Assignor>>,
+    /// Whether its consumers begin at the first record if the group has not committed an offset.
+    pub(crate) from_beginning: bool,
+    /// Whether the library drives its consumers.
+    pub(crate) is_driven: bool,
+    pub(crate) store: Arc<dyn Any + Send + Sync>,
+}
+
+impl Group {
+    pub(crate) fn new(groups: &Arc<Groups>, id: &str, store: Arc<dyn Any + Send + Sync>) -> Self {
+        Group {
+            groups: Arc::clone(groups),
+            id: id.into(),
+            assignor: None,
+            from_beginning: false,
+            is_driven: false,
+            store,
+        }
+    }
+
+    /// Returns the name of the group, Kafka's `group.id`.
+    pub fn id(&self) -> &str {
+        &self.id
+    }
+
+    /// Sets the assignor for consumers that are created from this handle, instead of
+    /// `partition.assignment.strategy`. All members of the group must have an assignor with this name.
+    #[must_use]
+    pub fn assignor(mut self, assignor: impl Assignor + 'static) -> Self {
+        self.assignor = Some(Arc::new(assignor));
+        self
+    }
+
+    /// Makes a new group begin with the first record of each partition. By default a new group begins at the end, as
+    /// in Kafka, and skips all existing records. A group that has committed offsets continues from them in any case.
+    ///
+    /// This sets `auto.offset.reset` to `earliest` for all consumers that are created with this handle, including those
+    /// of [`Group::jobs`], and overrides their [`ConsumerConfig`](crate::ConsumerConfig).
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// store.open_topic("orders", TopicConfig::keep_all())?;
+    /// store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    ///
+    /// let mut consumer = store.group("billing").from_beginning().consumer()?;
+    /// consumer.subscribe(["orders"])?;
+    /// assert_eq!(consumer.poll(Duration::ZERO)?.len(), 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    #[must_use]
+    pub fn from_beginning(mut self) -> Self {
+        self.from_beginning = true;
+        self
+    }
+
+    /// Marks the consumers of this handle as driven by the library. They stay members however long they do not poll,
+    /// and the offsets of the group never expire.
+    #[cfg(any(feature = "events", feature = "stream"))]
+    pub(crate) fn driven(mut self) -> Self {
+        self.is_driven = true;
+        self
+    }
+
+    /// See [`Groups::commit_interval`].
+    pub(crate) fn commit_interval(&self, interval_ms: u64) -> std::time::Duration {
+        self.groups.commit_interval(&self.id, interval_ms)
+    }
+
+    /// See [`Groups::has_tight_queue`].
+    pub(crate) fn has_tight_queue(&self) -> bool {
+        self.groups.has_tight_queue(&self.id)
+    }
+
+    /// Returns true if the group reads a queue.
+    pub(crate) fn has_queue(&self) -> bool {
+        self.groups.env.space.queues.is_read_by(&self.id)
+    }
+
+    /// Wakes the senders that wait for space. A pool calls this when it has committed, or was told to stop.
+    pub(crate) fn wake_senders(&self) {
+        self.groups.env.space.senders.wake();
+    }
+
+    pub(super) fn cell(&self) -> Result<Arc<GroupCell>> {
+        let cell = self.groups.cell(&self.id)?;
+        if self.is_driven {
+            cell.set_keeps_offsets(true);
+        }
+        Ok(cell)
+    }
+
+    /// Returns the members, their partitions, and the state of the group. An unknown group is returned as empty. While
+    /// another process writes to the store, a read-only store lists no members, and returns
+    /// [`GroupState::Unknown`](crate::groups::GroupState::Unknown).
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::OffsetsDamaged`] if the group has no members and the records about it may be
+    /// lost.
+    pub fn describe(&self) -> Result<GroupDescription> {
+        self.groups.describe(&*self.cell()?)
+    }
+
+    /// Returns how many records the group has not read, in total and for each partition that has a committed
+    /// offset or a member. A partition that cannot be opened is marked as
+    /// [`PartitionLag::unavailable`](crate::PartitionLag).
+    ///
+    /// Where the group committed an offset, every record from that offset on counts as not read. If it has ever had
+    /// members, so do the records in the other partitions of that topic.
+    ///
+    /// A group that has neither members nor committed offsets uses no topic yet, so its lag is empty and the total
+    /// is 0, whether the group exists or not. [`Group::lag_of`] returns what such a group is going to read, and
+    /// [`Store::group_names`](crate::Store::group_names) says which groups exist.
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::OffsetsDamaged`] if offsets of the group may be lost.
+    pub fn lag(&self) -> Result<GroupLag> {
+        self.groups.lag(&*self.cell()?, None, self.from_beginning)
+    }
+
+    /// Returns how many records of these topics the group has not read, in all partitions.
+    ///
+    /// This includes partitions for which the group has neither committed an offset nor a member. In a topic
+    /// without any offset a new member would begin at the end, so their lag is 0. In other topics, and with
+    /// [`Group::from_beginning`], it would begin at the first record, so all records count. Use that for a group
+    /// that reads with [`Group::consume`] or [`Group::catch_up`].
+    ///
+    /// ```
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// store.open_topic("orders", TopicConfig::keep_all())?;
+    /// store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+    ///
+    /// let billing = store.group("billing").from_beginning(); // no consumer has been started yet
+    /// assert_eq!(billing.lag()?.total, 0);
+    /// assert_eq!(billing.lag_of(["orders"])?.total, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::UnknownTopic`] if a topic does not exist, and [`ErrorKind::OffsetsDamaged`] if offsets
+    /// of the group may be lost.
+    pub fn lag_of<'t>(&self, topics: impl IntoIterator<Item = &'t str>) -> Result<GroupLag> {
+        let topics: Vec<_> =
+            topics.into_iter().map(|topic| self.groups.topics.get(topic)).collect::<Result<_>>()?;
+        self.groups.lag(&*self.cell()?, Some(&topics), self.from_beginning)
+    }
+
+    /// Returns how many bytes of a topic follow the durable offsets of the group, in whole batches as they are stored.
+    /// A partition without an offset counts completely. This needs one search in each partition, and no sync.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// let billing = store.group("billing");
+    /// assert!(billing.unread_bytes("orders")? > 0);
+    /// billing.catch_up(["orders"], |_| Ok(()))?;
+    /// assert_eq!(billing.unread_bytes("orders")?, 0);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::UnknownTopic`], [`ErrorKind::OffsetsDamaged`], or the error of opening a partition.
+    pub fn unread_bytes(&self, topic: &str) -> Result<u64> {
+        let topic_handle = self.groups.topics.get(topic)?;
+        let positions = Positions(Arc::downgrade(&self.groups));
+        let unread = |partition| {
+            let log = topic_handle.log(partition)?;
+            Ok(bytes_from(&log, positions.position(&self.id, topic, partition)?.unwrap_or(0)))
+        };
+        (0..topic_handle.partitions().cast_signed()).map(unread).sum()
+    }
+
+    /// Returns all committed offsets, by topic and partition. They are durable, and none is beyond the end of
+    /// its partition.
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::OffsetsDamaged`] if offsets of the group may be lost. To continue, commit them
+    /// again with [`Group::commit_offsets`] or [`Group::plan_reset`].
+    pub fn committed(&self) -> Result<Vec<(TopicPartition, OffsetAndMetadata)>> {
+        let all = self.groups.all_stored(&*self.cell()?, [])?;
+        Ok(all
+            .into_iter()
+            .filter_map(|(at, stored)| Some((at, stored.filter(|stored| !stored.is_start())?)))
+            .collect())
+    }
+
+    /// Commits offsets for a group without members. They are durable when this returns.
+    ///
+    /// Unlike Kafka, this rejects an offset beyond the end of a partition. The group would skip the records
+    /// that are written below it later.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::GroupNotEmpty`] if the group has members, and [`ErrorKind::InvalidConfig`] if its name
+    ///   is too long. Nothing is changed.
+    /// - [`ErrorKind::UnknownTopic`], [`ErrorKind::UnknownPartition`], [`ErrorKind::OffsetOutOfRange`] or
+    ///   [`ErrorKind::OffsetMetadataTooLarge`] if an offset is invalid. The other offsets are committed.
+    pub fn commit_offsets<'t, O: Into<OffsetAndMetadata>>(
+        &self,
+        offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
+    ) -> Result<()> {
+        let offsets = self.groups.named(offsets, &[]);
+        self.groups.commit(&*self.cell()?, &Committer::Outside, &offsets, CommitWait::Durable)
+    }
+
+    /// Deletes the group and all its committed offsets.
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::UnknownGroup`] if the group does not exist, and [`ErrorKind::GroupNotEmpty`] if
+    /// it has members: close its consumers first.
+    pub fn delete(&self) -> Result<()> {
+        let unknown = || ErrorKind::UnknownGroup { group: self.id.to_string() };
+        let cell = self.cell()?;
+        self.groups.with_state(&cell, |state, _, _| cell.check_empty(state))?;
+        // Wait for the transactions that are committing offsets, which would bring the group back after its deletion.
+        cell.wait_for_transactions()?;
+        // A group whose members have left exists even if nothing about it is in the offsets topic yet.
+        let existed = Cell::new(false);
+        // Without an offsets topic, the group exists only if it has a list of members that was not written yet.
+        if self.groups.log_of(&self.id)?.is_none() {
+            let mut state = cell.state.lock();
+            cell.check_empty(&state)?;
+            return if std::mem::take(&mut state.unwritten) { Ok(()) } else { Err(unknown().into()) };
+        }
+        // Write a tombstone for each offset and for the list of members (`listed`). `decide` can run several times, and
+        // its first run clears `state.unwritten`, so `existed` stays true once it is set.
+        let decide = |group: &GroupOffsets| {
+            let mut state = cell.state.lock();
+            cell.check_empty(&state)?;
+            let stored_partitions = group.topics.iter().flat_map(|(topic, partitions)| {
+                partitions.keys().map(|partition| (Arc::clone(topic), *partition))
+            });
+            let mut changes: Vec<Change> = stored_partitions
+                .map(|(topic, partition)| Change::Offset { topic, partition, value: None })
+                .collect();
+            if group.listed.is_some() {
+                changes.push(Change::Members(None));
+            }
+            let had_unwritten_members = std::mem::take(&mut state.unwritten);
+            existed.set(had_unwritten_members || existed.get());
+            // The offsets of a group that the library drives never expire. That ends with the deletion of the group.
+            cell.set_keeps_offsets(false);
+            Ok(changes)
+        };
+        let tombstones_written = self.groups.rewrite(&cell, decide)?;
+        if tombstones_written == 0 && !existed.get() { Err(unknown().into()) } else { Ok(()) }
+    }
+}
+
+impl fmt::Debug for Group {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Group").field("id", &self.id).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,284 @@
+//! How the senders of a producer claim capacity in a queue topic, or in a store with a size limit. The rules are in
+//! `log::space`.
+
+use std::future::poll_fn;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::task::Poll;
+use std::time::{Duration, Instant};
+
+use super::delivery::Delivery;
+use super::queue::{Incoming, PartitionQueue};
+use super::{Producer, ProducerShared};
+use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sync::{Arc, Oneshot, Ordering, Task, callback};
+use crate::format::record::BatchHeader;
+use crate::log::{CapacityClaim, CapacityWait, Log, Shortage};
+use crate::topic::Record;
+
+/// How often a sender appends the lingering batches of all producers, if other senders claim the space that this frees.
+const LINGERING_ROUNDS_MAX: usize = 16;
+
+impl Producer {
+    /// Like [`Producer::send`], but awaits free space in a full [queue](crate::TopicConfig::queue_for) without blocking
+    /// the thread. If the future is dropped before it is ready, the record is not sent.
+    ///
+    /// While a queue or the store is full, futures that are awaited together, as with `join_all`, can store their
+    /// records in any order. To keep the order, await each future before you begin the next.
+    ///
+    /// The store's threads free the space and wake the task. With [`Maintenance::Manual`](crate::Maintenance::Manual),
+    /// [`Store::maintain`](crate::Store::maintain) does that. Near a size limit of the store, its threads also do the
+    /// deletions and compactions that [`Producer::send`] would do. In a store without threads, the poll does these.
+    ///
+    /// ```
+    /// # use logstead::{Producer, Record};
+    /// async fn add_job(producer: &Producer, job: &str) -> logstead::Result<i64> {
+    ///     let delivery = producer.send_async(Record::to("jobs").value(job)).await?; // it has room
+    ///     Ok(delivery.await?.offset) // it is durable
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Producer::send`]. As there, it is an error if the queue is still full after
+    /// `max.block.ms`.
+    pub async fn send_async(&self, record: Record<'_>) -> Result<Delivery> {
+        let shared = &self.0.shared;
+        let began = Instant::now();
+        loop {
+            let shortage = {
+                let wait = CapacityWait::of_task(shared.config.space_wait());
+                match self.send_when_queue_has_space(&record, &wait).await {
+                    Err(full) if full.is_full() && !is_queue_full(&full) => {
+                        wait.take_shortage().ok_or(full)?
+                    }
+                    sent => return sent,
+                }
+            };
+            let has_space = shared.free_space_for_task(Some(shortage)).receive().await;
+            // Other senders may take the space first, so it is freed again for as long as that works.
+            if !has_space || began.elapsed() >= shared.config.space_wait() {
+                return self.send_as(&record, Some(&CapacityWait::of_task(Duration::ZERO)));
+            }
+        }
+    }
+
+    /// Sends a record, and awaits the space that the readers of a queue can free.
+    async fn send_when_queue_has_space(&self, record: &Record<'_>, wait: &CapacityWait) -> Result<Delivery> {
+        let shared = &self.0.shared;
+        let mut is_first_attempt = true;
+        poll_fn(|cx| {
+            // Before a later attempt, register the waker again, so that space which is freed during the attempt wakes
+            // the task. At the first attempt this does nothing.
+            wait.prepare_task(cx.waker());
+            let full = match self.send_as(record, Some(wait)) {
+                Err(full) if full.is_full() => full,
+                sent => return Poll::Ready(sent),
+            };
+            // After a refusal, `park_task` has maintenance free space, and registers the waker if this was the first
+            // attempt. It returns false if the task must not wait.
+            let is_parked = wait.park_task(cx.waker(), is_first_attempt);
+            if !is_parked {
+                return Poll::Ready(Err(full));
+            }
+            is_first_attempt = false;
+            // A store that was closed before the task was parked does not wake it.
+            if shared.is_closed() { Poll::Ready(Err(shared.closed_error())) } else { Poll::Pending }
+        })
+        .await
+    }
+}
+
+impl PartitionQueue {
+    /// Claims capacity for a new batch of `bytes` that holds only `record`, without waiting. If a limit is reached and
+    /// the sender is prepared to wait (`record.wait`), this appends lingering batches and tries again. The caller does
+    /// the waiting.
+    pub(super) fn claim_capacity(
+        &self,
+        log: &Arc<Log>,
+        bytes: usize,
+        record: &Incoming<'_>,
+    ) -> Result<CapacityClaim> {
+        let space = log.space();
+        // The most that a batch of 1 record can take when it is stored, including the overhead of encryption.
+        let bytes = space.stored_bound(bytes, 1);
+        space.check_fits_queue(bytes)?;
+        // An async task must not block, so maintenance frees space for it: for a queue, only after a refusal.
+        let env = &self.shared.env;
+        if !record.wait.is_some_and(CapacityWait::is_of_task) {
+            env.free_space_if_tight();
+        } else if log.queue_bytes().is_none()
+            && env.space.quota.is_tight()
+            && !self.shared.is_freeing_space.swap(true, Ordering::Relaxed)
+        {
+            self.shared.free_space_for_task(None);
+        }
+        if let Some(claim) = space.try_claim(bytes, record.purpose, record.wait) {
+            return Ok(claim);
+        }
+        let Some(wait) = record.wait else { return Err(space.refuse(bytes)) };
+        if callback::may_wait() {
+            self.shared.append_lingering();
+        }
+        if let Some(claim) = self.claim_from_lingering(log, bytes, record) {
+            return Ok(claim);
+        }
+        // Unlike `try_claim`, `attempt` also frees space, and adds the sender to the waiters of the log if waiting can
+        // help.
+        let claimed = space.attempt(bytes, record.purpose, wait, &|| {
+            if callback::may_wait() {
+                self.shared.store_lingering.for_each_producer(ProducerShared::append_lingering_rows);
+            }
+        });
+        if claimed.as_ref().is_err_and(Error::is_full) {
+            // The limit is still reached. If waiting is pointless, the sender stops being a waiter of the log and gets
+            // that error.
+            self.check_may_wait(log, bytes).inspect_err(|_| wait.leave(log))?;
+        }
+        claimed
+    }
+
+    /// Claims `bytes` if the store lacks them only because of the claims of other batches, by appending the batches of
+    /// all producers. These count with their size before compression, which can be many times the stored one.
+    fn claim_from_lingering(
+        &self,
+        log: &Arc<Log>,
+        bytes: u64,
+        record: &Incoming<'_>,
+    ) -> Option<CapacityClaim> {
+        let quota = &self.shared.env.space.quota;
+        for _ in 0..LINGERING_ROUNDS_MAX {
+            if let Some(claim) = log.space().try_claim(bytes, record.purpose, record.wait) {
+                return Some(claim);
+            }
+            let fits_without_claims = quota.remaining_capacity().is_some_and(|remaining| bytes <= remaining);
+            let is_refused_by_queue = log.queue_bytes().is_some() && quota.admit(bytes).is_ok();
+            if !fits_without_claims || is_refused_by_queue || !callback::may_wait() {
+                break;
+            }
+            self.shared.store_lingering.for_each_producer(ProducerShared::append_lingering);
+        }
+        None
+    }
+
+    /// Returns an error if waiting for `bytes` of capacity is pointless: the producer is closed, or its transaction is
+    /// aborted or too large for the queue.
+    fn check_may_wait(&self, log: &Arc<Log>, bytes: u64) -> Result<()> {
+        if self.shared.is_closed() {
+            return Err(self.shared.closed_error());
+        }
+        let Some(slot) = &self.shared.slot else { return Ok(()) };
+        if let Some(error) = slot.aborted() {
+            return Err(error.clone());
+        }
+        log.space().check_transaction_fits(
+            slot.identity.id,
+            self.transaction_bytes.load(Ordering::Relaxed),
+            bytes,
+        )
+    }
+
+    /// Adds an appended batch to `transaction_bytes`, if it is transactional and the topic is a queue. The first batch
+    /// of a transaction resets the count.
+    pub(super) fn count_for_transaction(&self, log: &Arc<Log>, batch: &BatchHeader) {
+        if batch.is_transactional() && log.queue_bytes().is_some() {
+            let transaction_start = log.producers.first_of_transaction(batch.producer_id);
+            let begins_transaction = transaction_start.is_ok_and(|offset| offset == Some(batch.base_offset));
+            if begins_transaction {
+                self.transaction_bytes.store(0, Ordering::Relaxed);
+            }
+            let bytes = log.space().stored_bound(batch.size(), batch.count.unsigned_abs());
+            self.transaction_bytes.fetch_add(bytes, Ordering::Relaxed);
+        }
+    }
+}
+
+impl ProducerShared {
+    /// Calls `send`. If a size limit refuses the record, this frees space or waits for it, and calls `send` again. That
+    /// is not done if `record.wait` is set, because the caller then does the waiting itself.
+    #[inline(always)]
+    pub(super) fn send_or_wait<T>(
+        &self,
+        record: &Incoming<'_>,
+        send: impl Fn(&Incoming<'_>) -> Result<T>,
+    ) -> Result<T> {
+        match send(record) {
+            Err(full) if full.is_full() && record.wait.is_none() => self.wait_and_send(record, &send),
+            sent => sent,
+        }
+    }
+
+    #[cold]
+    fn wait_and_send<T>(
+        &self,
+        record: &Incoming<'_>,
+        send: &dyn Fn(&Incoming<'_>) -> Result<T>,
+    ) -> Result<T> {
+        let wait = CapacityWait::of_thread(self.config.space_wait());
+        wait.repeat(|| send(&Incoming { wait: Some(&wait), ..*record }))
+    }
+
+    /// Has a maintenance thread free space for a refused write, or else in a tight store. Does that now if there is no
+    /// such thread. The result says whether the refused write fits.
+    #[cold]
+    fn free_space_for_task(self: &Arc<Self>, shortage: Option<Shortage>) -> Arc<Oneshot<bool>> {
+        let has_space = Arc::new(Oneshot::default());
+        let work =
+            Arc::new(FreeSpace { producer: Arc::clone(self), shortage, has_space: Arc::clone(&has_space) });
+        if !self.env.flush.timer.run_beside(Arc::clone(&work) as Arc<dyn Task>) {
+            work.run();
+        }
+        has_space
+    }
+
+    /// Appends all lingering batches, without a sync, to help a sender that needs capacity. Until they are appended,
+    /// they claim more capacity than they need, and consumers cannot read them.
+    ///
+    /// Draining can wait for other threads, so this thread must not be syncing, draining or calling the user's code.
+    fn append_lingering(&self) {
+        // Unlike the list of lingering queues, this one has those whose batches another thread is appending.
+        for queue in self.unflushed_queues() {
+            // A batch that cannot be appended now stays in its queue.
+            let _ = queue.try_drain_all(None);
+        }
+    }
+
+    /// Like [`ProducerShared::append_lingering`], for the batches that can replace rows. Those of a transaction replace
+    /// none before its commit, and would hold the compaction back.
+    fn append_lingering_rows(&self) {
+        if self.slot.is_some() {
+            return;
+        }
+        for queue in self.unflushed_queues().iter().filter(|queue| queue.topic.config().cleanup.compact) {
+            let _ = queue.try_drain_all(None);
+        }
+    }
+}
+
+/// See [`ProducerShared::free_space_for_task`].
+struct FreeSpace {
+    producer: Arc<ProducerShared>,
+    shortage: Option<Shortage>,
+    has_space: Arc<Oneshot<bool>>,
+}
+
+impl Task for FreeSpace {
+    fn run(self: Arc<Self>) {
+        let append_rows =
+            || self.producer.store_lingering.for_each_producer(ProducerShared::append_lingering_rows);
+        let free_space = || match &self.shortage {
+            _ if self.producer.is_closed() => false,
+            Some(shortage) => shortage.free_space(&append_rows),
+            None => {
+                self.producer.env.free_space_if_tight();
+                false
+            }
+        };
+        // A panic, for example of the program's clock, must not leave the task without an answer.
+        let fits = catch_unwind(AssertUnwindSafe(free_space)).unwrap_or(false);
+        self.producer.is_freeing_space.store(false, Ordering::Relaxed);
+        self.has_space.set(fits);
+    }
+}
+
+pub(super) fn is_queue_full(error: &Error) -> bool {
+    matches!(error.kind(), ErrorKind::QueueFull { .. })
+}

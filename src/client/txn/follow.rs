@@ -1,0 +1,199 @@
+//! A read-only store reads here which transactions its writer has decided.
+//!
+//! The markers of a committed transaction are written after the decision, one partition after the other. If the writer
+//! is killed meanwhile, some are missing until a program opens the store for writing. So readers of committed records
+//! rely on the decisions: see `log::producers::stable_offset`. While there is a writer, only the decisions that it has
+//! synced count. Without one, its unsynced decisions count too, after a sync, because a recovery would find them.
+//!
+//! A decision has a header with the transaction's first offset in each partition. The reader uses it to leave out the
+//! records of transactions that were decided during its own scan.
+
+use std::time::Duration;
+
+use super::states::read_states;
+use super::{Coordinator, STATE_TOPIC, StateValue};
+use crate::base::error::Result;
+use crate::base::sorted::sort_by;
+use crate::base::sync::{Arc, Mutex, Rank};
+use crate::base::types::{Offset, TopicName};
+use crate::disk::Entry;
+use crate::log::store_status::may_continue;
+use crate::log::{Cursor, Decided, Decision, Log, open_written};
+
+/// How often to check whether `__transaction_state` has been created.
+const TOPIC_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+pub(super) struct WriterDecisions(Mutex<DecisionCache>);
+
+#[derive(Default)]
+struct DecisionCache {
+    /// Some records could not be read, so a later state of an id may be missing.
+    is_damaged: bool,
+    decided: Arc<Decided>,
+    /// The final decisions of a writer that is gone, and the listing of the files that they were read from.
+    final_decisions: Option<(Vec<Entry>, Arc<Decided>)>,
+    /// When the existence of the topic was last checked, on the monotonic clock.
+    topic_checked_at: Option<Duration>,
+}
+
+impl Default for WriterDecisions {
+    fn default() -> Self {
+        WriterDecisions(Mutex::ranked(Rank::Followed, DecisionCache::default()))
+    }
+}
+
+impl Coordinator {
+    /// In a read-only store: returns the committed transactions of this crate that may lack markers. Reads the
+    /// decisions that were added since the last call.
+    pub(crate) fn decided(&self) -> Result<Arc<Decided>> {
+        // While the topic is not known, look for it only once a second.
+        if !self.states.topics.contains(STATE_TOPIC) && !self.is_topic_check_due() {
+            return Ok(Arc::clone(&self.followed.0.lock().decided));
+        }
+        // This discovers new topics and records, so it is called before the cache is locked.
+        let logs = self.states.logs()?;
+        // If the writer is gone, the decisions that it had not synced count too, because a recovery would find them. If
+        // `read_final_decisions` cannot determine them, fall back to the synced decisions below.
+        if !self.has_writer()
+            && let Some(decided) = self.read_final_decisions(&logs)?
+        {
+            return Ok(decided);
+        }
+        // The user's clock must not be called while the cache is locked.
+        let _frozen = self.env.freeze_clock();
+        let mut cache = self.followed.0.lock();
+        if logs.iter().all(|log| cache.has_read(log)) {
+            return Ok(Arc::clone(&cache.decided));
+        }
+        if logs.iter().any(|log| cache.is_ahead_of(log)) {
+            // The writer has recovered its log and lost records that were never committed, so start again.
+            *cache = DecisionCache::default();
+        }
+        for log in &logs {
+            cache.read(log)?;
+        }
+        Ok(Arc::clone(&cache.decided))
+    }
+
+    /// Returns the transactions of this crate that were committed after `before` was returned.
+    pub(crate) fn decided_after(&self, before: &Decided) -> Result<Vec<Decision>> {
+        let mut decisions = Vec::new();
+        for log in &self.states.logs()? {
+            let from = before.read_to.get(&log.partition()).map_or(0, |(_, next)| *next);
+            read_states(log, &mut Cursor::at(from), |offset, _, state| {
+                // Tombstones, invalid records and all states other than a commit are skipped.
+                if let Some(Ok(state)) = state
+                    && let Some((_, commit)) = decision(offset, state)
+                {
+                    decisions.push(commit);
+                }
+            })?;
+        }
+        Ok(decisions)
+    }
+
+    fn has_writer(&self) -> bool {
+        may_continue(self.env.storage.as_ref(), &self.env.root)
+    }
+
+    /// For a store whose writer is gone: returns the decisions that a recovery will find, including unsynced ones. They
+    /// are cached as long as the files do not change. Returns `None` if a writer has opened the store or changed the
+    /// files meanwhile, or if records are damaged.
+    fn read_final_decisions(&self, logs: &[Arc<Log>]) -> Result<Option<Arc<Decided>>> {
+        let current_files = self.list_state_files(logs)?;
+        if let Some((cached_files, decided)) = &self.followed.0.lock().final_decisions
+            && *cached_files == current_files
+        {
+            return Ok(Some(Arc::clone(decided)));
+        }
+        // Load the journal, which can hold decisions that the files lack. Then read each partition from its start, with
+        // its uncommitted records. The listings before and after show whether the files have changed meanwhile.
+        self.env.read_journal()?;
+        let files_before = self.list_state_files(logs)?;
+        let topic = TopicName::new(STATE_TOPIC)?;
+        let mut cache = DecisionCache::default();
+        for log in logs {
+            cache.read(&open_written(&self.env, &topic, log.partition(), log.config())?)?;
+        }
+        if cache.is_damaged || self.has_writer() || self.list_state_files(logs)? != files_before {
+            return Ok(None);
+        }
+        let decided = Arc::new(Decided { is_final: true, ..Decided::clone(&cache.decided) });
+        self.followed.0.lock().final_decisions = Some((files_before, Arc::clone(&decided)));
+        Ok(Some(decided))
+    }
+
+    /// Lists the files of these partitions of `__transaction_state`, sorted by name.
+    fn list_state_files(&self, logs: &[Arc<Log>]) -> Result<Vec<Entry>> {
+        let storage = self.env.storage.as_ref();
+        let dirs = logs.iter().map(|log| format!("{STATE_TOPIC}-{}", log.partition()));
+        let files = dirs.map(|dir| storage.list(&self.env.root.join(dir))).collect::<Result<Vec<_>>>()?;
+        let mut files: Vec<Entry> = files.into_iter().flatten().collect();
+        sort_by(&mut files, |a, b| a.name.cmp(&b.name));
+        Ok(files)
+    }
+
+    /// Returns true at most once a second, when the caller should check whether the topic exists by now. Most stores
+    /// never have it.
+    fn is_topic_check_due(&self) -> bool {
+        let now = self.env.clock.monotonic();
+        let topic_checked_at = &mut self.followed.0.lock().topic_checked_at;
+        let is_due = topic_checked_at.is_none_or(|at| now.saturating_sub(at) >= TOPIC_CHECK_INTERVAL);
+        if is_due {
+            *topic_checked_at = Some(now);
+        }
+        is_due
+    }
+}
+
+/// Returns the id of the producer, and the decision, if this state says that a transaction of this crate is committed.
+fn decision(at: Offset, state: StateValue) -> Option<(i64, Decision)> {
+    if !state.is_our_commit() {
+        return None;
+    }
+    let StateValue { producer_id, epoch, partitions, first_offsets, .. } = state;
+    Some((producer_id, Decision { epoch, partitions, first_offsets, at }))
+}
+
+impl DecisionCache {
+    /// Returns the offset up to which this instance of the log was read. Returns `None` if it was not read, or was
+    /// reopened since.
+    fn next_offset_in(&self, log: &Log) -> Option<Offset> {
+        self.decided
+            .read_to
+            .get(&log.partition())
+            .filter(|(instance, _)| *instance == log.instance())
+            .map(|(_, next)| *next)
+    }
+
+    fn has_read(&self, log: &Log) -> bool {
+        self.next_offset_in(log) == Some(log.high_watermark())
+    }
+
+    /// Returns true if the cache may have records that `log` does not: the log was reopened, or ends before the offset
+    /// that was read.
+    fn is_ahead_of(&self, log: &Log) -> bool {
+        self.decided.read_to.contains_key(&log.partition())
+            && self.next_offset_in(log).is_none_or(|next| next > log.high_watermark())
+    }
+
+    /// Reads the new records of `log`, a partition of `__transaction_state`, and updates the cached decisions: for each
+    /// producer id, its transaction that is decided to commit. The latest state of a producer id replaces its earlier
+    /// decision. After damage no decision is trusted.
+    fn read(&mut self, log: &Arc<Log>) -> Result<()> {
+        let mut cursor = Cursor::at(self.next_offset_in(log).unwrap_or(0));
+        // Work on a copy, because callers share the current value.
+        let mut decided = Decided::clone(&self.decided);
+        self.is_damaged |= read_states(log, &mut cursor, |at, _, state| {
+            let Some(Ok(state)) = state else { return };
+            decided.commits.remove(&state.producer_id);
+            decided.commits.extend(decision(at, state));
+        })?;
+        decided.read_to.insert(log.partition(), (log.instance(), cursor.next));
+        if self.is_damaged {
+            decided.commits.clear();
+        }
+        self.decided = Arc::new(decided);
+        Ok(())
+    }
+}

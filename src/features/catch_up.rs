@@ -1,0 +1,76 @@
+//! [`Group::catch_up`], which needs the store's producers, a consumer, and the error type of handlers.
+
+use crate::base::sync::callback;
+use crate::client::consumer::CatchUp;
+use crate::features::handlers::HandlerError;
+use crate::{Error, ErrorKind, Group, RecordRef, Result};
+
+impl Group {
+    /// Calls `handler` on this thread for each record of `topics` that waits for the group, commits them, and returns
+    /// their number. Like [`Group::consume`], it continues at the group's commits, begins at the first record where the
+    /// group has none, and leaves out the records of aborted and open transactions.
+    ///
+    /// It first flushes what the producers of the store hold for these topics, so a record need not be waited for after
+    /// `send`. A [`Writer`](crate::writing::Writer) must be flushed by its owner. Records that come later, also from
+    /// the handler, are left for the next call. The records of a partition are handled in order.
+    ///
+    /// It commits after each poll of up to 500 records. So after a crash, the next call handles up to that many again.
+    /// If the handler returns an error or panics, the records before that one are committed, and the next call begins
+    /// with it. Nothing is retried: a [worker pool](crate::guide::worker_pool) does that.
+    ///
+    /// ```
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// store.open_topic("orders", TopicConfig::keep_all())?;
+    /// let producer = store.producer()?;
+    /// producer.send(Record::to("orders").value("2"))?;
+    /// producer.send(Record::to("orders").value("3"))?;
+    ///
+    /// let mut apples = 0;
+    /// let handled = store.group("billing").catch_up(["orders"], |record| {
+    ///     apples += std::str::from_utf8(record.value().unwrap_or_default())?.parse::<u32>()?;
+    ///     Ok(())
+    /// })?;
+    /// assert_eq!((handled, apples), (2, 5));
+    /// assert_eq!(store.group("billing").catch_up(["orders"], |_| Ok(()))?, 0);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ErrorKind::HandlerFailed`], which names the record, if the handler returns an error
+    /// - [`ErrorKind::GroupNotEmpty`] if the group has a member, or gets one meanwhile. Another call of `catch_up` is
+    ///   a member while it runs.
+    /// - [`ErrorKind::UnknownTopic`] if a topic does not exist, and [`ErrorKind::TopicDeleted`] if it is deleted
+    ///   meanwhile
+    /// - [`ErrorKind::Corrupt`] at corrupt records. To go on without them, pass [`Error::resume_at`] to
+    ///   [`Group::commit_offsets`].
+    /// - [`ErrorKind::ReadOnly`], and the errors of [`Consumer::poll`](crate::Consumer::poll) and
+    ///   [`Consumer::commit`](crate::Consumer::commit)
+    #[doc(alias = "at-least-once")]
+    pub fn catch_up<'t>(
+        &self,
+        topics: impl IntoIterator<Item = &'t str>,
+        mut handler: impl FnMut(RecordRef<'_>) -> Result<(), HandlerError>,
+    ) -> Result<usize> {
+        callback::check_outside("Group::catch_up")?;
+        self.groups.topics().env.check_process()?;
+        let catch_up = CatchUp::join(self.consume(topics)?)?;
+        self.store().append_queued(catch_up.topics());
+        catch_up.run(&mut |record| handler(record).map_err(|error| self.handler_failed(record, &error)))
+    }
+
+    #[cold]
+    fn handler_failed(&self, record: RecordRef<'_>, error: &HandlerError) -> Error {
+        let kind = ErrorKind::HandlerFailed {
+            group: self.id().to_owned(),
+            topic: record.topic().to_owned(),
+            partition: record.partition(),
+            offset: record.offset(),
+            attempts: 1,
+            why: error.to_string(),
+        };
+        let advice = "fix the cause and call Group::catch_up again, which begins with this record";
+        Error::with_cause_and_advice(kind, error.inner(), Some(advice))
+    }
+}

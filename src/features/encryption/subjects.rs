@@ -1,0 +1,622 @@
+//! A key for each subject, which can be deleted.
+//!
+//! The keys are records of a compacted, encrypted topic:
+//!
+//! | key of the record | value |
+//! |---|---|
+//! | `s` and the subject | the secret key, or nothing if it was deleted |
+//! | `f` and the id of a deleted key | `forgotten` and the fingerprint of the subject, which older records lack |
+//! | `u` and 8 random bytes | the fingerprint of a subject that was forgotten while it had no key here |
+//!
+//! Deleting a key rewrites its segment, so the segments are small.
+
+use std::collections::{HashMap, HashSet};
+use std::fmt;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::time::{Duration, Instant};
+
+use super::{Key, KeyId, KeyLookup, Keyring, KeyringError, json_key};
+use crate::base::failures::{Failures, Work};
+use crate::base::sync::{Arc, Mutex, Rank, RwLock, ThreadPool};
+use crate::format::cipher::{fingerprint, random};
+use crate::topic::internal::{Cursor, CursorItem, Purpose};
+use crate::{
+    Acks, CleanupPolicy, ErrorKind, IsolationLevel, Offset, Partition, Record, RecordRef, Result, Store,
+    TopicConfig,
+};
+
+const TOPIC: &str = TopicConfig::SUBJECTS_TOPIC;
+
+const FORGOTTEN: &[u8] = b"forgotten";
+
+const SEGMENT_BYTES: u64 = 256 * 1024;
+
+/// How many bytes of subjects and keys are moved out of a large segment with one batch.
+const MOVED_BYTES: usize = 64 * 1024;
+
+/// How many bytes of new keys are stored with one batch, and roughly how many a key takes besides its subject.
+const NEW_BYTES: usize = 128 * 1024;
+const KEY_BYTES: usize = 100;
+
+/// The subject whose key is used for the tombstones of subjects without a key.
+const TOMBSTONES: &[u8] = b"\xfftombstones";
+
+/// A hash that identifies a subject without containing its name.
+type Fingerprint = [u8; 16];
+
+/// How long a key can still be used after another process, or other `SubjectKeys` of the same store, deleted it.
+const MAX_DELAY: Duration = Duration::from_millis(100);
+
+type SubjectOf = dyn Fn(&str, Option<&[u8]>) -> Vec<u8> + Send + Sync;
+
+/// A keyring that has a key for each subject, for example for each customer. When a subject is forgotten, all of its
+/// records become unreadable, also those in backups and copies.
+///
+/// The keys are in a store of their own, which has a main key. Do not copy it together with the data, because an old
+/// copy of the keys can decrypt old copies of the data.
+///
+/// All keys are kept in memory. A forgotten subject keeps about 52 bytes there forever, so that its records can be
+/// distinguished from those whose key is lost.
+///
+/// If the keys were restored from an older backup than the data, the records of the newest subjects return
+/// `ErrorKind::KeyNotFound`, and queries by tag, views and subscriptions stop there. To let readers pass these records,
+/// call `SubjectKeys::forget` for their subjects. If a subject was forgotten before, the records of its lost new key
+/// count as forgotten at once.
+///
+/// ```
+/// use logstead::encryption::{Key, SubjectKeys};
+/// use logstead::{Acks, Record, Store, TopicConfig};
+///
+/// # let data = tempfile::tempdir().unwrap();
+/// # let vault = tempfile::tempdir().unwrap();
+/// let main_key = Key::random()?;
+/// let vault = Store::options().keyring(main_key).open(vault.path())?;
+/// let keys = SubjectKeys::open(&vault)?;
+/// let store = Store::options().keyring(keys.clone()).open(data.path())?;
+///
+/// let topic = store.create_topic("letters", TopicConfig::keep_all().encrypted())?;
+/// let partition = topic.partition(0)?;
+/// let letters = [Record::to(&topic).key("ada").value("Dear Ada"), Record::to(&topic).key("bob").value("Hi")];
+/// partition.append(letters, None, Acks::All)?;
+///
+/// keys.forget("ada")?;
+/// let letters = partition.read(0, 1 << 20)?;
+/// let values: Vec<_> = letters.iter().map(|letter| (letter.is_erased(), letter.value())).collect();
+/// assert_eq!(values, [(true, None), (false, Some(b"Hi".as_slice()))]);
+/// # Ok::<(), logstead::Error>(())
+/// ```
+///
+/// The keys are in memory: about 200 bytes for each subject.
+#[doc(alias = "crypto-shredding")]
+#[derive(Clone)]
+pub struct SubjectKeys {
+    inner: Arc<SubjectKeysInner>,
+}
+
+struct SubjectKeysInner {
+    partition: Partition,
+    failures: Failures,
+    subject_of: Box<SubjectOf>,
+    /// Held while a key is created or deleted, so that a subject never has two.
+    changing: Mutex<()>,
+    cache: RwLock<KeyCache>,
+    threads: ThreadPool,
+}
+
+/// The keys that were read from the topic.
+#[derive(Default)]
+struct KeyCache {
+    /// The key that was last removed from `subjects`.
+    last_removed: Option<KeyId>,
+    /// One past the last record that was read.
+    next: Offset,
+    /// When the topic was last read to its end.
+    read_at: Option<Instant>,
+    /// The key of each subject, and the offset of its record.
+    subjects: HashMap<Vec<u8>, (Key, Offset)>,
+    ids: HashMap<KeyId, KeyStatus>,
+    /// The subjects that were forgotten. Their records with unknown keys count as erased.
+    forgotten: HashSet<Fingerprint>,
+    /// The offsets of the records with deleted or moved keys that are not erased from the files yet.
+    to_erase: Vec<Offset>,
+    /// How many keys were deleted.
+    deletions: u64,
+}
+
+#[derive(Clone)]
+enum KeyStatus {
+    Active(Key),
+    /// With the fingerprint of the subject that had the key, if that is known.
+    Deleted(Option<Fingerprint>),
+}
+
+impl KeyCache {
+    /// Applies a record of the topic to the cache. The first byte of the record's key is its kind, and the rest,
+    /// `name`, is a subject or the id of an encryption key. The top of this file lists the kinds.
+    fn apply(&mut self, record: &RecordRef<'_>) {
+        let Some((kind, name)) = record.key().and_then(<[u8]>::split_first) else { return };
+        match (kind, record.value().map(<[u8; 32]>::try_from)) {
+            // A key of a subject, which replaces the subject's earlier record.
+            (b's', Some(Ok(secret))) => {
+                let key = Key::from_bytes(secret);
+                self.ids.insert(key.id(), KeyStatus::Active(key.clone()));
+                self.remove_subject(name);
+                self.subjects.insert(name.to_owned(), (key, record.offset()));
+            }
+            // The tombstone of a subject.
+            (b's', _) => self.remove_subject(name),
+            // The id of a deleted key, with the fingerprint of its subject if the record has one.
+            (b'f', _) => {
+                if let Ok(id) = name.try_into() {
+                    let subject =
+                        record.value().and_then(|value| value.strip_prefix(FORGOTTEN)?.try_into().ok());
+                    self.mark_deleted(KeyId::from_bytes(id), subject);
+                }
+            }
+            // A subject that was forgotten while it had no key.
+            (b'u', _) => {
+                self.forgotten.extend(record.value().and_then(|value| Fingerprint::try_from(value).ok()))
+            }
+            _ => {}
+        }
+    }
+
+    /// Marks the key `id` as deleted, and its subject as forgotten if the fingerprint of that is known.
+    fn mark_deleted(&mut self, id: KeyId, subject: Option<Fingerprint>) {
+        let was_active =
+            matches!(self.ids.insert(id, KeyStatus::Deleted(subject)), Some(KeyStatus::Active(_)));
+        // Normally the subject's tombstone was applied just before, and has removed the key from `subjects`. But a
+        // compaction can have removed the tombstone before it was read. Then search for the entry by its key id.
+        if was_active && self.last_removed != Some(id) {
+            self.subjects.retain(|_, (key, _)| key.id() != id);
+        }
+        self.forgotten.extend(subject);
+        self.deletions += 1;
+    }
+
+    /// Removes the subject's key from `subjects`, and queues its record for erasure.
+    fn remove_subject(&mut self, subject: &[u8]) {
+        if let Some((key, offset)) = self.subjects.remove(subject) {
+            self.last_removed = Some(key.id());
+            self.to_erase.push(offset);
+        }
+    }
+}
+
+impl SubjectKeys {
+    /// Opens the keys in this store, where the topic `subject-keys` has them. The store needs a keyring with the main
+    /// key. The subject of a record is its key. Records without a key all belong to the subject with the empty name.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::open_topic`] and of reading, for example
+    /// [`ErrorKind::KeyNotFound`](crate::ErrorKind::KeyNotFound) or
+    /// [`ErrorKind::WrongKey`](crate::ErrorKind::WrongKey) if the main key is not the right one.
+    pub fn open(store: &Store) -> Result<SubjectKeys> {
+        SubjectKeys::open_by(store, |_, key| key.unwrap_or_default().to_owned())
+    }
+
+    /// Opens the keys like [`SubjectKeys::open`], and finds the subject of a record by its topic and key. `subject_of`
+    /// must always return the same for the same record.
+    ///
+    /// `subject_of` also gets the keys of rows and the ids of timers. If such a key is a tuple, a zero byte follows
+    /// each string in it. The rows of windows and joins belong to the subject of their records' key.
+    ///
+    /// `subject_of` needs no special case for keys in JSON, such as the tuples of a stream application. If it returns a
+    /// prefix of the JSON text, or the whole text, it is called a second time. The second call gets only the values in
+    /// that text, each followed by two zero bytes: `7\0\01\0\0` for `["7", 1]` or `{"customer": 7, "order": 1}`. The
+    /// result of the second call is the subject, unless it is empty or equals the whole argument of that call.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// # use logstead::encryption::{Key, SubjectKeys};
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// # let vault = Store::options().keyring(Key::random()?).open(dir.path())?;
+    /// // The stream "ada/order-17" belongs to the subject "ada".
+    /// let keys = SubjectKeys::open_by(&vault, |_topic, key| {
+    ///     key.unwrap_or_default().split(|byte| *byte == b'/').next().unwrap_or_default().to_owned()
+    /// })?;
+    /// # drop(keys);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`SubjectKeys::open`].
+    pub fn open_by(
+        store: &Store,
+        subject_of: impl Fn(&str, Option<&[u8]>) -> Vec<u8> + Send + Sync + 'static,
+    ) -> Result<SubjectKeys> {
+        let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).encrypted();
+        let topic = store.open_topic(TOPIC, config)?;
+        let inner = SubjectKeysInner {
+            partition: topic.partition(0)?,
+            failures: store.failures().clone(),
+            subject_of: Box::new(subject_of),
+            changing: Mutex::ranked(Rank::SubjectKeys, ()),
+            cache: RwLock::new(KeyCache::default()),
+            threads: ThreadPool::new("logstead-keys", 0),
+        };
+        inner.catch_up()?;
+        // Fail now if the store lacks the main key, and not when the first key is to be stored.
+        inner.partition.check_keyring()?;
+        // Make the segments small, because deleting a key rewrites its segment. Then complete a `forget` that a crash
+        // may have interrupted. The keys must open on a full disk too, so errors of both steps are ignored, and the
+        // next open tries again.
+        if !inner.is_read_only() && topic.config().get_segment_bytes() > SEGMENT_BYTES {
+            let _ = store.update_topic(TOPIC, TopicConfig::default().segment_bytes(SEGMENT_BYTES));
+        }
+        let _ = inner.erase_stale_keys();
+        Ok(SubjectKeys { inner: Arc::new(inner) })
+    }
+
+    /// Deletes the key of a subject, which is known as crypto-shredding. After that, the subject's records are
+    /// unreadable in the store, in its backups and in its copies. Returns `false` if the subject has no key. If records
+    /// of the subject other than tombstones are written later, it gets a new key. These can be records that a producer
+    /// has not stored yet, so call [`Producer::flush`](crate::Producer::flush) first.
+    ///
+    /// Clones notice the deletion at once. `SubjectKeys` that were opened by another call or process use the deleted
+    /// key for up to 100 ms.
+    ///
+    /// The file that contained the key, which has up to 256 KiB, is written again without it. The device may keep the
+    /// old content of the file for some time, but only encrypted with the main key.
+    ///
+    /// The subject may have had other keys that are lost, because the keys were restored from an older backup. So from
+    /// now on its records with unknown keys count as erased too, and no longer stop readers.
+    ///
+    /// # Errors
+    /// Returns the errors of an append. If another error comes after the deletion was stored, the next call of this or
+    /// of [`SubjectKeys::open`] completes it.
+    #[doc(alias = "crypto-shredding")]
+    pub fn forget(&self, subject: impl AsRef<[u8]>) -> Result<bool> {
+        let inner = &*self.inner;
+        let subject = subject.as_ref();
+        let _changing = inner.changing.lock();
+        let topic = inner.partition.topic();
+        let subject_fingerprint = fingerprint(subject);
+        let mut had_key = false;
+        inner.catch_up()?;
+        // Each append is conditional on the end of the topic. If another writer came first, read its records and try
+        // again.
+        loop {
+            let (end, key_id, is_forgotten) = {
+                let cache = inner.cache.read();
+                (
+                    cache.next,
+                    cache.subjects.get(subject).map(|(key, _)| key.id()),
+                    cache.forgotten.contains(&subject_fingerprint),
+                )
+            };
+            let is_stored = if let Some(id) = key_id {
+                // One batch has the tombstone of the subject, and the record that marks its key id as deleted.
+                let tombstone_key = record_key_of(b's', subject);
+                let deletion_key = record_key_of(b'f', &id.to_bytes());
+                let value = [FORGOTTEN, &subject_fingerprint].concat();
+                had_key = true;
+                let records = [
+                    Record::to(topic).key(&tombstone_key),
+                    Record::to(topic).key(&deletion_key).value(&value),
+                ];
+                inner.append_at(end, records.map(|record| record.for_purpose(Purpose::Deletion)))?
+            } else if !is_forgotten && !inner.is_read_only() {
+                // The subject has no key here, but may have had a lost one. Record that it is forgotten.
+                let name = record_key_of(b'u', &random::<8>()?);
+                inner.append_at(
+                    end,
+                    [Record::to(topic).key(&name).value(&subject_fingerprint).for_purpose(Purpose::Deletion)],
+                )?
+            } else {
+                // There is nothing to append.
+                true
+            };
+            inner.catch_up()?;
+            if is_stored {
+                return inner.erase_stale_keys().map(|()| had_key);
+            }
+        }
+    }
+
+    /// Returns whether the subject has a key.
+    ///
+    /// # Errors
+    /// Returns the errors of reading.
+    pub fn contains(&self, subject: impl AsRef<[u8]>) -> Result<bool> {
+        self.inner.catch_up()?;
+        Ok(self.inner.cache.read().subjects.contains_key(subject.as_ref()))
+    }
+}
+
+impl SubjectKeysInner {
+    /// Returns the subject of a record: see [`SubjectKeys::open_by`].
+    fn subject(&self, topic: &str, key: Option<&[u8]>) -> Vec<u8> {
+        let subject = (self.subject_of)(topic, key);
+        self.subject_in_json_key(topic, key, &subject).unwrap_or(subject)
+    }
+
+    /// If `key` is JSON and begins with `subject`, which `subject_of` has returned for it, calls `subject_of` again
+    /// with the values in the JSON. Returns that result if it is a better subject.
+    fn subject_in_json_key(&self, topic: &str, key: Option<&[u8]>, subject: &[u8]) -> Option<Vec<u8>> {
+        let key = key.filter(|key| key.starts_with(subject))?;
+        let parts = json_key::parts(key)?;
+        // A function that expects JSON may panic for anything else.
+        let json_subject = catch_unwind(AssertUnwindSafe(|| (self.subject_of)(topic, Some(&parts)))).ok()?;
+        // A binary number can look like a JSON string. Its subject is then a prefix of a fixed length.
+        let is_binary = key.starts_with(b"\"") && json_subject.len() == subject.len();
+        if json_subject.is_empty() || json_subject == parts || is_binary { None } else { Some(json_subject) }
+    }
+
+    /// Applies the records that were appended since the last call to the cache.
+    fn catch_up(&self) -> Result<()> {
+        // Take the time before the read, so that the cache never counts as fresher than it is.
+        let now = Instant::now();
+        let log = self.partition.opened()?;
+        let mut cursor = Cursor::at(self.cache.read().next);
+        while let Some(item) = log.advance(&mut cursor, IsolationLevel::ReadUncommitted)? {
+            let mut cache = self.cache.write();
+            match item {
+                CursorItem::Records(records) => {
+                    // Another thread may have read some of them.
+                    let next = cache.next;
+                    for record in &records {
+                        if record.offset() >= next {
+                            cache.apply(&record);
+                        }
+                    }
+                }
+                CursorItem::Damage(_, error) => return Err(error),
+                CursorItem::Gap(_) | CursorItem::Reopened => {}
+            }
+            cache.next = cache.next.max(cursor.next);
+        }
+        self.cache.write().read_at = Some(now);
+        Ok(())
+    }
+
+    fn is_read_only(&self) -> bool {
+        self.partition.topic().is_read_only()
+    }
+
+    /// Erases the records with deleted or moved keys from the files, and reports a failure to the store.
+    fn erase_stale_keys(&self) -> Result<()> {
+        if self.cache.read().to_erase.is_empty() || self.is_read_only() {
+            return Ok(());
+        }
+        let erased = self.move_keys_out_of_large_segments().and_then(|()| self.erase_records());
+        self.failures.report(Work::Keys, TOPIC, &erased);
+        erased
+    }
+
+    fn erase_records(&self) -> Result<()> {
+        let mut to_erase = self.cache.read().to_erase.clone();
+        to_erase.sort_unstable();
+        self.partition.erase("SubjectKeys::forget", &to_erase)?;
+        self.cache.write().to_erase.retain(|offset| to_erase.binary_search(offset).is_err());
+        Ok(())
+    }
+
+    /// Appends the keys that are stored in oversized segments again, which makes their old records stale. So such a
+    /// segment is rewritten only once, and not for each key that is deleted.
+    fn move_keys_out_of_large_segments(&self) -> Result<()> {
+        // All oversized segments end at or before the offset `large_segments_end`, which is 0 if there are none.
+        let large_segments_end = self.partition.end_of_segments_above(2 * SEGMENT_BYTES)?;
+        let topic = self.partition.topic();
+        // If the topic still makes large segments, the keys would only move into another one.
+        if large_segments_end == 0 || topic.config().get_segment_bytes() > SEGMENT_BYTES {
+            return Ok(());
+        }
+        let is_in_large_segment = |(_, offset): &&(Key, Offset)| *offset < large_segments_end;
+        let subjects: Vec<Vec<u8>> = {
+            let cache = self.cache.read();
+            cache
+                .subjects
+                .iter()
+                .filter(|(_, key)| is_in_large_segment(key))
+                .map(|(subject, _)| subject.clone())
+                .collect()
+        };
+        let longest = subjects.iter().map(Vec::len).max().unwrap_or(0);
+        // Each key takes its subject and the 32 bytes of its secret.
+        for subjects in subjects.chunks((MOVED_BYTES / (longest + 32)).max(1)) {
+            // Repeat until the cache has these keys at their new offsets, because the conditional append can fail.
+            loop {
+                let (topic_end, keys) = self.keys_stored_before(large_segments_end, subjects);
+                if keys.is_empty() {
+                    break;
+                }
+                let records = keys.iter().map(|(name, key)| Record::to(topic).key(name).value(key.secret()));
+                self.append_at(topic_end, records)?;
+                self.catch_up()?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the offset up to which the cache has read the topic, and the encryption keys of those `subjects` whose
+    /// records lie before the offset `end`. Each encryption key is paired with the record key under which the topic
+    /// stores it: `s`, followed by the subject.
+    fn keys_stored_before(&self, end: Offset, subjects: &[Vec<u8>]) -> (Offset, Vec<(Vec<u8>, Key)>) {
+        let cache = self.cache.read();
+        let mut keys = Vec::new();
+        for subject in subjects {
+            if let Some((key, offset)) = cache.subjects.get(subject)
+                && *offset < end
+            {
+                keys.push((record_key_of(b's', subject), key.clone()));
+            }
+        }
+        (cache.next, keys)
+    }
+
+    /// Appends records if the topic still ends at `end`. Returns `false` if another writer has appended records, which
+    /// may concern the same subjects.
+    fn append_at<'r>(&self, end: Offset, records: impl IntoIterator<Item = Record<'r>>) -> Result<bool> {
+        match self.partition.append(records, Some(end), Acks::All) {
+            Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => Ok(false),
+            Err(error) => Err(error),
+            Ok(_) => Ok(true),
+        }
+    }
+
+    /// Reads the new records of the topic, unless that was done within [`MAX_DELAY`].
+    fn refresh_if_stale(self: &Arc<Self>) -> Result<(), KeyringError> {
+        let is_stale = self.cache.read().read_at.is_none_or(|read_at| read_at.elapsed() > MAX_DELAY);
+        if is_stale { on_own_thread(self, Self::catch_up) } else { Ok(()) }
+    }
+
+    fn key_of(&self, subject: &[u8]) -> Option<Key> {
+        self.cache.read().subjects.get(subject).map(|(key, _)| key.clone())
+    }
+
+    fn key_or_new(self: &Arc<Self>, subject: &[u8]) -> Result<Key, KeyringError> {
+        if let Some(key) = self.key_of(subject) {
+            return Ok(key);
+        }
+        let subject = subject.to_owned();
+        on_own_thread(self, move |keys| Ok(keys.make_keys(&[subject])?.remove(0)))
+    }
+
+    /// Returns the keys of these subjects, in order, and creates those that are missing.
+    fn make_keys(&self, subjects: &[Vec<u8>]) -> Result<Vec<Key>> {
+        let _changing = self.changing.lock();
+        let topic = self.partition.topic();
+        let mut keys = Vec::with_capacity(subjects.len());
+        let batch_bytes_max = NEW_BYTES.min(topic.settings().get_segment_bytes() as usize / 2);
+        // Each pass takes the keys that exist by now, and appends one batch of missing ones, which the next pass reads
+        // back.
+        loop {
+            self.catch_up()?;
+            let end = self.cache.read().next;
+            let remaining_subjects = subjects.iter().skip(keys.len());
+            keys.extend(remaining_subjects.map_while(|subject| self.key_of(subject)));
+            if keys.len() == subjects.len() {
+                return Ok(keys);
+            }
+            // A subject that occurs twice must not get two keys.
+            let mut new_keys = Vec::new();
+            let mut seen = HashSet::new();
+            let mut bytes = 0;
+            for subject in subjects.iter().skip(keys.len()) {
+                if self.key_of(subject).is_none() && seen.insert(subject) {
+                    bytes += subject.len() + KEY_BYTES;
+                    if bytes > batch_bytes_max && !new_keys.is_empty() {
+                        break;
+                    }
+                    new_keys.push((record_key_of(b's', subject), Key::random()?));
+                }
+            }
+            if !new_keys.is_empty() {
+                // A key must be durable before a record that needs it. If another writer came first, nothing is
+                // appended, and the next pass tries again.
+                self.append_at(
+                    end,
+                    new_keys.iter().map(|(name, key)| Record::to(topic).key(name).value(key.secret())),
+                )?;
+            }
+        }
+    }
+}
+
+/// Runs `work`, which uses the vault (the store that has the keys), on another thread, and waits for it. The calling
+/// thread may hold locks of the store that has the data, and then must not take locks of the vault. It may also be in a
+/// delivery hook, which must not block. An error of `work` is converted to text, because its `ErrorKind` would be
+/// mistaken for an error of the store that has the data.
+fn on_own_thread<T: Send + 'static>(
+    keys: &Arc<SubjectKeysInner>,
+    work: impl FnOnce(&SubjectKeysInner) -> Result<T> + Send + 'static,
+) -> Result<T, KeyringError> {
+    let inner = Arc::clone(keys);
+    let answer = Arc::new(Mutex::new(None));
+    let answer_slot = Arc::clone(&answer);
+    let run = move || {
+        let done = work(&inner);
+        *answer_slot.lock() = Some(done);
+    };
+    // Wait without a time limit. There is no answer if `work` has panicked.
+    keys.threads.call(Box::new(run))?.ends_within(Duration::MAX);
+    let done = answer.lock().take().ok_or("a thread that uses the keys has panicked")?;
+    done.map_err(|error| format!("the store with the keys of the subjects: {error}").into())
+}
+
+impl Keyring for SubjectKeys {
+    fn key_for(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
+        let subject = self.inner.subject(topic, record_key);
+        self.inner.refresh_if_stale()?;
+        self.inner.key_or_new(&subject)
+    }
+
+    fn keys_for(&self, topic: &str, record_keys: &[Option<&[u8]>]) -> Result<Vec<Key>, KeyringError> {
+        let subjects = Vec::from_iter(record_keys.iter().map(|key| self.inner.subject(topic, *key)));
+        self.inner.refresh_if_stale()?;
+        let cached_keys: Option<Vec<Key>> =
+            subjects.iter().map(|subject| self.inner.key_of(subject)).collect();
+        // If a subject has no key yet, create the missing keys. That appends to the vault, which needs another thread,
+        // because the caller may hold locks of the store that has the data.
+        match cached_keys {
+            Some(keys) => Ok(keys),
+            None => on_own_thread(&self.inner, move |keys| keys.make_keys(&subjects)),
+        }
+    }
+
+    fn key_for_tombstone(&self, topic: &str, record_key: Option<&[u8]>) -> Result<Key, KeyringError> {
+        let subject = self.inner.subject(topic, record_key);
+        self.inner.refresh_if_stale()?;
+        match self.inner.key_of(&subject) {
+            Some(key) => Ok(key),
+            None => self.inner.key_or_new(TOMBSTONES),
+        }
+    }
+
+    fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
+        self.inner.refresh_if_stale()?;
+        let cached_status = || self.inner.cache.read().ids.get(&id).cloned();
+        let found = match cached_status() {
+            Some(status) => Some(status),
+            None => {
+                // Another process may have made the key.
+                on_own_thread(&self.inner, SubjectKeysInner::catch_up)?;
+                cached_status()
+            }
+        };
+        Ok(match found {
+            Some(KeyStatus::Active(key)) => KeyLookup::Key(key),
+            Some(KeyStatus::Deleted(_)) => KeyLookup::Erased,
+            None => KeyLookup::Unknown,
+        })
+    }
+
+    /// Returns whether a record that names the encryption key `id` counts as erased. Subjects are compared by their
+    /// fingerprints, which are hashes of their names.
+    fn is_erased(&self, id: KeyId, topic: &str, record_key: Option<&[u8]>) -> Result<bool, KeyringError> {
+        // Also try the subject that earlier versions computed, which did not look into keys in JSON.
+        let subjects = [self.inner.subject(topic, record_key), (self.inner.subject_of)(topic, record_key)];
+        let fingerprints = subjects.map(|subject| fingerprint(&subject));
+        let cache = self.inner.cache.read();
+        Ok(match cache.ids.get(&id) {
+            Some(KeyStatus::Active(_)) => false,
+            // The key was deleted. The record is erased if it belongs to the subject that had the key, or if that
+            // subject is not known.
+            Some(KeyStatus::Deleted(subject)) => {
+                subject.is_none_or(|subject| fingerprints.contains(&subject))
+            }
+            // The key is unknown, for example because the keys were restored from an older backup. The record is erased
+            // if its subject was forgotten.
+            None => {
+                fingerprints.iter().any(|subject_fingerprint| cache.forgotten.contains(subject_fingerprint))
+            }
+        })
+    }
+
+    fn deletions(&self) -> Result<Option<u64>, KeyringError> {
+        self.inner.refresh_if_stale()?;
+        Ok(Some(self.inner.cache.read().deletions))
+    }
+}
+
+/// Returns the key of a record in the topic: the letter of its kind, followed by `name`.
+fn record_key_of(kind: u8, name: &[u8]) -> Vec<u8> {
+    [&[kind], name].concat()
+}
+
+impl fmt::Debug for SubjectKeys {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SubjectKeys").field("subjects", &self.inner.cache.read().subjects.len()).finish()
+    }
+}

@@ -1,0 +1,974 @@
+//! Commands: load a state, decide, append, and decide again if the state was outdated.
+//!
+//! Invariants:
+//! - The events of a command are appended only if no event that the state depends on was appended since it was read.
+//! - Before the append, each event is decoded and applied to every loaded state that it belongs to. So a command stores
+//!   only events that can be loaded again.
+//! - The request id is looked up after the state was read. So a state that includes the first attempt is never used to
+//!   decide the second one. If the first attempt is appended later, this append fails, and the id is looked up again.
+//! - A command first waits for the commit of the events that were already written for its state or its request id. A
+//!   refusal appends nothing, so no condition protects it. Without the wait it could miss an attempt whose future was
+//!   dropped.
+//! - To avoid deadlocks, a command that needs several turns first releases all, and takes them in the order of the
+//!   streams' names.
+
+use std::fmt;
+use std::ops::{Deref, Range};
+use std::time::Instant;
+
+use super::aggregate::{CachedAggregate, Limit, ONCE_OVER, Retain, Scope, decode_into};
+use super::kinds::Selector;
+use super::others::TouchedStreams;
+use super::priority::Precedence;
+use super::turns::{CommandTurn, TurnTerms};
+use super::wait::{Wait, on_this_thread};
+use super::{Aggregate, Aggregates, Append, Event, Loaded, OtherStreams, Query, RecordedEvent, deciding};
+use crate::base::sorted::SortedSet;
+use crate::base::sync::{Arc, callback};
+use crate::{Error, ErrorKind, Offset, Result};
+
+/// The prefix of the tag that stores the request id on the events that a command appends to other streams.
+const ONCE_ACROSS: &str = "once-across:";
+
+/// A command fails after this many conflicts with events that its own decision has appended.
+const OWN_CONFLICTS_MAX: u32 = 3;
+
+/// A command returns its conflict after this many in a row. Plain appends wait for no turn, so they can outdate every
+/// decision.
+const CONFLICTS_MAX: u32 = 100;
+
+/// Each time that a command has had this many further conflicts, its next decision has the [priority](super::priority).
+const CONFLICTS_FOR_PRIORITY: u32 = 10;
+
+/// The limit on the variants of a query that [`Command::query_forms`] builds from the former names of its kinds.
+const QUERY_FORMS_MAX: usize = 4_096;
+
+/// Returns the error of a command whose last decision has ended in `conflict`, like all before.
+#[cold]
+fn always_outdated(conflict: &Error) -> Error {
+    let advice = format!(
+        "other writers have outdated {CONFLICTS_MAX} decisions of this command in a row, so make their plain appends \
+         commands too, which give way to each other, or decide faster"
+    );
+    let kind = match conflict.kind() {
+        ErrorKind::VersionConflict { store, stream, expected, actual } => ErrorKind::VersionConflict {
+            store: store.clone(),
+            stream: stream.clone(),
+            expected: *expected,
+            actual: *actual,
+        },
+        ErrorKind::ConditionFailed { store, position } => {
+            ErrorKind::ConditionFailed { store: store.clone(), position: *position }
+        }
+        _ => return conflict.clone(),
+    };
+    Error::with_advice(kind, advice)
+}
+
+impl<A: Aggregate> Aggregates<A> {
+    /// Begins a command on the state of a stream. Its events are appended to this stream.
+    pub fn command(&self, stream: impl Into<String>) -> Command<'_, A> {
+        Command::new(self, Scope::stream(stream))
+    }
+
+    /// Begins a command on the state that follows from the events of a query, whatever their streams. Its events belong
+    /// to no stream, and are appended only if the query has matched nothing new since. The state of a query is
+    /// remembered like that of a stream, so the next command reads only newer events.
+    ///
+    /// An encrypted event store remembers it only if its keyring implements `Keyring::deletions`, as those of this
+    /// crate do.
+    pub fn command_over(&self, query: Query) -> Command<'_, A> {
+        Command::new(self, Scope::query(query))
+    }
+
+    /// Executes a command: loads the state, lets `decide` return the events that happen or an error, and appends the
+    /// events. If other events were appended to the stream in the meantime, `decide` is called again with the new
+    /// state. Returns the state after the command. [`Aggregates::command`] has more options, and can be awaited.
+    ///
+    /// A function that cannot fail must name its error type, as in `Ok::<_, logstead::Error>([event])`.
+    ///
+    /// ```
+    /// # use std::error::Error;
+    /// # use logstead::events::{Aggregate, Event, Events, RecordedEvent};
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter(u64);
+    /// # impl Aggregate for Counter {
+    /// #     type Event = ();
+    /// #     fn apply(&mut self, _: &()) { self.0 += 1; }
+    /// #     fn encode(_: &()) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<(), Box<dyn Error + Send + Sync>> { Ok(()) }
+    /// # }
+    /// let events = Events::open(&logstead::Store::in_memory()?, "counters")?;
+    /// let counters = events.aggregates::<Counter>();
+    /// let counter = counters.execute("visits", |counter| {
+    ///     assert_eq!(counter.0, 0);
+    ///     Ok::<_, logstead::Error>([()])
+    /// })?;
+    /// assert_eq!(counter.0, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the error of `decide`, and the errors of [`Aggregates::load`] and
+    /// [`Events::append`](super::Events::append). It returns [`ErrorKind::VersionConflict`] only if concurrent calls of
+    /// `Events::append` or `Events::commit` have caused 100 conflicts in a row.
+    pub fn execute<D, E>(&self, stream: &str, decide: impl FnMut(&A) -> Result<D, E>) -> Result<Loaded<A>, E>
+    where
+        D: IntoIterator<Item = A::Event>,
+        E: From<Error>,
+    {
+        self.command(stream).execute(decide).map(|outcome| outcome.state)
+    }
+}
+
+/// A command with its options. Created by [`Aggregates::command`] and [`Aggregates::command_over`]. The
+/// [tutorial](crate::guide::event_tutorial) and the [guide](crate::guide::events) have examples.
+///
+/// Commands on the same stream or query run one at a time: each waits until the events of the one before are committed.
+/// So `decide` is usually called only once. To prevent a deadlock, a thread waits for at most a second, because the
+/// running command may be waiting for that thread. If it then changes the stream, the running command is decided again,
+/// and this time the others wait long enough for it. Direct appends and commands over other queries do not wait.
+#[must_use = "a command does nothing until `run` or `execute` is called"]
+pub struct Command<'a, A> {
+    aggregates: &'a Aggregates<A>,
+    scope: Scope,
+    subject: Option<String>,
+    headers: Vec<(String, Vec<u8>)>,
+    tags: Vec<String>,
+    /// An append with only the caller's conditions.
+    conditions: Append,
+    /// The request id that [`Command::once`] has set.
+    request: Option<String>,
+    /// Whether the decision can use [`OtherStreams`].
+    is_across: bool,
+}
+
+/// The result of loading the state and running the user's decision once.
+#[allow(
+    clippy::large_enum_variant,
+    reason = "it is returned once and taken apart; a box would be an allocation"
+)]
+enum DecisionResult<A: Aggregate> {
+    /// The decision has returned no events, so the command is complete.
+    Done(Outcome<A>),
+    /// The request id is a duplicate. These are the events of its first attempt.
+    Repeated(Vec<RecordedEvent>),
+    /// There is nothing to append, but the decision has read outdated states. These are the other streams that it has
+    /// loaded, and the conflict unless the command only has to wait for a commit.
+    Outdated(SortedSet<String>, Option<Error>),
+    /// The decision has returned events, which must be appended now.
+    Append(Append, Decision<A>),
+}
+
+/// The events of a decision, before they are appended.
+struct Decision<A: Aggregate> {
+    /// The state on which the decision is based.
+    cached: CachedAggregate<A>,
+    events: Vec<A::Event>,
+    next_state: NextState<A>,
+    /// The other streams that the decision has loaded.
+    others: SortedSet<String>,
+    /// The positions of the events that the user's decision has appended directly, by calling the event store.
+    appended: Vec<Range<Offset>>,
+}
+
+/// The state after the events of a decision, computed before they are appended.
+enum NextState<A> {
+    /// The state is final. Only `next` must still be set, when the positions of the events are known.
+    Exact(CachedAggregate<A>),
+    /// The state was computed from previews. The aggregate may depend on the real positions and timestamps, so the
+    /// events are read back after the commit. This state is the fallback if that read fails.
+    Preview(CachedAggregate<A>),
+}
+
+/// The result of a [`Command`]. It dereferences to the state after the command.
+pub struct Outcome<A: Aggregate> {
+    state: Loaded<A>,
+    events: Vec<A::Event>,
+    positions: Range<Offset>,
+    is_repeated: bool,
+}
+
+impl<'a, A: Aggregate> Command<'a, A> {
+    fn new(aggregates: &'a Aggregates<A>, scope: Scope) -> Self {
+        let (subject, headers, tags, conditions, request) = Default::default();
+        Command { aggregates, scope, subject, headers, tags, conditions, request, is_across: false }
+    }
+
+    /// Adds metadata to each event of the command. See [`Event::header`].
+    ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Event, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>(); // a Counter counts its events
+    /// counters.command("visits").header("user", "ada").execute(|_| Ok::<_, logstead::Error>([Counted]))?;
+    /// assert_eq!(events.get(0)?.unwrap().header("user"), Some(b"ada".as_slice()));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Self {
+        self.headers.push((name.into(), value.into()));
+        self
+    }
+
+    /// Adds a tag to each event of the command.
+    pub fn tag(mut self, tag: impl Into<String>) -> Self {
+        self.tags.push(tag.into());
+        self
+    }
+
+    /// Says to whom the events of a command over a query belong. See [`Event::subject`].
+    pub fn subject(mut self, subject: impl Into<String>) -> Self {
+        self.subject = Some(subject.into());
+        self
+    }
+
+    /// Adds a condition like [`Append::unless`]. If an event fails it, the command returns
+    /// [`ErrorKind::ConditionFailed`] and is not decided again. A command without events checks no condition.
+    pub fn unless(mut self, query: Query, after: impl Into<Option<Offset>>) -> Self {
+        self.conditions = self.conditions.unless(query, after);
+        self
+    }
+
+    /// Sets the id of the request, which makes the command idempotent. If a command with this id has appended events
+    /// before, this one is not decided, and returns the outcome of that one. This holds after a restart too, and if
+    /// both run concurrently.
+    ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Event, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>(); // a Counter counts its events
+    /// for _attempt in 0..2 {
+    ///     counters.command("visits").once("request-17").execute(|_| Ok::<_, logstead::Error>([Counted]))?;
+    /// }
+    /// assert_eq!(counters.load("visits")?.count, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// An id is valid within one stream or one query, so a repeated request must use the same stream or query. It is
+    /// stored with the events, as the tag `once:<id>` or `once-over:<hash of the query>:<id>`. So a request that was
+    /// refused or had no events is decided again. It still counts after a kind of the query was renamed.
+    ///
+    /// A repeated request returns the state as it was after the first attempt, computed from the nearest earlier state
+    /// in memory or in a snapshot. Without one, the stream is read from its first event. If only `upgrade` renames a
+    /// kind, and `RENAMED` does not list it, a repeated request over a query can return an error.
+    #[doc(alias = "idempotent command", alias = "idempotency key")]
+    pub fn once(mut self, id: impl Into<String>) -> Self {
+        self.request = Some(id.into());
+        self
+    }
+
+    /// Executes the command and blocks until its events are committed. `decide` gets the state, and returns the events
+    /// that happen or an error. It is called again if the state was outdated.
+    ///
+    /// # Errors
+    /// Returns the error of `decide`, [`ErrorKind::InvalidRecord`] if the id of the request is empty, and the errors of
+    /// [`Aggregates::load`] and [`Events::commit`](super::Events::commit).
+    ///
+    /// After other events have outdated 100 decisions in a row, the command returns the last conflict, and has stored
+    /// nothing. That is [`ErrorKind::VersionConflict`], or over a query [`ErrorKind::ConditionFailed`]. Only plain
+    /// appends cause this: after each tenth conflict, the command gets one decision during which no other command
+    /// appends. The others wait for it at most a second, or twice as long as its earlier decisions took if that is
+    /// more. Before that decision, a task blocks its thread until the earlier appends are synced.
+    ///
+    /// A command that `decide` executes on the same stream or query returns [`ErrorKind::WouldWaitForItself`]. So does
+    /// this one if `decide` keeps appending events that change its state.
+    ///
+    /// **`decide` must not wait for a command on another thread**, because that command can be waiting for this
+    /// decision. All commands of the event store can then stall for a second at a time, and this one can return a
+    /// conflict. Execute the other command in `decide` itself, or use [`Command::execute_across`].
+    ///
+    /// # Panics
+    /// A panic of `decide`, or of [`Aggregate::apply`] for a new event, is passed on. No event is stored then.
+    pub fn execute<D, E>(self, mut decide: impl FnMut(&A) -> Result<D, E>) -> Result<Outcome<A>, E>
+    where
+        D: IntoIterator<Item = A::Event>,
+        E: From<Error>,
+    {
+        on_this_thread(self.run_with(move |state, _| decide(state), Wait::Thread))
+    }
+
+    /// Executes the command like [`Command::execute`], from a task of any async runtime.
+    ///
+    /// If the future is dropped, the command has happened completely or not at all, as described for
+    /// [`Events::commit_async`](super::Events::commit_async). Repeat it with the same [id](Command::once) to make sure
+    /// that it happens once. A future that is kept and no longer polled still counts as the running command of its
+    /// stream or query, so other tasks wait for it.
+    ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Event, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>(); // a Counter counts its events
+    /// # tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(async {
+    /// let counter = counters.command("visits").run(|_| Ok::<_, logstead::Error>([Counted])).await?;
+    /// assert_eq!(counter.count, 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// # })?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Command::execute`].
+    pub async fn run<D, E>(self, mut decide: impl FnMut(&A) -> Result<D, E>) -> Result<Outcome<A>, E>
+    where
+        D: IntoIterator<Item = A::Event>,
+        E: From<Error>,
+    {
+        self.run_with(move |state, _| decide(state), Wait::Task).await
+    }
+
+    /// Executes the command like [`Command::execute`], and lets `decide` load and append to further streams of any
+    /// aggregate type, through [`OtherStreams`]. All events are appended together or not at all, and a repeated request
+    /// with the same [id](Command::once) appends to none of the streams. The [guide](crate::guide::events) has an
+    /// example.
+    ///
+    /// The outcome has the state and the events of the command's own stream or query, and the positions of all events.
+    ///
+    /// ```
+    /// # use logstead::codec::CodecError;
+    /// # use logstead::events::{Aggregate, Event, Events, RecordedEvent};
+    /// # use logstead::Store;
+    /// # #[derive(Clone, Default)]
+    /// # struct Counter { count: u64 }
+    /// # struct Counted;
+    /// # impl Aggregate for Counter {
+    /// #     type Event = Counted;
+    /// #     fn apply(&mut self, _: &Counted) { self.count += 1; }
+    /// #     fn encode(_: &Counted) -> Event { Event::new("counted", "") }
+    /// #     fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> { Ok(Counted) }
+    /// # }
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let counters = events.aggregates::<Counter>(); // a Counter counts its events
+    /// counters.command("visits/home").execute_across(|_, others| {
+    ///     others.append(&counters, "visits/all", [Counted])?;
+    ///     Ok::<_, logstead::Error>([Counted])
+    /// })?;
+    /// assert_eq!((events.version("visits/home")?, events.version("visits/all")?), (1, 1));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Command::execute`].
+    pub fn execute_across<D, E>(
+        self,
+        decide: impl FnMut(&A, &mut OtherStreams<'_>) -> Result<D, E>,
+    ) -> Result<Outcome<A>, E>
+    where
+        D: IntoIterator<Item = A::Event>,
+        E: From<Error>,
+    {
+        on_this_thread(Command { is_across: true, ..self }.run_with(decide, Wait::Thread))
+    }
+
+    /// Executes the command like [`Command::execute_across`], from a task like [`Command::run`]. If the future is
+    /// dropped, the events of all streams are committed or none.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Command::execute`].
+    pub async fn run_across<D, E>(
+        self,
+        decide: impl FnMut(&A, &mut OtherStreams<'_>) -> Result<D, E>,
+    ) -> Result<Outcome<A>, E>
+    where
+        D: IntoIterator<Item = A::Event>,
+        E: From<Error>,
+    {
+        Command { is_across: true, ..self }.run_with(decide, Wait::Task).await
+    }
+
+    /// Runs the command: takes its turns, then decides and appends, and retries until the decision was not outdated.
+    async fn run_with<D, E>(
+        self,
+        mut decide: impl FnMut(&A, &mut OtherStreams<'_>) -> Result<D, E>,
+        wait: Wait,
+    ) -> Result<Outcome<A>, E>
+    where
+        D: IntoIterator<Item = A::Event>,
+        E: From<Error>,
+    {
+        let events = &self.aggregates.events;
+        if self.request.as_ref().is_some_and(String::is_empty) {
+            return Err(Error::from(ErrorKind::InvalidRecord {
+                why: "the id of a request must not be empty",
+            })
+            .into());
+        }
+        // The other streams whose turns this command holds. They are known only after a decision has loaded them.
+        let mut streams_with_turn = SortedSet::new();
+        let mut own_conflicts = 0;
+        let mut conflicts = 0;
+        // After the time that the terms allow, a waiting thread may take the turn away from this command.
+        let mut terms = TurnTerms::first(wait);
+        let mut turns = self.take_turns(&streams_with_turn, terms).await?;
+        let is_inside_priority = deciding::has_priority(events);
+        loop {
+            let has_priority =
+                conflicts > 0 && conflicts % CONFLICTS_FOR_PRIORITY == 0 && !is_inside_priority;
+            let precedence = if has_priority {
+                Precedence::First(events.take_priority(terms).await?)
+            } else if is_inside_priority {
+                Precedence::Unaffected
+            } else {
+                Precedence::Yielding
+            };
+            self.wait_for_uncommitted(&streams_with_turn, wait).await?;
+            // Read the count of erasures before the state is loaded. The append fails if the count has changed since.
+            let removals = events.removals();
+            let began = Instant::now();
+            let mut result = self.load_and_decide(&mut decide, &streams_with_turn, has_priority)?;
+            // A decision with the priority may have waited for a command that it kept waiting. That time must not make
+            // the next priority longer.
+            if !has_priority {
+                terms = terms.after(began.elapsed());
+            }
+            if let DecisionResult::Append(append, _) = &mut result {
+                append.removals = Some(removals);
+            }
+            // Each arm that does not return leads to a retry, and yields the other streams that the decision has
+            // loaded, and its conflict if it had one.
+            let (loaded_streams, conflict) = match result {
+                DecisionResult::Done(outcome) => return Ok(outcome),
+                DecisionResult::Repeated(first_attempt) => {
+                    drop(precedence);
+                    drop(turns);
+                    return Ok(self.outcome_of_first_attempt(&first_attempt)?);
+                }
+                DecisionResult::Outdated(loaded_streams, conflict) => {
+                    drop(precedence);
+                    (loaded_streams, conflict)
+                }
+                // Give way to another command's retry: discard this decision, and decide again with the turns of its
+                // streams.
+                DecisionResult::Append(_, decision)
+                    if !has_priority && self.would_overtake_retry(&decision.others, &streams_with_turn) =>
+                {
+                    self.cache(decision.cached);
+                    (decision.others, None)
+                }
+                DecisionResult::Append(append, decision) => {
+                    match events.commit_with(append, wait, precedence).await {
+                        Ok(positions) => return Ok(self.outcome(decision, positions)),
+                        // Retry after an erasure, or after new events that the state depends on.
+                        Err(error)
+                            if error.is_conflict() && removals != events.removals()
+                                || self.is_outdated(&error, decision.cached.next)? =>
+                        {
+                            // Retrying cannot help a decision whose own direct appends keep outdating it.
+                            own_conflicts += u32::from(self.has_outdated_itself(&decision)?);
+                            if own_conflicts == OWN_CONFLICTS_MAX {
+                                return Err(deciding::nested().into());
+                            }
+                            self.cache(decision.cached);
+                            (decision.others, Some(error))
+                        }
+                        Err(error) => return Err(error.into()),
+                    }
+                }
+            };
+            if let Some(conflict) = conflict {
+                conflicts += 1;
+                if conflicts == CONFLICTS_MAX {
+                    return Err(always_outdated(&conflict).into());
+                }
+            }
+            // Take all turns again if a waiting thread has taken one away, or if the decision has loaded further
+            // streams. After a lost turn the command may hold its turns twice as long, so that other commands cannot
+            // starve it.
+            let has_lost_turn = !turns.iter().all(|turn| turn.keep(terms));
+            if has_lost_turn {
+                terms = terms.doubled();
+            }
+            let has_further_streams = loaded_streams.difference(&streams_with_turn).next().is_some();
+            if has_lost_turn || has_further_streams {
+                streams_with_turn.extend(loaded_streams);
+                turns.clear();
+                turns = self.take_turns(&streams_with_turn, terms).await?;
+            }
+        }
+    }
+
+    /// Returns whether a decision has used a stream without holding its turn, while the holder of that turn is retrying
+    /// after a conflict. An append would outdate that retry again.
+    fn would_overtake_retry(&self, used: &SortedSet<String>, with_turn: &SortedSet<String>) -> bool {
+        let store = &self.aggregates.events;
+        let mut unguarded = used.difference(with_turn).map(Query::stream);
+        unguarded
+            .any(|query| store.inner.turns.is_holder_retrying(&query) && !deciding::has_turn(store, &query))
+    }
+
+    /// Takes the turns for the command's own scope and for the `others` streams. To avoid deadlocks, the turns of
+    /// streams are taken in the order of their names. If the own scope is a query and no stream, its turn is taken
+    /// first.
+    async fn take_turns(&self, others: &SortedSet<String>, terms: TurnTerms) -> Result<Vec<CommandTurn<'a>>> {
+        let store = &self.aggregates.events;
+        let mut queries = Vec::from_iter(others.iter().map(|stream| Arc::new(Query::stream(stream))));
+        // The number of other streams whose names sort before the command's own stream.
+        let count_before = |own_stream| others.iter().filter(|other| other.as_str() < own_stream).count();
+        queries.insert(self.scope.stream_name().map_or(0, count_before), Arc::clone(&self.scope.query));
+        let mut turns = Vec::with_capacity(queries.len());
+        for query in queries {
+            // The command may be called from the `decide` function of another command on this thread. If that one has
+            // the same query, it holds the turn already. Then the call is an error if it uses the same handle of the
+            // event store, and with another handle the turn is not taken again.
+            deciding::check_outside(store, &query)?;
+            // Inside a decision with the priority no other command appends, and the holder of the turn may be waiting
+            // for that decision.
+            if !deciding::has_turn(store, &query) && !deciding::has_priority(store) {
+                turns.push(store.inner.turns.take(query, terms).await);
+            }
+        }
+        Ok(turns)
+    }
+
+    /// Waits for the commit of the written events that belong to the command's scope, its request id or the `others`
+    /// streams.
+    async fn wait_for_uncommitted(&self, others: &SortedSet<String>, wait: Wait) -> Result<()> {
+        let store = &self.aggregates.events;
+        // For a command on a stream, the query of the scope already covers the events with the request's tag.
+        let own_tag = if self.scope.stream_name().is_some() { None } else { self.own_tag() };
+        let tags = own_tag.into_iter().chain(self.across_tag()).map(|tag| Query::tags([tag]));
+        let mut end = store.uncommitted_end(&self.scope.query)?;
+        for query in tags.chain(others.iter().map(Query::stream)) {
+            end = end.max(store.uncommitted_end(&query)?);
+        }
+        let Some(end) = end else { return Ok(()) };
+        // Returns an error inside a callback of the store, such as a delivery hook, which must not wait for a commit.
+        callback::check_outside("Command::execute")?;
+        wait.until_committed(&store.inner.partition, end).await
+    }
+
+    /// Loads the state, and calls `decide` unless the request id is a duplicate. `awaited` are the other streams whose
+    /// uncommitted events the caller has waited for.
+    fn load_and_decide<D, E>(
+        &self,
+        decide: &mut impl FnMut(&A, &mut OtherStreams<'_>) -> Result<D, E>,
+        awaited: &SortedSet<String>,
+        has_priority: bool,
+    ) -> Result<DecisionResult<A>, E>
+    where
+        D: IntoIterator<Item = A::Event>,
+        E: From<Error>,
+    {
+        let store = &self.aggregates.events;
+        let cached = self.aggregates.load_up_to(&self.scope, Limit::NONE)?;
+        let first_attempt = self.find_first_attempt()?;
+        if !first_attempt.is_empty() {
+            self.cache(cached);
+            return Ok(DecisionResult::Repeated(first_attempt));
+        }
+        self.check_converted(&cached)?;
+        let across_tag = self.across_tag();
+        let add_metadata = |event: &mut Event| self.add_metadata(event, across_tag.as_ref());
+        let mut others = OtherStreams::new(store, self.scope.stream_name(), &add_metadata);
+        let (decided, appended) = deciding::run(store, &self.scope.query, has_priority, || {
+            decide(&cached.state, &mut others).map(Vec::from_iter)
+        });
+        let touched = others.into_touched();
+        match decided {
+            Ok(events) if !events.is_empty() || touched.has_events() => {
+                let other_streams = touched.loaded_names();
+                let (encoded, next_state) = self.encode(&cached, &events, &touched)?;
+                let append = touched.add_to(self.append(&cached, encoded));
+                let decision = Decision { cached, events, next_state, others: other_streams, appended };
+                Ok(DecisionResult::Append(append, decision))
+            }
+            // `decide` has returned no events, or an error. So there is no append whose conditions would detect that
+            // `decide` has read outdated states, and that is checked here instead.
+            decided => {
+                self.cache(cached.clone());
+                // If `decide` has appended events directly, the check is left out, and `decide` is not called again.
+                if appended.is_empty() {
+                    let has_uncommitted = self.has_uncommitted(&touched, awaited)?;
+                    let conflict = self.conflict_of_reads(&cached, &touched)?;
+                    if has_uncommitted || conflict.is_some() {
+                        return Ok(DecisionResult::Outdated(touched.loaded_names(), conflict));
+                    }
+                }
+                let positions = cached.next..cached.next;
+                Ok(DecisionResult::Done(Outcome {
+                    state: cached.state,
+                    events: decided?,
+                    positions,
+                    is_repeated: false,
+                }))
+            }
+        }
+    }
+
+    /// Returns true if another stream that a decision has loaded may lack events that were written before the command
+    /// began. `awaited` are the streams for whose uncommitted events the command has waited before the decision.
+    fn has_uncommitted(&self, touched: &TouchedStreams, awaited: &SortedSet<String>) -> Result<bool> {
+        let store = &self.aggregates.events;
+        for (stream, _) in touched.loaded() {
+            if !awaited.contains(stream) && store.uncommitted_end(&Query::stream(stream))?.is_some() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// For a decision that has loaded other streams: returns the conflict if the states that it has read may not be a
+    /// consistent snapshot.
+    fn conflict_of_reads(
+        &self,
+        cached: &CachedAggregate<A>,
+        touched: &TouchedStreams,
+    ) -> Result<Option<Error>> {
+        let events = &self.aggregates.events;
+        let store = || events.name().to_owned();
+        for (stream, version) in touched.loaded() {
+            let actual = events.version(stream)?;
+            if actual != version {
+                let stream = stream.to_string();
+                let conflict =
+                    ErrorKind::VersionConflict { store: store(), stream, expected: Some(version), actual };
+                return Ok(Some(conflict.into()));
+            }
+        }
+        // The own state matters only if another stream was loaded: a single state is consistent by itself.
+        if touched.loaded().next().is_none() {
+            return Ok(None);
+        }
+        let newer = events.read(&self.scope.query, cached.next..Offset::MAX)?.next().transpose()?;
+        Ok(newer
+            .map(|event| ErrorKind::ConditionFailed { store: store(), position: event.position() }.into()))
+    }
+
+    fn has_events_at(&self, query: &Query, positions: Range<Offset>) -> Result<bool> {
+        Ok(self.aggregates.events.read(query, positions)?.next().transpose()?.is_some())
+    }
+
+    fn cache(&self, cached: CachedAggregate<A>) {
+        let retain = if self.request.is_some() { Retain::ForRepeats } else { Retain::Latest };
+        self.aggregates.cache(&self.scope, cached, retain);
+    }
+
+    /// Returns the tag with the id of the request, for the events that `decide` returns.
+    fn own_tag(&self) -> Option<String> {
+        self.request.as_ref().map(|id| match self.scope.stream_name() {
+            Some(_) => format!("once:{id}"),
+            None => request_tag(ONCE_OVER, &self.scope.query, id),
+        })
+    }
+
+    /// Returns the tag with the request id for the events in other streams. It differs from [`Command::own_tag`], so a
+    /// command on one of those streams does not take the id for a duplicate.
+    fn across_tag(&self) -> Option<String> {
+        if !self.is_across {
+            return None;
+        }
+        let id = self.request.as_ref()?;
+        Some(request_tag(ONCE_ACROSS, &self.scope.query, id))
+    }
+
+    /// Returns the command's query in every combination of the current and former names of its kinds. The tag of a
+    /// request contains the hash of the query, so a first attempt before a renaming has the tag of one of these forms.
+    fn query_forms(&self) -> Result<Vec<Query>> {
+        let query = &*self.scope.query;
+        let types = self.aggregates.events.inner.types.now();
+        let mut forms = vec![query.clone()];
+        for kind in SortedSet::from_iter(query.items.iter().flat_map(|item| &item.kinds)) {
+            let names = types.names_in_queries(kind);
+            if forms.len() * names.len() > QUERY_FORMS_MAX {
+                let why =
+                    "too many of its kinds were renamed to look up the id of a request; use fewer kinds";
+                return Err(
+                    ErrorKind::InvalidConfig { name: "query", value: format!("{query:?}"), why }.into()
+                );
+            }
+            if names.len() > 1 {
+                forms =
+                    forms.iter().flat_map(|form| names.iter().map(|name| form.renamed(kind, name))).collect();
+            }
+        }
+        Ok(forms)
+    }
+
+    /// Returns the committed events of an earlier command with the same request id. Empty if there is none.
+    fn find_first_attempt(&self) -> Result<Vec<RecordedEvent>> {
+        let Some(id) = &self.request else { return Ok(Vec::new()) };
+        let with_tag = |tag| Query::tags([tag]);
+        // Search for the tags that hold the request id: on the command's own events, and on those for other streams.
+        let query = match self.scope.stream_name() {
+            Some(stream) => {
+                let own_events = Query::stream(stream).with_tags(self.own_tag());
+                match self.across_tag() {
+                    Some(tag) => own_events.or(with_tag(tag)),
+                    None => own_events,
+                }
+            }
+            None => {
+                // The tag contains the hash of the query, which was another one before a kind was renamed.
+                let forms = self.query_forms()?;
+                let prefixes: &[_] = if self.is_across { &[ONCE_OVER, ONCE_ACROSS] } else { &[ONCE_OVER] };
+                let mut items = Vec::new();
+                for prefix in prefixes {
+                    for form in &forms {
+                        items.extend(with_tag(request_tag(prefix, form, id)).items);
+                    }
+                }
+                Query { items }
+            }
+        };
+        self.aggregates.events.read(&query, ..)?.collect()
+    }
+
+    /// Returns an error if it cannot be told whether the request is a duplicate. The caller has searched for the
+    /// request id with the current and the former kind names of the query, and has found nothing. But the id may be in
+    /// `cached.converted`, which has the request ids of those stored events that match the query only after their kinds
+    /// were converted to new ones.
+    fn check_converted(&self, cached: &CachedAggregate<A>) -> Result<()> {
+        match (&self.request, &cached.converted) {
+            (Some(id), Some(converted)) if converted.contains(id) => {
+                let why = "a request with this id has stored an event whose kind has changed since, perhaps for this \
+                           query; list all earlier kinds of the query in EventType::RENAMED, or use another id";
+                Err(ErrorKind::InvalidConfig { name: "once", value: id.clone(), why }.into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Reconstructs the outcome of a repeated request from `recorded`, the events of its first attempt.
+    fn outcome_of_first_attempt(&self, recorded: &[RecordedEvent]) -> Result<Outcome<A>> {
+        let position = |event: Option<&RecordedEvent>| event.map_or(0, RecordedEvent::position);
+        let positions = position(recorded.first())..position(recorded.last()) + 1;
+        let cached = self.aggregates.load_up_to(&self.scope, Limit::end(positions.end))?;
+        let state = cached.state.clone();
+        let mut events = Vec::new();
+        self.cache(cached);
+        // The outcome has only the events of the command's own stream. For a query those are the events without a
+        // stream.
+        let own_stream = self.scope.stream_name().unwrap_or("");
+        for event in recorded.iter().filter(|event| event.stream() == own_stream) {
+            decode_into::<A>(event, &mut events)?;
+        }
+        Ok(Outcome { state, events, positions, is_repeated: true })
+    }
+
+    /// Adds the command's headers and tags, and the tag with its request id, to an event.
+    fn add_metadata(&self, event: &mut Event, request_tag: Option<&String>) {
+        event.headers.extend_from_slice(&self.headers);
+        event.tags.extend(self.tags.iter().chain(request_tag).cloned());
+    }
+
+    /// Encodes the events of a decision, and applies them to a copy of `cached`. Returns an error if the aggregate
+    /// could not decode them again.
+    fn encode(
+        &self,
+        cached: &CachedAggregate<A>,
+        events: &[A::Event],
+        touched: &TouchedStreams,
+    ) -> Result<(Vec<Event>, NextState<A>)> {
+        let store = &self.aggregates.events;
+        let stream = self.scope.stream_name();
+        let tag = self.own_tag();
+        // Only a command over a query needs a selector: all events of a command on a stream belong to its state.
+        let selector = match stream {
+            Some(_) => None,
+            None => Some(Selector::new(store, (*self.scope.query).clone())),
+        };
+        let mut next_state = cached.clone();
+        let mut encoded = Vec::with_capacity(events.len());
+        let mut is_exact = true;
+        // If readers share a large state, try to replace it by an unshared one, so that applying the events need not
+        // clone it.
+        self.aggregates.unshare(&self.scope, &mut next_state);
+        for event in events {
+            let (mut event, decoded) = A::encode_and_decode(event);
+            self.add_metadata(&mut event, tag.as_ref());
+            event.subject = self.subject.clone().or(event.subject);
+            // An event that does not match the command's query is stored, but is not part of its state.
+            let belongs_to_state =
+                selector.as_ref().is_none_or(|selector| selector.matches(&event, || &event.data));
+            match decoded {
+                _ if !belongs_to_state => {}
+                Some(decoded) => next_state.apply_decoded(&decoded),
+                // The decoded value is not known in advance. So decode a preview: the record as a read would return it,
+                // but with a provisional position and timestamp.
+                None => {
+                    let version = if stream.is_some() { next_state.state.version() + 1 } else { 0 };
+                    let preview = store.preview(stream.unwrap_or(""), version, &event)?;
+                    next_state.apply_preview(store, &self.scope, &preview)?;
+                    is_exact = false;
+                }
+            }
+            encoded.push(event);
+        }
+        // The events for other streams can match the command's query too.
+        if let Some(selector) = &selector {
+            for preview in touched.previews(store) {
+                if let Some(preview) = preview?.chosen(selector) {
+                    next_state.apply_preview(store, &self.scope, &preview)?;
+                    is_exact = false;
+                }
+            }
+        }
+        Ok((encoded, if is_exact { NextState::Exact(next_state) } else { NextState::Preview(next_state) }))
+    }
+
+    /// Builds the append for `events`, with conditions that fail if `cached` is outdated or the request id was used
+    /// meanwhile.
+    fn append(&self, cached: &CachedAggregate<A>, events: Vec<Event>) -> Append {
+        let mut append = self.conditions.clone();
+        // The request id is stored as a tag. The append fails if an event with the tag exists at any position.
+        if let Some(tag) = self.across_tag() {
+            append = append.unless(Query::tags([tag]), None);
+        }
+        if let Some(stream) = self.scope.stream_name() {
+            // If the stream's key was deleted meanwhile, new events can have brought it to the same version again. So
+            // also require that it has no event after the state.
+            if self.aggregates.events.is_encrypted() && cached.next > 0 {
+                append = append.unless(Query::stream(stream), cached.next - 1);
+            }
+            return append.to(stream, cached.state.version(), events);
+        }
+        // A command over a query: no event from `cached.next` on may match the query or have the tag of this request.
+        let mut conflicting = (*self.scope.query).clone();
+        if let Some(tag) = self.own_tag() {
+            conflicting = conflicting.or(Query::tags([tag]));
+        }
+        append.without_stream(events).unless(conflicting, cached.next - 1)
+    }
+
+    /// Returns whether `error` means that the decision is outdated and must be retried. `next` is the position up to
+    /// which its state was read. Any other error, such as a failed condition of the caller, is returned to the caller.
+    fn is_outdated(&self, error: &Error, next: Offset) -> Result<bool> {
+        Ok(match error.kind() {
+            ErrorKind::VersionConflict { .. } => true,
+            // Retry if this request was executed meanwhile, if the scope has new events, or if the conflicting event is
+            // no longer readable because its key was deleted.
+            ErrorKind::ConditionFailed { .. } => {
+                !self.find_first_attempt()?.is_empty()
+                    || self.has_events_at(&self.scope.query, next..Offset::MAX)?
+                    || self.aggregates.events.is_forgotten(error)?
+            }
+            _ => false,
+        })
+    }
+
+    /// Returns whether the user's decision has directly appended events that change a state which it has loaded.
+    fn has_outdated_itself(&self, decision: &Decision<A>) -> Result<bool> {
+        for positions in &decision.appended {
+            let loaded_events =
+                decision.others.iter().map(Query::stream).fold((*self.scope.query).clone(), Query::or);
+            if self.has_events_at(&loaded_events, positions.clone())? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Builds the outcome after the events were committed at `positions`, and caches the new state. It cannot fail,
+    /// because a command whose events are committed must not return an error.
+    fn outcome(&self, decision: Decision<A>, positions: Range<Offset>) -> Outcome<A> {
+        let Decision { cached, events, next_state, .. } = decision;
+        // Nothing is cached if reading the events back has failed.
+        let (state, to_cache) = match next_state {
+            NextState::Exact(mut next_state) => {
+                next_state.next = match self.scope.stream_name() {
+                    Some(_) if events.is_empty() => cached.next,
+                    // The events for the stream come first.
+                    Some(_) => positions.start + events.len() as Offset,
+                    None => positions.end,
+                };
+                (next_state.state.clone(), Some(next_state))
+            }
+            // The state was computed with provisional positions and timestamps. So the committed events are read back
+            // and applied to the old state, and the provisional state is returned only if that fails.
+            NextState::Preview(next_state) => {
+                match self.aggregates.catch_up(&self.scope, cached, Limit::end(positions.end)) {
+                    Ok(Some(read_back)) => (read_back.state.clone(), Some(read_back)),
+                    Ok(None) | Err(_) => (next_state.state, None),
+                }
+            }
+        };
+        if let Some(to_cache) = to_cache {
+            self.cache(to_cache);
+        }
+        Outcome { state, events, positions, is_repeated: false }
+    }
+}
+
+fn request_tag(prefix: &str, query: &Query, id: &str) -> String {
+    format!("{prefix}{:016x}:{id}", query.stable_hash())
+}
+
+impl<A> fmt::Debug for Command<'_, A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Command")
+            .field("query", &self.scope.query)
+            .field("request", &self.request)
+            .finish_non_exhaustive()
+    }
+}
+
+impl<A: Aggregate> Outcome<A> {
+    /// Returns the version of the stream after the command. For a command over a query it is the number of events in
+    /// the state.
+    pub fn version(&self) -> u64 {
+        self.state.version()
+    }
+
+    /// Returns the events that the command has appended.
+    pub fn events(&self) -> &[A::Event] {
+        &self.events
+    }
+
+    /// Returns the positions of these events, and of those for [`OtherStreams`], which follow them.
+    pub fn positions(&self) -> Range<Offset> {
+        self.positions.clone()
+    }
+
+    /// Returns `true` if this is the outcome of an earlier command with the same [id](Command::once).
+    pub fn is_repeated(&self) -> bool {
+        self.is_repeated
+    }
+}
+
+impl<A: Aggregate> Deref for Outcome<A> {
+    type Target = A;
+
+    fn deref(&self) -> &A {
+        &self.state
+    }
+}
+
+impl<A: Aggregate + fmt::Debug> fmt::Debug for Outcome<A> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("Outcome");
+        fields.field("state", &self.state).field("positions", &self.positions);
+        fields.field("is_repeated", &self.is_repeated).finish_non_exhaustive()
+    }
+}

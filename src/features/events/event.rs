@@ -1,0 +1,316 @@
+//! Events, before they are appended and after they were read.
+//!
+//! An event is a record of the topic. Its key is the stream, its value the data. The headers `type`, `version`
+//! and `tag` have the kind, the number in the stream, and the tags, as text. So any program that reads Kafka's
+//! format can read an event store. An event without a stream has the version 0 and an empty key. If it has a
+//! subject, that is its key and the value of the header `logstead-subject`.
+
+use std::fmt;
+
+use super::kinds::{KindFilter, Selector};
+use crate::base::sync::Arc;
+use crate::features::codec::{self, CodecError};
+use crate::{Error, ErrorKind, Header, Offset, RecordRef, Result, SharedRecord, header};
+
+/// The header with the kind of an event, which many programs call its type.
+pub(super) const KIND: &str = "type";
+/// The header with the number of an event in its stream, as decimal text.
+pub(super) const VERSION: &str = "version";
+/// The header with a tag. An event has one for each tag.
+pub(super) const TAG: &str = "tag";
+/// The header that says that the key of an event with the version 0 is a subject, and no stream.
+const SUBJECT: &str = "logstead-subject";
+
+/// An event to be appended: something that has happened.
+///
+/// ```
+/// use logstead::events::Event;
+///
+/// let event = Event::new("seat taken", "12A").tag("flight:LH400").tag("guest:ada").header("user", "web-7");
+/// # let _ = event;
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Event {
+    pub(super) kind: String,
+    pub(super) data: Vec<u8>,
+    pub(super) tags: Vec<String>,
+    pub(super) headers: Vec<(String, Vec<u8>)>,
+    pub(super) timestamp_ms: Option<i64>,
+    pub(super) subject: Option<String>,
+    /// Set if encoding a typed value has failed. The append then returns this as its error.
+    pub(super) unencodable: Option<Box<Unencodable>>,
+}
+
+/// Why a value could not be encoded.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Unencodable {
+    pub(super) event_type: &'static str,
+    pub(super) why: String,
+    /// The reason without quoted values, which an encrypted event store reports.
+    pub(super) why_without_values: String,
+}
+
+impl Event {
+    /// Creates an event. `kind` is its event type, such as `deposited`. The data can have any encoding.
+    pub fn new(kind: impl Into<String>, data: impl Into<Vec<u8>>) -> Event {
+        Event {
+            kind: kind.into(),
+            data: data.into(),
+            tags: Vec::new(),
+            headers: Vec::new(),
+            timestamp_ms: None,
+            subject: None,
+            unencodable: None,
+        }
+    }
+
+    /// Adds a tag: something that the event concerns, besides its stream. A [`Query`](super::Query) finds
+    /// events by their tags.
+    #[must_use]
+    pub fn tag(mut self, tag: impl Into<String>) -> Event {
+        self.tags.push(tag.into());
+        self
+    }
+
+    /// Adds metadata, such as the user or the request that caused the event. The names `type`, `version` and
+    /// `tag` are reserved.
+    #[must_use]
+    pub fn header(mut self, name: impl Into<String>, value: impl Into<Vec<u8>>) -> Event {
+        self.headers.push((name.into(), value.into()));
+        self
+    }
+
+    /// Sets the time in milliseconds since 1970. The default is the time of the append.
+    #[must_use]
+    pub fn timestamp_ms(mut self, timestamp_ms: i64) -> Event {
+        self.timestamp_ms = Some(timestamp_ms);
+        self
+    }
+
+    /// Says to whom an event without a stream belongs. The subject takes the place of a stream's name for the keyring
+    /// of an [encrypted](crate::guide::encryption) event store, and for [`Events::erase`](super::Events::erase). Like
+    /// that name it is not encrypted. An event for a stream cannot have one.
+    ///
+    /// ```
+    /// # use logstead::events::Events;
+    /// # use logstead::Store;
+    /// use logstead::events::{Append, Event};
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// let event = Event::new("subscribed", "ada@example.com").subject("customer-7");
+    /// events.commit(Append::new().without_stream([event]))?;
+    /// events.erase(["customer-7"])?;
+    /// assert!(events.get(0)?.is_none());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    #[must_use]
+    pub fn subject(mut self, subject: impl Into<String>) -> Event {
+        self.subject = Some(subject.into());
+        self
+    }
+
+    /// Returns the key of the event's record.
+    pub(super) fn key<'e>(&'e self, stream: &'e str) -> &'e str {
+        self.subject.as_deref().unwrap_or(stream)
+    }
+
+    /// Returns the headers of the event's record.
+    pub(super) fn record_headers<'e>(&'e self, version: &'e str) -> Vec<Header<'e>> {
+        let own = [header(KIND, &self.kind), header(VERSION, version)];
+        let subject = self.subject.iter().map(|subject| header(SUBJECT, subject));
+        let tags = self.tags.iter().map(|tag| header(TAG, tag));
+        let more = self.headers.iter().map(|(name, value)| header(name, value));
+        own.into_iter().chain(subject).chain(tags).chain(more).collect()
+    }
+
+    /// Returns an error if the event could not be encoded, uses a reserved header name, or has no kind.
+    pub(super) fn check(&self, is_encrypted: bool) -> Result<()> {
+        if let Some(Unencodable { event_type, why, why_without_values }) = self.unencodable.as_deref() {
+            // For an encrypted event store, use the reason that quotes nothing from the event's data.
+            let why = if is_encrypted { why_without_values } else { why }.clone();
+            return Err(ErrorKind::UnencodableEvent { event_type, why }.into());
+        }
+        let has_reserved_header =
+            self.headers.iter().any(|(name, _)| [KIND, VERSION, TAG].contains(&name.as_str()));
+        let why = if has_reserved_header {
+            "the header names type, version and tag are reserved in event stores"
+        } else if self.kind.is_empty() {
+            "an event needs a kind"
+        } else {
+            return Ok(());
+        };
+        Err(Error::from(ErrorKind::InvalidRecord { why }))
+    }
+}
+
+/// An event that was read. It is committed and never changes. Clones share its memory.
+#[derive(Clone)]
+pub struct RecordedEvent {
+    pub(super) record: SharedRecord,
+    position: Offset,
+    version: u64,
+    // A query and the program read these fields of most events, and the record would decode itself each time.
+    key: Span,
+    kind: Span,
+    data: Span,
+    is_key_a_subject: bool,
+    /// The filter of the query by kind that has returned this event, if any.
+    #[cfg_attr(not(feature = "serde"), allow(dead_code, reason = "only decoding a typed event needs it"))]
+    pub(super) chosen_by: Option<Arc<KindFilter>>,
+}
+
+/// The place of a field in [`SharedRecord::encoded`]. Positions in a batch fit in 32 bits.
+#[derive(Clone, Copy, Default)]
+struct Span {
+    start: u32,
+    len: u32,
+}
+
+impl Span {
+    /// Returns the place of `field`, which borrows from `encoded`.
+    fn of(field: &[u8], encoded: &[u8]) -> Span {
+        let start = field.as_ptr().addr() - encoded.as_ptr().addr();
+        Span { start: start as u32, len: field.len() as u32 }
+    }
+}
+
+impl RecordedEvent {
+    /// Returns `None` if the record is no event: it needs a UTF-8 key and the headers `type` and `version`.
+    #[inline(always)]
+    pub(super) fn new(record: SharedRecord) -> Option<RecordedEvent> {
+        let fields = record.record();
+        let mut kind = None;
+        let mut version = None;
+        let mut subject = None;
+        // Of several headers with one name, the last one counts.
+        for (name, value) in fields.headers().iter_bytes() {
+            if name == KIND.as_bytes() {
+                kind = value;
+            } else if name == VERSION.as_bytes() {
+                version = value;
+            } else if name == SUBJECT.as_bytes() {
+                subject = value;
+            }
+        }
+        let version = std::str::from_utf8(version?).ok()?.parse().ok()?;
+        let is_text = |bytes: &&[u8]| bytes.is_ascii() || std::str::from_utf8(bytes).is_ok();
+        let span = |field: &[u8]| Span::of(field, record.encoded());
+        Some(RecordedEvent {
+            position: fields.offset(),
+            version,
+            key: fields.key().filter(is_text).map(span)?,
+            kind: kind.filter(is_text).map(span)?,
+            data: fields.value().map(span).unwrap_or_default(),
+            is_key_a_subject: version == 0 && subject.is_some(),
+            chosen_by: None,
+            record,
+        })
+    }
+
+    /// Returns a copy that does not keep the batch of the event in memory. Its fields have the same places.
+    pub(super) fn detached(self) -> RecordedEvent {
+        RecordedEvent { record: self.record.detached(), ..self }
+    }
+
+    #[inline]
+    fn field(&self, span: Span) -> Option<&[u8]> {
+        self.record.encoded().get(span.start as usize..)?.get(..span.len as usize)
+    }
+
+    /// Returns the event if it matches `selector`, and records the selector's filter in it.
+    #[inline(always)]
+    pub(super) fn chosen(mut self, selector: &Selector) -> Option<RecordedEvent> {
+        if !selector.matches(&self, || self.data()) {
+            return None;
+        }
+        self.chosen_by = selector.filter();
+        Some(self)
+    }
+
+    /// Returns the position among all events of the store, which is the offset in its topic. Positions
+    /// increase, and some numbers can be left out.
+    #[inline]
+    pub fn position(&self) -> Offset {
+        self.position
+    }
+
+    /// Returns the stream. It is empty if the event has none.
+    #[inline]
+    pub fn stream(&self) -> &str {
+        if self.is_key_a_subject { "" } else { text(self.field(self.key)) }
+    }
+
+    /// Returns the subject that [`Event::subject`] has set.
+    pub fn subject(&self) -> Option<&str> {
+        self.is_key_a_subject.then(|| text(self.field(self.key)))
+    }
+
+    /// Returns the number of the event in its stream. The first event has version 1. It is 0 if the event has no
+    /// stream.
+    #[inline]
+    pub fn version(&self) -> u64 {
+        self.version
+    }
+
+    /// Returns the event type with which it was stored, such as `deposited`.
+    #[doc(alias = "event type")]
+    #[inline]
+    pub fn kind(&self) -> &str {
+        text(self.field(self.kind))
+    }
+
+    /// Returns the data.
+    #[inline]
+    pub fn data(&self) -> &[u8] {
+        self.field(self.data).unwrap_or_default()
+    }
+
+    /// Returns the tags.
+    pub fn tags(&self) -> impl Iterator<Item = &str> {
+        let headers = self.record.record().headers().into_iter();
+        headers.filter(|header| header.key == TAG).map(|header| text(header.value))
+    }
+
+    /// Returns the value of a header that [`Event::header`] has added. If it was added twice, this is the last value.
+    pub fn header(&self, name: &str) -> Option<&[u8]> {
+        self.record.record().headers().get(name)
+    }
+
+    /// Returns the names and values of the headers that [`Event::header`] has added.
+    pub fn headers(&self) -> impl Iterator<Item = (&str, &[u8])> {
+        let headers = self.record.record().headers().into_iter();
+        let added = headers.filter(|header| ![KIND, VERSION, TAG, SUBJECT].contains(&header.key));
+        added.map(|header| (header.key, header.value.unwrap_or_default()))
+    }
+
+    /// Returns the time in milliseconds since 1970.
+    pub fn timestamp_ms(&self) -> i64 {
+        self.record.record().timestamp_ms()
+    }
+
+    /// Returns the record in the topic, which also has the headers.
+    pub fn record(&self) -> RecordRef<'_> {
+        self.record.record()
+    }
+
+    /// Returns the error for an event that the program cannot decode.
+    pub(super) fn undecodable(&self, why: &CodecError) -> Error {
+        let store = self.record().topic().to_owned();
+        let kind = self.kind().to_owned();
+        let why = codec::reason(&**why, self.record().is_encrypted());
+        ErrorKind::UnknownEvent { store, position: self.position(), kind, why }.into()
+    }
+}
+
+impl fmt::Debug for RecordedEvent {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut fields = f.debug_struct("RecordedEvent");
+        fields.field("record", &self.record).field("version", &self.version);
+        fields.field("chosen_by", &self.chosen_by).finish()
+    }
+}
+
+#[inline]
+fn text(bytes: Option<&[u8]>) -> &str {
+    std::str::from_utf8(bytes.unwrap_or_default()).unwrap_or_default()
+}

@@ -1,0 +1,202 @@
+//! A cache that lets an append check versions and conditions without reading the log. It has the versions of the
+//! recently written streams, and the latest events.
+//!
+//! Invariants:
+//! - `end` is the log end after this handle's last write. If the log ends elsewhere, another handle has written or the
+//!   log was recovered, and the cache is invalid until [`Heads::reset`].
+//! - All uncommitted events that this handle has written are in the cache, because the index and readers cannot see
+//!   them yet.
+//! - `generation` changes on each reset and each eviction of streams. The results that a thread has looked up in the
+//!   log stay valid while the generation is the same.
+//! - Each cached event has the kinds to which the first `types` known types convert it.
+
+use std::collections::VecDeque;
+
+use super::cache::RecentCache;
+use super::query::{EventFields, Query, WithKind};
+use crate::Offset;
+use crate::base::sync::Arc;
+
+/// The capacity of the stream cache. The streams with uncommitted events can exceed it.
+const CACHED_STREAMS: usize = 1 << 16;
+/// How many committed events are cached for checking the conditions of appends.
+const CACHED_EVENTS: usize = 1 << 10;
+
+/// Where a log ends.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct LogEnd {
+    /// Identifies the open log. A recovery creates a new instance.
+    pub(super) instance: u64,
+    pub(super) offset: Offset,
+}
+
+/// The last event of a stream.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Head {
+    pub(super) version: u64,
+    /// The end of the batch with this event. 0 if the stream has no events.
+    pub(super) end: Offset,
+    /// The id of the key with which this handle has encrypted the event.
+    pub(super) key: Option<[u8; 8]>,
+}
+
+/// An event that was appended lately, without its data.
+#[derive(Debug)]
+pub(super) struct RecentEvent {
+    pub(super) position: Offset,
+    pub(super) stream: Arc<str>,
+    pub(super) kind: String,
+    /// The other kinds to which the known types convert it. They are computed before the heads are locked, because
+    /// conversions are user code.
+    pub(super) later_kinds: Vec<String>,
+    pub(super) tags: Vec<String>,
+}
+
+#[derive(Debug)]
+pub(super) struct Heads {
+    /// The log end for which the cache is valid. `None` if it was invalidated.
+    pub(super) end: Option<LogEnd>,
+    pub(super) generation: u64,
+    /// The number of known types whose conversions are applied to new events. It is 0 until a condition needs them.
+    pub(super) types: usize,
+    streams: RecentCache<Arc<str>, Head>,
+    /// `streams` has all streams with an event at this position or later.
+    streams_from: Offset,
+    /// All events from `recent_from` on.
+    recent: VecDeque<RecentEvent>,
+    recent_from: Offset,
+}
+
+impl Heads {
+    /// Creates an empty cache, which is invalid until `reset` gives it a log end.
+    pub(super) fn new() -> Heads {
+        Heads {
+            end: None,
+            generation: 0,
+            types: 0,
+            streams: RecentCache::new(CACHED_STREAMS),
+            streams_from: 0,
+            recent: VecDeque::new(),
+            recent_from: 0,
+        }
+    }
+
+    /// Clears the cache. The log must end at `end`, and be committed up to there.
+    pub(super) fn reset(&mut self, end: LogEnd) {
+        let generation = self.generation + 1;
+        *self = Heads {
+            end: Some(end),
+            generation,
+            types: self.types,
+            streams_from: end.offset,
+            recent_from: end.offset,
+            ..Heads::new()
+        };
+    }
+
+    /// Makes the next append wait until the whole log is committed, and then reset the cache. Called when the cache may
+    /// be wrong, for example after an append whose outcome is in doubt.
+    pub(super) fn invalidate(&mut self) {
+        self.end = None;
+    }
+
+    pub(super) fn of(&self, stream: &str) -> Option<Head> {
+        self.streams.get(stream).copied()
+    }
+
+    /// Returns `true` if the cache proves that `stream` has no event at `position` or later, in a log that ends at
+    /// `end`.
+    pub(super) fn rules_out_events_of(&self, stream: &str, position: Offset, end: LogEnd) -> bool {
+        self.end == Some(end) && self.of(stream).map_or(self.streams_from, |head| head.end) <= position
+    }
+
+    /// Returns whether all events from `position` on are cached.
+    pub(super) fn has_events_from(&self, position: Offset) -> bool {
+        self.recent_from <= position
+    }
+
+    /// Returns the position of the last cached event, at `position` or later, that matches `query`.
+    pub(super) fn last_match(&self, query: &Query, position: Offset) -> Option<Offset> {
+        let events = self.recent.iter().rev().take_while(|event| event.position >= position);
+        let matches = |event: &&RecentEvent| {
+            query.matches(*event)
+                || event.later_kinds.iter().any(|kind| query.matches(&WithKind(*event, kind)))
+        };
+        events.filter(matches).map(|event| event.position).next()
+    }
+
+    /// Caches the result of an append: the new log end, the new head (the last event) of each stream, and the events.
+    /// Then evicts old entries, but only those below the high watermark.
+    pub(super) fn record_append(
+        &mut self,
+        end: LogEnd,
+        high_watermark: Offset,
+        heads: impl Iterator<Item = (Arc<str>, Head)>,
+        events: impl Iterator<Item = RecentEvent>,
+    ) {
+        self.end = Some(end);
+        for (stream, head) in heads {
+            self.streams.insert(stream, head);
+        }
+        // A head stays in the cache while its event is above the high watermark, because a lookup in the log would not
+        // find that event.
+        let has_evicted = self.streams.evict(|head| {
+            let is_committed = head.end <= high_watermark;
+            if is_committed {
+                self.streams_from = self.streams_from.max(head.end);
+            }
+            is_committed
+        });
+        // A new generation tells other threads that what they have looked up in the log may be out of date.
+        if has_evicted {
+            self.generation += 1;
+        }
+        self.recent.extend(events);
+        while self.recent.len() > CACHED_EVENTS
+            && let Some(oldest) = self.recent.front()
+            && oldest.position < high_watermark
+        {
+            self.recent_from = oldest.position + 1;
+            self.recent.pop_front();
+        }
+    }
+}
+
+impl EventFields for RecentEvent {
+    fn stream(&self) -> &str {
+        &self.stream
+    }
+
+    fn kind(&self) -> &str {
+        &self.kind
+    }
+
+    fn has_tag(&self, tag: &str) -> bool {
+        self.tags.iter().any(|own| own == tag)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_cache_rules_out_no_event_that_it_has_evicted_or_not_seen() {
+        let end_at = |offset| LogEnd { instance: 1, offset };
+        let mut heads = Heads::new();
+        heads.reset(end_at(10));
+        heads.streams.capacity = 2;
+        assert!(heads.rules_out_events_of("a", 10, end_at(10)));
+        assert!(!heads.rules_out_events_of("a", 9, end_at(10)));
+        for (stream, end) in [("a", 11), ("b", 12), ("c", 13)] {
+            let head = (Arc::from(stream), Head { version: 1, end, key: None });
+            heads.record_append(end_at(end), end, std::iter::once(head), std::iter::empty());
+        }
+        assert_eq!(heads.of("a"), None);
+        for (stream, first_ruled_out) in [("a", 12), ("b", 12), ("c", 13)] {
+            assert!(heads.rules_out_events_of(stream, first_ruled_out, end_at(13)), "{stream}");
+            assert!(!heads.rules_out_events_of(stream, first_ruled_out - 1, end_at(13)), "{stream}");
+        }
+        assert!(!heads.rules_out_events_of("a", 13, end_at(14)), "another handle has appended");
+    }
+}

@@ -1,0 +1,394 @@
+//! Queries by kind, when the kinds of stored events are no longer those of the program.
+//!
+//! An event store registers the event types that its handles use. From them, a query gets the former names of its
+//! kinds. If a type converts events with code, that code runs on each event that matches the query in everything but
+//! its kind.
+//!
+//! Conversions never run under the lock of the heads. Once a condition needs the converted kinds of new events, each
+//! append computes them before it takes the lock.
+//!
+//! Invariants:
+//! - The list of known types only grows, so its length identifies it.
+//! - A reader gets an error if it has skipped an event that matches its query with the types that are known now.
+//! - A stored kind is *disputed* if two known types read it as different kinds, so the kind alone does not identify the
+//!   event's type. A query that would depend on that gets an error.
+
+use std::fmt;
+use std::ops::Range;
+use std::sync::OnceLock;
+
+use super::query::{EventFields, Query, WithKind};
+use super::{Events, EventsInner};
+use crate::base::sorted::SortedSet;
+use crate::base::sync::{Arc, Mutex, Weak};
+use crate::store::Attachment;
+use crate::{ErrorKind, Offset, Result};
+
+/// Earlier kinds, each with the kind that has replaced it.
+pub(super) type Renamed = &'static [(&'static str, &'static str)];
+
+/// Returns the other kinds to which an event with this stored kind and data is converted.
+pub(super) type Convert = fn(&str, &[u8]) -> Vec<String>;
+
+/// Describes how the kinds of an event type have changed since its first version.
+#[derive(Clone, Copy, Debug)]
+pub struct Changes {
+    pub(super) name: &'static str,
+    pub(super) renamed: Renamed,
+    /// The stored kinds that its conversion can change. `None` if the type does not list them, so any kind can change.
+    pub(super) converted: Option<&'static [&'static str]>,
+    /// Returns the type's current kinds, as far as they can be determined. This runs user code.
+    pub(super) kinds: fn() -> Vec<&'static str>,
+    /// Returns `None` if the type has no code that can change a kind. This runs code of the user.
+    pub(super) converter: fn() -> Option<Convert>,
+}
+
+impl Changes {
+    fn is(&self, other: &Changes) -> bool {
+        std::ptr::fn_addr_eq(self.converter, other.converter)
+            && (self.name, self.renamed, self.converted) == (other.name, other.renamed, other.converted)
+    }
+
+    /// Returns the current name of the kind `stored`, following chains of renames.
+    pub(super) fn latest<'k>(renamed: Renamed, stored: &'k str) -> &'k str {
+        // No chain of renames is longer than the list, so one step for each entry is enough, and a cycle ends too.
+        let step = |kind: &'k str, _| renamed.iter().find(|pair| pair.0 == kind).map_or(kind, |pair| pair.1);
+        renamed.iter().fold(stored, step)
+    }
+}
+
+#[derive(Debug)]
+struct KnownType {
+    changes: Changes,
+    kinds: Vec<&'static str>,
+    /// The stored kinds that this type and an earlier registered one read differently, each with the name of that other
+    /// type.
+    disputed: Vec<(&'static str, &'static str)>,
+    convert: OnceLock<Option<Convert>>,
+    /// The conversions that `convert` has made so far, as pairs of the stored and the resulting kind.
+    observed_conversions: Mutex<SortedSet<(String, String)>>,
+}
+
+impl KnownType {
+    fn convert(&self) -> Option<Convert> {
+        *self.convert.get_or_init(self.changes.converter)
+    }
+
+    fn reads(&self, stored: &str) -> bool {
+        self.kinds.contains(&stored) || self.changes.renamed.iter().any(|(earlier, _)| *earlier == stored)
+    }
+
+    /// Returns the former kinds of this type that `other` uses for different events. If `other` also reads the new
+    /// kind, or this type reads the other's new kind, both are taken to describe the same events.
+    fn disputes(&self, other: &KnownType) -> impl Iterator<Item = &'static str> {
+        let renamed = self.changes.renamed;
+        renamed.iter().map(|(earlier, _)| *earlier).filter(move |kind| {
+            let own_latest = Changes::latest(renamed, kind);
+            let other_latest = Changes::latest(other.changes.renamed, kind);
+            let reads_others_new_kind = other_latest != *kind && self.reads(other_latest);
+            other.reads(kind) && !other.reads(own_latest) && !reads_others_new_kind
+        })
+    }
+}
+
+/// The types of one event store, for all its handles.
+#[derive(Debug, Default)]
+pub(super) struct KnownTypes(Mutex<Types>);
+
+impl Attachment for KnownTypes {}
+
+impl KnownTypes {
+    /// Registers an event type unless it is known. Also records its disputed kinds: the stored kinds that the new type
+    /// and a known type read as different kinds, because one of the two has renamed them.
+    pub(super) fn add(&self, changes: Changes) {
+        let kinds = (changes.kinds)();
+        let convert = OnceLock::new();
+        let observed_conversions = Mutex::default();
+        let mut new = KnownType { changes, kinds, disputed: Vec::new(), convert, observed_conversions };
+        let Types(types) = &mut *self.0.lock();
+        if !types.iter().any(|known| known.changes.is(&changes)) {
+            for known in types.iter() {
+                let kinds = Vec::from_iter(new.disputes(known).chain(known.disputes(&new)));
+                new.disputed.extend(kinds.into_iter().map(|kind| (kind, known.changes.name)));
+            }
+            *types = Arc::new(types.iter().cloned().chain([Arc::new(new)]).collect());
+        }
+    }
+
+    /// Returns a snapshot of the known types.
+    pub(super) fn now(&self) -> Types {
+        self.0.lock().clone()
+    }
+}
+
+/// An immutable snapshot of the known event types.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Types(Arc<Vec<Arc<KnownType>>>);
+
+impl Types {
+    pub(super) fn len(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns whether the kind of an event can depend on its data.
+    pub(super) fn converts(&self) -> bool {
+        self.0.iter().any(|known| known.convert().is_some())
+    }
+
+    /// Runs the conversions of the registered event types on a stored event, and returns the new kinds that they give
+    /// it. The conversions are code of the user.
+    pub(super) fn later_kinds(&self, kind: &str, data: &[u8]) -> Vec<String> {
+        let mut later_kinds = Vec::new();
+        // A type that does not list the kinds which it converts may convert any.
+        let may_convert =
+            |known: &&Arc<KnownType>| known.changes.converted.is_none_or(|listed| listed.contains(&kind));
+        for known in self.0.iter().filter(may_convert) {
+            let Some(convert) = known.convert() else { continue };
+            for later in convert(kind, data) {
+                // Remember the conversion: an earlier version of the program may have queried these events by the
+                // stored kind.
+                known.observed_conversions.lock().insert((kind.to_owned(), later.clone()));
+                later_kinds.push(later);
+            }
+        }
+        later_kinds
+    }
+
+    /// Returns a wider query, which also matches each stored event that a registered event type may convert to a kind
+    /// that `query` asks for.
+    fn candidates(&self, query: &Query) -> Query {
+        let mut wider = query.clone();
+        for known in self.0.iter().filter(|known| known.convert().is_some()) {
+            // A type that does not list the kinds which it converts may convert any event.
+            let Some(converted) = known.changes.converted else { return query.without_kinds() };
+            for item in wider.items.iter_mut().filter(|item| !item.kinds.is_empty()) {
+                item.kinds.extend(converted.iter().map(|kind| (*kind).to_owned()));
+            }
+        }
+        wider
+    }
+
+    /// Returns `kind` and all former kinds that were renamed to it, directly or in several steps.
+    fn names(&self, kind: &str) -> Vec<String> {
+        // The search is breadth-first, and `names` is both its result and its queue.
+        let mut names = vec![kind.to_owned()];
+        let mut next = 0;
+        while let Some(name) = names.get(next).cloned() {
+            let renamed = self.0.iter().flat_map(|known| known.changes.renamed);
+            for (earlier, _) in renamed.filter(|(_, later)| *later == name) {
+                if !names.iter().any(|known| known == earlier) {
+                    names.push((*earlier).to_owned());
+                }
+            }
+            next += 1;
+        }
+        names
+    }
+
+    /// Returns `kind` and the names that a query for it can have used in earlier versions of the program: the renamed
+    /// kinds, and those that were observed to be converted to it.
+    pub(super) fn names_in_queries(&self, kind: &str) -> SortedSet<String> {
+        let mut names = SortedSet::from_iter(self.names(kind));
+        for known in self.0.iter() {
+            let conversions = known.observed_conversions.lock();
+            let to_kind = conversions.iter().filter(|(_, converted)| converted == kind);
+            names.extend(to_kind.map(|(stored, _)| stored.clone()));
+        }
+        names
+    }
+
+    /// Returns an error if `query` asks for a disputed kind without restricting it to a stream or a prefix. A stored
+    /// kind is disputed if two registered event types read it as different kinds. `query` must already include the
+    /// former names of its kinds.
+    pub(super) fn check_kinds(&self, query: &Query) -> Result<()> {
+        for known in self.0.iter() {
+            let is_queried = |kind: &str| {
+                query
+                    .items
+                    .iter()
+                    .any(|item| !item.names_streams() && item.kinds.iter().any(|own| own == kind))
+            };
+            if let Some((kind, other)) = known.disputed.iter().find(|(kind, _)| is_queried(kind)) {
+                let value = format!("kind {kind:?} of {other} and of {}", known.changes.name);
+                let why = "one of these types has renamed the kind, so it does not tell whose event it is; name the \
+                           streams in the query, or convert the old events in EventType::upgrade instead of RENAMED";
+                return Err(ErrorKind::InvalidConfig { name: "query", value, why }.into());
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds the earlier names of its kinds to a query.
+    pub(super) fn widen(&self, query: &mut Query) {
+        for item in &mut query.items {
+            for name in Vec::from_iter(item.kinds.iter().flat_map(|kind| self.names(kind))) {
+                if !item.kinds.contains(&name) {
+                    item.kinds.push(name);
+                }
+            }
+        }
+    }
+}
+
+/// Matches events against a query, taking renamed and converted kinds into account.
+#[derive(Clone, Debug)]
+pub(super) enum Selector {
+    /// The query names no kinds.
+    Plain(Query),
+    ByKind(Arc<KindFilter>),
+}
+
+/// A query with kinds, and the types that were known when a reader began to use it.
+pub(super) struct KindFilter {
+    /// It includes the earlier names of its kinds.
+    query: Query,
+    /// See [`Types::candidates`]. `None` if no type converts events.
+    candidates: Option<Query>,
+    types: Types,
+    #[cfg_attr(not(feature = "serde"), allow(dead_code, reason = "only decoding a typed event needs it"))]
+    events: Weak<EventsInner>,
+    read: Mutex<ReadProgress>,
+}
+
+#[derive(Clone)]
+struct ReadProgress {
+    /// The range of positions that the reader has covered.
+    positions: Range<Offset>,
+    /// The number of known types with which the reader is verified to have skipped no matching event.
+    checked_types: usize,
+}
+
+// Each `RecordedEvent` refers to its filter. A panic cannot leave the filter inconsistent, because each change is a
+// single assignment.
+impl std::panic::RefUnwindSafe for KindFilter {}
+
+impl Selector {
+    /// Creates a selector for `query` that takes the renames and conversions of the registered event types into
+    /// account.
+    pub(super) fn new(events: &Events, mut query: Query) -> Selector {
+        if !query.has_kinds() {
+            return Selector::Plain(query);
+        }
+        let types = events.inner.types.now();
+        types.widen(&mut query);
+        let candidates = if types.converts() { Some(types.candidates(&query)) } else { None };
+        let events = Arc::downgrade(&events.inner);
+        let read = ReadProgress { positions: 0..0, checked_types: types.len() };
+        Selector::ByKind(Arc::new(KindFilter { query, candidates, types, events, read: Mutex::new(read) }))
+    }
+
+    /// Returns the query with the former names of its kinds. It matches the events that need no conversion.
+    pub(super) fn query(&self) -> &Query {
+        match self {
+            Selector::Plain(query) => query,
+            Selector::ByKind(filter) => &filter.query,
+        }
+    }
+
+    /// Returns a query that matches a superset of the selected events, by their stored kinds alone.
+    pub(super) fn candidates(&self) -> &Query {
+        match self {
+            Selector::Plain(query) => query,
+            Selector::ByKind(filter) => filter.candidates.as_ref().unwrap_or(&filter.query),
+        }
+    }
+
+    /// Records that the reader is about to filter the events at `positions`, and picks up event types that were
+    /// registered since the last call. Returns an error if the reader has already skipped an event that matches the
+    /// query once such a type renames or converts it.
+    pub(super) fn begin(&mut self, events: &Events, positions: &Range<Offset>) -> Result<()> {
+        let Selector::ByKind(filter) = self else { return Ok(()) };
+        let mut covered = filter.read.lock().positions.clone();
+        // Types are only added, so another count means that a type was registered since this filter was made.
+        if filter.types.len() != events.inner.types.now().len() {
+            let renewed = Selector::new(events, filter.query.clone());
+            filter.check(events)?;
+            *self = renewed;
+        }
+        // Extend the covered range so that it includes `positions`.
+        if !positions.is_empty() {
+            let start = if covered.is_empty() { positions.start } else { covered.start.min(positions.start) };
+            covered = start..covered.end.max(positions.end);
+        }
+        if let Selector::ByKind(filter) = self {
+            filter.types.check_kinds(&filter.query)?;
+            filter.read.lock().positions = covered;
+        }
+        Ok(())
+    }
+
+    pub(super) fn matches<'d>(&self, event: &impl EventFields, data: impl FnOnce() -> &'d [u8]) -> bool {
+        match self {
+            Selector::Plain(query) => query.matches(event),
+            Selector::ByKind(filter) => filter.matches(event, data),
+        }
+    }
+
+    pub(super) fn filter(&self) -> Option<Arc<KindFilter>> {
+        match self {
+            Selector::Plain(_) => None,
+            Selector::ByKind(filter) => Some(Arc::clone(filter)),
+        }
+    }
+}
+
+impl KindFilter {
+    /// Returns whether the event matches by its stored kind, or by a kind to which a known type converts it. `data` is
+    /// called only for a conversion.
+    fn matches<'d>(&self, event: &impl EventFields, data: impl FnOnce() -> &'d [u8]) -> bool {
+        if self.query.matches(event) {
+            return true;
+        }
+        let may_be_converted = self.candidates.as_ref().is_some_and(|candidates| candidates.matches(event));
+        if !may_be_converted {
+            return false;
+        }
+        let later_kinds = self.types.later_kinds(event.kind(), data());
+        later_kinds.iter().any(|kind| self.query.matches(&WithKind(event, kind)))
+    }
+
+    /// Registers the type as which one of the returned events is being decoded. Returns an error if the reader has
+    /// skipped events because that type was not known.
+    #[cfg(feature = "serde")]
+    pub(super) fn check_type(&self, changes: Changes) -> Result<()> {
+        if self.types.0.iter().any(|known| known.changes.is(&changes)) {
+            return Ok(());
+        }
+        // All handles of the event store were dropped, so there is nothing to register the type with.
+        let Some(inner) = self.events.upgrade() else { return Ok(()) };
+        inner.types.add(changes);
+        self.check(&Events { inner })
+    }
+
+    /// Returns an error if the reader has skipped an event that matches its query with the event types that are
+    /// registered now. If a newly registered type renames or converts kinds, this reads the positions again that the
+    /// reader has filtered so far.
+    fn check(&self, events: &Events) -> Result<()> {
+        let types = events.inner.types.now();
+        let ReadProgress { positions, checked_types } = self.read.lock().clone();
+        let can_change_kinds =
+            |known: &Arc<KnownType>| !known.changes.renamed.is_empty() || known.convert().is_some();
+        types.check_kinds(&self.query)?;
+        if types.0.iter().skip(checked_types).any(can_change_kinds) {
+            // This read uses all types that are known now, while `self.matches` uses those that the reader had.
+            for event in events.read(&self.query, positions)? {
+                let event = event?;
+                if !self.matches(&event, || event.data()) {
+                    let value =
+                        format!("{}: {} at position {}", events.name(), event.kind(), event.position());
+                    let why = "it has left out this event, which is one of its kinds today; call Events::with_type \
+                               before you read, and give a view a new version or set a subscription back";
+                    return Err(ErrorKind::InvalidConfig { name: "query", value, why }.into());
+                }
+            }
+        }
+        self.read.lock().checked_types = types.len();
+        Ok(())
+    }
+}
+
+impl fmt::Debug for KindFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.query.fmt(f)
+    }
+}

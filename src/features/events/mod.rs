@@ -1,0 +1,229 @@
+//! Event sourcing: streams of events with expected versions, aggregates, projections and subscriptions. Begin with the
+//! [tutorial](crate::guide::event_tutorial).
+//!
+//! An [`Events`] is one partition, and each append is one batch. So events of several streams are appended
+//! together or not at all, and all events have one order without late arrivals: a reader that has seen a
+//! position has seen everything before it.
+//!
+//! ```
+//! use logstead::Store;
+//! use logstead::events::{Event, Events};
+//!
+//! let store = Store::in_memory()?;
+//! let events = Events::open(&store, "bank")?;
+//!
+//! // The version of a stream is the number of its events. With 0 it must not exist yet.
+//! events.append("account-1", 0, [Event::new("opened", "Ada"), Event::new("deposited", "50")])?;
+//! events.append("account-1", 2, [Event::new("withdrawn", "20")])?;
+//! // Somebody decided on an old version.
+//! assert!(events.append("account-1", 2, [Event::new("withdrawn", "40")]).unwrap_err().is_conflict());
+//!
+//! for event in events.read_stream("account-1", ..)? {
+//!     let event = event?;
+//!     println!("{} {}: {} {:?}", event.position(), event.version(), event.kind(), event.data());
+//! }
+//! assert_eq!(events.version("account-1")?, 3);
+//! # Ok::<(), logstead::Error>(())
+//! ```
+
+mod aggregate;
+mod append;
+mod bookmark;
+mod cache;
+mod command;
+mod commit;
+mod deciding;
+mod derived;
+#[cfg(feature = "serde")]
+mod direct;
+mod erase;
+mod event;
+mod full_scan;
+mod heads;
+mod kinds;
+mod others;
+mod priority;
+mod query;
+mod read;
+#[cfg(feature = "serde")]
+mod serde_form;
+mod snapshot;
+mod snapshot_erasure;
+mod snapshot_form;
+mod snapshot_gate;
+mod streams;
+mod subscription;
+mod turns;
+#[cfg(feature = "serde")]
+mod typed;
+mod view;
+mod wait;
+
+use crate::base::sync::{Arc, Mutex, Rank};
+use crate::{Partition, Result, Store, Topic, TopicConfig};
+
+pub use aggregate::{Aggregate, Aggregates, Loaded, given};
+pub use append::{Append, Expected};
+pub use bookmark::Bookmark;
+pub use command::{Command, Outcome};
+use erase::Erasures;
+pub use event::{Event, RecordedEvent};
+use heads::Heads;
+use kinds::KnownTypes;
+pub use others::OtherStreams;
+use priority::Priority;
+pub use query::Query;
+pub use read::EventIter;
+use snapshot::SnapshotTypes;
+pub use snapshot::{Snapshot, Snapshots};
+use streams::StreamNames;
+pub use streams::Streams;
+pub use subscription::{AsyncSubscription, Progress, Subscription};
+use turns::Turns;
+#[cfg(feature = "serde")]
+pub use typed::{EventType, TypedAggregate};
+pub use view::*;
+
+// Aliases for the former names of these types.
+#[doc(hidden)]
+pub use {EventIter as Reading, RecordedEvent as Recorded};
+
+/// An event store: streams of events, in a topic with one partition from which retention and compaction delete nothing.
+///
+/// - [`Events::append`] adds events to a stream that has the expected version.
+/// - [`Events::aggregates`] loads the states of streams, and executes commands on them.
+/// - [`Events::view_with`] keeps a projection.
+/// - [`Events::subscribe`] and [`Events::follow`] return the stored events, and then the new ones.
+///
+/// Open an event store once, and clone the handle. It is cheap to clone, can be used from any thread, and keeps the
+/// store open. A handle from another call of [`Events::open`] detects all conflicts too. But only clones share the
+/// cache of the streams' versions, so appends are slower if they alternate between such handles.
+///
+/// # How events are stored
+///
+/// Each event is a record that any Kafka tool can read:
+///
+/// | part of the record | content |
+/// |---|---|
+/// | key | the name of the stream |
+/// | value | the data |
+/// | header `type` | the event type, which the calls name `kind` |
+/// | header `version` | the version, as decimal text |
+/// | headers `tag` | one for each tag |
+///
+/// An event that belongs to no stream has the version 0 and an empty key. If you give such an event an
+/// [`Event::subject`], the subject is stored as the key, and in the header `logstead-subject`.
+///
+/// Reads skip records without an event type and a version, which another program may have written to the topic. A
+/// transaction cannot send to the topic.
+///
+/// Views and snapshots have topics of their own, and raise `max.message.bytes` there as they need, up to 1 GiB.
+#[doc(alias = "event sourcing", alias = "EventStore")]
+#[derive(Clone, Debug)]
+pub struct Events {
+    inner: Arc<EventsInner>,
+}
+
+#[derive(Debug)]
+struct EventsInner {
+    store: Store,
+    topic: Topic,
+    partition: Partition,
+    /// Whether the key index also covers the header `type`, so that queries by kind can use it.
+    kinds_are_indexed: bool,
+    /// Whether the events are encrypted. If so, their views and snapshots must be encrypted too. This never changes.
+    is_encrypted: bool,
+    types: Arc<KnownTypes>,
+    snapshot_types: Arc<SnapshotTypes>,
+    erasures: Arc<Erasures>,
+    heads: Mutex<Heads>,
+    turns: Arc<Turns>,
+    priority: Arc<Priority>,
+    stream_names: Mutex<StreamNames>,
+}
+
+impl Events {
+    /// Opens an event store, and creates it if it does not exist.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::open_topic`]. The topic of an event store is append-only and indexed by
+    /// its keys and the header `tag`; other topics are refused.
+    pub fn open(store: &Store, name: &str) -> Result<Events> {
+        Events::open_with(store, name, TopicConfig::default())
+    }
+
+    /// Opens an event store like [`Events::open`], with settings for its topic, such as the durability. Settings
+    /// that delete records are refused. With `index_headers(["tag", "type"])` queries for kinds use the index
+    /// too.
+    ///
+    /// ```
+    /// use logstead::events::Events;
+    /// use logstead::{Durability, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// Events::open_with(&store, "bank", TopicConfig::default().durability(Durability::PageCache))?;
+    /// let for_a_day = TopicConfig::default().retention(std::time::Duration::from_secs(86_400));
+    /// assert!(Events::open_with(&store, "shop", for_a_day).is_err());
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) if a setting is not possible in an event
+    /// store, and the errors of [`Events::open`].
+    pub fn open_with(store: &Store, name: &str, config: TopicConfig) -> Result<Events> {
+        // Keep the headers that an existing topic already indexes, and add `tag`, which queries need.
+        let existing =
+            store.topic(name).map(|topic| topic.config().get_index_headers().to_vec()).unwrap_or_default();
+        let headers = existing.iter().chain(config.get_index_headers()).map(String::as_str);
+        let headers: Vec<&str> = headers.chain([event::TAG]).collect();
+        let kinds_are_indexed = headers.contains(&event::KIND);
+        let config = config.clone().append_only().partitions(1).index_keys(true).index_headers(headers);
+        let topic = store.open_topic(name, config)?;
+        let partition = topic.partition(0)?;
+        let topic_id = topic.identity();
+        let inner = EventsInner {
+            store: store.clone(),
+            is_encrypted: topic.config().get_encrypted(),
+            topic,
+            partition,
+            kinds_are_indexed,
+            types: store.attached(topic_id, || Ok(KnownTypes::default()))?,
+            snapshot_types: store.attached(topic_id, || Ok(SnapshotTypes::default()))?,
+            erasures: store.attached(topic_id, || Ok(Erasures::default()))?,
+            heads: Mutex::ranked(Rank::EventHeads, Heads::new()),
+            turns: store.attached(topic_id, || Ok(Turns::default()))?,
+            priority: store.attached(topic_id, || Ok(Priority::default()))?,
+            stream_names: Mutex::default(),
+        };
+        Ok(Events { inner: Arc::new(inner) })
+    }
+
+    /// Returns the name of the event store, which is that of its topic.
+    pub fn name(&self) -> &str {
+        self.inner.topic.name()
+    }
+
+    fn is_encrypted(&self) -> bool {
+        self.inner.is_encrypted
+    }
+
+    /// Returns the version of a stream, which is the number of its events. It is 0 if the stream does not exist.
+    ///
+    /// ```
+    /// # use logstead::events::Events;
+    /// # use logstead::Store;
+    /// use logstead::events::Event;
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// assert_eq!(events.version("order-1")?, 0);
+    /// events.append("order-1", 0, [Event::new("placed", "2 apples"), Event::new("paid", "")])?;
+    /// assert_eq!(events.version("order-1")?, 2);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Events::read`].
+    pub fn version(&self, stream: &str) -> Result<u64> {
+        Ok(self.last_of(stream)?.map_or(0, |last| last.version()))
+    }
+}

@@ -1,0 +1,178 @@
+//! The streams that a command reads and writes besides its own.
+
+use std::fmt;
+
+use super::aggregate::{CachedAggregate, Limit, Retain, Scope, decode_preview};
+use super::{Aggregate, Aggregates, Append, Event, Events, Expected, Loaded, RecordedEvent};
+use crate::base::sorted::SortedSet;
+use crate::{ErrorKind, Result};
+
+/// Loads and appends to further streams, as a part of one command. The decision of
+/// [`Command::execute_across`](super::Command::execute_across) gets it.
+///
+/// The events for all streams are appended together, and only if none of these streams has changed.
+pub struct OtherStreams<'c> {
+    events: &'c Events,
+    /// The stream of the command.
+    own: Option<&'c str>,
+    /// Adds the headers and tags of the command.
+    add_metadata: &'c dyn Fn(&mut Event),
+    touched: TouchedStreams,
+}
+
+/// The other streams that one decision has loaded or appended to.
+#[derive(Debug, Default)]
+pub(super) struct TouchedStreams(Vec<OtherStream>);
+
+#[derive(Debug)]
+struct OtherStream {
+    name: String,
+    /// The version that was loaded. `None` if the load has failed.
+    version: Option<u64>,
+    events: Vec<Event>,
+}
+
+impl<'c> OtherStreams<'c> {
+    pub(super) fn new(
+        events: &'c Events,
+        own: Option<&'c str>,
+        add_metadata: &'c dyn Fn(&mut Event),
+    ) -> Self {
+        OtherStreams { events, own, add_metadata, touched: TouchedStreams::default() }
+    }
+
+    pub(super) fn into_touched(self) -> TouchedStreams {
+        self.touched
+    }
+
+    /// Returns the state of a stream, with the events that this decision has added to it.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Aggregates::load`], and [`ErrorKind::InvalidRecord`] if this is the stream of the
+    /// command, or if `aggregates` belongs to another event store.
+    pub fn load<A: Aggregate>(&mut self, aggregates: &Aggregates<A>, stream: &str) -> Result<Loaded<A>> {
+        Ok(self.entry(aggregates, stream)?.load(aggregates, &Scope::stream(stream))?.state)
+    }
+
+    /// Adds events for a stream. They get the headers and tags of the command. The stream is loaded and the events are
+    /// applied to its state, which proves that the stream can still be loaded after they are stored. If the stream has
+    /// events that this aggregate cannot decode, it has no such state, and the new events are only decoded.
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::UnencodableEvent`] if an event could not be read again, and the other errors of
+    /// [`OtherStreams::load`]. Then none of these events is added.
+    pub fn append<A: Aggregate>(
+        &mut self,
+        aggregates: &Aggregates<A>,
+        stream: &str,
+        events: impl IntoIterator<Item = A::Event>,
+    ) -> Result<()> {
+        let store = self.events;
+        let add_metadata = self.add_metadata;
+        let scope = Scope::stream(stream);
+        let entry = self.entry(aggregates, stream)?;
+        // If the stream has events that this aggregate cannot decode, there is no state to apply events to.
+        let mut cached = match entry.load(aggregates, &scope) {
+            Err(error) if matches!(error.kind(), ErrorKind::UnknownEvent { .. }) => None,
+            cached => Some(cached?),
+        };
+        let first_version = entry.version.unwrap_or(0) + entry.events.len() as u64 + 1;
+        // Encodes an event, and proves that it can be decoded and applied. If `encode_and_decode` does not return the
+        // decoded value, a preview is decoded: the event as a read would return it after the append.
+        let encode_and_check = |(event, version)| {
+            let (mut event, decoded) = A::encode_and_decode(&event);
+            add_metadata(&mut event);
+            match (decoded, &mut cached) {
+                (Some(decoded), Some(cached)) => cached.apply_decoded(&decoded),
+                (Some(_), None) => {}
+                (None, Some(cached)) => {
+                    cached.apply_preview(store, &scope, &store.preview(stream, version, &event)?)?
+                }
+                (None, None) => {
+                    decode_preview::<A>(store, &store.preview(stream, version, &event)?)?;
+                }
+            }
+            Ok(event)
+        };
+        entry.events.extend(
+            events.into_iter().zip(first_version..).map(encode_and_check).collect::<Result<Vec<_>>>()?,
+        );
+        Ok(())
+    }
+
+    /// Returns the entry for `stream`, and creates it on first use. Refuses the command's own stream, and aggregates of
+    /// another event store.
+    fn entry<A>(&mut self, aggregates: &Aggregates<A>, stream: &str) -> Result<&mut OtherStream> {
+        let refuse = |why| Err(ErrorKind::InvalidRecord { why }.into());
+        if aggregates.events.inner.topic.identity() != self.events.inner.topic.identity() {
+            return refuse("all streams of a command must be in one event store");
+        }
+        if self.own == Some(stream) {
+            return refuse("the decision gets the state of the command's own stream, and returns its events");
+        }
+        let streams = &mut self.touched.0;
+        let index = streams.iter().position(|other| other.name == stream).unwrap_or_else(|| {
+            streams.push(OtherStream { name: stream.to_owned(), version: None, events: Vec::new() });
+            streams.len() - 1
+        });
+        Ok(&mut streams[index])
+    }
+}
+
+impl OtherStream {
+    /// Loads the stream, and applies the events that the command's decision has added to it so far. The first load
+    /// fixes the version, so later loads in the same decision see the same stored events.
+    fn load<A: Aggregate>(
+        &mut self,
+        aggregates: &Aggregates<A>,
+        scope: &Scope,
+    ) -> Result<CachedAggregate<A>> {
+        let mut cached = aggregates.load_up_to(scope, self.version.map_or(Limit::NONE, Limit::version))?;
+        aggregates.cache(scope, cached.clone(), Retain::Latest);
+        self.version.get_or_insert(cached.state.version());
+        // A preview is an added event as a read would return it after the append. The empty vector is a scratch buffer
+        // for decoding.
+        for preview in self.previews(&aggregates.events) {
+            cached.apply(scope, &preview?, &mut Vec::new())?;
+        }
+        Ok(cached)
+    }
+
+    fn previews(&self, store: &Events) -> impl Iterator<Item = Result<RecordedEvent>> {
+        let numbered = self.events.iter().zip(self.version.unwrap_or(0) + 1..);
+        numbered.map(|(event, version)| store.preview(&self.name, version, event))
+    }
+}
+
+impl TouchedStreams {
+    /// Returns the added events as a read will return them after the append.
+    pub(super) fn previews(&self, store: &Events) -> impl Iterator<Item = Result<RecordedEvent>> {
+        self.0.iter().flat_map(|other| other.previews(store))
+    }
+
+    pub(super) fn has_events(&self) -> bool {
+        self.0.iter().any(|other| !other.events.is_empty())
+    }
+
+    /// Returns the streams that were loaded, with their versions.
+    pub(super) fn loaded(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.0.iter().filter_map(|other| Some((other.name.as_str(), other.version?)))
+    }
+
+    pub(super) fn loaded_names(&self) -> SortedSet<String> {
+        self.loaded().map(|(name, _)| name.to_owned()).collect()
+    }
+
+    /// Adds each stream to `append`, with its events and with its loaded version as the expected one.
+    pub(super) fn add_to(self, append: Append) -> Append {
+        self.0.into_iter().fold(append, |append, OtherStream { name, version, events }| {
+            append.to(name, version.map_or(Expected::Any, Expected::Exactly), events)
+        })
+    }
+}
+
+impl fmt::Debug for OtherStreams<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.touched.0.iter().map(|other| &other.name)).finish()
+    }
+}

@@ -1,0 +1,235 @@
+//! Queries, which select events for reads, for subscriptions, and for the conditions of appends.
+
+use siphasher::sip::SipHasher13;
+
+use crate::base::sorted::SortedSet;
+
+/// A choice of events, used to read them, to follow them, and to make an append depend on them.
+///
+/// ```
+/// use logstead::events::Query;
+///
+/// let all = Query::all();
+/// let account = Query::stream("account-1");
+/// // Events that have one of these kinds and all of these tags.
+/// let seat = Query::matching(["taken", "released"], ["flight:LH400", "seat:12A"]);
+/// // The same with any kind of strings.
+/// assert_eq!(seat, Query::kinds(["taken", "released"]).with_tags(["flight:LH400".into(), format!("seat:{}A", 12)]));
+/// // Events that match either query.
+/// let either = account.or(seat);
+/// # let _ = (all, either);
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Query {
+    /// The alternatives. An event matches the query if it matches one of them.
+    pub(super) items: Vec<QueryItem>,
+}
+
+/// One alternative of a query. An event must satisfy all of its fields.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+pub(super) struct QueryItem {
+    pub(super) stream: Option<String>,
+    /// A prefix of the stream's name. Empty matches any stream.
+    prefix: String,
+    /// The event must have one of these kinds. Empty matches any kind.
+    pub(super) kinds: Vec<String>,
+    /// The event must have all of these tags.
+    pub(super) tags: Vec<String>,
+}
+
+/// The parts of an event that queries examine.
+pub(super) trait EventFields {
+    fn stream(&self) -> &str;
+    fn kind(&self) -> &str;
+    fn has_tag(&self, tag: &str) -> bool;
+}
+
+/// Presents an event with another kind in place of its own, for matching.
+pub(super) struct WithKind<'e, E>(pub(super) &'e E, pub(super) &'e str);
+
+impl<E: EventFields> EventFields for WithKind<'_, E> {
+    fn stream(&self) -> &str {
+        self.0.stream()
+    }
+
+    fn kind(&self) -> &str {
+        self.1
+    }
+
+    fn has_tag(&self, tag: &str) -> bool {
+        self.0.has_tag(tag)
+    }
+}
+
+impl Query {
+    /// Matches all events.
+    pub fn all() -> Query {
+        Query { items: vec![QueryItem::default()] }
+    }
+
+    /// Matches the events of a stream.
+    pub fn stream(stream: impl Into<String>) -> Query {
+        Query { items: vec![QueryItem { stream: Some(stream.into()), ..QueryItem::default() }] }
+    }
+
+    /// Matches the events of all streams whose names begin with `prefix`. No index finds these, so reading them takes
+    /// as long as reading all events, unless the query also has a tag.
+    pub fn stream_prefix(prefix: impl Into<String>) -> Query {
+        Query { items: vec![QueryItem { prefix: prefix.into(), ..QueryItem::default() }] }
+    }
+
+    /// Matches the events that have one of these kinds (event types). Without kinds, all events match.
+    ///
+    /// This includes events that were stored with another kind, and are one of these today: see
+    /// [`guide::changing_events`](crate::guide::changing_events).
+    #[doc(alias = "event type")]
+    pub fn kinds(kinds: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
+        Query::all().with_kinds(kinds)
+    }
+
+    /// Matches the events that have all of these tags.
+    pub fn tags(tags: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
+        Query::all().with_tags(tags)
+    }
+
+    /// Matches the events that have one of these kinds (event types) and all of these tags. Without kinds, events of
+    /// every kind match; without tags, the tags do not matter.
+    pub fn matching<'a>(
+        kinds: impl IntoIterator<Item = &'a str>,
+        tags: impl IntoIterator<Item = &'a str>,
+    ) -> Query {
+        Query::kinds(kinds).with_tags(tags)
+    }
+
+    /// Matches the events that match either query.
+    #[must_use]
+    pub fn or(mut self, other: Query) -> Query {
+        self.items.extend(other.items);
+        self
+    }
+
+    /// Restricts the query to events that have one of these kinds. Without kinds, the query stays as it is.
+    #[must_use]
+    pub fn with_kinds(mut self, kinds: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
+        let kinds = owned(kinds);
+        if !kinds.is_empty() {
+            // Intersect the kinds of each alternative with `kinds`. Drop an alternative that has none left, because an
+            // empty list would match any kind.
+            self.items.retain_mut(|item| {
+                item.kinds = kinds.iter().filter(|kind| item.has_kind(kind)).cloned().collect();
+                !item.kinds.is_empty()
+            });
+        }
+        self
+    }
+
+    /// Restricts the query to events that have all of these tags.
+    #[must_use]
+    pub fn with_tags(mut self, tags: impl IntoIterator<Item = impl AsRef<str>>) -> Query {
+        let tags = owned(tags);
+        for item in &mut self.items {
+            item.tags.extend_from_slice(&tags);
+        }
+        self
+    }
+
+    pub(super) fn matches(&self, event: &impl EventFields) -> bool {
+        self.items.iter().any(|item| item.matches(event))
+    }
+
+    pub(super) fn has_kinds(&self) -> bool {
+        self.items.iter().any(|item| !item.kinds.is_empty())
+    }
+
+    pub(super) fn without_kinds(&self) -> Query {
+        Query {
+            items: self.items.iter().map(|item| QueryItem { kinds: Vec::new(), ..item.clone() }).collect(),
+        }
+    }
+
+    /// Returns a copy of the query in which `name` replaces the kind `kind`.
+    pub(super) fn renamed(&self, kind: &str, name: &str) -> Query {
+        let mut query = self.clone();
+        let kinds = query.items.iter_mut().flat_map(|item| &mut item.kinds);
+        for own in kinds {
+            if own == kind {
+                name.clone_into(own);
+            }
+        }
+        query
+    }
+
+    /// Returns a hash of [`Query::stable_text`]. It is stored, so it must not change.
+    pub(super) fn stable_hash(&self) -> u64 {
+        SipHasher13::new().hash(self.stable_text().as_bytes())
+    }
+
+    /// Returns a canonical text of the query, which does not depend on the order of items, kinds and tags. It is
+    /// stored, so it must not change.
+    pub(super) fn stable_text(&self) -> String {
+        let describe = |item: &QueryItem| -> SortedSet<String> {
+            let parts = [
+                ('s', item.stream.as_slice()),
+                ('p', std::slice::from_ref(&item.prefix)),
+                ('k', &item.kinds),
+                ('t', &item.tags),
+            ];
+            // Each value is written as the letter of its field, its length, a colon and its text.
+            let part = |name: char, text: &String| format!("{name}{}:{text}", text.len());
+            parts.iter().flat_map(|(name, texts)| texts.iter().map(|text| part(*name, text))).collect()
+        };
+        let items: SortedSet<String> =
+            self.items.iter().map(|item| String::from_iter(describe(item)) + ";").collect();
+        String::from_iter(items)
+    }
+}
+
+fn owned(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
+    texts.into_iter().map(|text| text.as_ref().to_owned()).collect()
+}
+
+impl QueryItem {
+    pub(super) fn names_streams(&self) -> bool {
+        self.stream.as_ref().is_some_and(|stream| !stream.is_empty()) || !self.prefix.is_empty()
+    }
+
+    fn has_kind(&self, kind: &str) -> bool {
+        self.kinds.is_empty() || self.kinds.iter().any(|own| own == kind)
+    }
+
+    fn matches(&self, event: &impl EventFields) -> bool {
+        self.stream.as_ref().is_none_or(|stream| stream == event.stream())
+            && (self.prefix.is_empty() || event.stream().starts_with(&self.prefix))
+            && (self.kinds.is_empty() || self.has_kind(event.kind()))
+            && self.tags.iter().all(|tag| event.has_tag(tag))
+    }
+}
+
+/// An event that is appended without a stream.
+impl EventFields for super::Event {
+    fn stream(&self) -> &'static str {
+        ""
+    }
+
+    fn kind(&self) -> &str {
+        &self.kind
+    }
+
+    fn has_tag(&self, tag: &str) -> bool {
+        self.tags.iter().any(|own| own == tag)
+    }
+}
+
+impl EventFields for super::RecordedEvent {
+    fn stream(&self) -> &str {
+        self.stream()
+    }
+
+    fn kind(&self) -> &str {
+        self.kind()
+    }
+
+    fn has_tag(&self, tag: &str) -> bool {
+        self.tags().any(|own| own == tag)
+    }
+}

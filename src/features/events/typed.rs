@@ -1,0 +1,520 @@
+//! Events that are types with `serde`. The name of the variant is the kind, and its content is the data, as JSON.
+
+use std::any::type_name;
+use std::error::Error as StdError;
+use std::panic::catch_unwind;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
+
+use super::event::Unencodable;
+use super::kinds::{Changes, Convert};
+use super::serde_form::{Form, name_of};
+use super::{Aggregate, Event, Events, RecordedEvent};
+use crate::Result;
+use crate::features::codec::{self, Codec, CodecError, Fixed, Json, json};
+
+/// A type whose values are events. It needs the feature `serde`.
+///
+/// Each event is stored with an event type, which the calls name its *kind*. For an enum, that is the name of the
+/// variant, which `#[serde(rename)]` can change. The data is the content of the variant as JSON, or the whole value if
+/// the enum has `#[serde(tag)]`. Other types, and variants with `#[serde(untagged)]`, are stored whole, with the name
+/// of the type as their kind. A struct is decoded only from events of its kind.
+///
+/// [`guide::changing_events`](crate::guide::changing_events) shows how a type can change after events were stored.
+///
+/// ```
+/// use logstead::events::{Event, EventType, Events};
+/// use serde::{Deserialize, Serialize};
+///
+/// #[derive(Debug, PartialEq, Serialize, Deserialize)]
+/// enum Change {
+///     Booked { day: u32, guest: String },
+///     Closed,
+/// }
+///
+/// impl EventType for Change {
+///     fn upgrade(kind: &mut String, data: &mut serde_json::Value) {
+///         if kind == "reserved" {
+///             *kind = "Booked".to_owned();
+///             data["guest"] = "unknown".into();
+///         }
+///     }
+/// }
+///
+/// let events = Events::open(&logstead::Store::in_memory()?, "hotel")?;
+/// events.append("room-7", 0, [Event::new("reserved", r#"{"day":3}"#), Event::encode(&Change::Closed)])?;
+/// assert_eq!(events.get(0)?.unwrap().decode::<Change>()?, Change::Booked { day: 3, guest: "unknown".into() });
+/// assert_eq!(events.get(1)?.unwrap().kind(), "Closed");
+/// # Ok::<(), logstead::Error>(())
+/// ```
+pub trait EventType: Serialize + DeserializeOwned {
+    /// Kinds that earlier versions of the program have stored, each with the kind that has replaced it. Such events are
+    /// decoded with the new kind, queries for it find them, and the ids of their requests still count.
+    const RENAMED: &'static [(&'static str, &'static str)] = &[];
+
+    /// All stored kinds that `upgrade`, `split`, an alias or an untagged variant can turn into another kind. It is
+    /// `Some(&[])` if `upgrade` changes only data. Queries by kind then convert only events of these kinds, so they can
+    /// use the index of kinds. With `None`, any kind can change.
+    ///
+    /// Queries would miss an event that is converted although its kind is not listed. So decoding such an event returns
+    /// [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent).
+    const CONVERTED_KINDS: Option<&'static [&'static str]> = None;
+
+    /// Returns the tags of this event. By default it has none.
+    fn tags(&self) -> Vec<String> {
+        Vec::new()
+    }
+
+    /// Converts an event that an earlier version of the program has stored into the current form, which is known as
+    /// upcasting. It is called for each event before it is decoded, with the stored kind. The stored event does not
+    /// change.
+    ///
+    /// It can change the kind. So queries by kind call it too, for events of any type, and once with an empty kind.
+    ///
+    /// A type that implements it takes two to three times as long to replay, because each event passes through a
+    /// [`Value`]. So does an enum with `#[serde(tag)]` or `#[serde(untagged)]`.
+    #[doc(alias = "upcasting", alias = "upcaster")]
+    // Its address identifies it, so all callers must share one copy.
+    #[inline(never)]
+    fn upgrade(kind: &mut String, data: &mut Value) {
+        // Only a type that does not override this method gets here. Its events need no `Value`.
+        Form::of::<Self>().default_upgrade.set(Some(address_of_upgrade::<Self>()));
+        // The default answers a probe with an empty kind, by which `converter` detects that it is not overridden.
+        if kind.is_empty() {
+            *data = type_name::<Self>().into();
+        }
+    }
+
+    /// Returns the events that take the place of a stored one: several, or none to skip it. With `None` the event is
+    /// decoded as usual. Queries by kind call this like [`EventType::upgrade`].
+    ///
+    /// ```
+    /// # use logstead::events::Events;
+    /// # use logstead::Store;
+    /// use logstead::codec::CodecError;
+    /// use logstead::events::{Event, EventType};
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// #[derive(Debug, PartialEq, serde::Serialize, serde::Deserialize)]
+    /// enum Order { Placed, Paid }
+    ///
+    /// impl EventType for Order {
+    ///     fn split(kind: &str, _: &[u8]) -> Result<Option<Vec<Self>>, CodecError> {
+    ///         Ok((kind == "PlacedAndPaid").then(|| vec![Order::Placed, Order::Paid]))
+    ///     }
+    /// }
+    ///
+    /// events.append("order-1", 0, [Event::new("PlacedAndPaid", "{}")])?;
+    /// assert_eq!(events.get(0)?.unwrap().decode_all::<Order>()?, [Order::Placed, Order::Paid]);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Return an error if the data cannot be read. The caller gets
+    /// [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent).
+    fn split(kind: &str, data: &[u8]) -> Result<Option<Vec<Self>>, CodecError> {
+        let _ = data;
+        // The default answers a probe with an empty kind, by which `converter` detects that it is not overridden.
+        if kind.is_empty() { Err(type_name::<Self>().into()) } else { Ok(None) }
+    }
+}
+
+/// An [`Aggregate`] whose events are an [`EventType`], so that it needs no `encode` and `decode`. It needs the feature
+/// `serde`. The [tutorial](crate::guide::event_tutorial) begins with an example.
+#[doc(alias = "aggregate root")]
+pub trait TypedAggregate: Clone + Default {
+    /// The events that change the state.
+    type Event: EventType;
+
+    /// Changes the state as the event says. It cannot refuse an event, because the event has already happened. A
+    /// command applies its events before it stores them, so it stores nothing if this panics.
+    fn apply(&mut self, event: &Self::Event);
+}
+
+impl<A: TypedAggregate> Aggregate for A {
+    type Event = <A as TypedAggregate>::Event;
+
+    fn apply(&mut self, event: &Self::Event) {
+        TypedAggregate::apply(self, event);
+    }
+
+    fn encode(event: &Self::Event) -> Event {
+        Event::encode(event)
+    }
+
+    fn decode(event: &RecordedEvent) -> Result<Self::Event, Box<dyn StdError + Send + Sync>> {
+        decode_one(event)
+    }
+
+    fn decode_into(
+        event: &RecordedEvent,
+        events: &mut Vec<Self::Event>,
+    ) -> Result<(), Box<dyn StdError + Send + Sync>> {
+        // The event type can split one stored event into several, or into none.
+        let kind = event.kind();
+        match split::<Self::Event>(kind, event.data())? {
+            Some(parts) => events.extend(parts),
+            None => events.push(decode(kind, event.data())?),
+        }
+        Ok(())
+    }
+
+    fn encode_and_decode(event: &Self::Event) -> (Event, Option<Self::Event>) {
+        encode_and_decode(event)
+    }
+
+    fn stands_for_unknown(kind: &str, event: &Self::Event) -> bool {
+        Form::of::<Self::Event>().stands_for_unknown(kind, event)
+    }
+
+    fn changes() -> Changes {
+        changes::<Self::Event>()
+    }
+}
+
+impl Events {
+    /// Registers a Rust type of events, so that queries know its renamed and converted kinds (event types). From now
+    /// on, queries by kind also match the events that this type reads as one of their kinds, in all handles of the
+    /// event store that are open at the same time as this one.
+    ///
+    /// ```
+    /// # use logstead::events::Events;
+    /// # use logstead::Store;
+    /// use logstead::events::{Event, EventType, Query};
+    ///
+    /// # let events = Events::open(&Store::in_memory()?, "shop")?;
+    /// #[derive(serde::Serialize, serde::Deserialize)]
+    /// struct Placed {}
+    ///
+    /// impl EventType for Placed {
+    ///     const RENAMED: &'static [(&'static str, &'static str)] = &[("Ordered", "Placed")];
+    /// }
+    ///
+    /// events.append("order-1", 0, [Event::new("Ordered", "{}")])?;
+    /// let events = events.with_type::<Placed>();
+    /// assert_eq!(events.read(&Query::kinds(["Placed"]), ..)?.count(), 1);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// [`Events::aggregates`] does this for the events of an aggregate. Call one of them before you read, subscribe or
+    /// open a view. A reader that has left out such events gets an error when the type becomes known, at the latest
+    /// from [`RecordedEvent::decode`].
+    ///
+    /// With only `RENAMED`, a query also looks for the earlier names, at no extra cost. With `upgrade`, `split`, an
+    /// alias or an untagged variant, it converts each event that matches in everything but its kind, and uses no index
+    /// of kinds, unless the type lists its [`EventType::CONVERTED_KINDS`]. A command over a query applies only those
+    /// parts of a split event whose kinds are in the query. All parts have the stored tags. Of an aggregate with its
+    /// own encoding, queries know only `Aggregate::RENAMED`.
+    ///
+    /// All types of an event store share one set of kinds. So never reuse the old name of a kind. If another known type
+    /// has a kind that `RENAMED` lists, a query for the old or the new name returns `ErrorKind::InvalidConfig`, unless
+    /// it names a stream or a prefix. Two types with the same kind are not noticed otherwise.
+    #[must_use]
+    pub fn with_type<T: EventType>(self) -> Events {
+        self.inner.types.add(changes::<T>());
+        self
+    }
+}
+
+impl Event {
+    /// Creates an event from a value, with its tags. If the value cannot be encoded, or would not be read back the
+    /// same, the append returns [`ErrorKind::UnencodableEvent`](crate::ErrorKind::UnencodableEvent). [`Json`] has
+    /// examples.
+    ///
+    /// An `f32` is stored with the digits of the equal `f64`, so other programs see `0.1` as `0.10000000149011612`.
+    pub fn encode<T: EventType>(value: &T) -> Event {
+        encode_and_decode(value).0
+    }
+}
+
+impl RecordedEvent {
+    /// Returns the event as a value, after [`EventType::upgrade`].
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::UnknownEvent`](crate::ErrorKind::UnknownEvent) if it is no value of this type, or if
+    /// [`EventType::split`] makes several or none of it. For
+    /// [`ErrorKind::InvalidConfig`](crate::ErrorKind::InvalidConfig) see [`Events::with_type`].
+    pub fn decode<T: EventType>(&self) -> Result<T> {
+        self.check_query::<T>()?;
+        decode_one(self).map_err(|why| self.undecodable(&why))
+    }
+
+    /// Returns the values that the event stands for. That is one, unless [`EventType::split`] returns others.
+    ///
+    /// # Errors
+    /// Returns the errors of [`RecordedEvent::decode`], except for the number of values.
+    pub fn decode_all<T: EventType>(&self) -> Result<Vec<T>> {
+        self.check_query::<T>()?;
+        let kind = self.kind();
+        let all = match split::<T>(kind, self.data()) {
+            Ok(Some(parts)) => Ok(parts),
+            Ok(None) => decode(kind, self.data()).map(|event| vec![event]),
+            Err(why) => Err(why),
+        };
+        all.map_err(|why| self.undecodable(&why))
+    }
+
+    fn check_query<T: EventType>(&self) -> Result<()> {
+        match &self.chosen_by {
+            Some(filter) => filter.check_type(changes::<T>()),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Returns the event for `value` and the value that a read will decode from it, like [`encode`]. If the encoding fails,
+/// returns no decoded value and a placeholder event that carries the error, so that the append returns it.
+fn encode_and_decode<T: EventType>(value: &T) -> (Event, Option<T>) {
+    // The reason is kept in two forms. The one for encrypted event stores quotes nothing from the value.
+    encode(value).unwrap_or_else(|why| {
+        let is_encrypted = true;
+        let unencodable = Unencodable {
+            event_type: type_name::<T>(),
+            why: why.to_string(),
+            why_without_values: codec::reason(&*why, is_encrypted),
+        };
+        (Event { unencodable: Some(Box::new(unencodable)), ..Event::new("", "") }, None)
+    })
+}
+
+/// Encodes `value` as an event, and checks that its JSON round-trips. Also returns the value that a read will decode,
+/// or `None` if [`EventType::split`] replaces the event.
+fn encode<T: EventType>(value: &T) -> Result<(Event, Option<T>), CodecError> {
+    let form = Form::of::<T>();
+    let (kind, data) = form.divide::<T>(serde_json::to_value(value)?)?;
+    let bytes = data.as_ref().map(serde_json::to_vec).transpose()?.unwrap_or_default();
+    // The check below decodes `data` without parsing `bytes`. Parsing would give the same `Value` unless the JSON is
+    // nested too deeply or has a reserved key, so `bytes` needs only these two checks.
+    json::check_levels(&bytes)?;
+    json::check_keys(&bytes)?;
+    let decoded = match split::<T>(&kind, &bytes).map_err(json::unreadable)? {
+        Some(_) => None,
+        None => Some(decode_json(&form, &kind, &bytes, data.unwrap_or_default()).map_err(json::unreadable)?),
+    };
+    let compare = |decoded: &T| {
+        json::compare(value, decoded)?;
+        if form.is_untagged { json::compare_variants(value, decoded) } else { Ok(()) }
+    };
+    let round_trips = decoded.as_ref().is_some_and(|decoded| compare(decoded).is_ok());
+    if !round_trips {
+        // `upgrade` and `split` may change the value on purpose. Check the round trip again without them.
+        let unconverted = form.value(&kind, parse(&bytes)?).map_err(json::unreadable)?;
+        compare(&unconverted)?;
+    }
+    Ok((Event { tags: value.tags(), ..Event::new(kind, bytes) }, decoded))
+}
+
+fn parse(data: &[u8]) -> Result<Value, CodecError> {
+    if data.is_empty() { Ok(Value::Null) } else { Json.decode(data) }
+}
+
+/// Decodes an event that must yield exactly one value, also after [`EventType::split`].
+fn decode_one<T: EventType>(event: &RecordedEvent) -> Result<T, CodecError> {
+    let kind = event.kind();
+    let data = event.data();
+    match split::<T>(kind, data)?.map(<[T; 1]>::try_from) {
+        None => decode(kind, data),
+        Some(Ok([one])) => Ok(one),
+        Some(Err(parts)) => Err(Fixed::error(format!(
+            "it is split into {} events, which only RecordedEvent::decode_all returns",
+            parts.len()
+        ))),
+    }
+}
+
+/// Decodes an event that is not split, from its stored kind and its data.
+fn decode<T: EventType>(stored: &str, bytes: &[u8]) -> Result<T, CodecError> {
+    let form = Form::of::<T>();
+    let is_default_upgrade = || form.default_upgrade.get() == Some(address_of_upgrade::<T>());
+    let tries_parser = is_default_upgrade();
+    if tries_parser {
+        let kind = Changes::latest(T::RENAMED, stored);
+        if let Some(value) = form.parsed_value(kind, bytes) {
+            return check_conversion::<T>(&form, stored, kind, bytes).map(|()| value);
+        }
+    }
+    let mut data = parse(bytes)?;
+    let kind = upgrade::<T>(&form, stored, &mut data);
+    // The parser accepts more than a `Value` does, so it must also get the event that has revealed the default.
+    if !tries_parser && is_default_upgrade() {
+        return decode(stored, bytes);
+    }
+    check_conversion::<T>(&form, stored, &kind, bytes)?;
+    form.value(&kind, data)
+}
+
+/// Two types share this address only if their methods behave the same.
+fn address_of_upgrade<T: EventType>() -> usize {
+    let upgrade: fn(&mut String, &mut Value) = T::upgrade;
+    upgrade as usize
+}
+
+/// Converts a stored event to the current form of `T`, and deserializes it. `stored` is its stored kind, `bytes` its
+/// data, and `data` the parsed `bytes`.
+fn decode_json<T: EventType>(
+    form: &Form,
+    stored: &str,
+    bytes: &[u8],
+    mut data: Value,
+) -> Result<T, CodecError> {
+    let kind = upgrade::<T>(form, stored, &mut data);
+    check_conversion::<T>(form, stored, &kind, bytes)?;
+    form.value(&kind, data)
+}
+
+/// Calls [`check_listed`] if an event may be read as another kind than `stored`: through `upgrade`, which has resulted
+/// in `kind`, a serde alias or an untagged variant.
+fn check_conversion<T: EventType>(
+    form: &Form,
+    stored: &str,
+    kind: &str,
+    bytes: &[u8],
+) -> Result<(), CodecError> {
+    let may_be_converted = kind != stored || form.has_aliases || form.is_partly_untagged();
+    if may_be_converted { check_listed::<T>(stored, bytes) } else { Ok(()) }
+}
+
+fn split<T: EventType>(stored: &str, data: &[u8]) -> Result<Option<Vec<T>>, CodecError> {
+    T::split(stored, data)?.map(|parts| check_listed::<T>(stored, data).map(|()| parts)).transpose()
+}
+
+/// Returns an error if `T` converts this event to another kind, although [`EventType::CONVERTED_KINDS`] does not list
+/// its kind `stored`. Queries for the other kind would miss the event.
+fn check_listed<T: EventType>(stored: &str, data: &[u8]) -> Result<(), CodecError> {
+    if T::CONVERTED_KINDS.is_none_or(|listed| listed.contains(&stored)) {
+        return Ok(());
+    }
+    // Returns whether `kind` results from a conversion that has to be listed. Queries follow `RENAMED` by themselves,
+    // so a renaming need not be.
+    let is_converted = |kind: &String| {
+        if kind == Changes::latest(T::RENAMED, stored) {
+            return false;
+        }
+        // In an enum with both tagged and untagged variants, each variant also counts under the name of the type, which
+        // is no conversion either.
+        let is_type_name = Form::of::<T>().is_partly_untagged() && kind == name_of::<T>();
+        !is_type_name
+    };
+    if !later_kinds::<T>(stored, data).iter().any(is_converted) {
+        return Ok(());
+    }
+    Err(Fixed::error(format!(
+        "it is converted to another kind, and queries for that kind miss it; add its stored kind to CONVERTED_KINDS \
+         of {}, and give views of such queries a new version",
+        type_name::<T>()
+    )))
+}
+
+/// Applies [`EventType::upgrade`] and [`EventType::RENAMED`] to an event of the kind `stored`. Updates `data` in place,
+/// and returns the current kind.
+fn upgrade<T: EventType>(form: &Form, stored: &str, data: &mut Value) -> String {
+    // The *tag* is the field of the data that names the variant, in an enum with `#[serde(tag)]`.
+    let tag_in = |data: &Value| Some(data.get(form.tag()?)?.as_str()?.to_owned());
+    let mut kind = stored.to_owned();
+    let tag_before = tag_in(data);
+    // `T::upgrade` is not called for an empty kind, because `converter` uses that argument to test whether the method
+    // is overridden. Only an event from another program can have an empty kind.
+    if !kind.is_empty() {
+        T::upgrade(&mut kind, data);
+    }
+    // The kind of a tagged enum is in the tag too, and `T::upgrade` can change either. The tag decides, unless
+    // `T::upgrade` has changed only `kind`.
+    if let Some(tag) = tag_in(data) {
+        let has_changed_only_kind = kind != stored && Some(&tag) == tag_before.as_ref();
+        if !has_changed_only_kind {
+            kind = tag;
+        }
+    }
+    if !T::RENAMED.is_empty() {
+        kind = Changes::latest(T::RENAMED, &kind).to_owned();
+    }
+    // Write the final kind back to the tag field. An untagged variant has the name of the type as its kind, and gets no
+    // tag.
+    let is_untagged_variant = form.is_untagged && kind == name_of::<T>();
+    let can_have_fields = data.is_object() || data.is_null();
+    if let Some(tag) = form.tag()
+        && !is_untagged_variant
+        && can_have_fields
+        && data[tag] != kind
+    {
+        data[tag] = kind.as_str().into();
+    }
+    kind
+}
+
+fn changes<T: EventType>() -> Changes {
+    Changes {
+        name: type_name::<T>(),
+        renamed: T::RENAMED,
+        converted: T::CONVERTED_KINDS,
+        kinds: Form::kinds::<T>,
+        converter: converter::<T>,
+    }
+}
+
+/// Returns the function that computes the converted kinds of an event. Returns `None` if `T` has no aliases, is not
+/// partly untagged, and overrides neither `upgrade` nor `split`, so that only [`EventType::RENAMED`] can change a kind.
+fn converter<T: EventType>() -> Option<Convert> {
+    // Test whether `T` overrides the two methods, by calling them with an empty kind. For that kind, the default
+    // `upgrade` writes the name of the type into `data`, and the default `split` returns that name as its error. Any
+    // other behavior, including a panic, comes from an override.
+    let has_default_conversions = || {
+        let mut kind = String::new();
+        let mut data = Value::Object(Map::new());
+        T::upgrade(&mut kind, &mut data);
+        data == type_name::<T>() && T::split("", b"{}").is_err_and(|why| why.to_string() == type_name::<T>())
+    };
+    let form = Form::of::<T>();
+    let converts = form.has_aliases
+        || form.is_partly_untagged()
+        || !catch_unwind(has_default_conversions).unwrap_or(false);
+    converts.then_some(later_kinds::<T>)
+}
+
+/// Returns the kinds, other than `stored`, as which `T` reads an event. If the conversion fails or panics, the event
+/// belongs to another type, and the result is empty.
+fn later_kinds<T: EventType>(stored: &str, data: &[u8]) -> Vec<String> {
+    let mut kinds =
+        catch_unwind(|| converted_kinds::<T>(stored, data)).ok().and_then(Result::ok).unwrap_or_default();
+    kinds.retain(|kind| kind != stored);
+    kinds
+}
+
+/// Runs the conversions of `T` on an event of the kind `stored`, and returns the resulting kinds: those of its parts if
+/// it is split, or else its upgraded kind and the kinds that aliases and untagged variants give it.
+fn converted_kinds<T: EventType>(stored: &str, data: &[u8]) -> Result<Vec<String>, CodecError> {
+    let form = Form::of::<T>();
+    let kind_of = |value: &T| {
+        let (kind, _) = form.divide::<T>(serde_json::to_value(value)?)?;
+        Ok(kind)
+    };
+    if let Some(parts) = T::split(stored, data)? {
+        return parts.iter().map(kind_of).collect();
+    }
+    let mut data = parse(data)?;
+    // The *tag* is the field that names the variant in an enum with `#[serde(tag)]`, and `upgrade` returns its value as
+    // the kind. An event of another type can have a field of that name by chance. So the kind counts as converted only
+    // if it differs from the stored value of that field.
+    let stored_tag = form.tag().and_then(|tag| Some(data.get(tag)?.as_str()?.to_owned()));
+    let kind = upgrade::<T>(&form, stored, &mut data);
+    let mut kinds = Vec::new();
+    if Some(&kind) != stored_tag.as_ref() {
+        kinds.push(kind.clone());
+    }
+    // A *partly untagged* type is an enum with both tagged and untagged variants.
+    if form.is_partly_untagged() {
+        // Earlier versions stored all events of such a type under the name of the type, with the whole value as their
+        // data. So an event under that name also counts as its variant, and a variant also counts under that name.
+        if stored == name_of::<T>() {
+            kinds.extend(form.variant_in(&data).map(str::to_owned));
+        } else if form.has_variant(&kind) {
+            kinds.push(name_of::<T>().to_owned());
+        }
+    } else if form.has_aliases {
+        // Decoding and encoding again turns an alias into the variant's main name.
+        kinds.extend(form.value(&kind, data).and_then(|value| kind_of(&value)).ok());
+    }
+    Ok(kinds)
+}

@@ -1,0 +1,256 @@
+//! The replica: a copy of a view's rows, sorted by key, that follows the view's topic.
+//!
+//! Invariants:
+//! - The replica has applied the topic up to `next`. Only compaction leaves gaps in that topic, and it can remove the
+//!   tombstone of a row that the replica has. So the replica is rebuilt at a gap from a compaction after its own start,
+//!   unless the topic records that its last tombstone is before the gap.
+//! - For an encrypted topic it stores the offsets of the values instead of the values. So a row is unreadable as soon
+//!   as its key is deleted, and a database holds no plaintext value.
+
+use std::time::Duration;
+
+use super::position::{POSITION, deletions_end};
+use crate::base::sync::Arc;
+use crate::features::events::Events;
+use crate::features::state::{KeyRange, OrderedStore, StateStorage, Usage, Visit};
+use crate::store::Attachment;
+use crate::topic::internal::{Cursor, CursorItem};
+use crate::{IsolationLevel, Offset, Partition, Records, Result, Topic};
+
+/// A database commits after it has applied this many bytes of the topic.
+const COMMIT_BYTES: usize = 256 * 1024;
+
+/// How long a new handle waits while the last one of the view is closing the database.
+const CLOSE_WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// The slot for the replica of a view. A database is one file, so all handles of a view that use it share one replica.
+pub(super) struct SharedReplica {
+    /// `None` until the rows are first needed in order, and after an error. This lock has no rank: a thread that
+    /// waits for it holds no other one.
+    pub(super) slot: parking_lot::Mutex<Option<Replica>>,
+    events: Events,
+    topic: Topic,
+}
+
+impl Attachment for SharedReplica {}
+
+impl SharedReplica {
+    pub(super) fn of(events: &Events, topic: &Topic, storage: &StateStorage) -> Result<Arc<SharedReplica>> {
+        let new = || Ok(SharedReplica { slot: None.into(), events: events.clone(), topic: topic.clone() });
+        if storage.is_database() {
+            events.inner.store.attached(topic.identity(), new)
+        } else {
+            new().map(Arc::new)
+        }
+    }
+
+    pub(super) fn report(&self, result: &Result<()>) {
+        self.events.report(format_args!("database of {}", self.topic.name()), result);
+    }
+}
+
+impl Drop for SharedReplica {
+    /// Commits a database with its position, for the next start. If that fails, it continues from its previous commit.
+    fn drop(&mut self) {
+        let Some(mut replica) = self.slot.get_mut().take() else { return };
+        // A forked process must not close the database, because the parent still uses it.
+        if self.topic.check_process().is_ok() {
+            self.report(&replica.commit())
+        } else {
+            std::mem::forget(replica)
+        }
+    }
+}
+
+pub(super) struct Replica {
+    rows: Box<dyn OrderedStore>,
+    partition: Partition,
+    /// The instance of the view's log. A log that was reopened can have lost records.
+    instance: u64,
+    /// Whether `rows` has the offsets of the values instead of the values, because the topic is encrypted.
+    stores_offsets: bool,
+    /// The offset in the view's topic up to which the records are applied.
+    next: Offset,
+    /// The topic's count of compactions when the replica was started from empty. `None` if it resumes an existing
+    /// database.
+    exchanges: Option<u64>,
+    /// The number of erasures in the event store, if the rows are in a database.
+    erasures: Option<u64>,
+    uncommitted_bytes: usize,
+    /// The size of the closed segments when the topic was last read.
+    closed_bytes: u64,
+    has_uncommitted_deletion: bool,
+}
+
+/// Returns a number that changes with each erasure: the count of segment swaps. An event store is not compacted, so
+/// only erasure and re-encryption swap its segments.
+fn erasures(events: &Events) -> Result<u64> {
+    Ok(events.inner.partition.generation()?.exchanges)
+}
+
+impl Replica {
+    /// Opens the replica in memory or in its database. It has no new records until [`Replica::follow`] is called.
+    pub(super) fn open(events: &Events, partition: &Partition, storage: &StateStorage) -> Result<Replica> {
+        let has_file = storage.is_database() && !partition.topic().is_read_only();
+        let erasures = if has_file { Some(erasures(events)?) } else { None };
+        // A database is stamped with the event store's count of erasures, called its generation, and is valid only
+        // while that count is unchanged.
+        let generation = erasures.unwrap_or(0);
+        let instance = partition.opened()?.instance();
+        let usage = Usage { shares: 1, generation: erasures, is_temporary: false, patience: CLOSE_WAIT_MAX };
+        let rows = storage.open(partition, usage)?;
+        let position = rows.position();
+        if position.is_none() && generation > 0 {
+            // The database is rebuilt after an erasure, so compact the topic first. The values of deleted rows would
+            // otherwise be written to the new file, and remain in its free pages.
+            events.inner.store.compact_now(partition.topic().name())?;
+        }
+        // The number of segment exchanges in the view's topic, which has nothing to do with `generation` above. A
+        // replica that starts empty remembers it, to notice later compactions.
+        let exchanges = partition.generation()?.exchanges;
+        Ok(Replica {
+            rows,
+            partition: partition.clone(),
+            stores_offsets: partition.topic().config().get_encrypted(),
+            next: position.unwrap_or(0),
+            exchanges: if position.is_none() { Some(exchanges) } else { None },
+            instance,
+            erasures,
+            uncommitted_bytes: 0,
+            closed_bytes: partition.closed_bytes()?,
+            has_uncommitted_deletion: false,
+        })
+    }
+
+    pub(super) fn has_same_log(&self) -> Result<bool> {
+        Ok(self.instance == self.partition.opened()?.instance())
+    }
+
+    /// Brings a database to the event store's current count of erasures, if events were erased since the last check.
+    /// Returns `false` if the replica must be opened again: the log of its topic was reopened, or the database file can
+    /// still have traces of deleted rows.
+    pub(super) fn refresh_after_erasure(&mut self, events: &Events) -> Result<bool> {
+        if !self.has_same_log()? {
+            return Ok(false);
+        }
+        let Some(known_erasures) = self.erasures else { return Ok(true) };
+        let current_erasures = erasures(events)?;
+        if current_erasures == known_erasures {
+            return Ok(true);
+        }
+        self.erasures = Some(current_erasures);
+        let end = self.follow()?;
+        self.rows.renew(end, current_erasures)
+    }
+
+    /// Returns whether a gap after `next` can have contained the tombstone of a row that the replica has.
+    fn may_miss_deletion(&self) -> Result<bool> {
+        // If the count of segment exchanges is unchanged since the replica started empty, no compaction has run.
+        let may_be_compacted = self.exchanges != Some(self.partition.generation()?.exchanges);
+        if !may_be_compacted {
+            return Ok(false);
+        }
+        if self.next < self.partition.try_log_start_offset()? {
+            return Ok(true);
+        }
+        // The topic can record an offset that all its tombstones lie before. One may be missed if that offset is
+        // unknown or beyond `next`.
+        Ok(deletions_end(&self.partition)?.is_none_or(|end| end > self.next))
+    }
+
+    /// Applies the records of the topic up to its high watermark, and returns that offset. Rebuilds the replica if it
+    /// is ahead of the topic or may have missed a tombstone.
+    pub(super) fn follow(&mut self) -> Result<Offset> {
+        let log = self.partition.opened()?;
+        if self.next > log.high_watermark() {
+            self.restart()?;
+        }
+        let mut is_rebuilt = self.next == 0;
+        let mut cursor = Cursor::at(self.next);
+        while let Some(item) = log.advance(&mut cursor, IsolationLevel::ReadUncommitted)? {
+            let records = match item {
+                CursorItem::Records(records) => records,
+                CursorItem::Damage(_, error) => return Err(error),
+                CursorItem::Gap(_) | CursorItem::Reopened => Records::default(),
+            };
+            // The cursor has passed more offsets than there are records, so some records were removed.
+            let has_gap = usize::try_from(cursor.next - self.next) != Ok(records.len());
+            if has_gap && self.may_miss_deletion()? {
+                self.restart()?;
+                cursor = Cursor::default();
+                is_rebuilt = true;
+                continue;
+            }
+            self.apply(&records)?;
+            self.next = cursor.next;
+        }
+        // If the replica has applied a tombstone, its database is committed as soon as the topic closes a segment,
+        // which shows as a change of `closed_bytes`. A compaction can then remove the tombstone, so that it could not
+        // be applied again after a crash.
+        let previous_closed_bytes = std::mem::replace(&mut self.closed_bytes, self.partition.closed_bytes()?);
+        let is_urgent = self.has_uncommitted_deletion && previous_closed_bytes != self.closed_bytes;
+        if is_rebuilt || is_urgent || self.uncommitted_bytes >= COMMIT_BYTES {
+            self.commit()?;
+        }
+        Ok(self.next)
+    }
+
+    /// Writes the rows and the tombstones among these records of the view's topic to the replica.
+    fn apply(&mut self, records: &Records) -> Result<()> {
+        for record in records {
+            // The record with the key `POSITION` says how far the view has read the events, and is no row. It is
+            // skipped, and so is a record without a key.
+            let key = record.key().unwrap_or(POSITION);
+            self.uncommitted_bytes += key.len() + record.value().map_or(0, <[u8]>::len);
+            if key != POSITION {
+                self.has_uncommitted_deletion |= record.value().is_none();
+                // For an encrypted topic the replica stores the offset of the record in place of its value.
+                let offset = record.offset().to_be_bytes();
+                let value = record.value().map(|value| if self.stores_offsets { &offset } else { value });
+                self.rows.set(key, value)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Drops all rows, so that the topic is read from its start.
+    pub(super) fn restart(&mut self) -> Result<()> {
+        self.exchanges = Some(self.partition.generation()?.exchanges);
+        self.next = 0;
+        self.rows.clear()
+    }
+
+    fn commit(&mut self) -> Result<()> {
+        self.has_uncommitted_deletion = false;
+        if std::mem::take(&mut self.uncommitted_bytes) == 0 { Ok(()) } else { self.rows.commit(self.next) }
+    }
+
+    /// Calls `visit` with the rows of `range`. If a stored offset no longer has a record in the topic, sets
+    /// `is_outdated` and stops.
+    pub(super) fn scan(
+        &self,
+        range: KeyRange<'_>,
+        is_outdated: &mut bool,
+        visit: &mut Visit<'_>,
+    ) -> Result<()> {
+        if !self.stores_offsets {
+            return self.rows.scan(range, visit);
+        }
+        let mut failure = Ok(());
+        self.rows.scan(range, &mut |key, offset| {
+            // For an encrypted topic the replica has the offset of each value.
+            let stored = match offset.try_into() {
+                Ok(bytes) => self.partition.get(Offset::from_be_bytes(bytes)),
+                Err(_) => Ok(None),
+            };
+            match stored {
+                // A row whose encryption key was deleted has no value, and is skipped.
+                Ok(Some(stored)) => return stored.record().value().is_none_or(|value| visit(key, value)),
+                Ok(None) => *is_outdated = true,
+                Err(error) => failure = Err(error),
+            }
+            false
+        })?;
+        failure
+    }
+}

@@ -1,0 +1,526 @@
+//! Worker pools: threads that handle the records of a consumer group in order and commit the offsets of what
+//! is done.
+//!
+//! [`Group::run_with`] starts a [`WorkerPool`], and [`PoolConfig`] has its settings. [`Group::jobs`] hands the records
+//! to threads or async tasks of your own. See [`guide::worker_pool`](crate::guide::worker_pool).
+
+// The path of a record: `reader` polls it, `schedule` puts it into a queue, and `worker` takes it and calls the
+// handler. The record is then done, retried, or given up (passed to the `OnError` policy). `reader` commits the lowest
+// offset that is not done.
+
+mod attempt;
+mod breaker;
+mod buffer;
+mod config;
+mod context;
+mod crashes;
+mod dead_letters;
+mod done_ahead;
+mod done_topic;
+mod exactly_once;
+mod handler;
+mod history;
+mod jobs;
+#[cfg(test)]
+mod model;
+mod outcome;
+mod partition;
+mod progress;
+mod rate;
+mod reader;
+mod schedule;
+mod scheduler;
+mod task;
+#[cfg(test)]
+mod tests;
+mod typed;
+mod worker;
+
+use std::any::type_name;
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::features::handlers::{DeadLetters, Stoppable, ThreadGroup};
+use crate::{Consumer, Error, ErrorKind, Group, ProducerConfig, RecordRef, Result, Transaction};
+
+pub use crate::features::handlers::{HandlerError, OnError};
+pub use attempt::current_attempt;
+pub use breaker::BreakerState;
+pub use config::{OrderBy, PoolConfig};
+use context::PoolContext;
+pub use dead_letters::{DeadLetter, DeadLetterTopic, Origin, RefusedLetter, SendBackReport};
+use handler::Handler;
+pub use jobs::{Job, Jobs, Received};
+pub use progress::{InFlight, PartitionProgress, PoolProgress};
+use reader::Reader;
+
+impl Group {
+    /// Like [`Group::run_with`], with `n_threads` threads, a new consumer of `topics`, and the default settings. With
+    /// these, a record that fails four times ends the pool.
+    #[doc(hidden)]
+    pub fn run<'t, H>(
+        &self,
+        topics: impl IntoIterator<Item = &'t str>,
+        n_threads: usize,
+        handler: H,
+    ) -> Result<WorkerPool>
+    where
+        H: Fn(RecordRef<'_>) -> Result<(), HandlerError> + Send + Sync + 'static,
+    {
+        let mut consumer = self.consumer()?;
+        consumer.subscribe(topics)?;
+        self.run_with(consumer, PoolConfig::default().threads(n_threads), handler)
+    }
+
+    /// Starts a [`WorkerPool`] whose threads call `handler` for each record of `consumer`, a subscribed consumer of
+    /// this group. The pool shares the partitions with the other members of the group.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use logstead::pool::PoolConfig;
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// store.open_topic("orders", TopicConfig::keep_all().partitions(4))?;
+    /// let producer = store.producer()?;
+    /// producer.send(Record::to("orders").key("alice").value("2 apples"))?.wait()?;
+    ///
+    /// let group = store.group("billing");
+    /// let pool = group.run_with(group.consume(["orders"])?, PoolConfig::service().threads(2), |record| {
+    ///     let order = std::str::from_utf8(record.value().unwrap_or_default())?;
+    ///     println!("to be paid: {order}");
+    ///     Ok(())
+    /// })?;
+    /// assert!(pool.wait_caught_up(Duration::from_secs(10))?);
+    /// assert_eq!(pool.progress().handled, 1);
+    /// pool.stop()?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// You can also subscribe the consumer yourself, for example by a pattern or as a static member.
+    /// The pool takes over the consumer and replaces its rebalance listener. Partitions that the consumer
+    /// already has are read from its current positions, even if they were paused. The pool treats records
+    /// that the consumer returned earlier as done. It reads only committed records, unless `isolation.level` was set
+    /// for the consumer.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::InvalidConfig`] if the consumer commits automatically, belongs to another group or has
+    ///   no subscription, if a setting is invalid, or if the consumer subscribed to the dead-letter
+    ///   topic, by name or by a pattern, or if it subscribed to an encrypted topic and the dead-letter topic is not
+    ///   encrypted
+    /// - [`ErrorKind::NoGroup`] if the consumer belongs to no group
+    /// - [`ErrorKind::UnknownTopic`] if the topic of [`OnError::DeadLetter`] does not exist
+    /// - the errors of [`Store::create_topic`](crate::Store::create_topic) for the topic of [`PoolConfig::service`]
+    /// - [`ErrorKind::Closed`] if the store is closed, and [`ErrorKind::ReadOnly`] if it is open for reading only
+    /// - an I/O error if a thread cannot be started
+    #[doc(alias = "run")]
+    pub fn run_with<H>(&self, consumer: Consumer, config: PoolConfig, handler: H) -> Result<WorkerPool>
+    where
+        H: Fn(RecordRef<'_>) -> Result<(), HandlerError> + Send + Sync + 'static,
+    {
+        config.validate_for_single_records()?;
+        WorkerPool::start(self, consumer, config, Some(Handler::Record(Box::new(handler))), type_name::<H>())
+    }
+
+    /// Like [`Group::run_with`], with a handler that gets several records at once, for example to upload them or to
+    /// insert them into a database. [`PoolConfig::batch_records`], [`PoolConfig::batch_bytes`] and
+    /// [`PoolConfig::batch_wait`] limit a batch. It is never empty, can have records of several partitions, and keeps
+    /// the order of [`OrderBy`].
+    ///
+    /// A batch that fails is tried again as a whole. When its retries are used up, or at once after a
+    /// [permanent](HandlerError::permanent) error, it is split until the records that fail are alone. Only those are
+    /// [given up](crate::pool::OnError).
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use logstead::pool::PoolConfig;
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// store.open_topic("readings", TopicConfig::keep_all())?;
+    /// store.producer()?.send_all(["21.5", "21.7"].map(|value| Record::to("readings").value(value)))?;
+    ///
+    /// let group = store.group("upload");
+    /// let config = PoolConfig::service().batch_records(100).batch_wait(Duration::from_millis(20));
+    /// let pool = group.run_batches(group.consume(["readings"])?, config, |readings| {
+    ///     println!("{} readings from offset {} on", readings.len(), readings[0].offset());
+    ///     Ok(())
+    /// })?;
+    /// assert!(pool.wait_caught_up(Duration::from_secs(10))?);
+    /// pool.stop()?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`Group::run_with`].
+    pub fn run_batches<H>(&self, consumer: Consumer, mut config: PoolConfig, handler: H) -> Result<WorkerPool>
+    where
+        H: Fn(&[RecordRef<'_>]) -> Result<(), HandlerError> + Send + Sync + 'static,
+    {
+        config.validate()?;
+        config.batch_records.get_or_insert(config::BATCH_RECORDS);
+        WorkerPool::start(self, consumer, config, Some(Handler::Batch(Box::new(handler))), type_name::<H>())
+    }
+
+    /// Like [`Group::run_transactional_with`], with `n_threads` threads, a new consumer of `topics`, and the default
+    /// settings. With these, a record that fails four times ends the pool.
+    #[doc(hidden)]
+    pub fn run_transactional<'t, H>(
+        &self,
+        topics: impl IntoIterator<Item = &'t str>,
+        n_threads: usize,
+        handler: H,
+    ) -> Result<WorkerPool>
+    where
+        H: Fn(RecordRef<'_>, &Transaction) -> Result<(), HandlerError> + Send + Sync + 'static,
+    {
+        let mut consumer = self.consumer()?;
+        consumer.subscribe(topics)?;
+        self.run_transactional_with(consumer, PoolConfig::default().threads(n_threads), handler)
+    }
+
+    /// Starts a [`WorkerPool`] that processes each record exactly once: the handler also gets a
+    /// [`Transaction`], and what it sends with it is committed together with the offset of the record, or not
+    /// at all.
+    ///
+    /// If the handler returns an error or panics, the transaction is aborted and the record is tried again.
+    /// Consumers with [`IsolationLevel::ReadCommitted`](crate::IsolationLevel::ReadCommitted), and other pools, see
+    /// only the results of attempts that succeeded. Effects outside of the store are not undone.
+    ///
+    /// ```
+    /// use std::time::Duration;
+    /// use logstead::pool::PoolConfig;
+    /// use logstead::{Record, Store, TopicConfig};
+    ///
+    /// let store = Store::in_memory()?;
+    /// for topic in ["orders", "invoices"] {
+    ///     store.open_topic(topic, TopicConfig::keep_all().partitions(4))?;
+    /// }
+    /// store.producer()?.send(Record::to("orders").key("alice").value("2 apples"))?.wait()?;
+    ///
+    /// let group = store.group("billing");
+    /// let config = PoolConfig::service().threads(2);
+    /// let pool = group.run_transactional_with(group.consume(["orders"])?, config, |order, txn| {
+    ///     let customer = order.key().unwrap_or_default();
+    ///     txn.send(Record::to("invoices").key(customer).value("4 €"))?;
+    ///     Ok(())
+    /// })?;
+    /// assert!(pool.wait_caught_up(Duration::from_secs(10))?);
+    /// pool.stop()?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// [`Group::run_with`] describes the consumer. A record that is skipped or sent to the dead-letter topic is marked
+    /// as processed in a transaction, too.
+    ///
+    /// With [`PoolConfig::batch_records`], several records share a transaction, which is much faster. If the handler
+    /// fails for one of them, the transaction is aborted, and the handler is called again for the records before it.
+    ///
+    /// The failed record is then retried alone after its pause, once even with `retries(0)`.
+    ///
+    /// While there is no space to begin or commit a transaction, the pool tries again once a second, without using a
+    /// retry. If the handler itself still returns the error of a full disk after all retries, the pool stops, whatever
+    /// `OnError` says.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Group::run_with`], and [`ErrorKind::InvalidConfig`] with [`OrderBy::Key`]: a
+    /// transaction commits the next offset of a partition, so its records must be handled one after another.
+    #[doc(alias = "run_transactional")]
+    pub fn run_transactional_with<H>(
+        &self,
+        consumer: Consumer,
+        config: PoolConfig,
+        handler: H,
+    ) -> Result<WorkerPool>
+    where
+        H: Fn(RecordRef<'_>, &Transaction) -> Result<(), HandlerError> + Send + Sync + 'static,
+    {
+        config.validate()?;
+        if config.order == OrderBy::Key {
+            let name = "order_by";
+            let value = "Key".to_owned();
+            let why = "a transactional pool handles the records of a partition one after another";
+            return Err(ErrorKind::InvalidConfig { name, value, why }.into());
+        }
+        let producer = self.store().producer_with(ProducerConfig::default().driven())?;
+        let handler = Handler::Transactional(Box::new(handler), producer);
+        WorkerPool::start(self, consumer, config, Some(handler), type_name::<H>())
+    }
+}
+
+/// Threads that handle the records of a consumer group. [`Group::run_with`] starts a pool.
+///
+/// **Order.** The records of a partition are handled one after another. With [`OrderBy::Key`] this holds for
+/// the records of each key in a partition. All other records are handled in parallel. A record that waits for
+/// a retry holds up the records that must come after it, but it does not block a thread.
+///
+/// **At least once**, or exactly once with [`Group::run_transactional_with`]. For each partition the pool commits
+/// the lowest offset that is not done, even if later records are done. It commits every `commit_interval`,
+/// when a partition is given back, and when the pool stops. After a crash all records from the committed
+/// offset on are handled again, so a handler must tolerate seeing a record twice.
+///
+/// **Errors.** When a handler returns an error or panics, the record is retried with increasing pauses. When
+/// the retries are used up, [`OnError`] decides whether the pool stops, skips the record or sends it to a
+/// dead-letter topic. An error made by [`HandlerError::permanent`] is not retried. When every attempt fails,
+/// a circuit breaker pauses all attempts, so that the records do not use up their retries one after another.
+/// After the pause one record is tried. [`PoolConfig::service`] gives a record up by the time for which it has failed.
+///
+/// **Crashes.** A pool with a dead-letter topic also gives up a record whose handler ends the process again and again:
+/// see [`PoolConfig::crash_limit`].
+///
+/// **Liveness.** A separate thread polls, independent of the handlers, so a slow handler does not cost the
+/// pool its partitions. [`PoolProgress::in_hand`] shows a handler that hangs. Before a partition moves to
+/// another member, the pool waits for those of its records that are being handled. Neither the membership nor a
+/// transaction of the pool times out, and the offsets of its group never expire. If retention deletes records
+/// before the pool has read them, it continues at the oldest one and counts them in [`PoolProgress::missed`].
+///
+/// **Memory.** The pool reads about `buffered_records` or `buffered_bytes` ahead. A partition that holds its share is
+/// paused. With [`OrderBy::Key`], records that wait for a retry take up to [`PoolConfig::waiting_bytes`] more.
+///
+/// A record in a dead-letter topic has the headers that Kafka Connect uses, as text:
+///
+/// | header | value |
+/// |---|---|
+/// | `__connect.errors.topic`, `.partition`, `.offset` | where the original record is |
+/// | `__connect.errors.timestamp` | the original timestamp (Connect has no header for it) |
+/// | `__connect.errors.connector.name` | the group |
+/// | `__connect.errors.task.id` | the thread, counted from 0 |
+/// | `__connect.errors.stage` | `TASK_PUT`, as in Connect's sinks |
+/// | `__connect.errors.class.name` | the handler's type |
+/// | `__connect.errors.exception.class.name` | the error's type, `panic` or `crash` |
+/// | `__connect.errors.exception.message` | the error's message, at most 1,024 characters |
+/// | `__connect.errors.exception.stacktrace` | the message, then the messages of the errors that caused it |
+/// | `__connect.errors.omitted` | `value`, `headers`, both, or `key, value, headers`; only if something was left out |
+/// | `logstead-erased` | `true`; only if the record's encryption key was deleted or is lost |
+///
+/// If a record with these headers exceeds the `max.message.bytes` of the dead-letter topic, it is sent with
+/// an empty value. If it is still too large, its key and its own headers are left out too. So a topic that you pass to
+/// [`OnError::DeadLetter`] needs 64 KiB more than its sources. [`PoolConfig::service`] raises the limit of its own
+/// topic instead. The record's own headers are also left out if there would be more than 1,000.
+///
+/// Dropping a pool stops it as [`WorkerPool::stop`] does, but errors are ignored.
+///
+/// A dead letter keeps its key, so a dead-letter topic that you compact keeps only the last letter of each key. If the
+/// keyring fails or file descriptors run out, the pool reports that as its last error, and reads again a second later.
+///
+/// ```
+/// use std::time::Duration;
+/// use logstead::pool::{HandlerError, OrderBy, PoolConfig};
+/// use logstead::{Record, Store, TopicConfig};
+///
+/// let store = Store::in_memory()?;
+/// store.open_topic("numbers", TopicConfig::keep_all().partitions(2))?;
+/// let producer = store.producer()?;
+/// producer.send_all(["1", "2", "three", "4"].map(|n| Record::to("numbers").key(n).value(n)))?;
+///
+/// let group = store.group("sums");
+/// let config = PoolConfig::service().threads(4).order_by(OrderBy::Key);
+/// let pool = group.run_with(group.consume(["numbers"])?, config, |record| {
+///     let number = std::str::from_utf8(record.value().unwrap_or_default())?;
+///     let _: u32 = number.parse().map_err(HandlerError::permanent)?;
+///     Ok(())
+/// })?;
+/// assert!(pool.wait_caught_up(Duration::from_secs(10))?);
+/// let progress = pool.progress();
+/// assert_eq!((progress.handled, progress.dead_lettered, progress.lag()), (3, 1, 0));
+/// pool.stop()?;
+///
+/// let dead = store.topic("sums.dead")?.partition(0)?.get(0)?.unwrap();
+/// assert_eq!(dead.record().value(), Some(b"three".as_slice()));
+/// let why = dead.record().headers().get("__connect.errors.exception.message");
+/// assert_eq!(why, Some(b"invalid digit found in string".as_slice()));
+/// # Ok::<(), logstead::Error>(())
+/// ```
+#[doc(alias = "job queue", alias = "at-least-once")]
+#[must_use = "a pool that is dropped stops at once, also with `let _ =`; keep it in a named variable"]
+pub struct WorkerPool {
+    context: Arc<PoolContext>,
+    threads: ThreadGroup<PoolContext>,
+    topics: Arc<[Arc<str>]>,
+}
+
+/// Stops a [`WorkerPool`] from elsewhere, for example from a signal handler, from another thread or from the
+/// pool's own handler.
+#[derive(Clone)]
+pub struct StopHandle(Arc<PoolContext>);
+
+impl StopHandle {
+    /// Signals the pool to stop, without waiting for it.
+    ///
+    /// ```
+    /// # use logstead::pool::PoolConfig;
+    /// # use logstead::{Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let group = store.group("billing");
+    /// # let pool = group.run_with(group.consume(["orders"])?, PoolConfig::default(), |_| Ok(()))?;
+    /// let handle = pool.stopper();
+    /// std::thread::spawn(move || handle.stop());
+    /// pool.join()?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    pub fn stop(&self) {
+        self.0.stop();
+    }
+}
+
+impl WorkerPool {
+    /// Starts the reader thread and the worker threads. Without a `handler`, the program itself fetches the records,
+    /// which are then called jobs, and two helper threads replace the workers. `name` identifies the handler in dead
+    /// letters.
+    fn start(
+        group: &Group,
+        mut consumer: Consumer,
+        mut config: PoolConfig,
+        handler: Option<Handler>,
+        name: &'static str,
+    ) -> Result<WorkerPool> {
+        // The consumer must have subscribed as a member of `group`, and must not commit automatically.
+        consumer.check_commits_by_hand(group)?;
+        if config.has_own_dead_letters {
+            config.on_error = OnError::DeadLetter(format!("{}.dead", group.id()));
+        }
+        let dead_letters = match &config.on_error {
+            // The pool would read its own dead letters again and again.
+            OnError::DeadLetter(topic) if consumer.wants(topic) => return Err(reads_dead_letters(topic)),
+            OnError::DeadLetter(topic) if config.has_own_dead_letters => {
+                Some(DeadLetters::in_own_topic(group, topic, name, |topic| consumer.wants(topic))?)
+            }
+            OnError::DeadLetter(topic) => {
+                Some(DeadLetters::new(group, topic, name, |topic| consumer.wants(topic))?)
+            }
+            _ => None,
+        };
+        // Give the consumer the defaults of a pool: it reads only committed records, and stays a member however long it
+        // does not poll.
+        consumer.drive_for_handlers();
+        let clock = group.store().clock();
+        let waker = consumer.waker();
+        let topics = consumer.subscribed_topics();
+        // Only a transactional handler has a producer.
+        let exactly_once = handler.as_ref().and_then(Handler::producer).cloned();
+        let context = PoolContext::new(group, config, clock, dead_letters, exactly_once, waker)?;
+        let reader = Reader::new(&context, consumer).started();
+        // From here on, an error stops and joins the threads that were started.
+        let mut threads = ThreadGroup::new(&context, "WorkerPool::join");
+        threads.spawn("logstead-pool", move |context| {
+            // The guard wakes the receivers of jobs when the reader ends, even after a panic.
+            let _end = EndOnDrop(context);
+            reader.run();
+        })?;
+        let Some(handler) = handler.map(Arc::new) else {
+            threads.spawn("logstead-pool-0", PoolContext::wake_receivers_in_time)?;
+            // Sending a dead letter can block until its topic has free space, so it has a thread of its own.
+            let thread_context = Arc::clone(&context);
+            threads.spawn("logstead-pool-1", move |_| worker::give_up_jobs(&thread_context))?;
+            return Ok(WorkerPool { context, threads, topics });
+        };
+        for thread in 0..context.config.slots {
+            let handler = Arc::clone(&handler);
+            let thread_context = Arc::clone(&context);
+            threads.spawn(&format!("logstead-pool-{thread}"), move |_| {
+                worker::run(&thread_context, thread, &handler)
+            })?;
+        }
+        Ok(WorkerPool { context, threads, topics })
+    }
+
+    /// Stops the pool: every thread finishes the record that it is handling, then the pool commits what is
+    /// done and leaves the group.
+    ///
+    /// Records that were read ahead or wait for a retry are left to the next pool. This call waits for the
+    /// handlers, however long they take.
+    ///
+    /// # Errors
+    /// Returns the error that ended the pool, as [`WorkerPool::join`] does, or the error of the last commit.
+    /// After a failed commit, the next pool handles the uncommitted records again.
+    pub fn stop(mut self) -> Result<()> {
+        self.threads.stop_and_join()
+    }
+
+    /// Waits until the pool ends, because a [`StopHandle`] stopped it or because of an error.
+    ///
+    /// ```
+    /// # use logstead::{ErrorKind, Record, Store, TopicConfig};
+    /// use logstead::pool::PoolConfig;
+    ///
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// let group = store.group("billing");
+    /// let pool = group.run_with(group.consume(["orders"])?, PoolConfig::default().retries(0), |_| {
+    ///     Err("the bank does not answer".into())
+    /// })?;
+    /// assert!(matches!(pool.join().unwrap_err().kind(), ErrorKind::HandlerFailed { .. }));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ErrorKind::HandlerFailed`] if a record was given up and the pool uses [`OnError::Stop`]
+    /// - [`ErrorKind::Closed`] if the store was closed
+    /// - [`ErrorKind::WouldWaitForItself`] if the pool's own handler calls this; the pool stops nevertheless
+    /// - any error of reading, of committing, or of writing to the dead-letter topic
+    pub fn join(mut self) -> Result<()> {
+        self.threads.join()
+    }
+
+    /// Returns a handle that can stop this pool from elsewhere.
+    pub fn stopper(&self) -> StopHandle {
+        StopHandle(Arc::clone(&self.context))
+    }
+
+    /// Returns the progress of this pool in each partition, its counters, and the records that it is handling now.
+    ///
+    /// [`Group::lag`] returns the lag of the whole group, including partitions that other members read.
+    pub fn progress(&self) -> PoolProgress {
+        let is_unknown = |error: Error| matches!(error.kind(), ErrorKind::UnknownTopic { .. });
+        let missing =
+            self.topics.iter().filter(|name| self.context.group.store().topic(name).is_err_and(is_unknown));
+        PoolProgress { missing_topics: missing.map(ToString::to_string).collect(), ..self.context.progress() }
+    }
+
+    /// Waits until all records are done that were committed to the pool's partitions when this call first saw
+    /// them. It also waits until the pool has partitions. Returns `false` if this takes longer than
+    /// `timeout`.
+    ///
+    /// # Errors
+    /// Returns the error that ended the pool, [`ErrorKind::Closed`] if the pool was stopped, and
+    /// [`ErrorKind::UnknownTopic`] if a topic was deleted.
+    pub fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
+        self.context.wait_caught_up(timeout)
+    }
+}
+
+/// Notifies the receivers of jobs that the reader has ended, even after a panic.
+struct EndOnDrop<'c>(&'c PoolContext);
+
+impl Drop for EndOnDrop<'_> {
+    fn drop(&mut self) {
+        if std::thread::panicking() && self.0.config.has_jobs {
+            self.0.fail(ErrorKind::Panicked { work: "read for a worker pool" }.into());
+        }
+        self.0.end_receivers();
+    }
+}
+
+/// The error of a pool that would read its own dead-letter topic. A pattern may match that topic only after
+/// the start.
+fn reads_dead_letters(topic: &str) -> Error {
+    let why = "the pool would read its own dead-letter topic; leave it out of the subscription";
+    ErrorKind::InvalidConfig { name: "on_error", value: topic.to_owned(), why }.into()
+}
+
+impl fmt::Debug for WorkerPool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let group = self.context.group.id();
+        f.debug_struct("WorkerPool").field("group", &group).field("config", &self.context.config).finish()
+    }
+}
+
+impl fmt::Debug for StopHandle {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_tuple("StopHandle").field(&self.0.group.id()).finish()
+    }
+}

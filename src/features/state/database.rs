@@ -1,0 +1,322 @@
+//! The ordered store in a file, on redb.
+//!
+//! Changes are buffered in memory. If the buffer fills up before the commit, they are written without a sync, and that
+//! transaction removes the position. So after a crash the file has the last commit, or no position.
+//!
+//! A file is *clean* while its free pages have nothing but copies of current rows. An interrupted write can leave any
+//! row there. So the file is marked as clean only from its close until before the next write of rows.
+//!
+//! redb accesses its file through `disk`, starts no threads, and stays within its memory limit.
+
+use std::cell::Cell;
+use std::panic::{AssertUnwindSafe, catch_unwind};
+
+use redb::{Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefinition};
+
+use super::file::FileLease;
+use super::overlay::Overlay;
+use super::{KeyRange, OrderedStore, Usage, Visit, stamp};
+use crate::disk::Open;
+use crate::{Error, ErrorKind, Offset, Partition, Result};
+
+const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
+const STAMP: TableDefinition<'_, (), &str> = TableDefinition::new("stamp");
+
+/// The prefix of the stamp in a clean file.
+const CLEAN: &str = "clean ";
+
+/// The approximate memory of a buffered change besides its key and value.
+const CHANGE_BYTES: usize = 112;
+
+/// The least memory of one database among many.
+const MEMORY_MIN: usize = 256 * 1024;
+
+pub(super) struct Database {
+    /// A read snapshot of the rows in the file. `None` while they are written, and after that has failed.
+    rows: Option<ReadOnlyTable<&'static [u8], &'static [u8]>>,
+    database: Option<redb::Database>,
+    changes: Overlay,
+    changed_bytes: usize,
+    /// Half of the database's memory. It is the limit of redb's cache, and also that of the buffered changes.
+    half_bytes: usize,
+    /// The position in the file.
+    position: Option<Offset>,
+    /// The stamp in the file, and whether it has the prefix [`CLEAN`].
+    stamp: Option<(String, bool)>,
+    /// Whether no deleted or replaced value remains.
+    is_clean: bool,
+    is_damaged: Cell<bool>,
+    usage: Usage,
+    lease: FileLease,
+}
+
+impl Database {
+    /// Opens the database of a partition. Begins an empty one if the file is missing or damaged, or if its stamp does
+    /// not match the topic. The stamp says up to which offset the rows reflect the topic, and identifies the records
+    /// before that offset.
+    pub(super) fn open(partition: &Partition, memory_bytes: usize, usage: Usage) -> Result<Database> {
+        // `usage.shares` databases share the memory. Half of this one's part is for redb's cache, and half for the
+        // buffered changes.
+        let mut database = Database {
+            rows: None,
+            database: None,
+            changes: Overlay::default(),
+            changed_bytes: 0,
+            half_bytes: (memory_bytes / usage.shares.max(1)).max(MEMORY_MIN) / 2,
+            position: None,
+            stamp: None,
+            is_clean: false,
+            is_damaged: Cell::new(false),
+            usage,
+            lease: FileLease::take(partition, usage.patience)?,
+        };
+        match database.open_file(Open::Write).and_then(|()| database.read_stamp()) {
+            Ok(Some(stamp)) => {
+                database.is_clean = stamp.starts_with(CLEAN);
+                let stamp = stamp.trim_start_matches(CLEAN);
+                database.position = stamp::check(partition, usage.generation.unwrap_or(0), stamp)?;
+                database.stamp = Some((stamp.to_owned(), database.is_clean));
+            }
+            // A full disk is no reason to discard the file: a new one would need more space.
+            Err(error) if error.is_full() => return Err(error),
+            Ok(None) | Err(_) => {}
+        }
+        // Without a valid position the rows cannot be used.
+        if database.position.is_none() {
+            database.clear()?;
+        }
+        Ok(database)
+    }
+
+    fn open_file(&mut self, how: Open) -> Result<()> {
+        let backend = self.lease.open(how)?;
+        let mut builder = redb::Builder::new();
+        builder.set_cache_size(self.half_bytes).set_check_integrity_on_open(true);
+        self.database = Some(self.guarded(|| Ok(builder.create_with_backend(backend)?))?);
+        Ok(())
+    }
+
+    fn read_stamp(&mut self) -> Result<Option<String>> {
+        self.open_rows()?;
+        self.guarded(|| {
+            let stamps = self.database()?.begin_read()?.open_table(STAMP)?;
+            Ok(stamps.get(())?.map(|stamp| stamp.value().to_owned()))
+        })
+    }
+
+    fn open_rows(&mut self) -> Result<()> {
+        self.rows = Some(self.guarded(|| Ok(self.database()?.begin_read()?.open_table(ROWS)?))?);
+        Ok(())
+    }
+
+    fn database(&self) -> Result<&redb::Database, redb::Error> {
+        self.database.as_ref().ok_or(redb::Error::DatabaseClosed)
+    }
+
+    fn rows(&self) -> Result<&ReadOnlyTable<&'static [u8], &'static [u8]>, redb::Error> {
+        self.rows.as_ref().ok_or(redb::Error::DatabaseClosed)
+    }
+
+    /// Calls redb, and converts its errors and panics. It can panic if its file was damaged after it was opened. Any
+    /// failure but a full disk marks the database as damaged.
+    fn guarded<T>(&self, call: impl FnOnce() -> Result<T, redb::Error>) -> Result<T> {
+        let why = match catch_unwind(AssertUnwindSafe(call)) {
+            Ok(Ok(value)) => return Ok(value),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => "it cannot be read".to_owned(),
+        };
+        let why = format!("{why}; this database is built again when it is opened");
+        let damaged = || Error::from(ErrorKind::BadFile { file: self.lease.path.clone(), why });
+        // An I/O error of the file is preferred to the text of redb, which can lack the cause.
+        let error = self.lease.failure().unwrap_or_else(damaged);
+        self.is_damaged.set(!error.is_full());
+        Err(error)
+    }
+
+    /// Adds the prefix `CLEAN` to the stamp in the file, or removes that prefix. The prefix says that the free pages
+    /// have no deleted or replaced row. Does nothing if there is no stamp, or if it is as wanted already. Writes no
+    /// rows.
+    fn set_clean_mark(&mut self, is_clean: bool) -> Result<()> {
+        // The stamp is taken, so later calls do nothing until `write` stores a new one.
+        let Some((stamp, _)) = self.stamp.take_if(|(_, is_marked)| *is_marked != is_clean) else {
+            return Ok(());
+        };
+        let stamp = if is_clean { format!("{CLEAN}{stamp}") } else { stamp };
+        self.guarded(|| {
+            let transaction = self.database()?.begin_write()?;
+            transaction.open_table(STAMP)?.insert((), stamp.as_str())?;
+            Ok(transaction.commit()?)
+        })
+    }
+
+    /// Writes the buffered changes and replaces the stamp, in one transaction. The stamp records the position of the
+    /// rows in the topic, and `None` removes it. If a row is deleted or replaced, `is_clean` becomes false, because the
+    /// old value can remain in a free page of the file.
+    fn write(&mut self, stamp: Option<&str>, durability: Durability) -> Result<()> {
+        // Close the read transaction in `rows`, which would keep redb from reusing the old pages.
+        self.rows = None;
+        self.position = None;
+        // An interrupted write can leave any row in a free page, so the file must not say meanwhile that it is clean.
+        self.set_clean_mark(false)?;
+        self.stamp = None;
+        // If the write fails, the file no longer counts as clean.
+        let mut is_clean = std::mem::take(&mut self.is_clean);
+        self.guarded(|| {
+            let mut transaction = self.database()?.begin_write()?;
+            transaction.set_durability(durability)?;
+            let mut rows = transaction.open_table(ROWS)?;
+            let mut stamps = transaction.open_table(STAMP)?;
+            for (key, value) in &self.changes.0 {
+                let old = match value {
+                    Some(value) => rows.insert(&key[..], &value[..])?,
+                    None => rows.remove(&key[..])?,
+                };
+                // Only a new row, or the same value again, leaves nothing old in a free page.
+                is_clean = is_clean && old.is_none_or(|old| Some(old.value()) == value.as_deref());
+            }
+            match stamp {
+                Some(stamp) => stamps.insert((), stamp)?,
+                None => stamps.remove(())?,
+            };
+            drop((rows, stamps));
+            Ok(transaction.commit()?)
+        })?;
+        self.stamp = stamp.map(|stamp| (stamp.to_owned(), false));
+        self.is_clean = is_clean;
+        self.changes = Overlay::default();
+        self.changed_bytes = 0;
+        self.open_rows()
+    }
+
+    fn close(&mut self) {
+        let open = (self.rows.take(), self.database.take());
+        // Closing writes to the file. If that fails, the next open repairs it or builds it again.
+        let _ = catch_unwind(AssertUnwindSafe(|| drop(open)));
+    }
+
+    /// Scans the rows in the file, without the buffered changes.
+    fn scan_file(&self, range: KeyRange<'_>, visit: &mut Visit<'_>) -> Result<()> {
+        let mut rows = self.guarded(|| Ok(self.rows()?.range(range.bounds())?))?;
+        let mut key = Vec::new();
+        let mut value = Vec::new();
+        loop {
+            // `guarded` takes any panic for damage of the file. So the row is copied, and `visit` is called outside of
+            // `guarded`.
+            let is_found = self.guarded(|| {
+                let row = if range.is_backward { rows.next_back() } else { rows.next() };
+                let Some((row_key, row_value)) = row.transpose()? else { return Ok(false) };
+                row_key.value().clone_into(&mut key);
+                row_value.value().clone_into(&mut value);
+                Ok(true)
+            })?;
+            if !is_found || !visit(&key, &value) {
+                return Ok(());
+            }
+        }
+    }
+}
+
+impl OrderedStore for Database {
+    fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool> {
+        match self.changes.0.get(key) {
+            Some(Some(changed)) => {
+                value.extend_from_slice(changed);
+                Ok(true)
+            }
+            // The row was removed since the last write.
+            Some(None) => Ok(false),
+            None => self.guarded(|| {
+                let Some(stored) = self.rows()?.get(key)? else { return Ok(false) };
+                value.extend_from_slice(stored.value());
+                Ok(true)
+            }),
+        }
+    }
+
+    fn set(&mut self, key: &[u8], value: Option<&[u8]>) -> Result<()> {
+        let bytes = |value: Option<&[u8]>| key.len() + value.map_or(0, <[u8]>::len) + CHANGE_BYTES;
+        let old = self.changes.0.insert(key.to_owned(), value.map(<[u8]>::to_vec));
+        // A value that is replaced in the buffer never reaches the file, but the topic still has it. So the flag is
+        // cleared here too: an erasure then rebuilds the database, and compacts the topic for that.
+        let replaces_other_value = matches!(&old, Some(Some(old)) if Some(&old[..]) != value);
+        self.is_clean &= !replaces_other_value;
+        self.changed_bytes = self.changed_bytes + bytes(value) - old.map_or(0, |old| bytes(old.as_deref()));
+        // A full buffer is written without a sync. The file's stamp is removed, because the rows match no position
+        // until the next commit.
+        if self.changed_bytes > self.half_bytes { self.write(None, Durability::None) } else { Ok(()) }
+    }
+
+    fn scan(&self, range: KeyRange<'_>, visit: &mut Visit<'_>) -> Result<()> {
+        self.changes.scan(range, |visit| self.scan_file(range, visit), visit)
+    }
+
+    /// Replaces the file by a new one, so that no free page has an old value.
+    fn clear(&mut self) -> Result<()> {
+        self.close();
+        self.stamp = None;
+        // The new file is clean. That matters only to views, whose generation is the count of erasures. A stream
+        // application has no generation, and its file never counts as clean.
+        self.is_clean = self.usage.generation.is_some();
+        self.lease.remove()?;
+        self.is_damaged.set(false);
+        self.changes = Overlay::default();
+        self.open_file(Open::New)?;
+        self.write(None, Durability::None)
+    }
+
+    fn position(&self) -> Option<Offset> {
+        self.position
+    }
+
+    /// Commits the rows under a new `generation`, the count of erasures, and returns true. That is possible only if the
+    /// file is clean: its free pages have no row that was deleted or replaced. If it is not, returns false and keeps
+    /// the old generation.
+    #[cfg(feature = "events")]
+    fn renew(&mut self, position: Offset, generation: u64) -> Result<bool> {
+        // Only writing the changes shows whether they replace rows.
+        if self.is_clean {
+            self.commit(position)?;
+        }
+        // `commit` may have cleared `is_clean`.
+        if self.is_clean {
+            self.usage.generation = Some(generation);
+            // Forget the position, so that `commit` writes the new generation to the file even though no row has
+            // changed.
+            self.position = None;
+            self.commit(position)?;
+        }
+        Ok(self.is_clean)
+    }
+
+    fn commit(&mut self, position: Offset) -> Result<()> {
+        if self.position == Some(position) && self.changes.0.is_empty() {
+            return Ok(());
+        }
+        // A temporary file gets no stamp, so that no later open uses its rows.
+        let stamp = if self.usage.is_temporary {
+            None
+        } else {
+            stamp::write(&self.lease.partition, self.usage.generation.unwrap_or(0), position)?
+        };
+        self.write(stamp.as_deref(), Durability::Immediate)?;
+        self.position = stamp.is_some().then_some(position);
+        Ok(())
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        // Record in the file that it is clean, so that it can be kept after an erasure.
+        if self.is_clean && !self.is_damaged.get() {
+            // If the mark cannot be written, the file stays valid, but the next erasure rebuilds it.
+            let _ = self.set_clean_mark(true);
+            // A failure of that write must not cause the file to be deleted below.
+            self.is_damaged.set(false);
+        }
+        self.close();
+        if self.is_damaged.get() || self.usage.is_temporary {
+            // If this fails, the next open checks the file.
+            let _ = self.lease.remove();
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! The *stamp* of a database: its position in the topic, with the data to check that the topic still has the same
+//! records up to there.
+//!
+//! The first line identifies the last record before the position. A compaction can remove that record. In that case the
+//! second line is used, which has the checksums of the records just before it: those that the compaction has left must
+//! match. It is written only when the last record is durable, so that no power loss gives its offset to another one.
+
+use crate::base::sync::callback;
+use crate::{IsolationLevel, Offset, Partition, RecordRef, Result};
+
+/// The version of the format in which rows are stored.
+const FORMAT: u32 = 1;
+
+/// How many offsets before the position are searched for a record. Markers of transactions are no records.
+const SEARCHED: Offset = 64;
+
+/// How many offsets the second line describes.
+const NEIGHBOURS: Offset = 4;
+
+/// Returns the stamp for `position`: a text that a database stores to check later that the partition still has the same
+/// records up to there. Its first line identifies the last record before `position`. Its second line identifies the few
+/// records before that one, in case a compaction removes it. Returns `None` if the last `SEARCHED` offsets have no
+/// record.
+pub(super) fn write(partition: &Partition, generation: u64, position: Offset) -> Result<Option<String>> {
+    let first = (position - SEARCHED).max(partition.try_log_start_offset()?);
+    for last in (first..position).rev() {
+        let Some(line) = describe(partition, generation, position, last)? else { continue };
+        // The second line may be written only when the last record is durable. A view can be dropped in a callback that
+        // must not wait for a sync, and the stamp then has only the first line.
+        if callback::check_outside("View::drop").is_err() {
+            return Ok(Some(line));
+        }
+        partition.sync_below(last + 1)?;
+        return Ok(Some(format!("{line}\n{}", neighbours(partition, last)?.join(" "))));
+    }
+    Ok(None)
+}
+
+/// Checks a stamp, the text with which a database records how far it has read the partition. Returns that position, or
+/// `None` if the stamp is malformed or the partition no longer has the same records. A stamp that was written for
+/// another `generation` of the database does not match either.
+pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Result<Option<Offset>> {
+    // The first line begins with the position and the offset `last` of the last record before it, and identifies that
+    // record. The optional second line has the offsets and checksums of the few records before `last`.
+    let (first_line, second_line) = match stamp.split_once('\n') {
+        Some((first, second)) => (first, Some(second)),
+        None => (stamp, None),
+    };
+    let mut numbers = first_line.split(' ').map(|number| number.parse::<Offset>().ok());
+    let Some(position) = numbers.next().flatten() else { return Ok(None) };
+    let Some(last) = numbers.next().flatten() else { return Ok(None) };
+    if position > partition.try_high_watermark()?
+        || !(partition.try_log_start_offset()?..position).contains(&last)
+    {
+        return Ok(None);
+    }
+    let is_valid = match (describe(partition, generation, position, last)?, second_line) {
+        (Some(current_line), _) => current_line == first_line,
+        // The record at `last` is gone. The stamp still holds under three conditions: it is for the same topic,
+        // partition and generation (`owner`), a compaction has passed `last`, and the second line lists each record
+        // that is left just before `last`.
+        (None, Some(second_line)) => {
+            let is_listed = |record: &String| second_line.split(' ').any(|listed| listed == record);
+            first_line.ends_with(&owner(partition, generation))
+                && last < partition.rewritten_to()?
+                && neighbours(partition, last)?.iter().all(is_listed)
+        }
+        (None, None) => false,
+    };
+    Ok(is_valid.then_some(position))
+}
+
+/// Returns the offsets and checksums of the records just before `last`.
+fn neighbours(partition: &Partition, last: Offset) -> Result<Vec<String>> {
+    let partition = partition.clone().isolation_level(IsolationLevel::ReadUncommitted);
+    let mut next = (last - NEIGHBOURS).max(partition.try_log_start_offset()?);
+    let mut descriptions = Vec::new();
+    while next < last {
+        // A limit of 1 byte reads as little as possible.
+        let records = partition.read(next, 1)?;
+        let before = records.iter().take_while(|record| record.offset() < last);
+        descriptions.extend(before.map(|record| format!("{}:{}", record.offset(), checksum(&record))));
+        next = records.next_offset().unwrap_or(last);
+    }
+    Ok(descriptions)
+}
+
+/// Returns the line by which a database that has read up to `position` recognizes its last record, at the offset
+/// `last`: `<position> <last> <checksum of that record> <its producer id> <owner>`. The owner is the format, the topic
+/// id, the partition and the database's `generation`. Returns `None` if there is no record at `last`.
+fn describe(
+    partition: &Partition,
+    generation: u64,
+    position: Offset,
+    last: Offset,
+) -> Result<Option<String>> {
+    let partition = partition.clone().isolation_level(IsolationLevel::ReadUncommitted);
+    // A limit of 1 byte reads as little as possible.
+    let records = partition.read(last, 1)?;
+    let Some(record) = records.iter().next().filter(|record| record.offset() == last) else {
+        return Ok(None);
+    };
+    // Each run of an application has another producer, even if it writes the same record at the same time.
+    let producer = records.batches().next().map_or(-1, |batch| batch.producer_id());
+    Ok(Some(format!("{position} {last} {} {producer}{}", checksum(&record), owner(&partition, generation))))
+}
+
+fn checksum(record: &RecordRef<'_>) -> u32 {
+    let sum = crc32c::crc32c(&record.timestamp_ms().to_le_bytes());
+    [record.key(), record.value()].into_iter().flatten().fold(sum, crc32c::crc32c_append)
+}
+
+/// Returns the end of the first line: the format, the topic's id, the partition and the generation.
+fn owner(partition: &Partition, generation: u64) -> String {
+    let topic = partition.topic().id().unwrap_or_default();
+    let number = partition.number();
+    format!(" {FORMAT} {topic} {number} {generation}")
+}

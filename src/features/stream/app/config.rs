@@ -1,0 +1,229 @@
+//! The settings of a running application.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::base::config::to_ms;
+use crate::features::state::StateStorage;
+use crate::features::stream::state::StateStore;
+use crate::{ErrorKind, HandlerError, IsolationLevel, OnError, Result};
+
+type OpenState = dyn Fn(&str, i32) -> Result<Box<dyn StateStore>, HandlerError> + Send + Sync;
+
+/// The settings of a stream application, for [`Builder::start_with`](crate::stream::Builder::start_with).
+///
+/// ```
+/// use logstead::pool::OnError;
+/// use logstead::stream::AppConfig;
+///
+/// let config = AppConfig::default().threads(4).on_error(OnError::Skip);
+/// # let _ = config;
+/// ```
+#[derive(Clone)]
+pub struct AppConfig {
+    pub(super) threads: usize,
+    pub(super) commit_interval_ms: Option<u64>,
+    pub(super) exactly_once: bool,
+    isolation_level: IsolationLevel,
+    pub(super) on_error: OnError,
+    max_future_ms: Option<u64>,
+    pub(super) storage: StateStorage,
+    /// The user's own stores, which replace `storage`.
+    pub(super) open_state: Option<Arc<OpenState>>,
+}
+
+impl fmt::Debug for AppConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AppConfig")
+            .field("threads", &self.threads)
+            .field("commit_interval_ms", &self.commit_interval_ms)
+            .field("exactly_once", &self.exactly_once)
+            .field("isolation_level", &self.isolation_level)
+            .field("on_error", &self.on_error)
+            .field("max_future_ms", &self.max_future_ms)
+            .field("storage", &self.storage)
+            .finish_non_exhaustive()
+    }
+}
+
+impl Default for AppConfig {
+    fn default() -> Self {
+        AppConfig {
+            threads: 1,
+            commit_interval_ms: None,
+            exactly_once: false,
+            isolation_level: IsolationLevel::ReadCommitted,
+            on_error: OnError::Stop,
+            max_future_ms: None,
+            storage: StateStorage::default(),
+            open_state: None,
+        }
+    }
+}
+
+impl AppConfig {
+    /// The number of threads, at least 1. More threads than partitions are of no use. The results are the same
+    /// with any number. Default 1.
+    ///
+    /// With several threads, records are begun in rounds of up to 200 for each thread, and `RunningApp::stop` finishes
+    /// the current round. These tasks run on one thread at a time, while the steps before and after a repartition can
+    /// use the other threads:
+    ///
+    /// - tasks that send records to each other in a circle, as those of `join_foreign` do
+    /// - tasks with a step that holds results back
+    /// - the only task of a step at which the keys of a `TypedTopic` meet those of another topic
+    /// - if `AppConfig::on_error` lets the application go on, and a table is before or after a repartition: the tasks
+    ///   after each repartition, and those with a table before one
+    #[doc(alias = "num.stream.threads")]
+    #[must_use]
+    pub fn threads(mut self, threads: usize) -> Self {
+        self.threads = threads;
+        self
+    }
+
+    /// `commit.interval.ms`: how often the application commits its offsets and writes the changes of its
+    /// tables to their changelog topics. It also does so when it stops. Default 30 seconds, and 100 ms with
+    /// [`exactly_once`](AppConfig::exactly_once).
+    ///
+    /// After a crash, the records since the last commit are processed again.
+    ///
+    /// The first commit comes 100 ms after a start, and the interval then doubles until it reaches this value. With an
+    /// encrypted input the application also commits whenever it has caught up.
+    #[doc(alias = "commit.interval.ms")]
+    #[must_use]
+    pub fn commit_interval(self, duration: Duration) -> Self {
+        self.commit_interval_ms(to_ms(duration))
+    }
+
+    /// Like [`commit_interval`](Self::commit_interval), in milliseconds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn commit_interval_ms(mut self, ms: u64) -> Self {
+        self.commit_interval_ms = Some(ms);
+        self
+    }
+
+    /// `processing.guarantee`: with `true`, the results, the changes of the tables and the offsets of a commit
+    /// are one transaction. After a crash, each record has been processed once. Default `false`: results since
+    /// the last commit can be there twice.
+    ///
+    /// Consumers of the results need [`IsolationLevel::ReadCommitted`](crate::IsolationLevel::ReadCommitted).
+    /// They see the results after the commit. A [`state_store`](AppConfig::state_store) that keeps its rows must
+    /// lose what it has not committed when the program ends.
+    ///
+    /// ```
+    /// use logstead::stream::AppConfig;
+    ///
+    /// let config = AppConfig::default().exactly_once(true); // for Builder::start_with
+    /// ```
+    #[doc(alias = "processing.guarantee")]
+    #[must_use]
+    pub fn exactly_once(mut self, exactly_once: bool) -> Self {
+        self.exactly_once = exactly_once;
+        self
+    }
+
+    pub(super) fn get_commit_interval(&self) -> Duration {
+        let default = if self.exactly_once { 100 } else { 30_000 };
+        Duration::from_millis(self.commit_interval_ms.unwrap_or(default))
+    }
+
+    /// `isolation.level`: which records of transactions the application reads. With
+    /// [`exactly_once`](AppConfig::exactly_once) these are always the committed ones. Default
+    /// [`IsolationLevel::ReadCommitted`].
+    #[doc(alias = "isolation.level")]
+    #[must_use]
+    pub fn isolation_level(mut self, level: IsolationLevel) -> Self {
+        self.isolation_level = level;
+        self
+    }
+
+    pub(super) fn get_isolation_level(&self) -> IsolationLevel {
+        if self.exactly_once { IsolationLevel::ReadCommitted } else { self.isolation_level }
+    }
+
+    /// The policy for a record that cannot be decoded, for which a function of the program panics, or whose result a
+    /// topic refuses. Default [`OnError::Stop`]. If a timer or the result of a closed window fails, there is no record
+    /// for a dead letter, so the failure is only counted.
+    ///
+    /// A record that is skipped or sent to a dead-letter topic changes no table and has no results. For this, tasks
+    /// with tables that pass records to each other run on one thread at a time: see [`AppConfig::threads`].
+    ///
+    /// What your functions have done outside of the application is not undone, and neither are the fields of a
+    /// processor. If the result of a timer or of a closed window fails, the tables that it has reached keep the change.
+    #[must_use]
+    pub fn on_error(mut self, on_error: OnError) -> Self {
+        self.on_error = on_error;
+        self
+    }
+
+    /// Whether the application continues after a record has failed.
+    pub(super) fn skips(&self) -> bool {
+        self.on_error != OnError::Stop
+    }
+
+    /// How far the timestamp of a record may be ahead of the store's clock. A later record is not processed, and
+    /// [`on_error`](AppConfig::on_error) decides what happens to it. By default there is no limit.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// use logstead::pool::OnError;
+    /// use logstead::stream::AppConfig;
+    ///
+    /// // A device with a wrong clock cannot close the windows of all others.
+    /// let config = AppConfig::default().max_future(Duration::from_secs(3600)).on_error(OnError::Skip);
+    /// ```
+    ///
+    /// Set this if the application has windows and does not control the timestamps. Otherwise one record with a wrong
+    /// time closes all windows, and the records after it are dropped as late.
+    ///
+    /// A record with a timestamp above `i64::MAX / 2` always fails when it reaches a window or a join of streams.
+    #[must_use]
+    pub fn max_future(self, duration: Duration) -> Self {
+        self.max_future_ms(to_ms(duration))
+    }
+
+    /// Like [`max_future`](Self::max_future), in milliseconds.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn max_future_ms(mut self, ms: u64) -> Self {
+        self.max_future_ms = Some(ms);
+        self
+    }
+
+    pub(super) fn latest_timestamp(&self, now_ms: i64) -> i64 {
+        self.max_future_ms.map_or(i64::MAX, |ms| now_ms.saturating_add_unsigned(ms))
+    }
+
+    /// Sets where the application keeps the rows of its tables. By default they are in memory. This replaces a
+    /// [`state_store`](AppConfig::state_store).
+    #[must_use]
+    pub fn storage(mut self, storage: StateStorage) -> Self {
+        self.storage = storage;
+        self.open_state = None;
+        self
+    }
+
+    /// Keeps the rows of the tables in stores of your own. `open` gets the name of a state and the number of a
+    /// partition. This replaces the [`storage`](AppConfig::storage).
+    #[must_use]
+    pub fn state_store<S: StateStore + 'static>(
+        mut self,
+        open: impl Fn(&str, i32) -> Result<S, HandlerError> + Send + Sync + 'static,
+    ) -> Self {
+        self.storage = StateStorage::default();
+        self.open_state = Some(Arc::new(move |name, partition| Ok(Box::new(open(name, partition)?))));
+        self
+    }
+
+    pub(super) fn validate(&self) -> Result<()> {
+        match self.threads {
+            0 => {
+                let why = "it must be at least 1";
+                Err(ErrorKind::InvalidConfig { name: "threads", value: "0".to_owned(), why }.into())
+            }
+            _ => Ok(()),
+        }
+    }
+}

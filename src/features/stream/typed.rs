@@ -1,0 +1,69 @@
+//! Reading and writing typed topics, whose codecs work for types that implement no trait of this crate.
+
+use std::sync::Arc;
+
+use super::builder::Builder;
+use super::edge::{Edge, Records};
+use super::fault::Fault;
+use super::graph::StepKind;
+use super::keys::SourceKey;
+use super::steps::{Partitioning, Stream};
+use crate::HandlerError;
+use crate::features::codec::CodecError;
+use crate::features::typed::TypedTopic;
+
+fn fault(what: &'static str) -> impl Fn(CodecError) -> Box<Fault> {
+    move |why| Fault::record(what, &HandlerError::from(why))
+}
+
+impl Builder {
+    /// Reads a typed topic as a stream, with the codecs of that topic.
+    ///
+    /// A record without a value cannot be decoded, unless the values are
+    /// [optional](TypedTopic::optional_values).
+    ///
+    /// ```
+    /// use logstead::codec::Plain;
+    /// use logstead::stream::Builder;
+    /// use logstead::typed::TypedTopic;
+    ///
+    /// let amounts = TypedTopic::<String, u64>::new("amounts", Plain, Plain);
+    /// let app = Builder::new("alerts");
+    /// app.stream_of(&amounts).filter(|_, euros| *euros > 10_000).to("large-amounts");
+    /// ```
+    pub fn stream_of<K: 'static, V: 'static>(&self, topic: &TypedTopic<K, V>) -> Stream<'_, K, V> {
+        let id = self.graph().topic(topic.name());
+        let topic = topic.clone();
+        let out: Arc<Records<K, V>> = Edge::new();
+        let next = Arc::clone(&out);
+        let source_key = SourceKey::of_typed(&topic);
+        let step = self.read_raw(id, move |task, key, value, time| {
+            let key = topic.keys.read(key).map_err(fault("the key cannot be decoded"))?;
+            let value = topic.values.read(value).map_err(fault("the value cannot be decoded"))?;
+            next.send(task, &key, &value, time)
+        });
+        self.graph().source_keys.push((step, source_key));
+        Stream::new(self, step, out, Partitioning::ByKey)
+    }
+}
+
+impl<K: 'static, V: 'static> Stream<'_, K, V> {
+    /// Writes the records to a typed topic, with the codecs of that topic. They keep their timestamps.
+    pub fn to_topic(&self, topic: &TypedTopic<K, V>) {
+        let mut graph = self.app.graph();
+        let id = graph.topic(topic.name());
+        let topic = topic.clone();
+        graph.step("KSTREAM-SINK", &[self.step], StepKind::Sink(id));
+        self.out.add(Box::new(move |task, key, value, time| {
+            // Both are encoded first, so that nothing is sent if one of them fails.
+            let encoded = topic.encode(key, value).map_err(|error| Box::new(Fault::Refused(error)))?;
+            let record = encoded.record();
+            // Appends a key or a value, and returns whether the record has it.
+            let write = |out: &mut Vec<u8>, bytes: Option<&[u8]>| {
+                out.extend_from_slice(bytes.unwrap_or_default());
+                Ok(bytes.is_some())
+            };
+            task.send(id, |out| write(out, record.key), |out| write(out, record.value), time)
+        }));
+    }
+}

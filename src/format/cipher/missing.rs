@@ -1,0 +1,87 @@
+//! Replaces this module in builds without the feature `encryption`: encrypted topics can be neither read nor written.
+
+use std::ops::Range;
+
+use super::Opened;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::types::{Offset, TopicName};
+use crate::format::record::{BatchHeader, Sealed};
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct SharedKeyring;
+
+impl SharedKeyring {
+    pub(crate) fn deletions(&self) -> Result<Option<u64>> {
+        Ok(None)
+    }
+
+    pub(crate) fn has_deleted(&self, _: [u8; 8]) -> Result<bool> {
+        Ok(false)
+    }
+
+    #[cfg(feature = "events")]
+    pub(crate) fn sum_of_lost(&self) -> Result<u32> {
+        Ok(0)
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct LogCipher(TopicName);
+
+/// The keys for the records of an append.
+pub(crate) enum Chosen {}
+
+/// The keys for an append to a topic that is not encrypted.
+#[cfg(feature = "events")]
+#[derive(Default)]
+pub(crate) struct Prepared(());
+
+#[cfg(feature = "events")]
+impl Prepared {
+    pub(crate) fn id_of(&self, _: &[u8]) -> Option<[u8; 8]> {
+        None
+    }
+
+    pub(crate) fn use_for<T>(&self, append: impl FnOnce() -> T) -> T {
+        append()
+    }
+}
+
+impl LogCipher {
+    pub(crate) fn new(_: &SharedKeyring, topic: &TopicName, _: i32) -> LogCipher {
+        LogCipher(topic.clone())
+    }
+
+    fn refuse<T>(&self) -> Result<T> {
+        let why = "this program was built without the feature `encryption` of logstead";
+        Err(ErrorKind::NoKeyring { topic: self.0.to_string(), why }.into())
+    }
+
+    pub(crate) fn choose_keys(&self, _: &[Sealed]) -> Result<Chosen> {
+        self.refuse()
+    }
+
+    #[cfg(feature = "events")]
+    pub(crate) fn prepare_keys<'k>(&self, _: impl IntoIterator<Item = &'k [u8]>) -> Result<Prepared> {
+        self.refuse()
+    }
+
+    #[cfg(feature = "events")]
+    pub(crate) fn is_outdated(&self, _: &Prepared) -> Result<bool> {
+        self.refuse()
+    }
+
+    pub(crate) fn seal(&self, _: &[Sealed], keys: &Chosen, _: Offset) -> Result<Vec<Sealed>> {
+        match *keys {}
+    }
+
+    pub(crate) fn sealed_len(&self, _: &Sealed) -> Result<usize> {
+        self.refuse()
+    }
+
+    pub(crate) fn recycle(&self, _: Vec<Sealed>) {}
+
+    pub(crate) fn open(&self, _: &BatchHeader, _: &[u8], _: Range<Offset>) -> Result<Opened> {
+        self.refuse()
+    }
+}

@@ -1,0 +1,91 @@
+//! Encrypts the values and headers of records before a log writes them, and decrypts them when they are read.
+//!
+//! A record of an encrypted topic is stored as follows:
+//! - Its offset, timestamp and key are the same as without encryption.
+//! - Its value is an envelope ([`envelope`]) that contains the value and the headers. The stored record has no headers.
+//! - A record without a value is stored without one, so that compaction and Kafka recognize a tombstone. Then the
+//!   envelope is the value of the header `logstead-sealed`.
+//! - A row of a changelog also has its header [`SUBJECT`] outside of the envelope. The subject is a part of the
+//!   record's key, and identifies whose row it is even when its encryption key is lost.
+//!
+//! Invariants:
+//! - No batch of an encrypted topic is written in plain text: without a keyring, an append is an error.
+//! - An envelope decrypts only with the offset, the timestamp, the key, the partition and the topic that it was created
+//!   for. So a record must be encrypted again if the log gives it another offset.
+//! - A tombstone without headers, or with the header [`ERASED`], has nothing secret, so no key is created for its
+//!   subject.
+//! - A secret key is used only to derive other keys. Each append derives a new one, so that no pair of key and nonce is
+//!   used twice, even if a crash has removed records and their offsets are reused.
+
+#[cfg(feature = "encryption")]
+mod batch;
+#[cfg(feature = "encryption")]
+mod derived;
+#[cfg(feature = "encryption")]
+mod envelope;
+#[cfg(feature = "encryption")]
+mod key;
+#[cfg(feature = "encryption")]
+mod keyring;
+#[cfg(not(feature = "encryption"))]
+mod missing;
+#[cfg(all(feature = "encryption", feature = "events"))]
+mod prepared;
+#[cfg(test)]
+#[cfg(feature = "encryption")]
+mod tests;
+#[cfg(feature = "encryption")]
+mod wrapped;
+
+#[cfg(feature = "encryption")]
+pub(crate) use batch::{LogCipher, key_ids};
+#[cfg(feature = "encryption")]
+pub use key::{Key, KeyId};
+#[cfg(feature = "encryption")]
+pub(crate) use key::{fingerprint, random};
+#[cfg(feature = "encryption")]
+pub(crate) use keyring::SharedKeyring;
+#[cfg(feature = "encryption")]
+pub use keyring::{KeyLookup, Keyring, KeyringError};
+#[cfg(all(not(feature = "encryption"), feature = "events"))]
+pub(crate) use missing::Prepared;
+#[cfg(not(feature = "encryption"))]
+pub(crate) use missing::{LogCipher, SharedKeyring};
+#[cfg(all(feature = "encryption", feature = "events"))]
+pub(crate) use prepared::Prepared;
+#[cfg(feature = "encryption")]
+pub(crate) use wrapped::{Cost, Wrapped};
+
+use crate::base::error::Error;
+use crate::base::types::Offset;
+
+/// A header of the rows of a changelog. Its value is passed to the keyring in place of the record's key, which can
+/// contain the times of a window.
+#[cfg(any(feature = "encryption", feature = "stream"))]
+pub(crate) const SUBJECT: &str = "logstead-subject";
+
+/// Marks a record without a value that the library writes in place of an erased one. Its other headers have no data of
+/// the subject.
+pub(crate) const ERASED: &str = "logstead-erased";
+
+/// The decrypted records of a batch.
+pub(crate) struct Opened {
+    /// The records lie in this range of the buffer.
+    pub(crate) buffer: Vec<u8>,
+    pub(crate) records: std::ops::Range<usize>,
+    pub(crate) keys: UsedKeys,
+    /// The first record that could not be decrypted, and the reason. It and the following ones have neither value nor
+    /// headers.
+    pub(crate) failed: Option<(Offset, Error)>,
+}
+
+/// The keys of the decrypted records of a batch.
+#[derive(Debug, Default)]
+pub(crate) struct UsedKeys {
+    /// The offset deltas of the records whose keys were deleted. They have neither value nor headers.
+    pub(crate) erased: Vec<i32>,
+    /// For the other records: each offset delta at which the key changes, with the id of the key.
+    pub(crate) ids: Vec<(i32, [u8; 8])>,
+    /// The result of `Keyring::deletions` before any of these keys was used.
+    pub(crate) deletions: Option<u64>,
+}

@@ -1,0 +1,896 @@
+//! The result of a read: owned batches, and records that borrow from them.
+//!
+//! A [`Records`] contains only batches that were checked (checksum, lengths, counts) and decompressed, so
+//! iterating cannot fail.
+
+mod read_ahead;
+
+use std::fmt;
+
+use super::stored::{SharedFile, StoredBatch, StoredBatches};
+use crate::base::config::TopicConfig;
+use crate::base::error::Result;
+use crate::base::limits::UNPACKED_PER_STORED_BYTE;
+use crate::base::metrics::{Pins, TrafficCounter};
+use crate::base::sync::Arc;
+use crate::base::types::Offset;
+use crate::disk::{Region, prefetch};
+use crate::format::cipher::{SharedKeyring, UsedKeys};
+use crate::format::record::{BatchHeader, ControlType, Headers, RawRecord, RecordIter, TimestampType};
+use crate::format::segment::RecordStart;
+
+pub(crate) use read_ahead::ReadAhead;
+
+/// The log that batches were read from.
+#[derive(Debug)]
+pub(crate) struct Source {
+    pub(crate) topic: Arc<str>,
+    pub(crate) partition: i32,
+    /// Identifies the log among all that the store has opened.
+    pub(crate) instance: u64,
+    pub(crate) pins: Arc<Pins>,
+    pub(crate) read: TrafficCounter,
+    /// Whether the topic has the settings of an event store.
+    pub(crate) has_events: std::sync::atomic::AtomicBool,
+}
+
+impl Source {
+    pub(in crate::log) fn configure(&self, config: &TopicConfig) {
+        let has_events = config.get_append_only() && config.get_index_keys();
+        self.has_events.store(has_events, std::sync::atomic::Ordering::Relaxed);
+    }
+}
+
+/// One verified batch, or a run of consecutive records of it.
+#[derive(Clone, Debug)]
+pub(crate) struct BatchSlice {
+    source: Arc<Source>,
+    header: BatchHeader,
+    /// The decompressed records.
+    section: Region,
+    /// The position of the first record in the section, and the number of records.
+    start: u32,
+    len: u32,
+    /// The offset where reading continues.
+    next: Offset,
+    /// Where the batch lies in its segment.
+    position: u32,
+    /// Set in an encrypted log.
+    keys: Option<Arc<UsedKeys>>,
+}
+
+impl BatchSlice {
+    /// Returns the records of a batch from the offset `from` on. `position` is the place of the batch in its segment,
+    /// and `section` has its decompressed records. If `from` is after the first record of the batch, the search for it
+    /// begins at the record `search_start`.
+    pub(crate) fn new(
+        source: &Arc<Source>,
+        (position, header): (u64, BatchHeader),
+        section: Region,
+        from: Offset,
+        search_start: RecordStart,
+    ) -> Self {
+        let next = header.next_offset();
+        let len = u32::try_from(header.count).unwrap_or(0);
+        let position = u32::try_from(position).unwrap_or(u32::MAX);
+        let part = BatchSlice {
+            source: Arc::clone(source),
+            header,
+            section,
+            start: 0,
+            len,
+            next,
+            position,
+            keys: None,
+        };
+        let offsets_before_from = u32::try_from(from.saturating_sub(part.header.base_offset)).unwrap_or(0);
+        if offsets_before_from == 0 {
+            return part;
+        }
+        // Jump to `search_start`, which is the record with the index `search_start.number`. From there, a batch without
+        // gaps steps over a count of records; one with compaction gaps compares their offsets.
+        let start = u32::try_from(search_start.position).unwrap_or(u32::MAX);
+        let part = BatchSlice { start, len: len - search_start.number.min(len), ..part };
+        if part.header.is_full() {
+            part.without_first(offsets_before_from - search_start.number.min(offsets_before_from))
+        } else {
+            let (_, from_here) = part.split(|record| record.offset() < from);
+            from_here
+        }
+    }
+
+    pub(crate) fn decrypted(self, keys: UsedKeys) -> BatchSlice {
+        BatchSlice { keys: Some(Arc::new(keys)), ..self }
+    }
+
+    /// Returns `true` if any encryption key was deleted since these records were decrypted, so that they may be erased
+    /// by now.
+    #[inline]
+    fn may_be_forgotten(&self, keyring: &SharedKeyring) -> Result<bool> {
+        let then = self.keys.as_ref().and_then(|keys| keys.deletions);
+        Ok(then.is_some() && keyring.deletions()? != then)
+    }
+
+    /// Returns the records before this offset.
+    pub(crate) fn before(self, offset: Offset) -> BatchSlice {
+        self.split(|record| record.offset() < offset).0
+    }
+
+    /// Skips the first `count` records without decoding them. The batch must have no gaps between its
+    /// offsets; since offsets increase, this is known from the number of its records.
+    fn without_first(self, count: u32) -> BatchSlice {
+        let count = count.min(self.len);
+        let mut records = RecordIter::new(self.bytes());
+        records.step_over(count);
+        let start = u32::try_from(self.section.len() - records.rest().len()).unwrap_or(u32::MAX);
+        BatchSlice { start, len: self.len - count, ..self }
+    }
+
+    /// Splits the records in two, before the first one that does not satisfy `in_front`.
+    fn split(self, mut in_front: impl FnMut(&RecordRef<'_>) -> bool) -> (BatchSlice, BatchSlice) {
+        let mut records = RecordIter::new(self.bytes());
+        let mut front_count = 0;
+        let mut back_bytes = records.rest().len();
+        let mut offset_after_front = self.next;
+        while front_count < self.len
+            && let Some(raw) = records.next()
+        {
+            let record = RecordRef { part: &self, raw };
+            if !in_front(&record) {
+                offset_after_front = record.offset();
+                break;
+            }
+            front_count += 1;
+            back_bytes = records.rest().len();
+        }
+        // Positions in a section fit in 32 bits.
+        let back_start = self.section.len() - back_bytes;
+        let start = u32::try_from(back_start).unwrap_or(u32::MAX);
+        let back = BatchSlice { start, len: self.len - front_count, ..self.clone() };
+        (BatchSlice { len: front_count, next: offset_after_front, ..self }, back)
+    }
+
+    /// Splits the records in two, after the first `count`.
+    fn split_at(self, count: u32) -> (BatchSlice, BatchSlice) {
+        // In a batch with gaps between its offsets, only decoding the records gives the offset of the split.
+        if !self.header.is_full() {
+            let mut taken = 0;
+            return self.split(|_| {
+                taken += 1;
+                taken <= count
+            });
+        }
+        let back = self.clone().without_first(count);
+        (BatchSlice { len: self.len - back.len, next: self.next - Offset::from(back.len), ..self }, back)
+    }
+
+    #[inline]
+    fn bytes(&self) -> &[u8] {
+        self.section.bytes().get(self.start as usize..).unwrap_or_default()
+    }
+
+    /// Returns a part of the section that shares its memory.
+    #[cfg(feature = "bytes")]
+    fn shared_bytes(&self, slice: &[u8]) -> bytes::Bytes {
+        bytes::Bytes::from_owner(self.section.clone()).slice_ref(slice)
+    }
+
+    fn visible_len(&self) -> usize {
+        if self.header.is_control() { 0 } else { self.len as usize }
+    }
+
+    fn iter(&self) -> BatchSliceIter<'_> {
+        BatchSliceIter { part: self, left: self.len, records: RecordIter::new(self.bytes()) }
+    }
+
+    /// Returns the records, each with its position in the section.
+    fn with_starts(&self) -> impl Iterator<Item = (u32, RecordRef<'_>)> {
+        let mut records = RecordIter::new(self.bytes());
+        (0..self.len).map_while(move |_| {
+            let start = u32::try_from(self.section.len() - records.rest().len()).ok()?;
+            Some((start, RecordRef { part: self, raw: records.next()? }))
+        })
+    }
+
+    /// Removes the first record, which must exist, and returns it.
+    #[inline(always)]
+    fn pop_first(&mut self) -> SharedRecord {
+        let start = self.start;
+        let mut records = RecordIter::new(self.bytes());
+        records.step_over(1);
+        self.start = u32::try_from(self.section.len() - records.rest().len()).unwrap_or(u32::MAX);
+        self.len -= 1;
+        self.record_at(start)
+    }
+
+    /// Returns the record at this position in the section.
+    fn record_at(&self, start: u32) -> SharedRecord {
+        SharedRecord { part: BatchSlice { start, len: 1, ..self.clone() } }
+    }
+}
+
+/// A selection of the records of one batch, in order. Each takes 8 bytes, and is decoded again only when it is
+/// returned.
+#[derive(Debug)]
+pub(crate) struct Picked {
+    part: BatchSlice,
+    /// For each record, its offset minus that of the batch, and its position in the section.
+    records: Vec<(u32, u32)>,
+}
+
+impl Picked {
+    pub(crate) fn get(&self, offset: Offset) -> Option<SharedRecord> {
+        let delta = u32::try_from(offset - self.part.header.base_offset).ok()?;
+        let found = self.records.binary_search_by_key(&delta, |(delta, _)| *delta).ok()?;
+        Some(self.part.record_at(self.records.get(found)?.1))
+    }
+}
+
+/// The prefetch distance of an iteration, in records.
+const RECORDS_AHEAD: usize = 16;
+
+#[derive(Clone)]
+struct BatchSliceIter<'a> {
+    part: &'a BatchSlice,
+    left: u32,
+    records: RecordIter<'a>,
+}
+
+impl<'a> Iterator for BatchSliceIter<'a> {
+    type Item = RecordRef<'a>;
+
+    #[inline(always)]
+    fn next(&mut self) -> Option<RecordRef<'a>> {
+        self.left = self.left.checked_sub(1)?;
+        let bytes_left_before = self.records.rest().len();
+        let raw = self.records.next()?;
+        let rest = self.records.rest();
+        // Most records have similar sizes, so the size of this one predicts where the record `RECORDS_AHEAD` later
+        // begins.
+        if let Some(upcoming_byte) = rest.get((bytes_left_before - rest.len()).wrapping_mul(RECORDS_AHEAD)) {
+            prefetch(upcoming_byte);
+        }
+        Some(RecordRef { part: self.part, raw })
+    }
+}
+
+/// Records that were read together. They are owned and immutable, and can be sent to other threads and
+/// shared.
+///
+/// They keep the memory or the mapped file that contains them alive, and do not borrow from the consumer. So
+/// you can keep them as long as you like, even if retention removes the segment.
+///
+/// ```
+/// # use logstead::{Record, Store, TopicConfig};
+/// # let store = Store::in_memory()?;
+/// # let topic = store.create_topic("t", TopicConfig::default())?;
+/// # topic.partition(0)?.append([Record::to(&topic).key("k").value("v")], None, logstead::Acks::All)?;
+/// let records = topic.partition(0)?.read(0, 1 << 20)?;
+/// for record in &records {
+///     assert_eq!((record.offset(), record.key()), (0, Some(b"k".as_slice())));
+/// }
+/// # Ok::<(), logstead::Error>(())
+/// ```
+#[derive(Clone, Default)]
+pub struct Records {
+    parts: Vec<BatchSlice>,
+    len: usize,
+    bytes: usize,
+    next: Option<Offset>,
+    /// Filled only for `ReadOptions::keeps_stored`.
+    stored: Vec<StoredBatch>,
+}
+
+impl Records {
+    /// Keeps the stored bytes of a part.
+    pub(in crate::log) fn keep_stored(&mut self, part: &BatchSlice, bytes: Region, file: Option<SharedFile>) {
+        self.stored.push(StoredBatch { header: part.header, bytes, file, position: part.position.into() });
+    }
+
+    pub(crate) fn into_stored(self) -> StoredBatches {
+        StoredBatches { batches: self.stored, next: self.next }
+    }
+
+    pub(crate) fn push(&mut self, part: BatchSlice) {
+        self.len += part.visible_len();
+        self.bytes += part.header.size().max(part.section.len() / UNPACKED_PER_STORED_BYTE);
+        self.next = Some(part.next);
+        self.parts.push(part);
+    }
+
+    /// Like [`Records::push`], and counts at least the size after decompression.
+    pub(in crate::log) fn push_unpacked(&mut self, part: BatchSlice) {
+        let least = self.bytes + part.section.len();
+        self.push(part);
+        self.bytes = self.bytes.max(least);
+    }
+
+    pub(in crate::log) fn batch_count(&self) -> usize {
+        self.parts.len()
+    }
+
+    /// Returns `true` if batches were read, and compaction has removed all their records that were asked for.
+    pub(in crate::log) fn are_compacted_away(&self) -> bool {
+        !self.parts.is_empty() && self.parts.iter().all(|part| part.len == 0)
+    }
+
+    /// Sets the next offset to `next`, to skip batches that are not returned.
+    pub(crate) fn pass(&mut self, next: Offset) {
+        self.next = Some(next);
+    }
+
+    pub(crate) fn extend(&mut self, other: Records) {
+        self.len += other.len;
+        self.bytes += other.bytes;
+        self.next = other.next.or(self.next);
+        self.parts.extend(other.parts);
+    }
+
+    /// Adds records of one partition after the earlier ones of that partition, so that they stay together.
+    pub(crate) fn extend_partition(&mut self, other: Records) {
+        let source = other.parts.first().map(|part| &part.source);
+        let last_of_partition =
+            source.and_then(|source| self.parts.iter().rposition(|part| Arc::ptr_eq(&part.source, source)));
+        let added_count = other.parts.len();
+        self.extend(other);
+        // Move the parts that were just appended to directly after the last earlier part of their partition.
+        if let Some(last_of_partition) = last_of_partition {
+            self.parts[last_of_partition + 1..].rotate_right(added_count);
+        }
+    }
+
+    /// Removes the first `count` records and returns them.
+    pub(crate) fn take_front(&mut self, count: usize) -> Records {
+        if count >= self.len {
+            return std::mem::take(self);
+        }
+        // Count the batches that are taken whole. `remaining` records are then split off the next one.
+        let mut whole_parts = 0;
+        let mut remaining = count;
+        while let Some(left) =
+            self.parts.get(whole_parts).and_then(|part| remaining.checked_sub(part.visible_len()))
+        {
+            whole_parts += 1;
+            remaining = left;
+        }
+        let mut front = Records::default();
+        for part in self.parts.drain(..whole_parts) {
+            front.push(part);
+        }
+        self.bytes -= front.bytes;
+        if remaining > 0
+            && let Some(first) = self.parts.first_mut()
+        {
+            // It has more than `remaining` records, whose number fits in 32 bits.
+            let (here, back) = first.clone().split_at(remaining as u32);
+            front.push(here);
+            *first = back;
+        }
+        self.len -= front.len;
+        front
+    }
+
+    /// Returns the first record, which keeps only its own batch in memory.
+    pub(crate) fn into_first(self) -> Option<SharedRecord> {
+        self.parts.into_iter().find(|part| part.visible_len() > 0).map(SharedRecord::first_of)
+    }
+
+    /// See [`BatchSlice::may_be_forgotten`]. The records must be those of one read.
+    #[inline]
+    pub(crate) fn may_be_forgotten(&self, keyring: &SharedKeyring) -> Result<bool> {
+        self.parts
+            .iter()
+            .find(|part| part.visible_len() > 0)
+            .map_or(Ok(false), |first| first.may_be_forgotten(keyring))
+    }
+
+    /// Returns the stored size of the batches. A batch that decompresses to far more counts as larger.
+    pub(crate) fn stored_bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the records of the first batch that satisfy `is_wanted`, or `None` if that is a control batch or there
+    /// is none.
+    pub(crate) fn pick(&self, is_wanted: impl Fn(&RecordRef<'_>) -> bool) -> Option<Picked> {
+        let part = self.parts.first().filter(|part| !part.header.is_control())?;
+        let delta = |record: &RecordRef<'_>| u32::try_from(record.raw.offset_delta).unwrap_or(u32::MAX);
+        let picked = part.with_starts().filter(|(_, record)| is_wanted(record));
+        let records = picked.map(|(start, record)| (delta(&record), start)).collect();
+        Some(Picked { part: part.clone(), records })
+    }
+
+    /// Returns the number of records.
+    pub fn len(&self) -> usize {
+        self.len
+    }
+
+    /// Returns true if there are no records. Transaction markers do not count.
+    pub fn is_empty(&self) -> bool {
+        self.len == 0
+    }
+
+    /// Returns an iterator over the records. Those of a partition are in order.
+    pub fn iter(&self) -> RecordsIter<'_> {
+        RecordsIter { parts: self.parts.iter(), current: None }
+    }
+
+    /// Returns the records as owned values, without copying them. To only look at them, write
+    /// `for record in &consumer.poll(timeout)?`, which is faster.
+    // As `IntoIterator`, this would change what `records.into_iter()` means in existing programs.
+    pub fn into_shared(self) -> impl Iterator<Item = SharedRecord> {
+        let mut records = ReadAhead::default();
+        records.fill(self);
+        std::iter::from_fn(move || records.pop_front())
+    }
+
+    /// Returns the records grouped by partition: topic, partition number, and the records that were read from
+    /// it.
+    ///
+    /// ```
+    /// # use std::time::Duration;
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # store.create_topic("t", TopicConfig::default().partitions(2))?;
+    /// # let producer = store.producer()?;
+    /// # for p in [0, 1, 1] { producer.send(Record::to("t").partition(p).value("v"))?; }
+    /// # producer.flush()?;
+    /// # let mut consumer = store.consumer()?;
+    /// # consumer.assign_all(["t"])?;
+    /// # consumer.seek_to_beginning()?;
+    /// let records = consumer.poll(Duration::ZERO)?;
+    /// let counts: Vec<_> = records.by_partition().map(|(topic, p, records)| (topic, p, records.count())).collect();
+    /// assert_eq!(counts, [("t", 0, 1), ("t", 1, 2)]);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    pub fn by_partition(&self) -> impl Iterator<Item = (&str, i32, RecordsIter<'_>)> {
+        self.parts.chunk_by(|a, b| Arc::ptr_eq(&a.source, &b.source)).filter_map(|parts| {
+            let first = parts.first()?;
+            let records = RecordsIter { parts: parts.iter(), current: None };
+            Some((&*first.source.topic, first.source.partition, records))
+        })
+    }
+
+    /// Returns the batches, including transaction markers. This is for tools that examine the log itself.
+    pub fn batches(&self) -> impl Iterator<Item = BatchRef<'_>> {
+        self.parts.iter().map(BatchRef)
+    }
+
+    /// Returns the offset for the next [`Partition::read`](crate::Partition::read), or `None` at the end of
+    /// the log.
+    pub fn next_offset(&self) -> Option<Offset> {
+        self.next
+    }
+}
+
+impl fmt::Debug for Records {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Records").field("len", &self.len).field("batches", &self.parts.len()).finish()
+    }
+}
+
+impl<'a> IntoIterator for &'a Records {
+    type Item = RecordRef<'a>;
+    type IntoIter = RecordsIter<'a>;
+
+    fn into_iter(self) -> RecordsIter<'a> {
+        self.iter()
+    }
+}
+
+/// An iterator over the records of a [`Records`].
+pub struct RecordsIter<'a> {
+    parts: std::slice::Iter<'a, BatchSlice>,
+    current: Option<BatchSliceIter<'a>>,
+}
+
+impl<'a> RecordsIter<'a> {
+    /// Returns each record as a [`SharedRecord`], in a single pass; [`RecordRef::share`] would search the
+    /// batch each time. Must not be called after `next`.
+    pub(crate) fn shared(self) -> impl Iterator<Item = SharedRecord> + use<'a> {
+        let parts = self.parts.filter(|part| !part.header.is_control());
+        parts.flat_map(|part| part.with_starts().map(|(start, _)| part.record_at(start)))
+    }
+}
+
+impl fmt::Debug for RecordsIter<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RecordsIter").field("batches_left", &self.parts.len()).finish()
+    }
+}
+
+impl<'a> Iterator for RecordsIter<'a> {
+    type Item = RecordRef<'a>;
+
+    // Without inlining, a program that iterates in several places pays a call for each record, which doubles the time
+    // of a scan.
+    #[inline(always)]
+    fn next(&mut self) -> Option<RecordRef<'a>> {
+        loop {
+            if let Some(current) = &mut self.current
+                && let Some(record) = current.next()
+            {
+                return Some(record);
+            }
+            let part = self.parts.by_ref().find(|part| !part.header.is_control())?;
+            self.current = Some(part.iter());
+        }
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        let current = self.current.as_ref().map_or(0, |current| current.left as usize);
+        let len = current + self.parts.clone().map(BatchSlice::visible_len).sum::<usize>();
+        (len, Some(len))
+    }
+}
+
+impl ExactSizeIterator for RecordsIter<'_> {}
+
+/// One record of a [`Records`]. It is cheap to copy, and what its methods return can outlive it.
+#[derive(Clone, Copy)]
+pub struct RecordRef<'a> {
+    part: &'a BatchSlice,
+    raw: RawRecord<'a>,
+}
+
+impl<'a> RecordRef<'a> {
+    /// Returns the topic.
+    pub fn topic(&self) -> &'a str {
+        &self.part.source.topic
+    }
+
+    /// Returns the partition.
+    pub fn partition(&self) -> i32 {
+        self.part.source.partition
+    }
+
+    /// Returns the offset.
+    #[inline]
+    pub fn offset(&self) -> Offset {
+        self.part.header.base_offset + Offset::from(self.raw.offset_delta)
+    }
+
+    /// Returns `true` if the key with which the record was encrypted has been deleted. Such a record has neither value
+    /// nor headers. It is not a tombstone, although a reader that only looks at values treats it like one.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// for record in &orders.partition(0)?.last(10)? {
+    ///     match record.value() {
+    ///         Some(value) => println!("{} bytes", value.len()),
+    ///         None if record.is_erased() => println!("the encryption key was deleted"),
+    ///         None => println!("a tombstone"),
+    ///     }
+    /// }
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    pub fn is_erased(&self) -> bool {
+        let erased = self.part.keys.as_ref().map(|keys| &keys.erased);
+        erased.is_some_and(|erased| erased.binary_search(&self.raw.offset_delta).is_ok())
+    }
+
+    /// Returns `true` for the empty record with which an erasure ends in an event store.
+    #[inline]
+    pub(crate) fn marks_erasure(&self) -> bool {
+        self.value().is_none()
+            && self.key().is_none()
+            && self.headers().is_empty()
+            && self.part.source.has_events.load(std::sync::atomic::Ordering::Relaxed)
+    }
+
+    /// See [`SharedRecord::forgotten`].
+    pub(crate) fn forgotten(&self, keyring: &SharedKeyring) -> Result<Option<SharedRecord>> {
+        if self.part.may_be_forgotten(keyring)? { self.share().forgotten(keyring) } else { Ok(None) }
+    }
+
+    /// Returns `true` if the value and the headers are stored encrypted.
+    pub(crate) fn is_encrypted(&self) -> bool {
+        self.part.keys.is_some()
+    }
+
+    /// Returns the timestamp in milliseconds since 1970, or -1 if the record has none.
+    #[inline]
+    pub fn timestamp_ms(&self) -> i64 {
+        self.part.header.timestamp(self.raw.timestamp_delta)
+    }
+
+    /// Returns the key. `None` means null, which is not the same as empty.
+    #[inline]
+    pub fn key(&self) -> Option<&'a [u8]> {
+        self.raw.key
+    }
+
+    /// Returns the value. `None` means null; in a compacted topic this deletes the key.
+    #[inline]
+    pub fn value(&self) -> Option<&'a [u8]> {
+        self.raw.value
+    }
+
+    /// Returns the headers, which are decoded by the iterator.
+    #[inline]
+    pub fn headers(&self) -> Headers<'a> {
+        self.raw.headers
+    }
+
+    /// Returns this record as an owned value, without copying it. Its batch stays in memory.
+    ///
+    /// ```
+    /// # use logstead::{Record, Store, TopicConfig};
+    /// # let store = Store::in_memory()?;
+    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
+    /// # store.producer()?.send_all(records)?;
+    /// let records = orders.partition(0)?.last(1)?;
+    /// let record = records.iter().next().unwrap().share();
+    /// drop(records);
+    /// assert_eq!(record.value(), Some(b"1 pear".as_slice()));
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    pub fn share(&self) -> SharedRecord {
+        let offset = self.offset();
+        let (_, from_here) = self.part.clone().split(|record| record.offset() < offset);
+        SharedRecord { part: from_here }
+    }
+
+    /// Returns the value as [`bytes::Bytes`] that share the memory of the batch.
+    #[cfg(feature = "bytes")]
+    pub fn value_bytes(&self) -> Option<bytes::Bytes> {
+        self.raw.value.map(|value| self.part.shared_bytes(value))
+    }
+
+    /// Returns the key as [`bytes::Bytes`] that share the memory of the batch.
+    #[cfg(feature = "bytes")]
+    pub fn key_bytes(&self) -> Option<bytes::Bytes> {
+        self.raw.key.map(|key| self.part.shared_bytes(key))
+    }
+}
+
+impl fmt::Debug for RecordRef<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("RecordRef")
+            .field("topic", &self.topic())
+            .field("partition", &self.partition())
+            .field("offset", &self.offset())
+            .field("timestamp_ms", &self.timestamp_ms())
+            .field("key", &self.key())
+            .field("value_bytes", &self.value().map(<[u8]>::len))
+            .finish()
+    }
+}
+
+/// An owned record: see [`RecordRef::share`].
+#[derive(Clone)]
+pub struct SharedRecord {
+    part: BatchSlice,
+}
+
+impl SharedRecord {
+    /// Returns the first record of a part, which must have one.
+    pub(in crate::log) fn first_of(part: BatchSlice) -> SharedRecord {
+        SharedRecord { part }
+    }
+
+    /// Returns a copy that does not keep the batch of the record in memory, nor its file open.
+    pub(crate) fn detached(&self) -> SharedRecord {
+        let bytes = self.part.bytes();
+        let mut records = RecordIter::new(bytes);
+        records.step_over(1);
+        let own = bytes.get(..bytes.len() - records.rest().len()).unwrap_or_default();
+        SharedRecord {
+            part: BatchSlice { section: Region::heap(own.to_vec()), start: 0, len: 1, ..self.part.clone() },
+        }
+    }
+
+    pub(crate) fn batch_crc(&self) -> u32 {
+        self.part.header.crc
+    }
+
+    /// Returns the id of its producer, if it was written in a transaction.
+    pub(in crate::log) fn transaction(&self) -> Option<i64> {
+        let header = &self.part.header;
+        header.is_transactional().then_some(header.producer_id)
+    }
+
+    /// See [`BatchSlice::may_be_forgotten`].
+    #[inline]
+    pub(crate) fn may_be_forgotten(&self, keyring: &SharedKeyring) -> Result<bool> {
+        self.part.may_be_forgotten(keyring)
+    }
+
+    /// If the record's encryption key was deleted since it was decrypted, returns the record as erased, as a new read
+    /// would. Returns `None` if the record is still valid.
+    #[inline]
+    pub(crate) fn forgotten(&self, keyring: &SharedKeyring) -> Result<Option<SharedRecord>> {
+        if self.may_be_forgotten(keyring)? { self.erased_if_key_is_deleted(keyring) } else { Ok(None) }
+    }
+
+    #[cold]
+    fn erased_if_key_is_deleted(&self, keyring: &SharedKeyring) -> Result<Option<SharedRecord>> {
+        let delta = self.record().raw.offset_delta;
+        let ids = self.part.keys.as_ref().map_or(&[][..], |keys| &keys.ids);
+        // The last entry at or before the record names its key.
+        let Some((_, id)) = ids[..ids.partition_point(|(from, _)| *from <= delta)].last() else {
+            return Ok(None);
+        };
+        if !keyring.has_deleted(*id)? {
+            return Ok(None);
+        }
+        let erased = UsedKeys { erased: vec![delta], ..UsedKeys::default() };
+        Ok(Some(SharedRecord { part: self.part.clone().decrypted(erased) }))
+    }
+
+    /// Returns the record.
+    #[inline]
+    pub fn record(&self) -> RecordRef<'_> {
+        let raw = RecordIter::new(self.part.bytes()).next().unwrap_or_default();
+        let mut record = RecordRef { part: &self.part, raw };
+        // `SharedRecord::forgotten` marks a record as erased when its encryption key was deleted, but leaves its
+        // decrypted value and headers in the buffer. Hide them here.
+        if record.is_erased() {
+            record.raw.value = None;
+            record.raw.headers = Headers::default();
+        }
+        record
+    }
+
+    /// See [`RecordRef::topic`].
+    pub fn topic(&self) -> &str {
+        self.record().topic()
+    }
+
+    /// See [`RecordRef::partition`].
+    pub fn partition(&self) -> i32 {
+        self.record().partition()
+    }
+
+    /// See [`RecordRef::offset`].
+    pub fn offset(&self) -> Offset {
+        self.record().offset()
+    }
+
+    /// See [`RecordRef::timestamp_ms`].
+    pub fn timestamp_ms(&self) -> i64 {
+        self.record().timestamp_ms()
+    }
+
+    /// See [`RecordRef::key`].
+    pub fn key(&self) -> Option<&[u8]> {
+        self.record().key()
+    }
+
+    /// See [`RecordRef::value`].
+    pub fn value(&self) -> Option<&[u8]> {
+        self.record().value()
+    }
+
+    /// See [`RecordRef::headers`].
+    pub fn headers(&self) -> Headers<'_> {
+        self.record().headers()
+    }
+}
+
+#[cfg(feature = "events")]
+impl SharedRecord {
+    /// Returns the bytes that the key, the value and the headers of [`SharedRecord::record`] borrow from.
+    #[inline]
+    pub(crate) fn encoded(&self) -> &[u8] {
+        self.part.bytes()
+    }
+
+    /// Returns the first record of a batch that is not compressed, as it would be read from this log.
+    pub(crate) fn unstored(log: &crate::log::Log, batch: &crate::format::record::Sealed) -> SharedRecord {
+        let header = *batch.header();
+        let records = &batch.bytes()[crate::base::limits::BATCH_HEADER_BYTES..];
+        let section = Region::heap(records.to_vec());
+        let start = RecordStart::default();
+        SharedRecord::first_of(BatchSlice::new(&log.source, (0, header), section, header.base_offset, start))
+    }
+}
+
+impl fmt::Debug for SharedRecord {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.record().fmt(f)
+    }
+}
+
+/// One batch of a [`Records`], as it is stored.
+#[derive(Clone, Copy)]
+pub struct BatchRef<'a>(&'a BatchSlice);
+
+impl<'a> BatchRef<'a> {
+    /// Returns the first offset that the batch had when it was written.
+    pub fn base_offset(&self) -> Offset {
+        self.0.header.base_offset
+    }
+
+    /// Returns the last offset that the batch had when it was written.
+    pub fn last_offset(&self) -> Offset {
+        self.0.header.last_offset()
+    }
+
+    /// Returns where the batch lies in its segment.
+    pub(crate) fn position(&self) -> u32 {
+        self.0.position
+    }
+
+    /// Returns the checksum of the batch.
+    pub(crate) fn crc(&self) -> u32 {
+        self.0.header.crc
+    }
+
+    /// Returns the size of the whole batch in its segment.
+    pub(crate) fn stored_bytes(&self) -> usize {
+        self.0.header.size()
+    }
+
+    /// Returns the size of all records of the batch after decompression.
+    pub(crate) fn unpacked_bytes(&self) -> usize {
+        self.0.section.len()
+    }
+
+    pub(crate) fn record_count(&self) -> usize {
+        self.0.len as usize
+    }
+
+    /// Like [`BatchRef::records`], with the size of each record after decompression.
+    pub(crate) fn records_with_sizes(&self) -> impl Iterator<Item = (RecordRef<'a>, usize)> + use<'a> {
+        let mut batch = self.0.iter();
+        std::iter::from_fn(move || {
+            let bytes_before = batch.records.rest().len();
+            let record = batch.next()?;
+            Some((record, bytes_before - batch.records.rest().len()))
+        })
+    }
+
+    /// Returns the producer's id, or -1 if there is none.
+    pub fn producer_id(&self) -> i64 {
+        self.0.header.producer_id
+    }
+
+    pub(crate) fn producer_epoch(&self) -> i16 {
+        self.0.header.producer_epoch
+    }
+
+    /// Returns true if the batch belongs to a transaction.
+    pub fn is_transactional(&self) -> bool {
+        self.0.header.is_transactional()
+    }
+
+    /// Returns true if this is a control batch, such as a transaction marker, which readers never see.
+    pub fn is_control(&self) -> bool {
+        self.0.header.is_control()
+    }
+
+    /// Returns the type of a control batch, or `None` if the batch contains data.
+    pub fn control_type(&self) -> Option<ControlType> {
+        if !self.0.header.is_control() {
+            return None;
+        }
+        let key = RecordIter::new(self.0.section.bytes()).next().and_then(|record| record.key);
+        Some(ControlType::parse(key.unwrap_or_default()).unwrap_or(ControlType::Other(-1)))
+    }
+
+    /// Returns whether the timestamps are creation times or append times.
+    pub fn timestamp_type(&self) -> TimestampType {
+        self.0.header.timestamp_type()
+    }
+
+    /// Returns the records from the offset where the read started, including those of a control batch.
+    pub fn records(&self) -> impl Iterator<Item = RecordRef<'a>> + use<'a> {
+        self.0.iter()
+    }
+}
+
+impl fmt::Debug for BatchRef<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("BatchRef")
+            .field("base_offset", &self.base_offset())
+            .field("last_offset", &self.last_offset())
+            .field("producer_id", &self.producer_id())
+            .field("control_type", &self.control_type())
+            .finish()
+    }
+}

@@ -1,0 +1,529 @@
+//! Repairs a closed store with the bytes of an archive or a checkpoint.
+//!
+//! `Store::verify` finds the damaged partitions. For each of them [`survey`] finds the holes and the bytes that the
+//! backup has for them, and [`partition`] writes the files. Derived files need no backup. Finally the store is opened
+//! once, which writes the offset checkpoints, and is verified again.
+//!
+//! Invariants:
+//! - A `.log` is never changed in place. Its replacement is synced and verified before it is renamed.
+//! - Bytes come only from the same version of a segment, so erased or compacted records never reappear.
+//! - Records are given up only on request, and the file that had them is quarantined.
+//! - After a crash the store is no worse than before, and the repair can be repeated.
+
+mod backup;
+mod earlier;
+mod markers;
+mod partition;
+mod patched;
+mod survey;
+
+use std::fmt;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+use super::capture::{parse_catalog, store_id};
+use super::progress::Progress;
+use super::reader::Archive;
+use super::state::PartitionId;
+use crate::base::config::TopicConfig;
+use crate::base::error::{ErrorKind, Result};
+use crate::base::sorted::SortedSet;
+use crate::base::types::Offset;
+use crate::disk::{read_small, replace};
+use crate::log::offset_files::{LOG_STARTS, RECOVERY_POINTS, read_offsets};
+use crate::log::producers::names::{self, ProducerNames};
+use crate::log::{Finding, VerifyReport, compact, journal, origin};
+use crate::store::{ClosedStore, LEFT_OPEN, METADATA, StoreOptions};
+use crate::topic::catalog::{self, Catalog, CatalogEntry, TopicId, TopicState};
+use backup::Backup;
+use partition::{PartitionRepair, is_exchanging};
+use survey::PartitionFacts;
+
+/// Repairs a store that is not open: replaces corrupt bytes with those of an archive or a checkpoint, and builds
+/// corrupt indexes again. Records that are newer than the backup stay. This needs no keys.
+///
+/// `Repair::default()` has no backup. It repairs only what can be computed.
+///
+/// Of an archive, only the last [round](crate::archive::Round) is used. To use an earlier one, restore it and repair
+/// from that directory. A backup from before a compaction is compacted again, and used only where that gives exactly
+/// the bytes that the segment had. So a repair brings back nothing that was erased or compacted. That needs the
+/// `seg-<base>.sum` of the segment. It fails for a batch with tombstones whose header is corrupt, unless another batch
+/// has the same delete horizon. A lost segment of a broker's topic is not brought back.
+///
+/// ```
+/// use logstead::archive::Repair;
+/// use logstead::{Record, Store, TopicConfig};
+/// # let dir = tempfile::tempdir().unwrap();
+/// # let data = dir.path().join("data");
+/// # let backup = dir.path().join("backup");
+///
+/// let store = Store::open(&data)?;
+/// store.create_topic("orders", TopicConfig::keep_all())?;
+/// store.producer()?.send(Record::to("orders").value("2 apples"))?.wait()?;
+/// store.checkpoint(&backup)?;
+/// store.close()?;
+/// std::fs::write(data.join("orders-0").join("00000000000000000000.log"), "nonsense")?;
+///
+/// assert!(Repair::from_checkpoint(&backup).execute(&data)?.is_complete());
+/// assert!(Store::verify(&data)?.is_sound());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[doc(alias = "corruption")]
+#[derive(Clone, Debug, Default)]
+pub struct Repair {
+    source: Option<Source>,
+    accept_loss: bool,
+    options: StoreOptions,
+    progress: Progress,
+}
+
+#[derive(Clone, Debug)]
+enum Source {
+    Archive(Archive),
+    Checkpoint(PathBuf),
+}
+
+/// Records that neither the store nor the backup has.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Loss {
+    /// The name of the topic.
+    pub topic: String,
+    /// The number of the partition.
+    pub partition: i32,
+    /// The offsets. They end at `i64::MAX` if it is not known where the partition has ended.
+    pub offsets: Range<Offset>,
+    /// The producer id of a transaction whose outcome, commit or abort, is not known. With `Some`, the loss concerns
+    /// only the records of that transaction within `offsets`. With `None`, it concerns all records within `offsets`.
+    pub transaction: Option<i64>,
+}
+
+impl fmt::Display for Loss {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{}: ", self.topic, self.partition)?;
+        match (&self.offsets, self.transaction) {
+            (offsets, Some(id)) => {
+                write!(
+                    f,
+                    "the transaction of producer {id} in the offsets {offsets:?}, whose outcome is not known"
+                )
+            }
+            (offsets, None) if offsets.end == Offset::MAX => {
+                write!(f, "any offsets from {} on", offsets.start)
+            }
+            (offsets, None) => write!(f, "the offsets {offsets:?}"),
+        }
+    }
+}
+
+/// The changes that [`Repair::execute`] has made, or that [`Repair::plan`] proposes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RepairReport {
+    /// The places that are repaired. `why` says how.
+    pub repaired: Vec<Finding>,
+    /// The records that no source has. Readers get past them only after [`Repair::accept_loss`].
+    pub lost: Vec<Loss>,
+    /// The corruption that stays. After [`Repair::execute`] this includes all that
+    /// [`Store::verify`](crate::Store::verify) still finds.
+    pub remaining: Vec<Finding>,
+}
+
+impl RepairReport {
+    /// Returns true if nothing is lost, and no corruption stays.
+    pub fn is_complete(&self) -> bool {
+        self.lost.is_empty() && self.remaining.is_empty()
+    }
+
+    /// Adds a repaired place to the report.
+    fn note(&mut self, file: PathBuf, position: u64, how: impl Into<String>) {
+        self.repaired.push(Finding { file, position, why: how.into() });
+    }
+}
+
+impl Repair {
+    /// Takes the bytes from the last [round](crate::archive::Round) of an archive.
+    pub fn from_archive(archive: &Archive) -> Repair {
+        Repair { source: Some(Source::Archive(archive.clone())), ..Repair::default() }
+    }
+
+    /// Takes the bytes from a checkpoint, or from another copy of the store. Segments that it shares with the store as
+    /// hard links have the same corruption there.
+    pub fn from_checkpoint(dir: impl AsRef<Path>) -> Repair {
+        Repair { source: Some(Source::Checkpoint(dir.as_ref().to_owned())), ..Repair::default() }
+    }
+
+    /// Accepts the loss of the records in [`RepairReport::lost`], so that readers pass them without an error, as after
+    /// a compaction. Their offsets are not used again. The corrupt file is kept as `quarantine-…`.
+    ///
+    /// A lost marker of a transaction is written again if its outcome can be proven. Otherwise the transaction counts
+    /// as aborted in this partition, and is listed as lost. This also accepts the loss of records that were only in a
+    /// corrupt journal. These cannot be listed.
+    #[must_use]
+    pub fn accept_loss(mut self, accept: bool) -> Repair {
+        self.accept_loss = accept;
+        self
+    }
+
+    /// Sets the options with which the store and a checkpoint are opened.
+    #[must_use]
+    pub fn options(mut self, options: StoreOptions) -> Repair {
+        self.options = options;
+        self
+    }
+
+    /// Sets a function that gets the bytes that are verified, and those of the whole store. [`Repair::execute`] reads
+    /// the store twice.
+    #[must_use]
+    pub fn progress(mut self, function: impl Fn(u64, u64) + Send + Sync + 'static) -> Repair {
+        self.progress = Progress::new(function);
+        self
+    }
+
+    /// Returns what [`Repair::execute`] would do. This changes nothing and takes no lock.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Store::verify`](crate::Store::verify), and those of reading the backup. A backup
+    /// of another store is [`ErrorKind::ArchiveRefused`].
+    pub fn plan(&self, dir: impl AsRef<Path>) -> Result<RepairReport> {
+        let store = ClosedStore::new(&self.options, dir.as_ref())?;
+        store.check_exists()?;
+        let writes = false;
+        self.run(&store.viewed()?, writes)
+    }
+
+    /// Repairs the store. Try each backup that you have before you [accept a loss](Repair::accept_loss).
+    ///
+    /// # Errors
+    /// Returns [`ErrorKind::Locked`] if the store is open, the errors of [`Repair::plan`], and those of the disk. It
+    /// needs free space for one segment.
+    pub fn execute(&self, dir: impl AsRef<Path>) -> Result<RepairReport> {
+        let store = ClosedStore::new(&self.options, dir.as_ref())?;
+        let lock = store.lock()?;
+        let writes = true;
+        let mut report = self.run(&store, writes)?;
+        drop(lock);
+        // Stop if nothing was found, unless the directory is a mixed checkpoint: one in which some partitions may have
+        // a transaction that others lack. A verification reports that only while the store is not locked.
+        if report == RepairReport::default() && !store.is_mixed() {
+            return Ok(report);
+        }
+        // Open the store once to recover it, unless it is a checkpoint. Opening a checkpoint for writing would make it
+        // a store of its own.
+        if !store.is_checkpoint()? {
+            self.open_and_recover(&store)?;
+        }
+        // Replace the predicted damage by what a verification finds now. Only the finding that the backup has another
+        // history stays, because a verification of the store cannot repeat it.
+        report.remaining.retain(|finding| finding.why == survey::OTHER_HISTORY);
+        report.remaining.extend(self.verify(&store)?.damaged);
+        // A place that is still damaged does not count as repaired.
+        report.repaired.retain(|repaired| {
+            !report
+                .remaining
+                .iter()
+                .any(|finding| finding.file == repaired.file && finding.position == repaired.position)
+        });
+        Ok(report)
+    }
+
+    /// Opens the repaired store once, so that each partition is recovered, and closes it.
+    fn open_and_recover(&self, store: &ClosedStore) -> Result<()> {
+        let opened = store.open()?;
+        if self.accept_loss {
+            // The store reports damage to the journal at every open, until a program has asked for the recovery report.
+            // So asking for it accepts that loss.
+            opened.recovery_report();
+        }
+        for topic in opened.topics() {
+            let partitions =
+                (0..topic.partitions().cast_signed()).filter_map(|number| topic.partition(number).ok());
+            for partition in partitions {
+                // The first access recovers the partition. If it fails, the caller's verification reports that.
+                let _ = partition.try_log_start_offset();
+            }
+        }
+        opened.close()
+    }
+
+    /// Verifies the store, and reports the progress against the total size of its segments.
+    fn verify(&self, store: &ClosedStore) -> Result<VerifyReport> {
+        let storage = store.storage.as_ref();
+        let dirs = storage
+            .list(&store.root)?
+            .into_iter()
+            .filter_map(|dir| storage.list(&store.root.join(dir.name)).ok());
+        let total = dirs.flatten().filter(|file| file.name.ends_with(".log")).map(|file| file.len).sum();
+        store.verify(&|done| self.progress.report(done, total))
+    }
+
+    /// Repairs the files of the root directory, and then each partition that is damaged or may lack records of the
+    /// backup. Without `writes`, only the report is made.
+    fn run(&self, store: &ClosedStore, writes: bool) -> Result<RepairReport> {
+        let backup = self.open_backup(store)?;
+        let mut report = RepairReport::default();
+        // A refresh of a checkpoint ends by renaming the new files of a partition into place. Each `note` in this
+        // function concerns a whole file or directory, so its byte position is 0.
+        if let Some(dir) = store.complete_renames()? {
+            report.note(dir, 0, "the renames of an interrupted refresh are completed");
+        }
+        let mut verified = self.verify(store)?;
+        // Repair the root directory.
+        let mut root = RootRepair { store, backup: &backup, verified: &verified, writes, report };
+        let catalog = root.repair_catalog()?;
+        let names = root.repair_names()?;
+        let is_same_store = root.repair_meta_properties()?;
+        let storage = store.storage.as_ref();
+        let mut report = root.finish(self.accept_loss);
+        // Then the partitions. An unreadable offset checkpoint counts as empty.
+        let offsets = |name| read_offsets(storage, &store.root.join(name)).unwrap_or_default();
+        let starts = offsets(LOG_STARTS);
+        let ends = offsets(RECOVERY_POINTS);
+        let is_clean = store.is_clean()?;
+        if end_compactions(store, &catalog, &verified, &mut report)? {
+            verified = self.verify(store)?;
+        }
+        for finding in verified.damaged.extract_if(.., |finding| finding.why == LEFT_OPEN) {
+            // `execute` opens the store whenever the report is not empty, and that ends the transaction.
+            report.note(finding.file, 0, "the transaction that was left open is ended");
+        }
+        let default_config = TopicConfig::default();
+        for id in partitions(store, &catalog)? {
+            let entry = catalog.topics.get(&id.topic);
+            let dir = store.root.join(id.to_string());
+            let topic_id = entry.filter(|entry| entry.state == TopicState::Ready).map(|entry| entry.id);
+            let metadata = match topic_id {
+                Some(topic_id) => Some(topic_id.metadata().into_bytes()),
+                None => read_small(storage, &dir.join(METADATA)).ok().flatten(),
+            };
+            let facts = PartitionFacts {
+                storage,
+                dir: &dir,
+                topic_id,
+                start: starts.get(&id.key()).copied(),
+                end: ends.get(&id.key()).copied(),
+                is_clean,
+                is_same_store,
+                backup: backup.partition(&id, metadata.as_deref()),
+            };
+            let findings =
+                Vec::from_iter(verified.damaged.iter().filter(|finding| finding.file.starts_with(&dir)));
+            // The findings that the report has omitted can be in any partition.
+            let has_omitted_findings = verified.damaged_more > 0;
+            if !findings.is_empty() || has_omitted_findings || facts.may_lack_end()? {
+                let config = entry.map_or(&default_config, |entry| &entry.config);
+                let names = &names;
+                let accept_loss = self.accept_loss;
+                let report = &mut report;
+                PartitionRepair { id: &id, config, names, findings, accept_loss, writes, report }
+                    .run(facts)?;
+            }
+        }
+        Ok(report)
+    }
+
+    /// Reads the description of the backup, which is empty if there is none. Refuses a backup of another store.
+    fn open_backup(&self, store: &ClosedStore) -> Result<Backup> {
+        let Some(source) = &self.source else { return Ok(Backup::default()) };
+        let backup = match source {
+            Source::Archive(archive) => Backup::of_archive(archive)?,
+            Source::Checkpoint(dir) => Backup::of_checkpoint(&self.options, dir)?,
+        };
+        if backup.is_of(store) {
+            return Ok(backup);
+        }
+        let archive = match source {
+            Source::Archive(archive) => archive.location().to_owned(),
+            Source::Checkpoint(dir) => dir.display().to_string(),
+        };
+        let why = "it is a backup of another store; name one of this store, or none".to_owned();
+        Err(ErrorKind::ArchiveRefused { archive, why }.into())
+    }
+}
+
+/// Completes or rolls back the interrupted compactions of damaged partitions, as a recovery does. Returns whether there
+/// were any. If so, `verified` describes outdated files, and the caller must verify again.
+fn end_compactions(
+    store: &ClosedStore,
+    catalog: &Catalog,
+    verified: &VerifyReport,
+    report: &mut RepairReport,
+) -> Result<bool> {
+    let storage = store.storage.as_ref();
+    let repaired_before = report.repaired.len();
+    for id in partitions(store, catalog)? {
+        let dir = store.root.join(id.to_string());
+        let is_ours = catalog.topics.get(&id.topic).is_some_and(|entry| entry.state == TopicState::Ready);
+        let is_damaged = verified.damaged.iter().any(|finding| finding.file.starts_with(&dir));
+        // If `recover_swaps` fails, the damage is later reported as remaining.
+        if is_damaged
+            && is_exchanging(storage, &dir)
+            && compact::recover_swaps(storage, &dir, is_ours, &mut Vec::new()).is_ok()
+        {
+            report.note(dir, 0, "its interrupted compaction is completed or reverted");
+        }
+    }
+    Ok(report.repaired.len() > repaired_before)
+}
+
+/// Returns the partitions to check: all of each ready topic in the catalog, and those of a broker's topics.
+fn partitions(store: &ClosedStore, catalog: &Catalog) -> Result<SortedSet<PartitionId>> {
+    let mut numbers_by_topic = store.partitions(catalog)?;
+    for (name, entry) in &catalog.topics {
+        match entry.state {
+            TopicState::Ready => {
+                numbers_by_topic.insert(name.clone(), (0..entry.config.partitions).collect());
+            }
+            TopicState::Creating | TopicState::Deleting => {
+                numbers_by_topic.remove(name);
+            }
+            TopicState::Foreign => {}
+        }
+    }
+    let ids = numbers_by_topic.into_iter().flat_map(|(topic, numbers)| {
+        numbers
+            .into_iter()
+            .map(move |number| PartitionId { topic: topic.clone(), number: number.cast_signed() })
+    });
+    Ok(ids.collect())
+}
+
+/// Repairs the files in the root directory.
+struct RootRepair<'r> {
+    store: &'r ClosedStore,
+    backup: &'r Backup,
+    verified: &'r VerifyReport,
+    writes: bool,
+    report: RepairReport,
+}
+
+impl RootRepair<'_> {
+    fn is_damaged(&self, name: &str) -> bool {
+        self.verified.damaged.iter().any(|finding| finding.file == self.store.root.join(name))
+    }
+
+    /// Writes the backup's file `name` to the root directory as `to`. Returns its content, or `None` if the backup
+    /// lacks it.
+    fn restore_file(&mut self, name: &str, to: &str) -> Result<Option<&[u8]>> {
+        let Some(bytes) = self.backup.files.get(name) else { return Ok(None) };
+        self.report.note(self.store.root.join(name), 0, "it is taken from the backup");
+        if self.writes {
+            replace(self.store.storage.as_ref(), &self.store.root.join(to), bytes)?;
+        }
+        Ok(Some(bytes))
+    }
+
+    /// Returns the catalog, after restoring the lost settings of topics from the backup. Returns an error if the
+    /// catalog is damaged and cannot be restored.
+    fn repair_catalog(&mut self) -> Result<Catalog> {
+        let storage = self.store.storage.as_ref();
+        let root = &self.store.root;
+        let mut catalog = match Catalog::read(storage, root) {
+            Err(error) if error.is_corrupt() || error.is_unreadable() => Catalog::empty(root),
+            catalog => catalog?,
+        };
+        let partition_dirs = self.store.partitions(&catalog)?;
+        let mut is_changed = false;
+        for (name, entry) in
+            parse_catalog(&self.backup.files, root).into_iter().flat_map(|saved| saved.topics)
+        {
+            // Take a topic's settings from the backup if the catalog lacks the topic or takes it for a broker's, and if
+            // its directory has the topic id of the backup.
+            let metadata = read_small(storage, &root.join(format!("{name}-0")).join(METADATA)).ok().flatten();
+            let has_same_id = metadata.and_then(|metadata| TopicId::of_metadata(&metadata)) == Some(entry.id);
+            let has_lost_settings = match catalog.topics.get(&name) {
+                Some(own) => own.state == TopicState::Foreign && entry.state == TopicState::Ready,
+                None => true,
+            };
+            if has_lost_settings && has_same_id {
+                let how = format!("the settings of topic {name} are taken from the backup");
+                self.report.note(root.join(catalog::FILE_NAME), 0, how);
+                // The topic may have got partitions since.
+                let partitions_on_disk =
+                    partition_dirs.get(&name).and_then(SortedSet::last).map_or(0, |last| last + 1);
+                let mut config = entry.config.clone();
+                config.partitions = partitions_on_disk.max(config.partitions);
+                catalog.topics.insert(name, CatalogEntry { config, ..entry });
+                is_changed = true;
+            }
+        }
+        if is_changed && self.writes {
+            catalog.write(storage)?;
+        }
+        // Fail if the catalog file is damaged, nothing has replaced it, and partitions exist that need their settings.
+        // The backup has replaced it if `is_changed`. The catalog's second file has replaced it if `catalog.damage` is
+        // set, which names the file that the read has done without.
+        if !is_changed
+            && catalog.damage.is_none()
+            && self.is_damaged(catalog::FILE_NAME)
+            && !partition_dirs.is_empty()
+        {
+            let why = "it has the settings of the topics, and no backup has them; name a backup, or open the store \
+                       and set them again";
+            return Err(
+                ErrorKind::BadFile { file: root.join(catalog::FILE_NAME), why: why.to_owned() }.into()
+            );
+        }
+        Ok(catalog)
+    }
+
+    /// Reads the names of producers. They are stored in `logstead-producers`, the main file, and in the spare file
+    /// `logstead-names`. If both are lost, the backup's main file is restored as the spare file. The producer epochs in
+    /// the backup may be outdated, and a name that is read from the spare file gets a new producer id.
+    fn repair_names(&mut self) -> Result<ProducerNames> {
+        let storage = self.store.storage.as_ref();
+        let names = ProducerNames::default();
+        let is_read = names.read(storage, &self.store.root).is_ok();
+        let exists =
+            read_small(storage, &self.store.root.join(names::FILE_NAME)).is_ok_and(|file| file.is_some());
+        // Restore only if no names were found, and the main file is missing or unreadable.
+        if names.text().is_none()
+            && !(is_read && exists)
+            && self.restore_file(names::FILE_NAME, names::SPARE_NAME)?.is_some()
+        {
+            // Ignore the error, which only says that the main file is lost.
+            let _ = names.read(storage, &self.store.root);
+        }
+        Ok(names)
+    }
+
+    /// Restores `meta.properties`, which has the store's id, from the backup if it is missing or damaged. Returns
+    /// whether the store and the backup have the same id afterwards. They differ if the backup is of another store that
+    /// merely shares topics with this one.
+    fn repair_meta_properties(&mut self) -> Result<bool> {
+        let path = self.store.root.join(origin::FILE_NAME);
+        let own = read_small(self.store.storage.as_ref(), &path).ok().flatten();
+        if let Some(own) = own
+            && !self.is_damaged(origin::FILE_NAME)
+        {
+            let from_backup = self.backup.files.get(origin::FILE_NAME);
+            return Ok(from_backup.is_some_and(|from_backup| store_id(from_backup) == store_id(&own)));
+        }
+        Ok(self.restore_file(origin::FILE_NAME, origin::FILE_NAME)?.is_some())
+    }
+
+    /// Adds to the report the damaged files of the root directory that the earlier steps have not handled. Such a file
+    /// counts as repaired, because opening the store rewrites it. A damaged journal has lost commits, so it counts as
+    /// repaired only with `accept_loss`.
+    fn finish(mut self, accept_loss: bool) -> RepairReport {
+        let root = Some(self.store.root.as_path());
+        let is_root_file = |finding: &&Finding| {
+            // Exclude the directories of partitions, whose names end with a digit.
+            finding.file.parent() == root
+                && !finding.file.to_string_lossy().ends_with(|c: char| c.is_ascii_digit())
+        };
+        // Each note concerns a whole file, so its byte position is 0.
+        for finding in self.verified.damaged.iter().filter(is_root_file) {
+            if finding.file.ends_with(journal::DIR_NAME) {
+                if accept_loss {
+                    self.report.note(finding.file.clone(), 0, "the commits that it has lost are given up");
+                } else {
+                    self.report.remaining.push(finding.clone());
+                }
+            } else if self.report.repaired.iter().all(|repaired| repaired.file != finding.file) {
+                self.report.note(finding.file.clone(), 0, "it is written again");
+            }
+        }
+        self.report
+    }
+}
