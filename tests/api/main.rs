@@ -1,5 +1,5 @@
 //! What the public API promises: topics, producers, consumers, groups, transactions, retention, compaction,
-//! searches by key, worker pools, checkpoints and read-only stores.
+//! searches by key, statistics and metrics, checkpoints and read-only stores.
 
 #![allow(
     clippy::unwrap_used,
@@ -12,12 +12,14 @@
 mod common;
 #[path = "../common/tasks.rs"]
 mod tasks;
+#[path = "../common/waiting.rs"]
+mod waiting;
 
 mod backup;
 mod consuming;
 mod errors;
+mod figures;
 mod interface;
-mod jobs;
 mod kafka;
 mod other_processes;
 mod producing;
@@ -25,4 +27,3 @@ mod retention;
 mod store;
 mod table;
 mod topics;
-mod waiting;

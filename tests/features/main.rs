@@ -1,4 +1,4 @@
-//! The optional features: event stores, stream processing, encryption, metrics and tracing.
+//! What `src/features` promises: event stores, stream processing, worker pools, timers, typed topics and encryption.
 
 #![allow(
     clippy::unwrap_used,
@@ -11,11 +11,13 @@
 mod common;
 #[path = "../common/tasks.rs"]
 mod tasks;
+#[path = "../common/waiting.rs"]
+mod waiting;
 
 mod encryption;
 mod events;
-mod figures;
 mod guides;
+mod jobs;
 mod stream;
 mod typed;
 mod values;

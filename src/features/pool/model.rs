@@ -1,6 +1,6 @@
 //! Checks the list "What a pool promises" in the guide. A simulated reader and simulated threads drive the
 //! [`Scheduler`] with random settings and records. Time moves only to the deadlines that the scheduler names.
-//! `tests/api/jobs/receivers.rs` has the model of the futures that receive jobs.
+//! `tests/features/jobs/receivers.rs` has the model of the futures that receive jobs.
 
 use std::ops::Range;
 use std::time::Duration;
