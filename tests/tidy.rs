@@ -1,10 +1,9 @@
 //! Checks the rules for this source tree that a program can check. Each failure names the file, the line and
 //! the rule.
 //!
-//! - Each module belongs to a layer. It may import modules of lower layers only, not of its own layer or
-//!   higher ones. Layer 0 is the exception.
-//! - `unsafe` is allowed only in `storage/mmap.rs` and `sys/`, and file system calls only in `storage/` and `sys/`.
-//! - Only `sys/` names an operating system.
+//! - A folder of `src/` imports only from those before it, and its modules have an order too: see `tidy/layers.rs`.
+//! - `unsafe` is allowed only in `disk/mmap.rs` and `base/sys/`, and file system calls only in `disk/` and `base/sys/`.
+//! - Only `base/sys/` names an operating system.
 //! - There is no unfinished code, no commented-out code, no line that is too long, and each file begins with
 //!   a doc comment.
 //! - Features reach the logs of a topic only through `topic/internal.rs`.
@@ -17,35 +16,14 @@
 
 #![allow(clippy::unwrap_used, clippy::disallowed_methods, reason = "the test reads the source files")]
 
+#[path = "tidy/layers.rs"]
+mod layers;
 #[path = "tidy/structure.rs"]
 mod structure;
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The layer of each module. Add new modules here.
-const LAYERS: &[(u8, &[&str])] = &[
-    (
-        0,
-        &[
-            "error", "limits", "types", "config", "time", "sync", "metrics", "sys", "sorted", "failures",
-            "cases",
-        ],
-    ),
-    (1, &["record", "storage", "codec"]),
-    (2, &["segment", "key_index", "cipher"]),
-    (3, &["log"]),
-    (4, &["topic"]),
-    (5, &["group", "txn"]),
-    (6, &["producer", "consumer"]),
-    (7, &["store"]),
-    (8, &["workers", "state", "typed", "archive"]),
-    (9, &["pool", "timers", "events", "encryption", "stream", "inspect", "catch_up"]),
-    (10, &["inbox", "shell"]),
-    (11, &["fuzzing", "bin"]),
-];
-/// The modules that use a topic only through its public methods and `topic/internal.rs`.
-const FEATURES: [&str; 8] = ["encryption", "events", "pool", "state", "stream", "timers", "typed", "workers"];
 const COLUMNS_MAX: usize = 120;
 
 #[test]
@@ -146,7 +124,7 @@ fn check(path: &str, text: &str) -> Vec<String> {
     let mut say = |line: usize, rule: String| found.push(format!("{path}:{line}: {rule}"));
 
     if in_src {
-        layers(path, &shipped, &mut say);
+        layers::check(path, &shipped, &mut say);
         internal_interface(path, &shipped, &mut say);
         file_system(path, &shipped, &mut say);
         systems(path, &shipped, &mut say);
@@ -168,39 +146,6 @@ fn check(path: &str, text: &str) -> Vec<String> {
 
 // ───────── the rules
 
-fn layer_of(module: &str) -> Option<u8> {
-    LAYERS.iter().find(|(_, modules)| modules.contains(&module)).map(|(layer, _)| *layer)
-}
-
-fn layers(path: &str, shipped: &str, say: &mut impl FnMut(usize, String)) {
-    let inside = module_of(path);
-    let Some(module) = inside.first().copied() else { return }; // lib.rs sees all
-    let Some(layer) = layer_of(module) else {
-        return say(1, format!("{module} has no layer: give it one in tests/tidy.rs"));
-    };
-    let mut imports: Vec<(usize, String)> = names_after(shipped, "crate::");
-    for (line, supers, name) in super_paths(shipped) {
-        match inside.len().checked_sub(supers) {
-            Some(0) => imports.push((line, name)),
-            None => say(line, "more super:: than layers".into()),
-            Some(_) => {}
-        }
-    }
-    for (line, name) in imports {
-        match layer_of(&name) {
-            _ if name == module || name == "self" => {}
-            Some(below) if below < layer || layer == 0 && below == 0 => {}
-            Some(above) => {
-                say(line, format!("{module} (layer {layer}) may not import {name} (layer {above})"))
-            }
-            // Imports must name the module, not a re-export of `lib.rs`. Modules from layer 8 on are the
-            // exception: they use only the public API.
-            None if layer >= 8 => {}
-            None => say(line, format!("crate::{name} is no module: import it from the module it lives in")),
-        }
-    }
-}
-
 /// `src/log/flush.rs` is `[log, flush]`, `src/log/mod.rs` is `[log]`, and `src/lib.rs` is `[]`.
 fn module_of(path: &str) -> Vec<&str> {
     let inner = path.trim_start_matches("src/").trim_end_matches(".rs");
@@ -209,12 +154,13 @@ fn module_of(path: &str) -> Vec<&str> {
 
 /// The rule for layers sees only imports. This one also sees the fields and methods that lead into a log.
 fn internal_interface(path: &str, shipped: &str, say: &mut impl FnMut(usize, String)) {
-    if !module_of(path).first().is_some_and(|module| FEATURES.contains(module)) {
+    if !path.starts_with("src/features/") {
         return;
     }
-    let imports = names_after(shipped, "crate::").into_iter();
-    let mut lines: Vec<_> =
-        imports.filter(|(_, name)| name == "log" || name == "segment").map(|(line, _)| line).collect();
+    let is_of_log =
+        |import: &layers::Import| import.is_from(&["log"]) || import.is_from(&["format", "segment"]);
+    let imports = layers::imports(&module_of(path), shipped);
+    let mut lines = Vec::from_iter(imports.into_iter().filter(is_of_log).map(|import| import.line));
     for (at, _) in shipped.match_indices('.') {
         let (before, after) = (shipped[..at].trim_end(), &shipped[at + 1..]);
         let member = after.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap_or_default();
@@ -231,13 +177,14 @@ fn internal_interface(path: &str, shipped: &str, say: &mut impl FnMut(usize, Str
 
 fn file_system(path: &str, shipped: &str, say: &mut impl FnMut(usize, String)) {
     // The command line tool opens the user's own files, with the calls that `inspect` passes on.
-    if ["src/storage/", "src/sys/", "src/bin/"].iter().any(|start| path.starts_with(start)) {
+    if ["src/disk/", "src/base/sys/", "src/bin/"].iter().any(|start| path.starts_with(start)) {
         return;
     }
-    for root in ["std::", "sys::"].into_iter().filter(|root| (path, *root) != ("src/inspect.rs", "sys::")) {
+    for root in ["std::", "sys::"].into_iter().filter(|root| (path, *root) != ("src/ops/inspect.rs", "sys::"))
+    {
         for (line, name) in names_after(shipped, root) {
             if name == "fs" {
-                say(line, format!("{root}fs outside storage/"));
+                say(line, format!("{root}fs outside disk/"));
             }
         }
     }
@@ -247,7 +194,7 @@ fn systems(path: &str, shipped: &str, say: &mut impl FnMut(usize, String)) {
     const NAMES: [&str; 4] = ["rustix::", "libc::", "nix::", "windows_sys::"];
     const CONDITIONS: [&str; 7] =
         ["unix", "windows", "target_os", "target_family", "target_vendor", "target_env", "logstead_portable"];
-    if path.starts_with("src/sys/") {
+    if path.starts_with("src/base/sys/") {
         return;
     }
     let mut lines: Vec<usize> = NAMES.iter().flat_map(|name| lines_with(shipped, name)).collect();
@@ -261,14 +208,14 @@ fn systems(path: &str, shipped: &str, say: &mut impl FnMut(usize, String)) {
         }
     }
     for line in lines {
-        say(line, "an operating system is named outside sys/".into());
+        say(line, "an operating system is named outside base/sys/".into());
     }
 }
 
 fn unsafe_code(path: &str, code: &str, say: &mut impl FnMut(usize, String)) {
-    let may_have = path == "src/storage/mmap.rs" || path.starts_with("src/sys/");
+    let may_have = path == "src/disk/mmap.rs" || path.starts_with("src/base/sys/");
     for line in lines_with(code, "unsafe").into_iter().filter(|_| !may_have) {
-        say(line, "unsafe outside storage/mmap.rs and sys/".into());
+        say(line, "unsafe outside disk/mmap.rs and base/sys/".into());
     }
 }
 
@@ -486,27 +433,6 @@ fn names_after(code: &str, root: &str) -> Vec<(usize, String)> {
     names
 }
 
-/// Paths that begin with `super::`: the line, the number of `super`s, and the name after them.
-fn super_paths(code: &str) -> Vec<(usize, usize, String)> {
-    const SUPER: &str = "super::";
-    let mut paths = Vec::new();
-    for at in positions(code, SUPER) {
-        if code[..at].ends_with(SUPER) {
-            continue; // counted with the first one
-        }
-        let mut end = at + SUPER.len();
-        let mut supers = 1;
-        while code[end..].starts_with(SUPER) {
-            end += SUPER.len();
-            supers += 1;
-        }
-        let mut names = Vec::new();
-        first_names(code, end, &mut names);
-        paths.extend(names.into_iter().map(|(line, name)| (line, supers, name)));
-    }
-    paths
-}
-
 fn first_names(code: &str, at: usize, names: &mut Vec<(usize, String)>) {
     let word = |text: &str| text.chars().take_while(|c| c.is_alphanumeric() || *c == '_').collect::<String>();
     let rest = &code[at..];
@@ -557,81 +483,34 @@ fn assert_none(path: &str, body: &str) {
 }
 
 #[test]
-fn imports_that_point_up_are_found() {
-    assert_one(
-        "src/record/mod.rs",
-        "use crate::log::Log;",
-        ":2: record (layer 1) may not import log (layer 3)",
-    );
-    assert_one("src/record/mod.rs", "use crate::storage::File;", "may not import storage");
-    assert_one("src/storage/disk.rs", "use crate::record::varint;", "may not import record");
-    assert_one("src/producer/lane.rs", "use crate::consumer::Fetch;", "may not import consumer");
-    assert_one("src/error.rs", "use crate::record::X;", "error (layer 0) may not import record");
-    assert_one(
-        "src/log/mod.rs",
-        "use crate::{\n    error::Error,\n    topic::{a, store},\n};",
-        ":4: log (layer 3)",
-    );
-    assert_one("src/log/mod.rs", "fn f() -> crate::store::Store {}", "may not import store");
-    assert_one("src/log/mod.rs", "pub(in crate::topic) fn f() {}", "may not import topic");
-    assert_one("src/log/mod.rs", "use super::topic::Catalog;", "may not import topic");
-    assert_one("src/log/compact/plan.rs", "use super::super::super::store::X;", "may not import store");
-    assert_one("src/log/flush.rs", "use super::super::{segment::S, group::G};", "may not import group");
-    assert_one("src/log/flush.rs", "use super::super::super::x;", "more super::");
-    assert_one("src/log/mod.rs", "use crate::Store;", "crate::Store is no module");
-    assert_one("src/log/mod.rs", "use crate::*;", "crate::* is no module");
-    assert_one("src/attic/mod.rs", "", "attic has no layer");
-    let after_tests = "#[cfg(test)]\nmod tests {\n    use crate::store::S;\n}\nuse crate::topic::T;";
-    assert_one("src/log/mod.rs", after_tests, ":6: log (layer 3) may not import topic");
-    assert_one("src/log/mod.rs", "#[cfg(test)]\nmod tests;\nuse crate::topic::T;", ":4: log");
-    assert_one("src/log/mod.rs", "#[cfg(test)]\nfn f() {\n    g();\n}\nuse crate::topic::T;", ":6: log");
-}
-
-#[test]
-fn imports_that_point_down_are_fine() {
-    assert_none(
-        "src/log/flush.rs",
-        "use crate::{error::Result, segment::Segment};\nuse super::append::Append;",
-    );
-    assert_none("src/log/flush.rs", "use crate::log::bell::Bell;\nuse super::super::storage::File;");
-    assert_none("src/log/mod.rs", "#[cfg(test)]\nmod tests {\n    use crate::store::Store;\n}");
-    assert_none("src/log/tests.rs", "use crate::store::Store;");
-    assert_none("src/error.rs", "use crate::types::Offset;");
-    assert_none("src/lib.rs", "pub use crate::store::Store;");
-    assert_none("src/events/mod.rs", "use crate::Store;");
-    assert_none("src/log/mod.rs", "// crate::store is above\nfn f() { g(\"crate::store\"); }");
-    assert_none("src/log/mod.rs", "crate::ensure!(x);");
-    assert_none("src/log/mod.rs", "/// See [`crate::store::Store`].\nfn f() {}");
-}
-
-#[test]
 fn features_use_only_the_internal_interface() {
     let reaching = [
         "use crate::{Result, log::Log};",
+        "use crate::format::{record::Batch, segment::Segment};",
         "fn f() { partition.log()?.log_end() }",
         "fn f() { self.topic.inner.env.check_process() }",
         "fn f() { partition.topic()\n    .inner.config() }",
         "fn f() { to.inner.env.root }",
     ];
     for body in reaching {
-        assert_one("src/events/read.rs", body, "reaches into the core");
-        assert_one("src/timers/mod.rs", body, "reaches into the core");
-        assert_none("src/archive/capture.rs", body);
+        assert_one("src/features/events/read.rs", body, "reaches into the core");
+        assert_one("src/features/timers/mod.rs", body, "reaches into the core");
+        assert_none("src/ops/archive/capture.rs", body);
     }
-    assert_none("src/events/read.rs", "fn f() { self.inner.partition.opened()?.log_end() }");
+    assert_none("src/features/events/read.rs", "fn f() { self.inner.partition.opened()?.log_end() }");
 }
 
 #[test]
 fn unsafe_and_files_stay_in_their_modules() {
     assert_one("src/log/mod.rs", "fn f() { unsafe { g() } }", "unsafe outside");
     assert_one("src/log/mod.rs", "#[cfg(test)]\nmod tests {\n    unsafe fn f() {}\n}", "unsafe outside");
-    assert_none("src/storage/mmap.rs", "unsafe fn f() {}");
+    assert_none("src/disk/mmap.rs", "unsafe fn f() {}");
     assert_none("src/log/mod.rs", "#![deny(unsafe_code)]\n// unsafe\nconst S: &str = r#\"unsafe \"x\" \"#;");
     assert_one("src/log/mod.rs", "use std::fs::File;", "std::fs outside");
     assert_one("src/log/mod.rs", "use std::{\n    fs,\n    io,\n};", ":3: std::fs outside");
-    assert_one("src/log/mod.rs", "use crate::sys::fs::open;", "sys::fs outside");
-    assert_none("src/storage/disk.rs", "use std::fs::File;\nuse crate::sys::fs::open;");
-    assert_none("src/sys/unix/fs.rs", "use std::fs::File;\nunsafe fn f() {}");
+    assert_one("src/log/mod.rs", "use crate::base::sys::fs::open;", "sys::fs outside");
+    assert_none("src/disk/real/mod.rs", "use std::fs::File;\nuse crate::base::sys::fs::open;");
+    assert_none("src/base/sys/unix/fs.rs", "use std::fs::File;\nunsafe fn f() {}");
     assert_none("src/log/mod.rs", "use std::io;\n#[cfg(test)]\nmod tests {\n    use std::fs;\n}");
     assert_none("tests/x.rs", "use std::fs;\nunsafe fn f() {}");
 }
@@ -647,12 +526,12 @@ fn only_sys_names_an_operating_system() {
         "const U: bool = cfg!(unix);",
     ];
     for body in named {
-        assert_one("src/storage/disk.rs", body, "named outside sys/");
-        assert_one("src/bin/logstead/main.rs", body, "named outside sys/");
-        assert_none("src/sys/unix/fs.rs", body);
-        assert_none("src/storage/tests.rs", body);
+        assert_one("src/disk/real/mod.rs", body, "named outside base/sys/");
+        assert_one("src/bin/logstead/main.rs", body, "named outside base/sys/");
+        assert_none("src/base/sys/unix/fs.rs", body);
+        assert_none("src/disk/tests.rs", body);
     }
-    assert_none("src/stream/mod.rs", "#[cfg(feature = \"stream\")]\nmod windows;");
+    assert_none("src/features/stream/mod.rs", "#[cfg(feature = \"stream\")]\nmod windows;");
 }
 
 #[test]
