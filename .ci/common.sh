@@ -197,6 +197,11 @@ python_with() {
   realpath -s "$venv/bin/python"
 }
 
+# Prints the path of a Python for the scripts in .ci/gaps, which parse Rust.
+python_with_parser() {
+  python_with parser tree-sitter==0.27.0 tree-sitter-rust==0.24.2
+}
+
 # Installs the Python for the test that decrypts records of logstead.
 need_cipher() {
   LOGSTEAD_PYTHON=$(python_with cipher cryptography==48.0.0)

@@ -1,4 +1,4 @@
-"""Prints the coverage of each module, and the functions that never run. `.ci/coverage` calls this with an LCOV file."""
+"""Prints the coverage of each folder, and the functions that never run. `.ci/coverage` calls this with an LCOV file."""
 
 import collections
 import os
@@ -22,24 +22,24 @@ def read_counts(path):
 
 
 def main():
-    # For each module, whether each of its lines was executed.
+    # For each folder, whether each of its lines was executed.
     executed = collections.defaultdict(dict)
     never_run = []
     function_count = 0
     for file, counts in sorted(read_counts(sys.argv[1]).items()):
-        module = file.removesuffix(".rs").split("/")[1]
+        folder = file.removesuffix(".rs").split("/")[1]
         for function in [node for node in syntax.product_nodes(file) if node.type == "function_item"]:
             lines = {(file, line): counts[line] > 0 for line in syntax.lines_of(function) if line in counts}
-            executed[module] |= lines
+            executed[folder] |= lines
             function_count += bool(lines)
             if lines and not any(lines.values()):
-                never_run.append(f"{file}:{syntax.lines_of(function).start}\t{syntax.function_around(function)}")
+                never_run.append(f"{file}:{syntax.lines_of(function).start}\t{syntax.name_of(function)}")
     print("never run:", *never_run, sep="\n")
-    print(f"\n{len(never_run)} of {function_count} functions never run\n\nmodule\tlines\texecuted")
+    print(f"\n{len(never_run)} of {function_count} functions never run\n\nfolder\tlines\texecuted")
     executed["all"] = {line: has_run for lines in executed.values() for line, has_run in lines.items()}
-    for module, lines in executed.items():
+    for folder, lines in executed.items():
         if lines:
-            print(module, len(lines), f"{sum(lines.values()) / len(lines):.1%}", sep="\t")
+            print(folder, len(lines), f"{sum(lines.values()) / len(lines):.1%}", sep="\t")
 
 
 main()

@@ -51,7 +51,11 @@ def nodes_below(node):
 
 
 def function_around(node):
-    """Returns the name of the innermost function that has this node, or `None`."""
+    """Returns the innermost function that has this node, or `None`."""
     while node is not None and node.type != "function_item":
         node = node.parent
-    return node and text(node.child_by_field_name("name"))
+    return node
+
+
+def name_of(function):
+    return text(function.child_by_field_name("name"))
