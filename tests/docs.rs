@@ -130,12 +130,30 @@ fn the_readme_lists_every_guide() {
 #[test]
 fn the_table_of_layers_names_every_module() {
     let design = read("docs/design.md");
-    let rows = design.lines().skip_while(|line| !line.starts_with("| layer |")).take_while(|l| !l.is_empty());
-    let cells = rows.map(|row| row.split('|').nth(2).unwrap());
-    let named: BTreeSet<_> = cells.flat_map(|cell| cell.split('`').skip(1).step_by(2)).collect();
-    let paths: Vec<_> = fs::read_dir(root().join("src")).unwrap().map(|e| e.unwrap().path()).collect();
-    let stems = paths.iter().map(|path| path.file_stem().unwrap().to_str().unwrap());
-    assert_eq!(named, stems.filter(|stem| *stem != "lib" && !stem.starts_with('.')).collect());
+    let table = design.lines().skip_while(|line| !line.starts_with("| folder |"));
+    let names = |cell: &str| Vec::from_iter(cell.split('`').skip(1).step_by(2).map(str::to_owned));
+    let mut named: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let mut folder = String::new();
+    for row in table.skip(2).take_while(|line| !line.is_empty()) {
+        let cells = Vec::from_iter(row.split('|'));
+        // A row without a folder continues the one above it.
+        folder = names(cells[1]).pop().unwrap_or(folder);
+        named.entry(folder.clone()).or_default().extend(names(cells[3]));
+    }
+
+    let src = root().join("src");
+    let expected = modules_in(&src).into_iter().map(|folder| {
+        let has_one_subject = ["disk", "log", "topic", "store", "bin"].contains(&folder.as_str());
+        let modules = if has_one_subject { BTreeSet::new() } else { modules_in(&src.join(&folder)) };
+        (folder, modules)
+    });
+    assert_eq!(named, expected.collect());
+}
+
+fn modules_in(folder: &Path) -> BTreeSet<String> {
+    let paths = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path());
+    let stems = paths.map(|path| path.file_stem().unwrap().to_str().unwrap().to_owned());
+    stems.filter(|stem| stem != "lib" && stem != "mod" && !stem.starts_with('.')).collect()
 }
 
 // ───────── the rules
