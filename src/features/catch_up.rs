@@ -54,7 +54,7 @@ impl Group {
         mut handler: impl FnMut(RecordRef<'_>) -> Result<(), HandlerError>,
     ) -> Result<usize> {
         callback::check_outside("Group::catch_up")?;
-        self.groups.topics().env.check_process()?;
+        self.groups.check_process()?;
         let catch_up = CatchUp::join(self.consume(topics)?)?;
         self.store().append_queued(catch_up.topics());
         catch_up.run(&mut |record| handler(record).map_err(|error| self.handler_failed(record, &error)))

@@ -164,6 +164,11 @@ impl Groups {
         self.env.space.queues.is_tight_for(group)
     }
 
+    /// Returns an error in the child of a `fork()`, which must not write to its parent's store.
+    pub(crate) fn check_process(&self) -> Result<()> {
+        self.env.check_process()
+    }
+
     pub(crate) fn topics(&self) -> &Arc<Topics> {
         &self.topics
     }
