@@ -238,7 +238,7 @@ impl Log {
         // first of these two errors is only reported.
         let stop_recorded = self.flush.committed_file.write_stop(self, &active);
         if self.settings.on_disk() {
-            // After a clean shutdown, recovery prefers `logstead-committed` to the recovery point checkpoint, which has
+            // After a clean shutdown, recovery prefers `logstead-committed` to the saved recovery point, which has
             // no checksum.
             self.flush.committed_file.sync()?;
         }

@@ -5,7 +5,7 @@
 //! appends overwrite them. The zeros are really written, not only allocated, because the first write into an allocated
 //! block changes metadata too.
 //!
-//! A broker would not remove zeros below the recovery point. So if the recovery point checkpoint is at the end of the
+//! A broker would not remove zeros below the recovery point. So if the saved recovery point is at the end of the
 //! segment, the truncated file and its indexes are synced before the next segment is created.
 //!
 //! Invariants:

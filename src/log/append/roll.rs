@@ -112,12 +112,12 @@ impl Log {
             let sync = false;
             let _ = self.producers.take_snapshot(sync);
             old.write_aborted_hint()?;
-            let is_checkpointed =
+            let is_in_offset_file =
                 self.flush.unsynced.add_unfinished(old.base()..base, &self.env.flush.unsynced);
-            // The checkpoint file may already cover the old segment: from this run, or from an earlier one if the
+            // The offset file may already cover the old segment: from this run, or from an earlier one if the
             // segment is unchanged since the open. Recovery would then not repair the segment, so it must be synced
             // now.
-            if is_checkpointed || old.is_unchanged_since_open() {
+            if is_in_offset_file || old.is_unchanged_since_open() {
                 old.sync_aborted().and_then(|()| old.sync()).map_err(poison_if_fatal)?;
                 old.complete_or_remove_index();
             }

@@ -374,9 +374,9 @@ impl Log {
         // The new recovery point has to reach the store's offset files. `ask_for_offset_files` has them written soon,
         // and `note_committed` much later if few bytes were committed. The first recovery point of a partition is never
         // deferred like that: it proves that the partition is not empty, even if its directory is lost.
-        let can_defer_checkpoint = commits && old_recovery_point > 0 && covered.sealed.is_empty();
+        let can_defer_offset_files = commits && old_recovery_point > 0 && covered.sealed.is_empty();
         if old_recovery_point < durable_end {
-            if can_defer_checkpoint {
+            if can_defer_offset_files {
                 self.env.note_committed(synced_bytes)
             } else {
                 self.env.ask_for_offset_files()

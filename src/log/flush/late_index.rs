@@ -4,7 +4,7 @@
 //! - At most one segment is deferred, and it is small. Its `.log` is durable and has its final length.
 //! - Its time index is written, and its offset index gets the last entries when that is synced. Readers in other
 //!   processes may have maps of these files, so they are never truncated.
-//! - The checkpointed recovery point stays inside it, so a recovery or a broker would rebuild its indexes.
+//! - The saved recovery point stays inside it, so a recovery or a broker would rebuild its indexes.
 //! - It is not deleted, compacted or linked before its indexes are complete.
 
 use super::group_commit::SyncLeader;

@@ -96,7 +96,7 @@ impl Unsynced {
     }
 
     /// Records that the active segment, which has these offsets, is about to be sealed. Returns true if a recovery
-    /// point at its end was already handed out for the checkpoint file.
+    /// point at its end was already handed out for the offset file.
     pub(in crate::log) fn add_unfinished(&self, offsets: Range<Offset>, of_store: &UnsyncedLogs) -> bool {
         let mut unfinished = self.unfinished.lock();
         let end = offsets.end;
@@ -114,7 +114,7 @@ impl Unsynced {
         self.unfinished.lock().first().map(|(offsets, _)| offsets.start)
     }
 
-    /// Returns the recovery point for the checkpoint file, and records it: `proven`, but at most the last offset of the
+    /// Returns the recovery point for the offset file, and records it: `proven`, but at most the last offset of the
     /// first unfinished segment.
     pub(in crate::log) fn remember(&self, proven: Offset) -> Offset {
         let unfinished = self.unfinished.lock();

@@ -633,9 +633,9 @@ impl<'l> Follower<'l> {
         if first_epoch_start <= self.log.log_start() {
             return Ok(true);
         }
-        let checkpointed_start = self.saved_offset(LOG_STARTS)?;
+        let saved_start = self.saved_offset(LOG_STARTS)?;
         let hints = OpenHints {
-            log_start: checkpointed_start,
+            log_start: saved_start,
             is_created_here: self.log.is_created_here,
             ..OpenHints::default()
         };
@@ -645,7 +645,7 @@ impl<'l> Follower<'l> {
         self.log.ends.log_start.fetch_max(start.min(self.log.high_watermark()), Ordering::AcqRel);
         // The files agree if the whole new start was adopted, and the store's offset file has caught up with the
         // epochs.
-        Ok(self.log.log_start() >= start && checkpointed_start.unwrap_or(0) >= first_epoch_start)
+        Ok(self.log.log_start() >= start && saved_start.unwrap_or(0) >= first_epoch_start)
     }
 
     /// Returns what one of the store's offset files says about this partition.

@@ -154,7 +154,7 @@ impl Producers {
     }
 
     /// Rebuilds the indexes of aborted transactions of the recovered segments, durably. This must happen before the
-    /// recovered end is checkpointed, because the next recovery trusts the indexes below that end.
+    /// recovered end is saved in the offset file, because the next recovery trusts the indexes below that end.
     pub(super) fn recover_aborted(&self) -> Result<()> {
         self.prepare()?;
         let unproven = self.cache.lock().unproven;

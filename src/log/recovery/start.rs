@@ -139,27 +139,27 @@ pub(in crate::log) fn first_of(epochs: Option<&[(i32, Offset)]>) -> Option<Offse
 }
 
 /// Returns the log start that Kafka's two files prove, in a log that this crate has created, or `None` if nothing is
-/// known to be deleted. `checkpointed` is the start in `log-start-offset-checkpoint`. `epochs` are the entries of
+/// known to be deleted. `saved_start` is the start in `log-start-offset-checkpoint`. `epochs` are the entries of
 /// `leader-epoch-checkpoint`, whose first one begins at the start. `bases` are the bases of the segments in increasing
 /// order.
 ///
 /// A deletion writes the leader epochs first, and the offset file of log starts after them. So if the two files differ,
 /// only the lower start is confirmed by both.
 fn confirmed(
-    checkpointed: Option<Offset>,
+    saved_start: Option<Offset>,
     epochs: Option<&[(i32, Offset)]>,
     mut bases: impl Iterator<Item = Offset>,
 ) -> Option<Offset> {
     let first_base = bases.next();
     let epoch_start = first_of(epochs);
-    if first_base.is_some() && (checkpointed == first_base || epoch_start == first_base) {
+    if first_base.is_some() && (saved_start == first_base || epoch_start == first_base) {
         // Everything before the first segment is already gone.
         return first_base;
     }
-    match (checkpointed, epoch_start) {
-        (Some(checkpointed), Some(epoch_start)) => Some(checkpointed.min(epoch_start)),
+    match (saved_start, epoch_start) {
+        (Some(saved_start), Some(epoch_start)) => Some(saved_start.min(epoch_start)),
         // Without the epochs to confirm it, the offset file counts only if it names the base of a segment.
-        (Some(checkpointed), None) => bases.find(|base| *base == checkpointed),
+        (Some(saved_start), None) => bases.find(|base| *base == saved_start),
         (None, _) => None,
     }
 }
@@ -195,8 +195,8 @@ mod tests {
         assert_eq!(confirmed(Some(92), Some(&[(0, 12)]), bases()), Some(12));
         assert_eq!(confirmed(Some(92), None, bases()), None);
         // Nothing comes before the first segment, so a file that names its base is right.
-        for (checkpointed, epochs) in [(Some(5), 1), (Some(1), 5), (None, 5), (Some(7), 5), (Some(5), 7)] {
-            assert_eq!(confirmed(checkpointed, Some(&[(0, epochs)]), [5, 9].into_iter()), Some(5));
+        for (saved_start, epochs) in [(Some(5), 1), (Some(1), 5), (None, 5), (Some(7), 5), (Some(5), 7)] {
+            assert_eq!(confirmed(saved_start, Some(&[(0, epochs)]), [5, 9].into_iter()), Some(5));
         }
     }
 

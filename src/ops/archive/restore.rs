@@ -485,12 +485,12 @@ impl Restorer<'_> {
     }
 
     /// Writes all files of the new store: the segments, the small files, the derived files, the catalog and the offset
-    /// checkpoints.
+    /// files.
     fn fill(&self, mut catalog: Catalog, progress: &Progress) -> Result<()> {
         self.write_segments(progress)?;
         self.write_small_and_derived_files(&catalog)?;
         catalog.write(self.target.storage.as_ref())?;
-        self.write_checkpoints()
+        self.write_offset_files()
     }
 
     /// Creates the directories and the segment files, and fills the files from the archive's objects.
@@ -548,8 +548,8 @@ impl Restorer<'_> {
         })
     }
 
-    /// Writes the offset checkpoint files, and then marks the restore as finished.
-    fn write_checkpoints(&self) -> Result<()> {
+    /// Writes the offset files, and then marks the restore as finished.
+    fn write_offset_files(&self) -> Result<()> {
         let storage = self.target.storage.as_ref();
         let root = &self.target.root;
         let partitions = &self.state.partitions;

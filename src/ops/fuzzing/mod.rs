@@ -187,7 +187,7 @@ pub fn checkpoint(data: &[u8]) {
     let root = Path::new("/");
     let path = root.join("x");
     let plant = |name: &Path, bytes: &[u8]| disk.write_file(name, bytes).expect("planted");
-    // The first byte selects the file: an offset checkpoint, the leader epochs, the catalog, the committed end of a
+    // The first byte selects the file: an offset file, the leader epochs, the catalog, the committed end of a
     // partition, or the name of a segment's file.
     match kind % 5 {
         0 => {

@@ -45,7 +45,7 @@ pub(super) struct PartitionFacts<'f> {
     pub(super) dir: &'f Path,
     /// `None` for a topic of a broker.
     pub(super) topic_id: Option<TopicId>,
-    /// The log start and the recovery point from the store's offset checkpoints.
+    /// The log start and the recovery point from the store's offset files.
     pub(super) start: Option<Offset>,
     pub(super) end: Option<Offset>,
     /// Whether the store was closed cleanly.
@@ -178,15 +178,14 @@ impl<'f> Survey<'f> {
 
     /// Determines the log start from the partition's own files (`marks`), the backup and the first segment.
     fn find_start(&mut self, marks: &Marks) {
-        let checkpointed_start = self.facts.start;
+        let saved_start = self.facts.start;
         let first_base = marks.logs.first().map(|(base, _)| *base);
-        // `marks.start` is a start that the files confirm. Without it, use the start in the leader epoch checkpoint, or
-        // else in the log start checkpoint. Such an unconfirmed start can show that segments are lost, but is not
+        // `marks.start` is a start that the files confirm. Without it, use the start in the leader epoch file, or
+        // else in the offset file of log starts. Such an unconfirmed start can show that segments are lost, but is not
         // trusted to delete records. So it is capped at the base of the first segment.
         let first_epoch = self.epochs.first().map(|(_, start)| *start);
-        let unconfirmed = first_epoch
-            .or(checkpointed_start)
-            .map(|unconfirmed| unconfirmed.min(first_base.unwrap_or(unconfirmed)));
+        let unconfirmed =
+            first_epoch.or(saved_start).map(|unconfirmed| unconfirmed.min(first_base.unwrap_or(unconfirmed)));
         let in_backup = self.facts.backup_of_store().map(|backup| backup.summary.start);
         let own_start = marks.start.or(unconfirmed);
         // Take the later of the store's own start and the backup's start. `None` is less than any offset.
@@ -300,7 +299,7 @@ impl<'f> Survey<'f> {
     }
 
     /// Scans the segments that the store itself has, which finds their holes, and determines the leader epochs. The
-    /// epoch checkpoint (`self.epochs`) is kept if it gives the right epoch for at least one batch, or if it ends with
+    /// epoch file (`self.epochs`) is kept if it gives the right epoch for at least one batch, or if it ends with
     /// the same epoch as the backup's.
     fn scan_own(&mut self) -> Result<()> {
         self.set_ends();
@@ -322,8 +321,8 @@ impl<'f> Survey<'f> {
         let in_backup = in_backup.map(|text| parse_epochs(text)).unwrap_or_default();
         let last_epoch = |epochs: &[(i32, Offset)]| epochs.last().map(|(epoch, _)| *epoch);
         let matches_backup = !in_backup.is_empty() && last_epoch(&in_backup) == last_epoch(&self.epochs);
-        // If neither a batch nor the backup agrees with the checkpoint, take the first list that is not empty: from the
-        // batches, the store's checkpoint, or the backup. If all are empty, epoch 0 begins at offset 0.
+        // If neither a batch nor the backup agrees with the epoch file, take the first list that is not empty: from the
+        // batches, the store's epoch file, or the backup. If all are empty, epoch 0 begins at offset 0.
         if !is_confirmed && !matches_backup {
             let candidates = [batch_epochs, std::mem::take(&mut self.epochs), in_backup];
             self.epochs =
