@@ -138,7 +138,7 @@ impl Topics {
         topics
     }
 
-    /// Makes everything durable that was written to an open log, in one round of syncs.
+    /// Makes everything durable that was written to an open log, in one wave of syncs.
     pub(crate) fn sync(&self) -> Result<()> {
         let mut logs = Vec::new();
         for topic in self.sorted() {

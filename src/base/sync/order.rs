@@ -19,7 +19,7 @@ pub(crate) enum Rank {
     /// The keys of the subjects of a store, while one is created or deleted: `encryption::subjects`.
     #[cfg(feature = "encryption")]
     SubjectKeys,
-    /// The permission to decide transactions: `txn::rounds`.
+    /// The permission to decide transactions: `txn::waves`.
     Decisions,
     /// The journal of a store, while it is created, emptied or removed: `store::journal`.
     Journal,

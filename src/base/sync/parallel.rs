@@ -22,15 +22,15 @@ pub(crate) fn in_parallel<T: Sync>(
 /// The non-generic part of [`in_parallel`], which is compiled only once.
 fn for_each_index(threads: usize, count: usize, f: &(dyn Fn(&usize) -> Result<()> + Sync)) -> Result<()> {
     let extra_threads = extra_threads(threads, count);
-    let round = ParallelFor::new((0..count).collect(), f);
+    let parallel_for = ParallelFor::new((0..count).collect(), f);
     std::thread::scope(|scope| {
         for _ in 0..extra_threads {
             // If a thread cannot be started, the running ones do its share.
-            if !try_spawn_in(scope, "logstead-task", || round.run()) {
+            if !try_spawn_in(scope, "logstead-task", || parallel_for.run()) {
                 break;
             }
         }
-        round.finish()
+        parallel_for.finish()
     })
 }
 

@@ -97,11 +97,11 @@ impl ThreadPool {
         f: impl Fn(&T) -> Result<()> + Send + Sync + 'static,
     ) -> Result<()> {
         let helpers = extra_threads(self.threads_max, threads);
-        let round = Arc::new(ParallelFor::new(items, f));
+        let parallel_for = Arc::new(ParallelFor::new(items, f));
         for _ in 0..helpers {
-            self.send(Arc::clone(&round) as Arc<dyn Task>, helpers);
+            self.send(Arc::clone(&parallel_for) as Arc<dyn Task>, helpers);
         }
-        round.finish()
+        parallel_for.finish()
     }
 
     /// Returns the largest number of threads for one call, including the caller's.

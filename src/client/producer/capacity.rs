@@ -16,7 +16,7 @@ use crate::log::{CapacityClaim, CapacityWait, Log, Shortage};
 use crate::topic::Record;
 
 /// How often a sender appends the lingering batches of all producers, if other senders claim the space that this frees.
-const LINGERING_ROUNDS_MAX: usize = 16;
+const LINGERING_PASSES_MAX: usize = 16;
 
 impl Producer {
     /// Like [`Producer::send`], but awaits free space in a full [queue](crate::TopicConfig::queue_for) without blocking
@@ -145,7 +145,7 @@ impl PartitionQueue {
         record: &Incoming<'_>,
     ) -> Option<CapacityClaim> {
         let quota = &self.shared.env.space.quota;
-        for _ in 0..LINGERING_ROUNDS_MAX {
+        for _ in 0..LINGERING_PASSES_MAX {
             if let Some(claim) = log.space().try_claim(bytes, record.purpose, record.wait) {
                 return Some(claim);
             }

@@ -3,8 +3,8 @@
 //! Invariants:
 //! - Batches of a queue are appended in the order in which they were opened, by one thread at a time
 //!   (`draining`).
-//! - A thread fixes its [`Goal`] before it drains or waits, and returns when the goal is reached. A round of a drain
-//!   takes all batches that any thread wants. So no thread waits for more than the round that runs and the next one,
+//! - A thread fixes its [`Goal`] before it drains or waits, and returns when the goal is reached. A pass of a drain
+//!   takes all batches that any thread wants. So no thread waits for more than the pass that runs and the next one,
 //!   unless the log needs a sync or space. Later batches are handed on to the pool or the timer.
 //! - Batches are sealed (compressed, checksummed) and appended with the queue unlocked.
 //! - The thread that has set `draining` does not wait for a sync and does not free space on a full disk, because the
@@ -66,9 +66,9 @@ struct DrainState {
     stopped: Option<Error>,
     /// If set, the batches that are already sealed fail with this error.
     sealed_error: Option<Error>,
-    /// The end of the last batch that was appended before this round. Set only for a producer with a name.
+    /// The end of the last batch that was appended before this pass. Set only for a producer with a name.
     appended_before: Option<Appended>,
-    /// The log that took the last batch of this round, and the end of that batch.
+    /// The log that took the last batch of this pass, and the end of that batch.
     end: Option<(Arc<Log>, Offset)>,
     failed: Vec<Refused>,
 }
@@ -107,7 +107,7 @@ impl PartitionQueue {
             return;
         }
         if state.draining {
-            // The next round takes these batches, whichever thread begins it.
+            // The next pass takes these batches, whichever thread begins it.
             state.want(goal);
             return;
         }
@@ -236,8 +236,8 @@ impl PartitionQueue {
     }
 
     /// Appends the batches of `goal` and those that other threads want, the oldest first. Returns early if a batch
-    /// needs a sync or free space. No other thread may be draining. A round takes the batches out of `state`, appends
-    /// them with the queue unlocked, and stores the results back. Only a thread of the pool makes several rounds, and
+    /// needs a sync or free space. No other thread may be draining. A pass takes the batches out of `state`, appends
+    /// them with the queue unlocked, and stores the results back. Only a thread of the pool makes several passes, and
     /// raises `goal` for each.
     fn drain_locked<'s>(
         self: &'s Arc<Self>,
@@ -288,7 +288,7 @@ impl PartitionQueue {
                 break outcome;
             }
             goal.end = state.full_end();
-            // The round may have reached the goals of other threads.
+            // The pass may have reached the goals of other threads.
             self.drained.notify_all();
         };
         state.draining = false;
@@ -530,7 +530,7 @@ impl QueueState {
         Goal { end: self.opened_end, drainer: Drainer::Caller(deadline) }
     }
 
-    /// Makes the next round of a drain take the batches of `goal`.
+    /// Makes the next pass of a drain take the batches of `goal`.
     fn want(&mut self, goal: Goal) {
         self.wanted_end = self.wanted_end.max(goal.end);
     }
@@ -539,14 +539,14 @@ impl QueueState {
         self.finished_end >= goal.end
     }
 
-    /// Makes the next round fail the sealed batches with `error`, unless another thread has reached the goal meanwhile.
+    /// Makes the next pass fail the sealed batches with `error`, unless another thread has reached the goal meanwhile.
     fn give_up(&mut self, goal: Goal, error: Error) {
         if !self.has_reached(goal) {
             self.refused = Some(error);
         }
     }
 
-    /// Takes back the sealed batches that a round of a drain has left, and records its last append and its failures.
+    /// Takes back the sealed batches that a pass of a drain has left, and records its last append and its failures.
     fn store_drain_results(&mut self, work: DrainState) {
         self.appender = work.appender;
         let oldest = self.appender.owners().first().or(self.full.front().map(|batch| &batch.owner));

@@ -452,7 +452,7 @@ impl Producer {
         taken_by_other_flush.map_or(Ok(()), Err)
     }
 
-    /// Appends everything that was sent to these partitions, and waits until it is committed, with one round of syncs.
+    /// Appends everything that was sent to these partitions, and waits until it is committed, with one wave of syncs.
     fn commit(
         env: &crate::log::LogEnv,
         queues: &[Arc<PartitionQueue>],
@@ -473,7 +473,7 @@ impl Producer {
         FlushOutcome { drained_in_time, appended, request }
     }
 
-    /// If records for several partitions wait for a commit, commits all of them with one round of syncs. Waiting for
+    /// If records for several partitions wait for a commit, commits all of them with one wave of syncs. Waiting for
     /// their deliveries would sync one partition after the other. Errors are ignored here: the deliveries return them.
     fn commit_together(&self) {
         let shared = &self.0.shared;

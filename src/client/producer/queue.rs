@@ -70,7 +70,7 @@ pub(super) struct QueueState {
     pub(super) is_ahead: bool,
     /// The number of the next batch that is opened.
     pub(super) opened_end: u64,
-    /// The next round of a drain takes the batches with lower numbers.
+    /// The next pass of a drain takes the batches with lower numbers.
     pub(super) wanted_end: u64,
     /// Each batch with a lower number was appended or has failed, and the result is stored here.
     pub(super) finished_end: u64,

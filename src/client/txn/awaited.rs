@@ -1,4 +1,4 @@
-//! Commits that async tasks await. One thread takes all that are queued and commits them in one round, so that any
+//! Commits that async tasks await. One thread takes all that are queued and commits them in one wave, so that any
 //! number of tasks shares one thread and its syncs.
 
 use super::Coordinator;
@@ -54,10 +54,10 @@ impl Committer {
 }
 
 impl Task for Committer {
-    /// Writes the queued transactions, commits them in one round, and passes each outcome to its task.
+    /// Writes the queued transactions, commits them in one wave, and passes each outcome to its task.
     fn run(self: Arc<Self>) {
         // When this is dropped, it schedules the commits that were queued meanwhile.
-        let _next = NextRound(&self);
+        let _next = NextWave(&self);
         let waiting = std::mem::take(&mut self.coordinator().awaited.0.lock().waiting);
         let mut written = Vec::new();
         let mut slots = Vec::new();
@@ -76,10 +76,10 @@ impl Task for Committer {
     }
 }
 
-/// Schedules the transactions that were queued during a round, also after a panic.
-struct NextRound<'c>(&'c Committer);
+/// Schedules the transactions that were queued during a wave, also after a panic.
+struct NextWave<'c>(&'c Committer);
 
-impl Drop for NextRound<'_> {
+impl Drop for NextWave<'_> {
     fn drop(&mut self) {
         let mut queue = self.0.coordinator().awaited.0.lock();
         queue.is_scheduled = !queue.waiting.is_empty();

@@ -1,6 +1,6 @@
 //! Transactions: records in several partitions, and offsets of groups, that are committed atomically.
 //!
-//! A transaction writes under an id of its own ([`slot`]), which its producer borrows. [`rounds`] decides commits. The
+//! A transaction writes under an id of its own ([`slot`]), which its producer borrows. [`waves`] decides commits. The
 //! decision is a record in `__transaction_state` ([`states`]). Markers in the partitions only inform readers of it.
 //! [`recover`] ends the transactions that an earlier process has left open.
 //!
@@ -18,9 +18,9 @@ mod expiry;
 mod follow;
 mod ids;
 mod recover;
-mod rounds;
 mod slot;
 mod states;
+mod waves;
 
 use std::time::Duration;
 
@@ -38,10 +38,10 @@ use follow::WriterDecisions;
 use ids::Ids;
 pub(crate) use recover::Ended;
 use recover::RecoveryScope;
-use rounds::CommitRounds;
 pub(crate) use slot::{Awaits, TxnSlot};
 pub(crate) use states::STATE_TOPIC;
 use states::{LatestStates, StateCache, States};
+use waves::CommitWaves;
 
 /// How long to wait before a failed step is retried.
 const RETRY: Duration = Duration::from_secs(1);
@@ -57,7 +57,7 @@ pub(crate) struct Coordinator {
     env: Arc<LogEnv>,
     states: Arc<States>,
     ids: Mutex<Ids>,
-    rounds: CommitRounds,
+    waves: CommitWaves,
     awaited: AwaitedCommits,
     followed: WriterDecisions,
     /// Read-locked while transactions are decided and their markers are written.
@@ -85,7 +85,7 @@ impl Coordinator {
             env: Arc::clone(env),
             states: Arc::new(States::new(env, topics)),
             ids: Mutex::ranked(Rank::TransactionalIds, Ids::default()),
-            rounds: CommitRounds::default(),
+            waves: CommitWaves::default(),
             awaited: AwaitedCommits::default(),
             followed: WriterDecisions::default(),
             decisions: RwLock::ranked(Rank::Decisions, ()),

@@ -88,7 +88,7 @@ impl SharedTimers {
     }
 
     /// Fires the due timers, and returns how many it has fired. Schedules the next retry of failed ones, and reports
-    /// the outcome to the store. `should_stop` is checked between rounds.
+    /// the outcome to the store. `should_stop` is checked between passes.
     pub(super) fn fire(
         &self,
         goal: Goal,
@@ -101,7 +101,7 @@ impl SharedTimers {
         }
         // The other timers fire even if a repeating one cannot be set again.
         let mended = self.mend_repetitions();
-        let fired = self.fire_in_rounds(goal, should_stop).and_then(|fired| mended.map(|()| fired));
+        let fired = self.fire_in_passes(goal, should_stop).and_then(|fired| mended.map(|()| fired));
         let now = self.clock.monotonic();
         let mut state = self.state();
         let failing = state.index.failing();
@@ -124,10 +124,10 @@ impl SharedTimers {
         fired
     }
 
-    /// Fires rounds of due timers until `goal` is reached, and returns how many have fired. After a full disk the
-    /// next round may have only a sixteenth as many timers. Each round without that error doubles the limit, up to
+    /// Fires passes of due timers until `goal` is reached, and returns how many have fired. After a full disk the
+    /// next pass may have only a sixteenth as many timers. Each pass without that error doubles the limit, up to
     /// `TIMERS_MAX`.
-    fn fire_in_rounds(&self, goal: Goal, should_stop: &dyn Fn() -> bool) -> Result<usize> {
+    fn fire_in_passes(&self, goal: Goal, should_stop: &dyn Fn() -> bool) -> Result<usize> {
         let mut fired = 0;
         let mut has_synced = false;
         let mut last_firing = Instant::now();
@@ -137,20 +137,20 @@ impl SharedTimers {
             // written records were read, so the time is taken first.
             let now_ms = self.now_ms();
             self.catch_up()?;
-            let limit = self.state().round_limit.unwrap_or(TIMERS_MAX);
+            let limit = self.state().pass_limit.unwrap_or(TIMERS_MAX);
             let due = self.state().index.begin_firing(now_ms, limit);
             let mut has_more = due.has_more;
             if !due.entries.is_empty() {
-                let mut round = FiringRound::begin(self, now_ms);
-                // The byte limit can leave timers for the next round.
-                let is_complete = round.fire(&due.entries);
-                self.state().round_limit = Some(match &is_complete {
+                let mut pass = FiringPass::begin(self, now_ms);
+                // The byte limit can leave timers for the next pass.
+                let is_complete = pass.fire(&due.entries);
+                self.state().pass_limit = Some(match &is_complete {
                     Err(error) if error.is_full() => due.entries.len().div_ceil(16),
                     _ => TIMERS_MAX.min(2 * limit),
                 });
                 has_more |= !is_complete?;
-                fired += round.fired;
-                round.end()?;
+                fired += pass.fired;
+                pass.end()?;
             }
             // Timers that were set during the call must not prolong it.
             if due.entries.iter().any(|entry| entry.offset < goal.end) {
@@ -213,8 +213,8 @@ impl Attachment for SharedTimers {
     }
 }
 
-/// One round of firing, for the timers that the index has chosen. Writers of their ids wait until it is dropped.
-pub(super) struct FiringRound<'s> {
+/// One pass of firing, for the timers that the index has chosen. Writers of their ids wait until it is dropped.
+pub(super) struct FiringPass<'s> {
     shared: &'s SharedTimers,
     now_ms: i64,
     fired: usize,
@@ -224,13 +224,13 @@ pub(super) struct FiringRound<'s> {
     pub(super) written: Vec<IdHash>,
 }
 
-impl<'s> FiringRound<'s> {
+impl<'s> FiringPass<'s> {
     pub(super) fn begin(shared: &'s SharedTimers, now_ms: i64) -> Self {
         shared.state().committing += 1;
-        FiringRound { shared, now_ms, fired: 0, in_doubt: Vec::new(), written: Vec::new() }
+        FiringPass { shared, now_ms, fired: 0, in_doubt: Vec::new(), written: Vec::new() }
     }
 
-    /// Ends the round, and reads the timers that it has set, so that the index knows when the next one is due.
+    /// Ends the pass, and reads the timers that it has set, so that the index knows when the next one is due.
     pub(super) fn end(self) -> Result<()> {
         let shared = self.shared;
         let has_written = !self.written.is_empty();
@@ -243,12 +243,12 @@ impl<'s> FiringRound<'s> {
     }
 
     /// Reads the records of these timers, and fires them in one transaction for each destination. Returns `false` if
-    /// the byte limit of a round has left some of them out.
+    /// the byte limit of a pass has left some of them out.
     fn fire(&mut self, entries: &[Entry]) -> Result<bool> {
         let mut by_topic: SortedMap<String, Vec<(Entry, Timer)>> = SortedMap::new();
         let mut entries = entries.iter().copied();
         let mut bytes = 0;
-        // Limit a round to a quarter of the free space. A transaction that does not fit is aborted, and its records
+        // Limit a pass to a quarter of the free space. A transaction that does not fit is aborted, and its records
         // would still take the space that the next attempt needs.
         let bytes_max = (self.shared.free_space() / 4).clamp(1, BYTES_MAX);
         while bytes < bytes_max
@@ -352,7 +352,7 @@ impl<'s> FiringRound<'s> {
     }
 }
 
-impl Drop for FiringRound<'_> {
+impl Drop for FiringPass<'_> {
     fn drop(&mut self) {
         self.shared.change(|state| {
             // These timers do not fire again until the index has read to the current end of the log.

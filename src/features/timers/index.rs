@@ -192,7 +192,7 @@ impl Index {
         let Some(until_ms) = self.known_until(now_ms) else {
             return DueTimers { has_held: true, ..DueTimers::default() };
         };
-        // Timers between `until_ms` and now may be due too, and are left for the next round.
+        // Timers between `until_ms` and now may be due too, and are left for the next pass.
         let mut due = DueTimers { has_more: until_ms < now_ms, ..DueTimers::default() };
         for queue in [&self.waiting, &self.retrying] {
             let chosen_before = due.entries.len();

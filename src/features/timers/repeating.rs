@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use super::Timers;
 use super::due::DueTime;
-use super::firing::FiringRound;
+use super::firing::FiringPass;
 use super::queue::{Entry, IdHash};
 use super::repetitions::Repetition;
 use super::shared::{Hold, SharedTimers};
@@ -128,20 +128,20 @@ impl SharedTimers {
         let now_ms = self.now_ms();
         let doubtful = self.take_doubtful(now_ms);
         if !doubtful.is_empty() {
-            let mut round = FiringRound::begin(self, now_ms);
+            let mut pass = FiringPass::begin(self, now_ms);
             for (id, repetition, entry) in doubtful {
                 match self.stored(entry)? {
                     // It fails for another reason, such as a full queue.
                     Stored::Timer(timer) if !repetition.is_too_far(timer.due_ms(), now_ms) => {}
                     Stored::Forgotten => self.state().repetitions.end(id),
                     stored => {
-                        round.written.push(id);
+                        pass.written.push(id);
                         let change = stored.replacement(&repetition, now_ms);
                         self.partition.append([change.record(&self.topic)], None, Acks::Leader)?;
                     }
                 }
             }
-            round.end()?;
+            pass.end()?;
         }
         self.state().repetitions.checked_ms = Some(now_ms);
         Ok(())

@@ -55,8 +55,8 @@ pub(super) struct TimersState {
     pub(super) retry_at: Option<Duration>,
     /// When firing continues after an error that concerns all timers.
     pub(super) resume_at: Duration,
-    /// The limit for the timers of one round. It is small after a full disk, so that a round needs little space.
-    pub(super) round_limit: Option<usize>,
+    /// The limit for the timers of one pass. It is small after a full disk, so that a pass needs little space.
+    pub(super) pass_limit: Option<usize>,
 }
 
 /// How far [`SharedTimers::read_to`] has come.
@@ -287,7 +287,7 @@ impl SharedTimers {
             stored => stored?,
         };
         let stored = stored.filter(|stored| !stored.record().is_erased());
-        // Each read of a compressed batch decompresses it again, so a round must not keep a batch for each timer.
+        // Each read of a compressed batch decompresses it again, so a pass must not keep a batch for each timer.
         stored.map(|stored| Timer::decode(stored.detached())).transpose()
     }
 }

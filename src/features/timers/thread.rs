@@ -51,7 +51,7 @@ impl FiringContext {
             let fire = AssertUnwindSafe(|| shared.fire_on_schedule(&|| self.is_stopping()));
             let next_call = catch_unwind(fire).unwrap_or_else(|_| {
                 shared.state().last_error = Some(ErrorKind::Panicked { work: "fired timers" }.into());
-                // The unwinding has ended the current round of firing, and that has incremented the count of changes.
+                // The unwinding has ended the current pass of firing, and that has incremented the count of changes.
                 // So the wait at the end of the loop would return at once, and the pause is made here, with the new
                 // count.
                 let changes_now = shared.changes();

@@ -11,7 +11,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::Arc;
 
 /// The number of iterations for a passphrase, as recommended for PBKDF2 with SHA-256 by the OWASP in 2023.
-const PASSPHRASE_ROUNDS: NonZeroU32 = NonZeroU32::new(600_000).expect("it is not 0");
+const PASSPHRASE_ITERATIONS: NonZeroU32 = NonZeroU32::new(600_000).expect("it is not 0");
 
 const ID_INFO: &[u8] = b"logstead key id";
 const NAME_INFO: &[u8] = b"logstead subject";
@@ -108,7 +108,7 @@ impl Key {
         let mut secret = Zeroizing::new([0; 32]);
         let algorithm = pbkdf2::PBKDF2_HMAC_SHA256;
         let passphrase = passphrase.as_bytes();
-        pbkdf2::derive(algorithm, PASSPHRASE_ROUNDS, salt, passphrase, &mut *secret);
+        pbkdf2::derive(algorithm, PASSPHRASE_ITERATIONS, salt, passphrase, &mut *secret);
         Key::from_bytes(*secret)
     }
 

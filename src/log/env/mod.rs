@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use super::Log;
-use super::flush::multi_log::{SyncRequest, SyncRounds};
+use super::flush::multi_log::{SyncRequest, SyncWaves};
 use super::flush::unsynced::UnsyncedLogs;
 use super::follower::watcher::Watcher;
 use super::journal::{Journal, JournalOptions, JournalView};
@@ -120,7 +120,7 @@ pub(crate) struct EnvOptions {
 /// Tracks which logs and offset files must be synced, and when.
 #[derive(Debug, Default)]
 pub(crate) struct FlushScheduler {
-    pub(super) rounds: SyncRounds,
+    pub(super) waves: SyncWaves,
     pub(crate) unsynced: UnsyncedLogs,
     max_open_files: usize,
     /// Set if the offset files have to be written soon.
@@ -331,10 +331,10 @@ impl LogEnv {
 
     // ───────── syncs
 
-    /// Syncs the logs of `request` in a shared round, and waits until their records are synced or have failed. Returns
+    /// Syncs the logs of `request` in a shared wave, and waits until their records are synced or have failed. Returns
     /// false if the deadline passed first.
     pub(crate) fn sync_together(&self, request: &Arc<SyncRequest>, deadline: Option<Instant>) -> bool {
-        self.flush.rounds.sync(request, deadline)
+        self.flush.waves.sync(request, deadline)
     }
 
     pub(super) fn max_open_files(&self) -> usize {

@@ -1,8 +1,8 @@
 //! Rounds of syncs for threads that wait for several logs. One thread syncs the logs of all waiters, each log once,
-//! through the journal or in parallel. Threads that arrive meanwhile wait for the next round. So many threads that
+//! through the journal or in parallel. Threads that arrive meanwhile wait for the next wave. So many threads that
 //! write to the same partitions need about as many syncs as one.
 //!
-//! A thread that waits for one log needs no round, because the log lets one thread sync for all
+//! A thread that waits for one log needs no wave, because the log lets one thread sync for all
 //! ([`Log::wait_committed`]).
 
 use std::time::{Duration, Instant};
@@ -15,20 +15,20 @@ use crate::base::types::Offset;
 use crate::log::Log;
 
 #[derive(Debug, Default)]
-pub(crate) struct SyncRounds {
-    queue: Mutex<RoundQueue>,
+pub(crate) struct SyncWaves {
+    queue: Mutex<WaveQueue>,
     moved: Condvar,
 }
 
 #[derive(Debug, Default)]
-struct RoundQueue {
+struct WaveQueue {
     waiting: Vec<Arc<SyncRequest>>,
-    /// Whether a leader is syncing the logs of a round.
+    /// Whether a leader is syncing the logs of a wave.
     is_syncing: bool,
-    /// How many requests the next round can expect: those that were waiting when the last one ended, and those of its
+    /// How many requests the next wave can expect: those that were waiting when the last one ended, and those of its
     /// participants that may return soon.
     expected: usize,
-    /// How long the last round took.
+    /// How long the last wave took.
     took: Duration,
 }
 
@@ -99,7 +99,7 @@ impl SyncTarget {
     fn reach(&self) -> Result<()> {
         // A commit is what a target without `durable` asks for. In a `Disk` topic (`is_on_disk`) it is also a sync.
         if !self.durable || self.log.is_on_disk() {
-            // `commit_alone` bypasses the journal, because the round has already tried the journal, and has counted the
+            // `commit_alone` bypasses the journal, because the wave has already tried the journal, and has counted the
             // syncs that a journal would save.
             self.log.wait_committed_by(self.end, None, |lead| lead.commit_alone())?;
         }
@@ -118,14 +118,14 @@ impl SyncTarget {
     }
 }
 
-impl SyncRounds {
-    /// Waits until all logs of the request are committed or synced as it asks, or until it has failed. If no round is
+impl SyncWaves {
+    /// Waits until all logs of the request are committed or synced as it asks, or until it has failed. If no wave is
     /// running, this thread leads one for all waiters. Returns false if the deadline passed first.
     pub(in crate::log) fn sync(&self, request: &Arc<SyncRequest>, deadline: Option<Instant>) -> bool {
         if request.is_over() {
             return true;
         }
-        // A request needs no round if it has a single log and asks only for a commit, not for a sync regardless of the
+        // A request needs no wave if it has a single log and asks only for a commit, not for a sync regardless of the
         // topic's durability (`durable`). An error is stored in the request, which then counts as over.
         if let [target] = request.targets.as_slice()
             && !target.durable
@@ -142,24 +142,24 @@ impl SyncRounds {
         queue.waiting.push(Arc::clone(request));
         while queue.is_syncing {
             let in_time = self.moved.wait_until(&mut queue, deadline);
-            // The round that has just ended may have included this request, or synced the same records.
+            // The wave that has just ended may have included this request, or synced the same records.
             let is_over = request.is_over();
             if is_over || !in_time {
                 queue.waiting.retain(|other| !Arc::ptr_eq(other, request));
                 return is_over;
             }
         }
-        // Lead the next round. The last round has estimated how many requests will come. Wait for that many, for at
-        // most a fraction of the time that the last round took, and then take all that are queued.
+        // Lead the next wave. The last wave has estimated how many requests will come. Wait for that many, for at
+        // most a fraction of the time that the last wave took, and then take all that are queued.
         queue.is_syncing = true;
         let expected = queue.expected;
-        let last_round = queue.took;
+        let last_wave = queue.took;
         drop(queue);
-        gather(last_round, || self.queue.lock().waiting.len() >= expected);
+        gather(last_wave, || self.queue.lock().waiting.len() >= expected);
         let requests = std::mem::take(&mut self.queue.lock().waiting);
-        let round = SyncRound { rounds: self, leader: request, requests, began: Instant::now() };
-        let sync_errors = Arc::new(sync_all_of(&round.requests));
-        for request in &round.requests {
+        let wave = SyncWave { waves: self, leader: request, requests, began: Instant::now() };
+        let sync_errors = Arc::new(sync_all_of(&wave.requests));
+        for request in &wave.requests {
             // If the request is over already, it keeps its outcome, and `set` fails.
             let _ = request.sync_errors.set(Arc::clone(&sync_errors));
         }
@@ -167,17 +167,17 @@ impl SyncRounds {
     }
 }
 
-/// A round that is being synced. Dropping it lets the next one begin.
-struct SyncRound<'r> {
-    rounds: &'r SyncRounds,
+/// A wave that is being synced. Dropping it lets the next one begin.
+struct SyncWave<'r> {
+    waves: &'r SyncWaves,
     leader: &'r Arc<SyncRequest>,
     requests: Vec<Arc<SyncRequest>>,
     began: Instant,
 }
 
-impl Drop for SyncRound<'_> {
+impl Drop for SyncWave<'_> {
     fn drop(&mut self) {
-        // Estimate how many threads of this round will soon make another request, so that the next leader can wait for
+        // Estimate how many threads of this wave will soon make another request, so that the next leader can wait for
         // them. A request with `durable` targets is not counted: it comes from a sync of the whole store, or from a
         // transaction, whose thread has something else to sync first.
         let may_come_again = self
@@ -185,7 +185,7 @@ impl Drop for SyncRound<'_> {
             .iter()
             .filter(|request| !request.targets.iter().any(|target| target.durable))
             .count();
-        let mut queue = self.rounds.queue.lock();
+        let mut queue = self.waves.queue.lock();
         queue.is_syncing = false;
         queue.expected = may_come_again + queue.waiting.len();
         queue.took = self.began.elapsed();
@@ -194,19 +194,19 @@ impl Drop for SyncRound<'_> {
             request.sync_errors.get().is_none() && !Arc::ptr_eq(request, self.leader)
         };
         queue.waiting.extend(self.requests.iter().filter(is_unfinished).cloned());
-        self.rounds.moved.notify_all();
+        self.waves.moved.notify_all();
     }
 }
 
 /// Syncs the logs of these requests, each log once: with one frame of the journal as far as possible, and the remaining
 /// logs in their own files, in parallel.
-fn sync_all_of(round: &[Arc<SyncRequest>]) -> SyncErrors {
+fn sync_all_of(wave: &[Arc<SyncRequest>]) -> SyncErrors {
     // A closure, so that the second call leaves out the targets that the journal has reached in between.
     let unreached_targets =
-        || round.iter().flat_map(|request| &request.targets).filter(|target| !target.is_reached());
+        || wave.iter().flat_map(|request| &request.targets).filter(|target| !target.is_reached());
     let mut logs = Vec::from_iter(unreached_targets().map(|target| Arc::clone(&target.log)));
     // One request names each log once.
-    if round.len() > 1 {
+    if wave.len() > 1 {
         sort_by_key(&mut logs, |log| log.instance());
         logs.dedup_by_key(|log| log.instance());
     }
@@ -231,12 +231,12 @@ fn sync_all_of(round: &[Arc<SyncRequest>]) -> SyncErrors {
 }
 
 #[cfg(test)]
-impl SyncRounds {
+impl SyncWaves {
     pub(in crate::log) fn is_syncing(&self) -> bool {
         self.queue.lock().is_syncing
     }
 
-    /// Returns how many threads wait for the next round.
+    /// Returns how many threads wait for the next wave.
     pub(in crate::log) fn waiting(&self) -> usize {
         self.queue.lock().waiting.len()
     }

@@ -46,7 +46,7 @@ const UNREPORTED_INTERVAL: Duration = Duration::from_secs(1);
 /// How long many logs stay watched without a reader that waits or takes reports.
 const QUIET_TIME: Duration = Duration::from_secs(10);
 
-/// With up to this many logs, all are checked in each round. With more, only this many of the quiet ones are.
+/// With up to this many logs, all are checked in each pass. With more, only this many of the quiet ones are.
 const CHECKED_MAX: usize = 32;
 
 /// Shared by the logs of a read-only store and the readers that wait for them.

@@ -1084,18 +1084,18 @@ fn one_thread_syncs_for_all_who_wait_for_several_logs() {
     let lead = log.try_lead().unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| wait(write()));
-        while !env.flush.rounds.is_syncing() {
+        while !env.flush.waves.is_syncing() {
             std::thread::yield_now();
         }
         for count in 1..=5 {
             scope.spawn(|| wait(write()));
-            while env.flush.rounds.waiting() < count {
+            while env.flush.waves.waiting() < count {
                 std::thread::yield_now();
             }
         }
         let request = write();
         assert!(!env.sync_together(&request, Some(std::time::Instant::now())), "the time was up");
-        assert_eq!(env.flush.rounds.waiting(), 5);
+        assert_eq!(env.flush.waves.waiting(), 5);
         drop(lead);
     });
     assert_eq!((log.high_watermark(), LogStats::of(&log).syncs.count()), (7, 1));

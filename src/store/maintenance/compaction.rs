@@ -1,7 +1,7 @@
 //! Runs the compactions that the checks of partitions have queued, and limits their memory and speed.
 //!
 //! Invariants:
-//! - The queue is served in rounds. A round has the logs that were queued when it began, and takes the most urgent
+//! - The queue is served in sweeps. A sweep has the logs that were queued when it began, and takes the most urgent
 //!   first. So a log waits for at most two compactions of each other one.
 //! - A store compacts one log at a time. The memory is released when the compaction ends.
 //! - If the compaction of a log fails, others continue. A damaged log is not compacted again until it is
@@ -60,8 +60,8 @@ pub(super) enum Compacted {
 /// A log whose compaction is due.
 struct Queued {
     urgency: f64,
-    /// False if the log was queued after the current round began.
-    is_in_round: bool,
+    /// False if the log was queued after the current sweep began.
+    is_in_sweep: bool,
     log: Weak<Log>,
 }
 
@@ -127,7 +127,7 @@ impl Store {
     /// transaction. If that setting has its default, logstead removes its own commit markers without this wait. Markers
     /// alone start no compaction.
     ///
-    /// Background compactions take one partition at a time, in rounds. A round has those that are due when it begins:
+    /// Background compactions take one partition at a time, in sweeps. A sweep has those that are due when it begins:
     /// first the overdue ones, and then the others by their share of new bytes. An interrupted compaction continues in
     /// the next run of the program. To make progress, a run must last long enough to compact one segment. That time
     /// includes the one second for which `Store::close` lets a compaction go on.
@@ -271,8 +271,8 @@ impl CompactionScheduler {
             // The dirty ratio is at most 1, so adding 1 puts an overdue log before all others.
             let urgency = cleanable.ratio() + f64::from(is_overdue);
             let mut queue = self.queue.lock();
-            let is_in_round = queue.get(&log.key()).is_some_and(|queued| queued.is_in_round);
-            queue.insert(log.key(), Queued { urgency, is_in_round, log: Arc::downgrade(log) });
+            let is_in_sweep = queue.get(&log.key()).is_some_and(|queued| queued.is_in_sweep);
+            queue.insert(log.key(), Queued { urgency, is_in_sweep, log: Arc::downgrade(log) });
             drop(queue);
             self.env.cleaner.wake_compaction.wake_always();
         }
@@ -295,7 +295,7 @@ impl CompactionScheduler {
         if self.queue.lock().is_empty() { Duration::MAX } else { Duration::ZERO }
     }
 
-    /// Compacts the log of this round that needs it most. `stop` cancels the compaction without leaving it half done.
+    /// Compacts the log of this sweep that needs it most. `stop` cancels the compaction without leaving it half done.
     pub(super) fn run_slice(&self, stop: &(dyn Fn() -> bool + Sync)) -> Result<()> {
         if callback::is_inside() {
             return Ok(());
@@ -342,14 +342,14 @@ impl CompactionScheduler {
 
     fn take_most_urgent(&self) -> Option<Arc<Log>> {
         let mut queue = self.queue.lock();
-        if !queue.values().any(|queued| queued.is_in_round) {
+        if !queue.values().any(|queued| queued.is_in_sweep) {
             for queued in queue.values_mut() {
-                queued.is_in_round = true;
+                queued.is_in_sweep = true;
             }
         }
-        let round = queue.iter().filter(|(_, queued)| queued.is_in_round);
+        let sweep = queue.iter().filter(|(_, queued)| queued.is_in_sweep);
         // The comparison is reversed, so this finds the first of the most urgent logs.
-        let (key, _) = round.min_by(|(_, one), (_, other)| other.urgency.total_cmp(&one.urgency))?;
+        let (key, _) = sweep.min_by(|(_, one), (_, other)| other.urgency.total_cmp(&one.urgency))?;
         let key = key.clone();
         queue.remove(&key)?.log.upgrade()
     }

@@ -517,7 +517,7 @@ impl Schedule {
 
     /// The partitions for which it is not known yet where reading begins.
     pub(super) fn unread(&self) -> Vec<TopicPartition> {
-        // The reader asks in each round, and mostly there are none. So only the result is put in order.
+        // The reader asks in each pass, and mostly there are none. So only the result is put in order.
         let unread = self.partitions.values().filter(|progress| progress.position.is_none());
         let mut names = Vec::from_iter(unread.map(|progress| progress.name.clone()));
         crate::base::sorted::sort(&mut names);

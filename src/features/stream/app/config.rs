@@ -66,8 +66,8 @@ impl AppConfig {
     /// The number of threads, at least 1. More threads than partitions are of no use. The results are the same
     /// with any number. Default 1.
     ///
-    /// With several threads, records are begun in rounds of up to 200 for each thread, and `RunningApp::stop` finishes
-    /// the current round. These tasks run on one thread at a time, while the steps before and after a repartition can
+    /// With several threads, records are begun in cycles of up to 200 for each thread, and `RunningApp::stop` finishes
+    /// the current cycle. These tasks run on one thread at a time, while the steps before and after a repartition can
     /// use the other threads:
     ///
     /// - tasks that send records to each other in a circle, as those of `join_foreign` do

@@ -302,13 +302,13 @@ impl AppContext {
             |topics: &[TopicId]| self.wait_for(Goal { ends: self.ends(topics)?, called_ms }, deadline);
         let mut inputs = self.stored_inputs();
         let Some(mut looped_records) = reach(&inputs)? else { return Ok(false) };
-        // Results can be further input. Each round takes them through one more of the topics that the application both
-        // writes and reads. In a loop they can pass a topic again, so the rounds begin anew while it gets records.
+        // Results can be further input. Each pass takes them through one more of the topics that the application both
+        // writes and reads. In a loop they can pass a topic again, so the passes begin anew while it gets records.
         inputs.retain(|id| self.topology.sinks(*id).next().is_some());
-        let mut rounds_left = inputs.len();
-        while rounds_left > 0 {
+        let mut passes_left = inputs.len();
+        while passes_left > 0 {
             let Some(looped_now) = reach(&inputs)? else { return Ok(false) };
-            rounds_left = if looped_now == looped_records { rounds_left - 1 } else { inputs.len() };
+            passes_left = if looped_now == looped_records { passes_left - 1 } else { inputs.len() };
             looped_records = looped_now;
         }
         Ok(true)

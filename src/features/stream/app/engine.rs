@@ -1,6 +1,6 @@
 //! Passes input records through the tasks, and their results to the store.
 //!
-//! Records are processed in rounds. After a round and [`Engine::release`], no message is in flight, so the positions of
+//! Records are processed in cycles. After a cycle and [`Engine::release`], no message is in flight, so the positions of
 //! the inputs are consistent with the states of all tasks, and both can be committed.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -32,15 +32,15 @@ const DEAD_LETTER_WORKER: usize = 0;
 
 /// The time slice for which records are processed before the application checks its timers and whether a commit is due.
 const SLICE: Duration = Duration::from_millis(50);
-/// The limits of one time slice or round: the number of records, and the bytes of their values.
+/// The limits of one time slice or cycle: the number of records, and the bytes of their values.
 const RECORDS_MAX: usize = 8_192;
 const BYTES_MAX: usize = 8 << 20;
 /// The memory of the changed rows at which an application with a state store of its own commits. Such a store names no
 /// size, so this is about what the 250,000 rows of an early commit take if they are small.
 const OWN_STORE_CHANGED_BYTES_MAX: usize = 32 << 20;
-/// The smallest round has this many records for each thread, so that slow functions still run at the same time.
+/// The smallest cycle has this many records for each thread, so that slow functions still run at the same time.
 const RECORDS_PER_THREAD: usize = 4;
-/// The largest round has this many records for each thread. A round cannot be interrupted, so this limits the work
+/// The largest cycle has this many records for each thread. A cycle cannot be interrupted, so this limits the work
 /// after a request to stop.
 const RECORDS_PER_THREAD_MAX: usize = 200;
 
@@ -54,10 +54,10 @@ pub(super) struct Engine<'a> {
     /// The memory of the rows that have changed since the last commit, and the size at which a commit is needed.
     changed_bytes: Arc<ChangedBytes>,
     changed_bytes_max: usize,
-    /// The input records of this round. [`Order`] and [`Failure`] refer to them by index.
+    /// The input records of this cycle. [`Order`] and [`Failure`] refer to them by index.
     origins: Vec<Origin>,
-    /// How many records the next round takes. It adapts to the duration of the last round.
-    round_size: usize,
+    /// How many records the next cycle takes. It adapts to the duration of the last cycle.
+    cycle_size: usize,
     results: Messages,
     failures: Vec<Failure>,
     /// Whether a task asks for a [`release`](Engine::release).
@@ -78,7 +78,7 @@ impl<'a> Engine<'a> {
     ) -> Self {
         let changed_bytes_max = match context.config.storage.unwritten_bytes() {
             _ if context.config.open_state.is_some() => OWN_STORE_CHANGED_BYTES_MAX,
-            // A round can take `BYTES_MAX` anyway, so a lower limit would only cost syncs.
+            // A cycle can take `BYTES_MAX` anyway, so a lower limit would only cost syncs.
             Some(bytes) => bytes.max(BYTES_MAX),
             // The tables are in memory themselves, and their changed rows take about as much again.
             None => usize::MAX,
@@ -92,7 +92,7 @@ impl<'a> Engine<'a> {
             changed_bytes: Arc::clone(changed_bytes),
             changed_bytes_max,
             origins: Vec::new(),
-            round_size: 0,
+            cycle_size: 0,
             results: Messages::default(),
             failures: Vec::new(),
             is_full: false,
@@ -154,15 +154,15 @@ impl<'a> Engine<'a> {
         for unit in &mut self.units {
             unit.act(self.routes, fire);
         }
-        self.finish_round()
+        self.finish_cycle()
     }
 
-    /// Processes what the tasks have sent outside of a round.
+    /// Processes what the tasks have sent outside of a cycle.
     pub(super) fn process_pending(&mut self) -> Result<()> {
         for unit in &mut self.units {
             unit.act(self.routes, |_| Ok(()));
         }
-        self.finish_round()
+        self.finish_cycle()
     }
 
     /// Flushes the partial counts, which `count_by` adds up in the memory of each task, to their tables, and processes
@@ -174,7 +174,7 @@ impl<'a> Engine<'a> {
             for unit in &mut self.units {
                 unit.act(self.routes, |task| topology.release(task));
             }
-            self.finish_round()?;
+            self.finish_cycle()?;
         }
         // Tell each task that no message is in flight any more, so that it can drop what it has kept for such messages.
         for unit_task in self.units.iter_mut().flat_map(|unit| &mut unit.tasks) {
@@ -190,7 +190,7 @@ impl<'a> Engine<'a> {
     }
 
     /// Processes records for about one time slice. Returns `false` if there were none. With several threads this is one
-    /// round, whose size adapts so that it takes about that long.
+    /// cycle, whose size adapts so that it takes about that long.
     pub(super) fn work(&mut self, inputs: &mut Inputs<'_>) -> Result<bool> {
         let context = self.context;
         let start = context.clock.monotonic();
@@ -198,10 +198,10 @@ impl<'a> Engine<'a> {
         let elapsed = || context.clock.monotonic().saturating_sub(start);
         let threads = self.threads();
         if threads == 1 {
-            // With one record in each round, the application can commit or stop after any record.
+            // With one record in each cycle, the application can commit or stop after any record.
             let slice = SLICE.min(context.config.get_commit_interval());
             for processed in 0..RECORDS_MAX {
-                if self.round(inputs, 1)? == 0 {
+                if self.cycle(inputs, 1)? == 0 {
                     return Ok(processed > 0);
                 }
                 if context.is_stopping() || elapsed() >= slice || self.needs_commit() {
@@ -210,17 +210,17 @@ impl<'a> Engine<'a> {
             }
             return Ok(true);
         }
-        let size = self.round_size.max(threads * RECORDS_PER_THREAD);
-        let taken = self.round(inputs, size)?;
+        let size = self.cycle_size.max(threads * RECORDS_PER_THREAD);
+        let taken = self.cycle(inputs, size)?;
         if taken > 0 {
             // The store's clock can be a `ManualClock` that stands still, so the real time counts too.
             let took = elapsed().max(real_start.elapsed());
-            // The next round takes as many records as fit into a slice at this speed. It at most doubles, and is halved
-            // at least if this round has made a commit necessary.
+            // The next cycle takes as many records as fit into a slice at this speed. It at most doubles, and is halved
+            // at least if this cycle has made a commit necessary.
             let records_per_slice = SLICE.as_nanos() * taken as u128 / took.as_nanos().max(1);
             let growth_limit = if self.needs_commit() { taken / 2 } else { 2 * taken };
             let size_max = growth_limit.min(threads * RECORDS_PER_THREAD_MAX).min(RECORDS_MAX);
-            self.round_size = usize::try_from(records_per_slice).unwrap_or(usize::MAX).min(size_max);
+            self.cycle_size = usize::try_from(records_per_slice).unwrap_or(usize::MAX).min(size_max);
         }
         Ok(taken > 0)
     }
@@ -230,7 +230,7 @@ impl<'a> Engine<'a> {
     ///
     /// A record that moves rows between tasks, or that needs the processors or the stream time of another task, is a
     /// barrier: the records before it are finished first.
-    fn round(&mut self, inputs: &mut Inputs<'_>, size: usize) -> Result<usize> {
+    fn cycle(&mut self, inputs: &mut Inputs<'_>, size: usize) -> Result<usize> {
         let mut bytes = 0;
         // The records of this call that were finished at a barrier. The unfinished ones are in `origins`.
         let mut finished = 0;
@@ -266,9 +266,9 @@ impl<'a> Engine<'a> {
             if input > 0 && is_barrier {
                 // The records before this one may still change these rows and clocks.
                 let origin = self.origins.pop();
-                self.finish_round()?;
+                self.finish_cycle()?;
                 self.origins.extend(origin);
-                // `finish_round` has cleared `origins`, so this record now has the index 0.
+                // `finish_cycle` has cleared `origins`, so this record now has the index 0.
                 finished += input;
                 input = 0;
             }
@@ -283,25 +283,25 @@ impl<'a> Engine<'a> {
             let message = Message { partition, order: &Order::of_input(input as u32), ..message };
             // A record that needs another task runs alone. Its own task borrows the stream times and the processors of
             // the other one before the record runs, and the same two calls undo that afterwards. Any other record is
-            // queued in the inbox of its unit, or is processed at once if the round has only one record.
+            // queued in the inbox of its unit, or is processed at once if the cycle has only one record.
             if route.needs_other_task() {
                 self.set_former_times(&message, &route.closed_in);
                 self.swap_processors(&message, route.processors_in);
                 self.units[unit].run_alone(self.routes, &message);
                 self.swap_processors(&message, route.processors_in);
                 self.set_former_times(&message, &[]);
-                self.finish_round()?;
+                self.finish_cycle()?;
                 finished += 1;
             } else if size > 1 {
                 self.units[unit].inbox.push(&message);
             } else if !self.units[unit].run_alone(self.routes, &message) {
-                // The record has left nothing for `finish_round` to do.
+                // The record has left nothing for `finish_cycle` to do.
                 self.origins.clear();
                 return Ok(1);
             }
         }
         let taken = finished + self.origins.len();
-        self.finish_round()?;
+        self.finish_cycle()?;
         if self.is_full {
             self.release()?;
         }
@@ -372,7 +372,7 @@ impl<'a> Engine<'a> {
 
     /// Processes the queued messages, sends the results to the outbox, and applies the error policy to the failures.
     /// Returns the error of the first fatal one.
-    fn finish_round(&mut self) -> Result<()> {
+    fn finish_cycle(&mut self) -> Result<()> {
         // The units of a stage can run at the same time, and send messages only to later stages.
         for stage in &self.routes.stages {
             self.run_stage(stage);
@@ -480,7 +480,7 @@ impl<'a> Engine<'a> {
         Err(fault.into_error(plan.name(), Some(place), self.context.is_encrypted))
     }
 
-    /// Sends the results of the round to the outbox, in the order of their input records. Those of failed records are
+    /// Sends the results of the cycle to the outbox, in the order of their input records. Those of failed records are
     /// dropped. A result that its topic refuses becomes a failure.
     fn send_results(&mut self) -> Result<()> {
         let plan = self.routes.plan;

@@ -22,7 +22,7 @@ impl<'a> Routes<'a> {
     /// together, with one task for each partition. A unit is a set of tasks that one thread runs at a time. The units
     /// of a stage can run in parallel, and send only to later stages.
     ///
-    /// Each task is a unit of its own, but tasks share one if they send to each other in a cycle, share their stream
+    /// Each task is a unit of its own, but tasks share one if they send to each other in a loop, share their stream
     /// time, or roll a record back together. With one thread, all tasks share one unit. `skips` says whether the
     /// application rolls back and skips a record that fails.
     pub(super) fn new(plan: &'a Plan, threads: usize, skips: bool) -> Self {
@@ -33,20 +33,19 @@ impl<'a> Routes<'a> {
         let mut stages = vec![Vec::new(); count];
         let mut unit_sizes: Vec<usize> = Vec::new();
         for (index, part) in plan.parts.iter().enumerate() {
-            // A part runs after all parts that reach it from outside of its cycle.
+            // A part runs after all parts that reach it from outside of its loop.
             let stage = (0..count).filter(|other| reaches[*other][index] && !reaches[index][*other]).count();
-            // An earlier part in the same cycle, whose unit this part joins.
-            let earlier_in_cycle = (0..index).find(|other| reaches[*other][index] && reaches[index][*other]);
-            let mut cycle_unit =
-                earlier_in_cycle.and_then(|other| slots[other].first()).map(|(unit, _)| *unit);
-            // Outside of a cycle, each task gets a new unit.
+            // An earlier part in the same loop, whose unit this part joins.
+            let earlier_in_loop = (0..index).find(|other| reaches[*other][index] && reaches[index][*other]);
+            let mut loop_unit = earlier_in_loop.and_then(|other| slots[other].first()).map(|(unit, _)| *unit);
+            // Outside of a loop, each task gets a new unit.
             let mut next_slot = |_| {
-                let unit = cycle_unit.unwrap_or_else(|| {
+                let unit = loop_unit.unwrap_or_else(|| {
                     stages[stage].push(unit_sizes.len());
                     unit_sizes.push(0);
                     unit_sizes.len() - 1
                 });
-                cycle_unit = reaches[index][index].then_some(unit);
+                loop_unit = reaches[index][index].then_some(unit);
                 unit_sizes[unit] += 1;
                 (unit, unit_sizes[unit] - 1)
             };
@@ -83,8 +82,8 @@ impl<'a> Routes<'a> {
 /// Returns a matrix in which `[from][to]` says whether records get from one part of the topology to another, directly
 /// or through others. A part is a set of steps that run together, with one task for each partition.
 ///
-/// The caller puts all tasks of a cycle into one unit, which one thread runs at a time. So parts whose tasks must share
-/// a unit are entered as a cycle. `skips` says whether the application rolls back and skips a record that fails.
+/// The caller puts all tasks of a loop into one unit, which one thread runs at a time. So parts whose tasks must share
+/// a unit are entered as a loop. `skips` says whether the application rolls back and skips a record that fails.
 fn reachability(plan: &Plan, threads: usize, skips: bool) -> Vec<Vec<bool>> {
     let count = plan.parts.len();
     // With one thread, all tasks share a unit.

@@ -160,13 +160,13 @@ impl Unit {
         self.own.clear();
     }
 
-    /// Processes the only input record of a round without copying it to `inbox`, and then the messages that it causes
+    /// Processes the only input record of a cycle without copying it to `inbox`, and then the messages that it causes
     /// for the tasks of this unit (`own`). Returns whether the engine has anything to collect: a count of records that
     /// came too late, a request to flush buffered results (`is_full`), results, messages for other units, or failures.
     #[inline]
     pub(super) fn run_alone(&mut self, routes: &Routes<'_>, message: &Message<'_>) -> bool {
         let (slot, outcome) = process(&mut self.tasks, routes, message);
-        // The record has the index 0 in its round.
+        // The record has the index 0 in its cycle.
         self.input = 0;
         self.order.clear();
         self.order.extend(Order::of_input(0));

@@ -41,9 +41,9 @@ const TOMBSTONES_BYTES: u64 = 64 * 1024;
 /// batch, and its own batch can be as large.
 const OLDEST_JOB_TIMES: u64 = 3;
 
-/// A sender frees space at most this often before it is refused. Beside a topic that keeps turning over, each round
-/// frees something, and the rounds would never end.
-const FREEING_ROUNDS_MAX: usize = 32;
+/// A sender frees space at most this often before it is refused. Beside a topic that keeps turning over, each pass
+/// frees something, and the passes would never end.
+const FREEING_PASSES_MAX: usize = 32;
 
 /// The bytes that senders have claimed in a log, are waiting for, or were refused.
 #[derive(Debug, Default)]
@@ -544,10 +544,10 @@ impl Space<'_> {
                 trim();
             }
         }
-        // Free space in the whole store until the bytes fit, or until no thread frees anything during a round.
+        // Free space in the whole store until the bytes fit, or until no thread frees anything during a pass.
         let quota = &env.space.quota;
         let mut was_futile = false;
-        for _ in 0..FREEING_ROUNDS_MAX {
+        for _ in 0..FREEING_PASSES_MAX {
             let removals_before = quota.removals();
             let added_before = quota.added();
             if is_enough() {
@@ -565,8 +565,8 @@ impl Space<'_> {
                 may_fit
             };
             let is_futile = !is_worth_a_retry && quota.removals() == removals_before;
-            // New records can replace rows, which only the next round can remove. A steady writer always has some, so
-            // they justify one round.
+            // New records can replace rows, which only the next pass can remove. A steady writer always has some, so
+            // they justify one pass.
             if is_futile && (was_futile || quota.added() == added_before) {
                 return;
             }

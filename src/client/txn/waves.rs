@@ -1,8 +1,8 @@
-//! Group commit of transactions, in rounds. The first thread of a round leads it: it syncs the partitions of all
-//! transactions of the round ([`LogEnv::sync_together`]), and then decides them with one write and one sync. Meanwhile
-//! the next round syncs its partitions. The other threads of a round are woken only once, when they have their outcome.
+//! Group commit of transactions, in waves. The first thread of a wave leads it: it syncs the partitions of all
+//! transactions of the wave ([`LogEnv::sync_together`]), and then decides them with one write and one sync. Meanwhile
+//! the next wave syncs its partitions. The other threads of a wave are woken only once, when they have their outcome.
 //!
-//! If the journal can take all records of the round, they and the decisions need only one frame.
+//! If the journal can take all records of the wave, they and the decisions need only one frame.
 //!
 //! The system may write back a page at any time, so `PrepareCommit` must not be in its file before that frame is
 //! durable. It gets a placeholder of zeros, which is overwritten after the sync. Other threads can append after the
@@ -12,8 +12,8 @@
 //! Invariants:
 //! - A decision is written after everything that the transaction has written is durable, whatever the durability of
 //!   its topics. Markers are written after the decision is synced.
-//! - Each transaction of a round gets an outcome, even if the leader panics.
-//! - From the first decision of a round until its markers are written, `decisions` is locked for reading. So a thread
+//! - Each transaction of a wave gets an outcome, even if the leader panics.
+//! - From the first decision of a wave until its markers are written, `decisions` is locked for reading. So a thread
 //!   that locks it for writing finds each transaction either undecided or with all its markers.
 
 use std::collections::HashMap;
@@ -32,17 +32,17 @@ use crate::log::{Log, LogEnv, Markers, SyncRequest, publish_commits};
 const UNKNOWN_END: Offset = Offset::MAX;
 
 #[derive(Default)]
-pub(super) struct CommitRounds {
+pub(super) struct CommitWaves {
     queue: Mutex<CommitQueue>,
-    /// The leader of the next round waits here.
+    /// The leader of the next wave waits here.
     synced: Condvar,
 }
 
 #[derive(Default)]
 struct CommitQueue {
-    /// The transactions of the next round.
+    /// The transactions of the next wave.
     waiting: Vec<Arc<Commit>>,
-    /// Whether a leader is syncing the partitions of its round.
+    /// Whether a leader is syncing the partitions of its wave.
     is_syncing: bool,
 }
 
@@ -55,26 +55,26 @@ struct Commit {
     ended: Condvar,
 }
 
-/// How far the leader of a round has come. It determines the cleanup after a panic.
-enum RoundProgress {
-    /// The partitions are being synced, and the next round waits.
+/// How far the leader of a wave has come. It determines the cleanup after a panic.
+enum WaveProgress {
+    /// The partitions are being synced, and the next wave waits.
     Syncing,
     /// The partitions are synced, and no decision is written yet.
     Synced,
-    /// The decisions are being written to the journal and to this log, and the next round still waits.
+    /// The decisions are being written to the journal and to this log, and the next wave still waits.
     InJournal(Arc<Log>),
-    /// Decisions may have been written to this log, and the next round has been started.
+    /// Decisions may have been written to this log, and the next wave has been started.
     Deciding(Arc<Log>),
 }
 
-impl CommitRounds {
-    /// Adds transactions to the next round. If they are its first, the caller becomes the leader: this waits until the
-    /// previous round has synced its partitions, and returns all transactions of the round. Returns `None` if another
+impl CommitWaves {
+    /// Adds transactions to the next wave. If they are its first, the caller becomes the leader: this waits until the
+    /// previous wave has synced its partitions, and returns all transactions of the wave. Returns `None` if another
     /// thread leads it.
     fn join(&self, commits: &[Arc<Commit>]) -> Option<Vec<Arc<Commit>>> {
         let mut queue = self.queue.lock();
         queue.waiting.extend_from_slice(commits);
-        // If other transactions were waiting already, their thread leads the round.
+        // If other transactions were waiting already, their thread leads the wave.
         if commits.is_empty() || queue.waiting.len() > commits.len() {
             return None;
         }
@@ -85,7 +85,7 @@ impl CommitRounds {
         Some(std::mem::take(&mut queue.waiting))
     }
 
-    fn start_next_round(&self) {
+    fn start_next_wave(&self) {
         self.queue.lock().is_syncing = false;
         self.synced.notify_all();
     }
@@ -96,14 +96,14 @@ impl Coordinator {
     /// [`ErrorKind::TransactionInDoubt`].
     pub(crate) fn commit(&self, slot: &Arc<TxnSlot>) -> Result<()> {
         let Some(commit) = Commit::of(slot) else { return Ok(()) };
-        self.join_round(std::slice::from_ref(&commit));
+        self.join_wave(std::slice::from_ref(&commit));
         commit.wait()
     }
 
-    /// Commits several transactions in one round, each like [`Coordinator::commit`].
+    /// Commits several transactions in one wave, each like [`Coordinator::commit`].
     pub(super) fn commit_all(&self, slots: &[Arc<TxnSlot>]) -> Vec<Result<()>> {
         let commits: Vec<_> = slots.iter().map(Commit::of).collect();
-        self.join_round(&commits.iter().flatten().cloned().collect::<Vec<_>>());
+        self.join_wave(&commits.iter().flatten().cloned().collect::<Vec<_>>());
         let wait = |commit: Option<Arc<Commit>>| match commit {
             Some(commit) => commit.wait(),
             // The transaction was empty.
@@ -112,25 +112,25 @@ impl Coordinator {
         commits.into_iter().map(wait).collect()
     }
 
-    /// Adds transactions to the next round, and leads that round if they are its first.
-    fn join_round(&self, commits: &[Arc<Commit>]) {
-        if let Some(round) = self.rounds.join(commits) {
-            let mut progress = RoundProgress::Syncing;
-            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| self.lead(&round, &mut progress))) {
-                self.end_after_panic(&round, progress);
+    /// Adds transactions to the next wave, and leads that wave if they are its first.
+    fn join_wave(&self, commits: &[Arc<Commit>]) {
+        if let Some(wave) = self.waves.join(commits) {
+            let mut progress = WaveProgress::Syncing;
+            if let Err(panic) = catch_unwind(AssertUnwindSafe(|| self.lead(&wave, &mut progress))) {
+                self.end_after_panic(&wave, progress);
                 resume_unwind(panic);
             }
         }
     }
 
-    /// Commits a round: with one frame of the journal if possible, and otherwise by syncing its partitions and then
+    /// Commits a wave: with one frame of the journal if possible, and otherwise by syncing its partitions and then
     /// deciding. Every transaction gets its outcome. A partition that cannot be synced fails only the transactions that
     /// have written to it.
-    fn lead(&self, round: &[Arc<Commit>], progress: &mut RoundProgress) {
-        let mut logs: Vec<Arc<Log>> = round.iter().flat_map(|commit| &commit.logs).cloned().collect();
+    fn lead(&self, wave: &[Arc<Commit>], progress: &mut WaveProgress) {
+        let mut logs: Vec<Arc<Log>> = wave.iter().flat_map(|commit| &commit.logs).cloned().collect();
         sort_by_key(&mut logs, |log| log.instance());
         logs.dedup_by_key(|log| log.instance());
-        if self.env.journal.takes_frames() && self.decide_in_journal(round, &logs, progress).is_some() {
+        if self.env.journal.takes_frames() && self.decide_in_journal(wave, &logs, progress).is_some() {
             return;
         }
         // Account for the separate sync of the decisions, which a journal would save.
@@ -138,11 +138,11 @@ impl Coordinator {
         let sync_request = SyncRequest::durable(logs);
         // Sync the partitions, without a deadline. The outcome of each log is stored in `sync_request`.
         self.env.sync_together(&sync_request, None);
-        *progress = RoundProgress::Synced;
-        // The next round can sync its partitions while this one decides.
-        self.rounds.start_next_round();
-        let mut synced = Vec::with_capacity(round.len());
-        for commit in round {
+        *progress = WaveProgress::Synced;
+        // The next wave can sync its partitions while this one decides.
+        self.waves.start_next_wave();
+        let mut synced = Vec::with_capacity(wave.len());
+        for commit in wave {
             match commit.logs.iter().find_map(|log| sync_request.failure_of(log)) {
                 Some(error) => commit.fail(error.clone()),
                 None => synced.push(commit),
@@ -153,24 +153,24 @@ impl Coordinator {
         }
     }
 
-    /// After a panic of the leader, gives an outcome to the transactions of the round that have none, so that their
+    /// After a panic of the leader, gives an outcome to the transactions of the wave that have none, so that their
     /// threads do not wait forever. They fail if the panic came before the write of the decisions began, and are in
     /// doubt if it came later.
     #[cold]
-    fn end_after_panic(&self, round: &[Arc<Commit>], progress: RoundProgress) {
+    fn end_after_panic(&self, wave: &[Arc<Commit>], progress: WaveProgress) {
         let error: Error = ErrorKind::Panicked { work: "committed transactions" }.into();
-        let without_outcome = round.iter().filter(|commit| commit.outcome.lock().is_none());
-        // In these phases the next round still waits for this one.
-        if matches!(progress, RoundProgress::Syncing | RoundProgress::InJournal(_)) {
-            self.rounds.start_next_round();
+        let without_outcome = wave.iter().filter(|commit| commit.outcome.lock().is_none());
+        // In these phases the next wave still waits for this one.
+        if matches!(progress, WaveProgress::Syncing | WaveProgress::InJournal(_)) {
+            self.waves.start_next_wave();
         }
         match progress {
-            RoundProgress::Syncing | RoundProgress::Synced => {
+            WaveProgress::Syncing | WaveProgress::Synced => {
                 for commit in without_outcome {
                     commit.fail(error.clone());
                 }
             }
-            RoundProgress::InJournal(state_log) | RoundProgress::Deciding(state_log) => {
+            WaveProgress::InJournal(state_log) | WaveProgress::Deciding(state_log) => {
                 // The next recovery of this log finds out which decisions it has.
                 let error = state_log.poison(&error);
                 for commit in without_outcome {
@@ -180,28 +180,28 @@ impl Coordinator {
         }
     }
 
-    /// Commits the whole round with one frame of the journal, which holds the records and the decisions. If that frame
+    /// Commits the whole wave with one frame of the journal, which holds the records and the decisions. If that frame
     /// fails, the transactions are in doubt. Returns `None`, and has decided nothing, if the journal cannot take the
-    /// round.
+    /// wave.
     fn decide_in_journal(
         &self,
-        round: &[Arc<Commit>],
+        wave: &[Arc<Commit>],
         logs: &[Arc<Log>],
-        progress: &mut RoundProgress,
+        progress: &mut WaveProgress,
     ) -> Option<()> {
         let state_log = self.states.log().ok()?;
-        let commits = Vec::from_iter(round);
+        let commits = Vec::from_iter(wave);
         // Keeps `hold_decisions` waiting until the markers are written.
         let _deciding = self.decisions.read();
         let mut batches = self.states.seal(&self.decisions_of(&commits)).ok()?;
         // `progress` tells `end_after_panic` whether decisions may have been written.
-        *progress = RoundProgress::InJournal(Arc::clone(&state_log));
+        *progress = WaveProgress::InJournal(Arc::clone(&state_log));
         let Some(decided) = self.env.commit_in_journal_with(logs, &state_log, &mut batches) else {
-            *progress = RoundProgress::Syncing;
+            *progress = WaveProgress::Syncing;
             return None;
         };
-        *progress = RoundProgress::Deciding(Arc::clone(&state_log));
-        self.rounds.start_next_round();
+        *progress = WaveProgress::Deciding(Arc::clone(&state_log));
+        self.waves.start_next_wave();
         match decided {
             Ok(()) => write_commit_markers(&self.env, &commits),
             Err(error) => {
@@ -221,7 +221,7 @@ impl Coordinator {
 
     /// Writes and syncs `PrepareCommit` for transactions whose records are durable, and then writes their markers. A
     /// transaction fails if its decision was certainly not written, and is in doubt if it may not be durable.
-    fn decide(&self, commits: &[&Arc<Commit>], progress: &mut RoundProgress) {
+    fn decide(&self, commits: &[&Arc<Commit>], progress: &mut WaveProgress) {
         let state_log = match self.states.log() {
             Ok(state_log) => state_log,
             Err(error) => {
@@ -234,7 +234,7 @@ impl Coordinator {
         // Keeps `hold_decisions` waiting until the markers are written.
         let _deciding = self.decisions.read();
         let decisions = self.decisions_of(commits);
-        *progress = RoundProgress::Deciding(Arc::clone(&state_log));
+        *progress = WaveProgress::Deciding(Arc::clone(&state_log));
         let written = self.states.write(&state_log, &decisions);
         // The write can succeed in part: the first `count` decisions are in the log.
         let (decided, unwritten) = commits.split_at(written.count);
