@@ -143,11 +143,11 @@ pub(crate) fn detach(storage: &dyn Storage, path: &Path, len: u64) -> Result<()>
 
 /// Truncates a file durably. Windows refuses that while any process has mapped the file; it is then replaced by a
 /// shorter copy.
-pub(crate) fn cut(storage: &dyn Storage, path: &Path, len: u64) -> Result<()> {
+pub(crate) fn truncate(storage: &dyn Storage, path: &Path, len: u64) -> Result<()> {
     let file = storage.open(path, Open::Write)?;
     match file.set_len(len) {
         Err(error) if error.is_in_use() => detach(storage, path, len),
-        cut => cut.and_then(|()| file.sync_data()),
+        truncated => truncated.and_then(|()| file.sync_data()),
     }
 }
 

@@ -146,7 +146,7 @@ impl Map {
         // SAFETY: `start + len` is at most the published end, which `publish` keeps within the map, so the
         // pointer and the length stay inside one live mapping, and `self` keeps it mapped for the slice's
         // life. Bytes below the published end were written before the Release store that the Acquire load
-        // above saw, and by the rules of `Map` nobody writes to them or cuts the file below them again, so
+        // above saw, and by the rules of `Map` nobody writes to them or truncates the file below them again, so
         // they are only read.
         Some(unsafe { std::slice::from_raw_parts(self.raw.as_ptr().add(start), len) })
     }

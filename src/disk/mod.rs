@@ -52,7 +52,7 @@ use crate::base::sync::Arc;
 
 pub use crate::base::sys::transfer::SendTarget;
 pub(crate) use atomic::{
-    copy_range, cut, detach, read_small, remove_if_exists, replace, replace_name, sum_of, sync_or_evict,
+    copy_range, detach, read_small, remove_if_exists, replace, replace_name, sum_of, sync_or_evict, truncate,
     write_new,
 };
 pub(crate) use buffer::Buffer;

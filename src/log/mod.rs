@@ -229,7 +229,7 @@ impl Log {
             segment.unmap_log();
         }
         // Truncate the zeros that were preallocated after the last batch, and commit all records.
-        let synced = active.cut_zeros().and_then(|()| self.sync_everything());
+        let synced = active.truncate_zeros().and_then(|()| self.sync_everything());
         // Leads the group commit until the end of the function, so that no other thread syncs.
         let _lead = synced?;
         self.flush.finish();
@@ -316,10 +316,10 @@ impl Log {
 
     /// Truncates the preallocated zeros of an abandoned log before its files are removed. The store's size never
     /// included them, and the length of each removed file is subtracted from it.
-    pub(crate) fn cut_preallocation(&self) {
+    pub(crate) fn truncate_preallocation(&self) {
         if let Some(active) = self.segments.last() {
             // The deletion must go on. After an error the size is too low by these zeros until the next open.
-            let _ = active.cut_zeros();
+            let _ = active.truncate_zeros();
         }
     }
 

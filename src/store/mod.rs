@@ -802,7 +802,7 @@ impl StoreInner {
     ) -> Result<Option<PartitionReport>> {
         let _running = self.begin_change()?;
         let handle = self.topics.get(topic)?;
-        // Measure the partition before and after, because the reopening can cut off records.
+        // Measure the partition before and after, because the reopening can truncate records.
         let quota = &self.env.space.quota;
         let measure_bytes = || partition_bytes(&handle, partition);
         let bytes_before = measure_bytes();

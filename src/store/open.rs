@@ -774,7 +774,7 @@ fn recover_partition(topic: &TopicInner, partition: i32) -> Option<PartitionRepo
 }
 
 /// Durably renames the directories of a deleted topic to Kafka's `<topic>-<p>.<32 hex>-delete`. The topic's
-/// name is cut if the result would be too long for a file name. Returns the new paths.
+/// name is truncated if the result would be too long for a file name. Returns the new paths.
 pub(super) fn rename_for_deletion(
     env: &LogEnv,
     name: &TopicName,

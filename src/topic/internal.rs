@@ -245,7 +245,7 @@ impl Partition {
     /// Waits like [`Partition::wait_committed`], without blocking the thread.
     pub(crate) async fn committed(&self, end: Offset) -> Result<()> {
         let log = self.log()?;
-        // A recovery has cut the log if it ends earlier. The blocking call returns that error at once.
+        // A recovery has truncated the log if it ends earlier. The blocking call returns that error at once.
         if end <= log.log_end() { log.committed(end).await } else { self.wait_committed(end, None).map(drop) }
     }
 }

@@ -562,7 +562,7 @@ impl TopicInner {
             let before = std::mem::replace(&mut *slot.state.write(), PartitionState::Deleted);
             if let PartitionState::Open(log) = before {
                 log.abandon(ErrorKind::TopicDeleted { topic: self.name.to_string() });
-                log.cut_preallocation();
+                log.truncate_preallocation();
                 log.run_completions();
             }
             self.env.failures.end_in_partition(self.name.as_str(), partition as i32);

@@ -66,7 +66,7 @@ impl Disk {
 struct DiskFile {
     slot: Arc<Slot>,
     pool: Arc<Pool>,
-    /// The last map of the file, if there was one. The file must not be cut below the map's published end.
+    /// The last map of the file, if there was one. The file must not be truncated below the map's published end.
     map: OnceLock<Mutex<Weak<Map>>>,
     hint_time: HintTime,
     /// Whether this handle has created or emptied the file.

@@ -180,8 +180,8 @@ impl CrashPoint {
                 CrashEffect::Garbage(salt ^ 1),
                 CrashEffect::Sectors(salt),
             ];
-            for cut in tear_positions(position, len) {
-                effects.extend([CrashEffect::Head(cut), CrashEffect::Tail(cut)]);
+            for tear_at in tear_positions(position, len) {
+                effects.extend([CrashEffect::Head(tear_at), CrashEffect::Tail(tear_at)]);
             }
             for effect in effects {
                 plans.push(CrashPlan::One { op_index, effect, keeps_later: false });
@@ -398,8 +398,8 @@ fn tear_positions(position: u64, len: usize) -> Vec<usize> {
         .into_iter()
         .flat_map(|page| (1..8).map(move |i| page * PAGE_BYTES + i * SECTOR));
     let tear_positions: SortedSet<u64> =
-        page_borders.chain(sector_borders).filter(|cut| position < *cut && *cut < end).collect();
-    tear_positions.into_iter().map(|cut| (cut - position) as usize).collect()
+        page_borders.chain(sector_borders).filter(|tear_at| position < *tear_at && *tear_at < end).collect();
+    tear_positions.into_iter().map(|tear_at| (tear_at - position) as usize).collect()
 }
 
 /// Returns a pseudo-random number that depends on two others (splitmix64).

@@ -1,5 +1,5 @@
 use super::*;
-use crate::disk::{FaultKind, FaultOp, Map, SimDisk, cut, read_small, replace};
+use crate::disk::{FaultKind, FaultOp, Map, SimDisk, read_small, replace, truncate};
 
 const DIR: &str = "/s/t-0";
 const FILE: &str = "/s/t-0/a";
@@ -38,9 +38,9 @@ fn the_simulated_disk_refuses_what_windows_refuses() {
     let (replace, move_dir) =
         (|| sim.rename(Path::new("/s/b"), file), || sim.rename(dir, Path::new("/s/gone")));
     let mapped = map(&sim);
-    let cut = sim.open(file, Open::Write).unwrap().set_len(1);
+    let truncated = sim.open(file, Open::Write).unwrap().set_len(1);
     for refused in
-        [cut, sim.open(file, Open::Truncate).map(drop), sim.remove_file(file), replace(), move_dir()]
+        [truncated, sim.open(file, Open::Truncate).map(drop), sim.remove_file(file), replace(), move_dir()]
     {
         refused.unwrap_err();
     }
@@ -82,7 +82,7 @@ fn a_mapped_file_loses_its_name_at_once_and_its_space_when_the_map_is_dropped() 
 fn a_mapped_file_is_cut_emptied_and_moved_with_its_directory() {
     let (sim, file) = (windows(), Path::new(FILE));
     let ((disk, _lock), mapped) = (locked(&sim), map(&sim));
-    cut(&disk, file, 2).unwrap();
+    truncate(&disk, file, 2).unwrap();
     assert_eq!((content(&disk).unwrap().as_str(), mapped.slice(0..3)), ("ol", Some(&b"old"[..])));
     replace(&disk, file, b"two").unwrap();
     let mapped = map(&sim);

@@ -139,7 +139,7 @@ impl DoneAhead {
         open: &mut dyn Iterator<Item = Offset>,
     ) -> bool {
         let fits = self.write_up_to(NOTE_BYTES_MAX, metadata, read, open);
-        // If the list was cut short and a whole one is stored in a topic, add the offset and the checksum of that
+        // If the list was truncated and a whole one is stored in a topic, add the offset and the checksum of that
         // record.
         if !fits && let Some(StoredDoneList { offset, sum }) = self.stored {
             metadata.push_str(&format!("{MORE}{offset},{sum}"));

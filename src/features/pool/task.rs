@@ -43,8 +43,8 @@ pub(super) struct Item {
     pub(super) failures: u32,
     /// How many of these failures named no pause of their own. Each of them doubles the backoff.
     pub(super) backoffs: u8,
-    /// The pool's count of handled records at the first of these failures, cut to 16 bits. If the count has changed
-    /// since, other records have succeeded meanwhile.
+    /// The pool's count of handled records at the first of these failures, truncated to 16 bits. If the count has
+    /// changed since, other records have succeeded meanwhile.
     pub(super) handled_before: u16,
     /// How often the process has crashed while the handler had the record, since the handler has last returned for it.
     pub(super) crashes: u32,

@@ -727,8 +727,8 @@ impl Segment {
         let has_only_one_time = offsets_len == 0 && times_len == time_index::ENTRY_BYTES;
         if !read_only && !has_only_one_time {
             // Truncate the offset index first, so that it never covers more than the time index.
-            self.cut_index(&name::offset_index(self.base), offsets_len, growing.flushed.offsets)?;
-            self.cut_index(&name::time_index(self.base), times_len, growing.flushed.times)?;
+            self.truncate_index(&name::offset_index(self.base), offsets_len, growing.flushed.offsets)?;
+            self.truncate_index(&name::time_index(self.base), times_len, growing.flushed.times)?;
         }
         *self.index.entries.write() = Index::Growing(growing);
         Ok(position_and_offset)
@@ -743,11 +743,11 @@ impl Segment {
     }
 
     /// Durably truncates the index file `name` from `len` to `to` bytes, if it is longer.
-    pub(super) fn cut_index(&self, name: &str, len: usize, to: usize) -> Result<()> {
+    pub(super) fn truncate_index(&self, name: &str, len: usize, to: usize) -> Result<()> {
         if len <= to {
             return Ok(());
         }
-        disk::cut(self.storage.as_ref(), &self.dir.join(name), to as u64)
+        disk::truncate(self.storage.as_ref(), &self.dir.join(name), to as u64)
     }
 
     /// Checks the contents of the two index files, `offsets` and `times`, against the `.log`, which has `len` bytes.

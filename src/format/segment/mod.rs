@@ -385,14 +385,14 @@ impl Segment {
     pub(crate) fn is_dirty(&self) -> bool {
         self.ends.synced.load(Ordering::Acquire) < self.written()
             || !self.entry_synced.load(Ordering::Acquire)
-            || self.ahead.has_unsynced_cut()
+            || self.ahead.has_unsynced_truncation()
     }
 
     /// Returns true if a sync would only have to make new bytes of the `.log` durable.
     pub(crate) fn needs_only_data_sync(&self) -> bool {
         self.entry_synced.load(Ordering::Acquire)
             && !self.has_lost_name.load(Ordering::Relaxed)
-            && !self.ahead.has_unsynced_cut()
+            && !self.ahead.has_unsynced_truncation()
             && !self.aborted.is_due.load(Ordering::Acquire)
     }
 
@@ -521,11 +521,11 @@ impl Segment {
         self.file(Open::Read)?.modified_ms()
     }
 
-    /// Calls `cut` to truncate trailing bytes that are not records, and then restores the file's modification time,
-    /// which stands for the time of the last append.
-    pub(crate) fn cut_keeping_time(&self, cut: impl FnOnce(&dyn File) -> Result<()>) -> Result<()> {
+    /// Calls `truncate` to truncate trailing bytes that are not records, and then restores the file's modification
+    /// time, which stands for the time of the last append.
+    pub(crate) fn truncate_keeping_time(&self, truncate: impl FnOnce(&dyn File) -> Result<()>) -> Result<()> {
         let modified_ms = self.file(Open::Write)?.modified_ms()?;
-        cut(self.file(Open::Write)?.as_ref())?;
+        truncate(self.file(Open::Write)?.as_ref())?;
         // Use a temporary handle: on Windows, once the time was set through a handle, writes through it no longer
         // update the time. If this fails, retention only keeps the records longer.
         let _ =
@@ -550,8 +550,8 @@ impl Segment {
         }
         let unsynced_bytes = written.saturating_sub(self.ends.synced.load(Ordering::Acquire));
         // A truncation during the sync must still count as unsynced.
-        let truncations_before_sync = self.ahead.cuts();
-        if unsynced_bytes > 0 || self.ahead.has_unsynced_cut() {
+        let truncations_before_sync = self.ahead.truncations();
+        if unsynced_bytes > 0 || self.ahead.has_unsynced_truncation() {
             self.file(Open::Write)?.sync_data()?;
             self.ends.synced.fetch_max(written, Ordering::AcqRel);
             self.ahead.record_sync(unsynced_bytes, truncations_before_sync);
@@ -852,10 +852,10 @@ impl Segment {
     }
 }
 
-/// A failed write. `cut_back` is true if the write was rolled back, so that the file has its old length.
+/// A failed write. `is_rolled_back` is true if the write was rolled back, so that the file has its old length.
 #[derive(Debug)]
 pub(crate) struct WriteFailed {
     pub(crate) error: Error,
     /// Whether the file has its old length.
-    pub(crate) cut_back: bool,
+    pub(crate) is_rolled_back: bool,
 }

@@ -46,15 +46,15 @@ pub(super) struct Preallocation {
     small_syncs: AtomicU32,
     /// How often the file was truncated. Until a truncation is synced, a crash can bring the bytes back, and in a
     /// sealed segment recovery would mistake them for the end of the log.
-    cuts: AtomicU64,
-    /// How many of the `cuts` are synced.
-    synced_cuts: AtomicU64,
+    truncations: AtomicU64,
+    /// How many of the `truncations` are synced.
+    synced_truncations: AtomicU64,
 }
 
 impl Preallocation {
-    /// Records a sync that covered `bytes` of new data and the first `cuts` truncations.
-    pub(super) fn record_sync(&self, bytes: u64, cuts: u64) {
-        self.synced_cuts.fetch_max(cuts, Ordering::AcqRel);
+    /// Records a sync that covered `bytes` of new data and the first `truncations` truncations.
+    pub(super) fn record_sync(&self, bytes: u64, truncations: u64) {
+        self.synced_truncations.fetch_max(truncations, Ordering::AcqRel);
         if bytes <= SMALL_SYNC_BYTES {
             self.small_syncs.fetch_add(1, Ordering::Relaxed);
         } else {
@@ -62,12 +62,12 @@ impl Preallocation {
         }
     }
 
-    pub(super) fn has_unsynced_cut(&self) -> bool {
-        self.synced_cuts.load(Ordering::Acquire) < self.cuts()
+    pub(super) fn has_unsynced_truncation(&self) -> bool {
+        self.synced_truncations.load(Ordering::Acquire) < self.truncations()
     }
 
-    pub(super) fn cuts(&self) -> u64 {
-        self.cuts.load(Ordering::Acquire)
+    pub(super) fn truncations(&self) -> u64 {
+        self.truncations.load(Ordering::Acquire)
     }
 
     /// Returns the zeros to write after an append of the range `start..end`. There are none unless recent syncs were
@@ -97,7 +97,7 @@ impl Segment {
     pub(crate) fn write(&self, parts: &[&[u8]], roll_bytes: u64) -> Result<u64, WriteFailed> {
         let position = self.written();
         // Nothing was written yet, so the file has its old length.
-        let file = self.file(Open::Write).map_err(|error| WriteFailed { error, cut_back: true })?;
+        let file = self.file(Open::Write).map_err(|error| WriteFailed { error, is_rolled_back: true })?;
         let end = position + parts.iter().map(|part| part.len() as u64).sum::<u64>();
         let zeros = self.ahead.zeros(position..end, roll_bytes);
         let result = match (parts, zeros) {
@@ -111,7 +111,7 @@ impl Segment {
                         Ok(())
                     }
                     // There may be enough space for the data without the zeros.
-                    Err(error) if error.is_full() && self.cut_file(file.as_ref(), position).is_ok() => {
+                    Err(error) if error.is_full() && self.truncate_file(file.as_ref(), position).is_ok() => {
                         file.write_all_at(parts, position)
                     }
                     Err(error) => Err(error),
@@ -124,8 +124,8 @@ impl Segment {
                 // No rollback is needed if the file could not be opened, or if it has not grown.
                 let is_unopened = matches!(error.kind(), ErrorKind::TooManyOpenFiles { .. });
                 let is_unchanged = is_unopened || file.len().is_ok_and(|len| len == position);
-                let cut_back = is_unchanged || self.cut_file(file.as_ref(), position).is_ok();
-                Err(WriteFailed { error, cut_back })
+                let is_rolled_back = is_unchanged || self.truncate_file(file.as_ref(), position).is_ok();
+                Err(WriteFailed { error, is_rolled_back })
             }
         }
     }
@@ -143,34 +143,34 @@ impl Segment {
     }
 
     /// Truncates the file to `end`, and counts the truncation as unsynced.
-    fn cut_file(&self, file: &dyn File, end: u64) -> Result<()> {
+    fn truncate_file(&self, file: &dyn File, end: u64) -> Result<()> {
         file.set_len(end)?;
-        self.ahead.cuts.fetch_add(1, Ordering::AcqRel);
+        self.ahead.truncations.fetch_add(1, Ordering::AcqRel);
         self.ahead.file_end.store(0, Ordering::Relaxed);
         Ok(())
     }
 
     /// Makes the truncations of the file durable.
-    pub(crate) fn sync_cut(&self) -> Result<()> {
-        let cuts = self.ahead.cuts();
-        if self.ahead.has_unsynced_cut() {
+    pub(crate) fn sync_truncation(&self) -> Result<()> {
+        let truncations = self.ahead.truncations();
+        if self.ahead.has_unsynced_truncation() {
             self.file(Open::Write)?.sync_data()?;
-            self.ahead.synced_cuts.fetch_max(cuts, Ordering::AcqRel);
+            self.ahead.synced_truncations.fetch_max(truncations, Ordering::AcqRel);
         }
         Ok(())
     }
 
     /// Removes the bytes that are neither durable nor visible to readers. The segment must not be written again.
-    pub(crate) fn cut_uncommitted(&self) -> Result<()> {
+    pub(crate) fn truncate_uncommitted(&self) -> Result<()> {
         let end = self.visible().max(self.durable());
-        if end < self.written() { self.cut_file(self.file(Open::Write)?.as_ref(), end) } else { Ok(()) }
+        if end < self.written() { self.truncate_file(self.file(Open::Write)?.as_ref(), end) } else { Ok(()) }
     }
 
     /// Removes the zeros after the data. No append may be in progress.
-    pub(crate) fn cut_zeros(&self) -> Result<()> {
+    pub(crate) fn truncate_zeros(&self) -> Result<()> {
         let written = self.written();
         if self.ahead.file_end.load(Ordering::Relaxed) > written {
-            self.cut_keeping_time(|file| self.cut_file(file, written))?;
+            self.truncate_keeping_time(|file| self.truncate_file(file, written))?;
         }
         Ok(())
     }

@@ -275,8 +275,8 @@ impl Segment {
     /// published, which means that the map lets readers access them. `end` must not be above the visible end.
     pub(super) fn map(&self, end: u64) -> Result<Option<Arc<Map>>> {
         // A `followed` segment is written by another process, which may truncate it until it is sealed.
-        let may_be_cut = self.config.followed && !self.is_sealed();
-        if end == 0 || !self.config.maps || may_be_cut || self.map.is_disabled.load(Ordering::Relaxed) {
+        let may_be_truncated = self.config.followed && !self.is_sealed();
+        if end == 0 || !self.config.maps || may_be_truncated || self.map.is_disabled.load(Ordering::Relaxed) {
             return Ok(None);
         }
         if let Some(map) = self.map.map.read().as_ref().filter(|map| map.len() >= end) {

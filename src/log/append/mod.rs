@@ -316,7 +316,7 @@ impl Log {
     ) -> Result<AppendOutcome> {
         let appended = self.append_to_tail(batches, expected_end, now_ms);
         if appended.as_ref().is_err_and(Error::is_transient) {
-            self.sync_cuts()?;
+            self.sync_truncations()?;
         }
         appended
     }
@@ -534,7 +534,7 @@ impl Log {
         apply: impl FnOnce(&Segment),
     ) -> Result<usize> {
         let position = written
-            .map_err(|failed| if failed.cut_back { failed.error } else { self.fail(&failed.error) })?;
+            .map_err(|failed| if failed.is_rolled_back { failed.error } else { self.fail(&failed.error) })?;
         apply(&tail.active);
         tail.fill = tail.active.publish(position, group.iter().map(Sealed::header));
         tail.next_offset = group.last().map_or(tail.next_offset, |last| last.header().next_offset());

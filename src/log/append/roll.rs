@@ -98,7 +98,7 @@ impl Log {
     fn roll(&self, config: &TopicConfig, old: &Arc<Segment>, base: Offset) -> Result<Arc<Segment>> {
         span!("roll", topic = %self.topic, partition = self.partition, base);
         self.prepare_change()?;
-        old.cut_zeros()?;
+        old.truncate_zeros()?;
         let poison_if_fatal = |error: Error| if error.is_transient() { error } else { self.fail(&error) };
         old.check_name().map_err(poison_if_fatal)?;
         // The producer snapshot and the transaction index describe the existing segments, so they are written before

@@ -442,10 +442,10 @@ impl Log {
     /// Syncs the truncation that has undone a failed write, so that a power loss cannot bring the refused batches back.
     /// It waits for no leader, so a thread that drains a producer's queue may call it.
     #[cold]
-    pub(in crate::log) fn sync_cuts(&self) -> Result<()> {
+    pub(in crate::log) fn sync_truncations(&self) -> Result<()> {
         let _file_sync_turn = self.flush.file_sync.take_turn();
         let synced =
-            self.sync_files(|| self.segments.all().iter().try_for_each(|segment| segment.sync_cut()));
+            self.sync_files(|| self.segments.all().iter().try_for_each(|segment| segment.sync_truncation()));
         synced.map_err(|error| self.failure().cloned().unwrap_or(error))
     }
 
@@ -461,7 +461,7 @@ impl Log {
             self.writer.with_end(|_, _| ());
             for segment in self.segments.all() {
                 // If this fails, recovery checks these bytes as it does after a crash.
-                let _ = segment.cut_uncommitted();
+                let _ = segment.truncate_uncommitted();
             }
         }
         self.notify_failure();

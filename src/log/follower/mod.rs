@@ -9,9 +9,9 @@
 //! - No file is written or renamed, and no lock makes the writer wait.
 //! - Records of a later topic with the same name are never taken for those of this one.
 //! - If a committed end is published, the high watermark never passes it and never moves back.
-//! - If not, a writer may cut its log after a crash, and then the high watermark moves back with the log.
+//! - If not, a writer may truncate its log after a crash, and then the high watermark moves back with the log.
 //! - If the files are replaced by a copy that lacks the last known batch, every later check returns an error.
-//! - Only files that no recovery can cut are mapped: closed ones below a published committed end.
+//! - Only files that no recovery can truncate are mapped: closed ones below a published committed end.
 //! - While there are readers, the names in the directory and the log's start are checked at least once a
 //!   second, unless the log is [quiet](Log::is_quiet). The directory is listed for that unless it has the stamp of the
 //!   last listing.
@@ -131,8 +131,8 @@ enum Reload {
     Names,
     /// The name of an open file now leads to another file.
     Moved,
-    /// The log was cut, so records that were read may be gone.
-    Cut,
+    /// The log was truncated, so records that were read may be gone.
+    Truncated,
 }
 
 /// Keeps a log up to date with the process that writes it.
@@ -427,7 +427,7 @@ impl<'l> Follower<'l> {
         let file_len = file.len()?;
         // A file that has shrunk was truncated. One that has grown may have been truncated and written again.
         if file_len < known_bytes || (file_len > known_bytes && self.is_overwritten(state)?) {
-            return Ok(Some(Reload::Cut));
+            return Ok(Some(Reload::Truncated));
         }
         if file_len > known_bytes {
             if known_bytes == 0 {
@@ -496,7 +496,7 @@ impl<'l> Follower<'l> {
         in_reach && is_next
     }
 
-    /// Remembers the last batch, to detect later if the log was cut or replaced.
+    /// Remembers the last batch, to detect later if the log was truncated or replaced.
     fn remember_last(&self, state: &mut FollowerProgress) -> Result<()> {
         let Some(segment) = self.log.segments.all().into_iter().rfind(|segment| segment.written() > 0) else {
             state.last = None;
@@ -549,7 +549,7 @@ impl<'l> Follower<'l> {
         if self.is_overwritten(state)? {
             // Batches below a committed end are final, so in that case the files were replaced. Without a committed
             // end, the writer may have truncated its log and written it again.
-            return Ok(Some(if state.has_committed_end { Reload::Moved } else { Reload::Cut }));
+            return Ok(Some(if state.has_committed_end { Reload::Moved } else { Reload::Truncated }));
         }
         let has_whole_start = self.adopt_changed_log_start(state, &entries)?;
         if self.differs_from_listing(state, entries)? {
@@ -675,9 +675,9 @@ impl<'l> Follower<'l> {
     }
 
     /// Returns true if a truncation can explain that known records are missing. That is always so in a broker's log. In
-    /// other logs it is so if a recovery may have cut records that were not durable yet, and the directory is still the
-    /// same. If this returns false, missing records mean that the directory was replaced.
-    fn may_be_cut(&self, state: &FollowerProgress) -> bool {
+    /// other logs it is so if a recovery may have truncated records that were not durable yet, and the directory is
+    /// still the same. If this returns false, missing records mean that the directory was replaced.
+    fn may_be_truncated(&self, state: &FollowerProgress) -> bool {
         let log = self.log;
         let reads_only_durable =
             log.config().durability == Durability::Disk && log.env.has_visibility(ReadVisibility::Committed);
@@ -754,7 +754,7 @@ impl<'l> Follower<'l> {
                 return Ok(());
             }
             self.check_identity(state)?;
-            state.is_replaced |= has_lost && !self.may_be_cut(state);
+            state.is_replaced |= has_lost && !self.may_be_truncated(state);
             if state.is_replaced {
                 return Err(self.replaced());
             }
@@ -767,7 +767,7 @@ impl<'l> Follower<'l> {
             let log_start = opening.log_start(&segments);
             // The old state of the producers refers to segments that may be gone.
             self.log.producers.replace(opening.producers(&segments, log_start, log_end)?);
-            if why == Reload::Cut || has_lost {
+            if why == Reload::Truncated || has_lost {
                 self.log.key_index.distrust();
             }
             // After a swap no segment is reused, because a new one may have the same base and length as the one that it
@@ -809,7 +809,7 @@ impl<'l> Follower<'l> {
                 // Use the offset of the last record, not the offset after it, so that the end of that record's segment
                 // is checked again.
                 Reload::Names | Reload::Moved => Some(self.log.high_watermark().saturating_sub(1)),
-                Reload::Cut => self.saved_offset(RECOVERY_POINTS)?,
+                Reload::Truncated => self.saved_offset(RECOVERY_POINTS)?,
             },
             log_start: self.saved_offset(LOG_STARTS)?,
             clean: false,

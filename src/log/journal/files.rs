@@ -7,7 +7,7 @@ use super::format::{self, ALIGNMENT, Entry, FIRST_FRAME, Frame, FrameBuilder, He
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::limits::JOURNAL_FILE_BYTES_MAX;
 use crate::base::sync::Arc;
-use crate::disk::{Buffer, File, Open, Storage, cut, detach, replace};
+use crate::disk::{Buffer, File, Open, Storage, detach, replace, truncate};
 use crate::log::store_status::is_in_use;
 
 /// The directory in the root of a store. A broker does not start while it exists, because no partition has this name.
@@ -127,7 +127,7 @@ fn shorten(storage: &dyn Storage, path: &Path, mark: Mark, len: usize) -> Result
     file.write_at(&Header::encode(mark, len), 0)?;
     file.sync_data()?;
     drop(file);
-    cut(storage, path, len as u64)
+    truncate(storage, path, len as u64)
 }
 
 /// Removes the directory, durably, if it exists. Foreign files stay, and then so does the directory.

@@ -141,7 +141,7 @@ impl Journal {
         if log.log_end() >= written_to {
             return Ok(opened);
         }
-        // Recovery has cut off journaled records, so mark the entries as not written, and fail.
+        // Recovery has truncated journaled records, so mark the entries as not written, and fail.
         for kept in self.state.lock().kept.iter_mut().filter(|kept| is_selected(kept)) {
             kept.written_to = None;
         }
@@ -284,7 +284,7 @@ impl Turnover<'_> {
             // After this failure, no new journal may be created for `IDLE_TIME`.
             self.journal.state.lock().not_before = now + IDLE_TIME;
             let mut content = Content::read(self.env.storage.as_ref(), &self.env.root, |_| Ok(()))?;
-            // Cut off what follows the last durable frame, because a failed frame must not be used.
+            // Truncate what follows the last durable frame, because a failed frame must not be used.
             for (number, mark, end) in file_ends {
                 content.truncate(number, mark, end);
             }

@@ -71,7 +71,7 @@ struct LoadedIndex {
     /// Locked by the thread that replaces runs by others with the same records.
     merging: Mutex<()>,
     state: RwLock<IndexState>,
-    /// Set if the log was cut, so that the index has to be loaded again.
+    /// Set if the log was truncated, so that the index has to be loaded again.
     stale: AtomicBool,
     memory: Arc<IndexMemory>,
     /// How much of `memory` is counted for this log.
@@ -245,9 +245,9 @@ impl LoadedIndex {
         // In a read-only store the log can be truncated. Then `stale` is set, or the index reaches beyond the high
         // watermark. Load the index from its files again in that case, and also if it was not loaded for the current
         // settings.
-        let is_cut = self.stale.swap(false, Ordering::AcqRel)
+        let is_truncated = self.stale.swap(false, Ordering::AcqRel)
             || self.state.read().tail.recent.to() > log.high_watermark();
-        if (is_cut && log.env.is_read_only()) || !self.state.read().is_for(by) {
+        if (is_truncated && log.env.is_read_only()) || !self.state.read().is_for(by) {
             *cursor = None;
             self.load(log, by)?;
         }

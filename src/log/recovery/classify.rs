@@ -7,8 +7,8 @@
 //! whatever the time of the file, which a copy does not keep. Other wrong bytes before valid batches are damage, unless
 //! the machine is known to have rebooted since: some file systems then expose the old content of a block.
 //!
-//! Bytes that cannot be read are never cut, because `logstead-committed` can be behind the committed end. A failed
-//! write can leave such bytes, so the thread whose sync fails cuts the log at its committed end
+//! Bytes that cannot be read are never truncated, because `logstead-committed` can be behind the committed end. A
+//! failed write can leave such bytes, so the thread whose sync fails truncates the log at its committed end
 //! (`log/flush/group_commit.rs`).
 
 use std::fmt;
@@ -25,15 +25,15 @@ use crate::format::segment::{Scan, ScanStep, Segment, name};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RecoveryEvent {
-    /// The unsynced end of a segment was cut, because a crash had left it incomplete.
+    /// The unsynced end of a segment was truncated, because a crash had left it incomplete.
     TailCut {
         /// The segment.
         file: PathBuf,
         /// Where the segment ends now.
         position: u64,
-        /// How many bytes were cut.
+        /// How many bytes were truncated.
         bytes: u64,
-        /// What was wrong where it was cut.
+        /// What was wrong where it was truncated.
         why: String,
         /// The file where the bytes were put, if they contained a whole batch.
         quarantine: Option<PathBuf>,
@@ -46,7 +46,7 @@ pub enum RecoveryEvent {
         /// Its new name, or `None` if it was empty and was removed.
         quarantine: Option<PathBuf>,
     },
-    /// Committed bytes are corrupt. Nothing was cut, and reads report the corruption and continue after it.
+    /// Committed bytes are corrupt. Nothing was truncated, and reads report the corruption and continue after it.
     Rot {
         /// The segment.
         file: PathBuf,

@@ -7,8 +7,8 @@
 //! Invariants:
 //! - What recovery leaves is durable, including names, before it is available to readers.
 //! - If a recovery is interrupted, the next one has the same result as a single one, whatever was lost.
-//! - Nothing after a cut, or after a gap that a crash has left, is available to readers. It is quarantined.
-//! - Rot is reported and left as it is: no file with committed records is cut, emptied or removed.
+//! - Nothing after a truncation, or after a gap that a crash has left, is available to readers. It is quarantined.
+//! - Rot is reported and left as it is: no file with committed records is truncated, emptied or removed.
 
 use std::ops::Range;
 use std::path::Path;
@@ -321,7 +321,7 @@ impl<'c> Opening<'c> {
             }
             if next_base == Some(next_offset) && scanned.end < len && !self.env.is_read_only() {
                 // A crash came before the preallocated zeros of this closed segment were durably truncated.
-                segment.cut_keeping_time(|file| file.set_len(scanned.end))?;
+                segment.truncate_keeping_time(|file| file.set_len(scanned.end))?;
                 segment.file(Open::Write)?.sync_data()?;
             }
             let is_last = index == last_index || scanned.ends_log;
@@ -487,7 +487,7 @@ impl<'c> Opening<'c> {
             let file = active.file(Open::Write)?;
             if file.len()? > active.written() {
                 // Truncate the preallocated zeros.
-                active.cut_keeping_time(|file| file.set_len(active.written()))?;
+                active.truncate_keeping_time(|file| file.set_len(active.written()))?;
             }
             if !self.hints.clean {
                 // What becomes available to readers must not be lost by a second crash.
@@ -521,7 +521,7 @@ impl<'c> Opening<'c> {
 
     fn segment_config(&self) -> SegmentConfig {
         let config = LogCore::segment_config(self.config, self.hints.is_created_here);
-        // Readers only map what no recovery cuts: closed segments below the committed end.
+        // Readers only map what no recovery truncates: closed segments below the committed end.
         SegmentConfig {
             maps: !self.env.is_read_only() || self.limit.is_some(),
             followed: self.env.is_read_only(),
@@ -602,9 +602,9 @@ impl<'c> Opening<'c> {
                     if last_valid.is_none_or(|last: ValidBatches| last.end <= position) {
                         last_valid = last_valid_after(segment, position..len, expected)?;
                     }
-                    let was_cut_off =
-                        self.cut_or_report(segment, expected, position..len, last_valid, later, why)?;
-                    if was_cut_off {
+                    let was_truncated =
+                        self.truncate_or_report(segment, expected, position..len, last_valid, later, why)?;
+                    if was_truncated {
                         return Ok(ScannedSegment {
                             end: position,
                             next_offset: expected,
@@ -689,7 +689,7 @@ impl<'c> Opening<'c> {
     /// Classifies the bytes in `bad`, which begin with an invalid one and reach to the segment's end. If a crash has
     /// left them, truncates them and returns true; otherwise reports them as rot. `whole` describes the valid batches
     /// among them.
-    fn cut_or_report(
+    fn truncate_or_report(
         &mut self,
         segment: &Segment,
         expected: Offset,
@@ -713,7 +713,7 @@ impl<'c> Opening<'c> {
         }
         match verdict {
             Verdict::Residue => {
-                self.cut_tail(segment, bad.start, bad.end, why, distance_to_valid.is_some())?;
+                self.truncate_tail(segment, bad.start, bad.end, why, distance_to_valid.is_some())?;
                 Ok(true)
             }
             Verdict::Rot => {
@@ -731,9 +731,9 @@ impl<'c> Opening<'c> {
     }
 
     /// Decides about a gap between the end of this segment and the base of the next one. Returns true if the log ends
-    /// with this segment: a crash has lost what was in the gap, or an earlier recovery was interrupted after a cut.
-    /// Returns false if the gap had committed records. That is reported as rot (damage), and the later segments remain
-    /// available.
+    /// with this segment: a crash has lost what was in the gap, or an earlier recovery was interrupted after a
+    /// truncation. Returns false if the gap had committed records. That is reported as rot (damage), and the later
+    /// segments remain available.
     fn ends_before_gap(
         &mut self,
         segment: &Segment,

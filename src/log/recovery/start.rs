@@ -169,7 +169,7 @@ pub(in crate::log) fn below(start: Offset, bases: impl Iterator<Item = Offset>) 
     bases.take_while(|base| *base <= start).count().saturating_sub(1)
 }
 
-/// Cuts the epochs before `start`, like Kafka's `LeaderEpochFileCache.truncateFromStart`.
+/// Removes the epochs before `start`, like Kafka's `LeaderEpochFileCache.truncateFromStart`.
 pub(crate) fn epochs_from(epochs: &[(i32, Offset)], start: Offset) -> Vec<(i32, Offset)> {
     let gone = epochs.partition_point(|(_, begin)| *begin <= start);
     let (gone, rest) = epochs.split_at_checked(gone).unwrap_or_default();

@@ -165,7 +165,7 @@ impl Opening<'_> {
 
     /// Truncates a segment of `len` bytes at `position`, durably, and reports that. With `quarantines`, the bytes are
     /// first copied to a quarantine file.
-    pub(in crate::log) fn cut_tail(
+    pub(in crate::log) fn truncate_tail(
         &mut self,
         segment: &Segment,
         position: u64,
@@ -181,7 +181,7 @@ impl Opening<'_> {
         } else {
             None
         };
-        segment.cut_keeping_time(|file| file.set_len(position))?;
+        segment.truncate_keeping_time(|file| file.set_len(position))?;
         segment.file(Open::Write)?.sync_data()?;
         self.events.push(RecoveryEvent::TailCut {
             file: segment.path(),

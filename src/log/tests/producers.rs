@@ -302,7 +302,7 @@ fn a_snapshot_beyond_the_end_after_a_crash_is_removed_durably() {
 }
 
 /// Removes everything below `to`, as retention does.
-fn cut_front(log: &Arc<Log>, to: Offset) {
+fn truncate_front(log: &Arc<Log>, to: Offset) {
     let plan = log.retention().plan_to(to).unwrap();
     let _names = log.lock_file_names().unwrap();
     log.retention().begin_move(plan).unwrap();
@@ -324,7 +324,7 @@ fn an_open_transaction_stays_known_after_its_segments_are_deleted() {
         log.roll_active().unwrap();
         disk.set_capacity(None);
         assert_eq!(snapshots(&bench), if full { vec![] } else { vec![2] });
-        cut_front(&log, 2);
+        truncate_front(&log, 2);
         for seed in 0..30 {
             let (root, clock) = (bench.root.clone(), bench.clock.clone());
             let bench = Bench { storage: Arc::new(disk.crash(seed)), root, clock, _home: None };
@@ -345,7 +345,7 @@ fn producers_without_records_are_read_from_the_newest_proven_snapshot() {
     put_some(&log, sent(2, 0), 1).unwrap();
     log.roll_active().unwrap();
     put_some(&log, sent(2, 1), 1).unwrap();
-    cut_front(&log, 2);
+    truncate_front(&log, 2);
     assert_eq!(snapshots(&bench), [2, 3]);
     log.sync_all().unwrap();
     for (seed, recovery_point) in (0..10).flat_map(|seed| [2, 3, 4].map(|point| (seed, point))) {

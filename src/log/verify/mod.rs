@@ -1,4 +1,4 @@
-//! Verifies every byte of a partition's log. Nothing is repaired, cut, rebuilt or written.
+//! Verifies every byte of a partition's log. Nothing is repaired, truncated, rebuilt or written.
 //!
 //! Invariants:
 //! - Files are opened for reading only. What a writer appends, rolls or deletes meanwhile is not damage.

@@ -1,5 +1,5 @@
 //! Opens whole directories that are made from the input: files of a store, or arbitrary ones, that are
-//! damaged, cut or extended.
+//! damaged, truncated or extended.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -130,7 +130,7 @@ fn remove(disk: &SimDisk, name: &str) -> Result<()> {
     disk.remove_file(&PathBuf::from(ROOT).join(name))
 }
 
-/// Creates, extends, cuts, damages or removes one file.
+/// Creates, extends, truncates, damages or removes one file.
 fn change(disk: &SimDisk, bytes: &mut Bytes<'_>) {
     let operation = bytes.byte();
     let name = match bytes.below(4) {

@@ -3,7 +3,7 @@
 //!
 //! Invariants:
 //! - The directory is locked in the same way as a broker locks it, before anything is read and until the end.
-//! - Every batch is checked before it is copied. Anything that a broker's recovery would cut off is an error.
+//! - Every batch is checked before it is copied. Anything that a broker's recovery would truncate is an error.
 //! - The source of the copy is not changed.
 //! - The partitions in the directory must be one whole topic, as far as its files show. If no file gives the number of
 //!   partitions, the report says so.

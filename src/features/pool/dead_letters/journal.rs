@@ -19,7 +19,7 @@ use super::sent::SentRecords;
 use crate::base::types::TopicRole;
 use crate::{Acks, Error, ErrorKind, Offset, Partition, Producer, Record, Result, Store, TopicConfig};
 
-/// The name of the dead-letter topic is cut to this length, so that the name of its journal is not too long.
+/// The name of the dead-letter topic is truncated to this length, so that the name of its journal is not too long.
 const STEM_BYTES_MAX: usize = 230;
 
 /// Records that are being sent to one partition, with its end offset and the producer's next sequence number before
@@ -45,8 +45,8 @@ impl Journal {
         letters: &str,
         new_set: impl FnOnce(u64) -> SentRecords,
     ) -> Result<Journal> {
-        // The journal's topic is named after `letters`, which is cut to `STEM_BYTES_MAX` so that the name is not too
-        // long.
+        // The journal's topic is named after `letters`, which is truncated to `STEM_BYTES_MAX` so that the name is not
+        // too long.
         let mut journal = Journal {
             name: TopicRole::SentBack.name(&format!("{letters:.STEM_BYTES_MAX$}")),
             sent: SentRecords::default(),

@@ -255,8 +255,8 @@ impl PartitionRepair<'_> {
     ) -> Result<LogFile> {
         let path = facts.dir.join(name::log(segment.base));
         let is_intact = segment.holes.is_empty();
-        // An intact segment is cut after its last batch, at `data_len`. The last segment keeps the bytes after that,
-        // because recovery decides about those.
+        // An intact segment is truncated after its last batch, at `data_len`. The last segment keeps the bytes after
+        // that, because recovery decides about those.
         let len = if is_intact && !segment.is_last { segment.data_len } else { segment.file.len };
         let is_patched = !segment.file.patches.is_empty() || !segment.file.fields.is_empty();
         let is_missing = segment.file.own.is_none();
