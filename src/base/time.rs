@@ -255,9 +255,9 @@ impl CheckedTime {
     ///   clock starts in 1970 or so until it reaches a time server. A timestamp in the future comes from a
     ///   clock that was set back later. Both are replaced by the current time, from which their age counts.
     ///   If the current time is just as wrong, timestamps are only compared with each other.
-    pub(crate) fn age_ms(self, stamp_ms: i64) -> Option<i64> {
-        let age = self.now_ms.saturating_sub(stamp_ms);
-        let is_early = self.now_ms >= FIRST_STORES_MS && stamp_ms < FIRST_STORES_MS;
+    pub(crate) fn age_ms(self, timestamp_ms: i64) -> Option<i64> {
+        let age = self.now_ms.saturating_sub(timestamp_ms);
+        let is_early = self.now_ms >= FIRST_STORES_MS && timestamp_ms < FIRST_STORES_MS;
         let is_late = self.ahead_ms == 0 && self.now_ms >= FIRST_STORES_MS && age < -FUTURE_MS;
         if is_early || is_late { None } else { Some(age) }
     }
@@ -269,10 +269,10 @@ impl CheckedTime {
 
     /// Returns the value by which a stored timestamp must be replaced, or `None` if it can stay. A wrong timestamp
     /// becomes the current time, and one from before a forward jump of the wall clock moves forward with it.
-    pub(crate) fn corrected(self, stamp_ms: i64) -> Option<i64> {
-        match (self.age_ms(stamp_ms), i64::try_from(self.ahead_ms)) {
+    pub(crate) fn corrected(self, timestamp_ms: i64) -> Option<i64> {
+        match (self.age_ms(timestamp_ms), i64::try_from(self.ahead_ms)) {
             (None, _) => Some(self.now_ms),
-            (Some(age), Ok(ahead)) if ahead > 0 && age >= 0 => Some(stamp_ms.saturating_add(ahead)),
+            (Some(age), Ok(ahead)) if ahead > 0 && age >= 0 => Some(timestamp_ms.saturating_add(ahead)),
             _ => None,
         }
     }

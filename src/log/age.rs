@@ -44,7 +44,7 @@ pub enum AgeBasis {
 
 /// The time that determines a segment's age, in milliseconds since 1970.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Stamp {
+pub(crate) struct AgeTime {
     pub(crate) ms: i64,
     pub(crate) by: AgeBasis,
 }
@@ -54,21 +54,21 @@ pub(crate) struct Stamp {
 ///
 /// `youngest` is the largest timestamp of all records, or -1 if no record has one. It is `None` if it is not
 /// known.
-fn stamp(
+fn age_time(
     youngest: Option<i64>,
     modified_ms: impl FnOnce() -> Result<i64>,
     opened_ms: i64,
     now_ms: i64,
-) -> Result<Stamp> {
+) -> Result<AgeTime> {
     if let Some(ms) = youngest.filter(|youngest| is_plausible(*youngest, now_ms)) {
-        return Ok(Stamp { ms, by: AgeBasis::Records });
+        return Ok(AgeTime { ms, by: AgeBasis::Records });
     }
     let modified_ms = modified_ms()?;
     Ok(match youngest {
-        _ if is_future(modified_ms, now_ms) => Stamp { ms: opened_ms.min(now_ms), by: AgeBasis::Opened },
-        None => Stamp { ms: modified_ms, by: AgeBasis::FileSinceDamaged },
-        Some(claimed_ms @ 0..) => Stamp { ms: modified_ms, by: AgeBasis::FileSinceFuture { claimed_ms } },
-        Some(_) => Stamp { ms: modified_ms, by: AgeBasis::File },
+        _ if is_future(modified_ms, now_ms) => AgeTime { ms: opened_ms.min(now_ms), by: AgeBasis::Opened },
+        None => AgeTime { ms: modified_ms, by: AgeBasis::FileSinceDamaged },
+        Some(claimed_ms @ 0..) => AgeTime { ms: modified_ms, by: AgeBasis::FileSinceFuture { claimed_ms } },
+        Some(_) => AgeTime { ms: modified_ms, by: AgeBasis::File },
     })
 }
 
@@ -104,25 +104,25 @@ impl<'a> Ages<'a> {
         base: Offset,
         record_ms: Option<i64>,
         modified_ms: impl FnOnce() -> Result<i64>,
-    ) -> Result<Stamp> {
+    ) -> Result<AgeTime> {
         // Correct both times for known jumps of the wall clock.
         let record_ms = record_ms.map(|ms| self.corrected(ms));
         let modified_ms = || Ok(self.corrected(modified_ms()?));
-        let own_stamp = stamp(record_ms, modified_ms, self.env.opened_ms, self.now.now_ms)?;
-        if own_stamp.by != AgeBasis::Opened {
-            return Ok(own_stamp);
+        let own_time = age_time(record_ms, modified_ms, self.env.opened_ms, self.now.now_ms)?;
+        if own_time.by != AgeBasis::Opened {
+            return Ok(own_time);
         }
         let files = self.files()?;
         // Take the first file after this segment.
         let later = files.get(files.partition_point(|(file_base, _)| *file_base <= base));
         Ok(match later {
-            Some((_, modified_ms)) => Stamp { ms: *modified_ms, by: AgeBasis::LaterFile },
-            None => own_stamp,
+            Some((_, modified_ms)) => AgeTime { ms: *modified_ms, by: AgeBasis::LaterFile },
+            None => own_time,
         })
     }
 
     /// Returns the time of a segment's newest record.
-    pub(super) fn youngest(&self, segment: &Segment) -> Result<Stamp> {
+    pub(super) fn youngest(&self, segment: &Segment) -> Result<AgeTime> {
         let youngest = readable(segment.youngest())?;
         let claimed = if segment.is_damaged() { None } else { youngest };
         self.judge(segment.base(), claimed, || segment.modified_ms())
@@ -227,20 +227,21 @@ mod tests {
 
     #[test]
     fn a_future_timestamp_does_not_keep_a_segment_for_ever() {
-        let stamp = |youngest, modified: i64| stamp(youngest, || Ok(modified), NOW - 3 * DAY, NOW).unwrap();
-        let of = |youngest, modified| stamp(Some(youngest), modified);
-        assert_eq!(of(NOW - 5, NOW), Stamp { ms: NOW - 5, by: AgeBasis::Records });
+        let age_time =
+            |youngest, modified: i64| age_time(youngest, || Ok(modified), NOW - 3 * DAY, NOW).unwrap();
+        let of = |youngest, modified| age_time(Some(youngest), modified);
+        assert_eq!(of(NOW - 5, NOW), AgeTime { ms: NOW - 5, by: AgeBasis::Records });
         // A timestamp counts if it is only as far ahead as clocks usually differ, as in Kafka.
-        assert_eq!(of(NOW + FUTURE_MS, 0), Stamp { ms: NOW + FUTURE_MS, by: AgeBasis::Records });
+        assert_eq!(of(NOW + FUTURE_MS, 0), AgeTime { ms: NOW + FUTURE_MS, by: AgeBasis::Records });
         let claimed_ms = NOW + FUTURE_MS + 1;
         assert_eq!(
             of(claimed_ms, NOW - DAY),
-            Stamp { ms: NOW - DAY, by: AgeBasis::FileSinceFuture { claimed_ms } }
+            AgeTime { ms: NOW - DAY, by: AgeBasis::FileSinceFuture { claimed_ms } }
         );
-        assert_eq!(of(claimed_ms, NOW + 2 * DAY), Stamp { ms: NOW - 3 * DAY, by: AgeBasis::Opened });
-        assert_eq!(of(-1, NOW - DAY), Stamp { ms: NOW - DAY, by: AgeBasis::File });
+        assert_eq!(of(claimed_ms, NOW + 2 * DAY), AgeTime { ms: NOW - 3 * DAY, by: AgeBasis::Opened });
+        assert_eq!(of(-1, NOW - DAY), AgeTime { ms: NOW - DAY, by: AgeBasis::File });
         let largest = AgeBasis::FileSinceFuture { claimed_ms: i64::MAX };
-        assert_eq!(of(i64::MAX, NOW - DAY), Stamp { ms: NOW - DAY, by: largest });
-        assert_eq!(stamp(None, NOW - DAY), Stamp { ms: NOW - DAY, by: AgeBasis::FileSinceDamaged });
+        assert_eq!(of(i64::MAX, NOW - DAY), AgeTime { ms: NOW - DAY, by: largest });
+        assert_eq!(age_time(None, NOW - DAY), AgeTime { ms: NOW - DAY, by: AgeBasis::FileSinceDamaged });
     }
 }

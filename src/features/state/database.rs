@@ -15,14 +15,14 @@ use redb::{Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefi
 
 use super::file::FileLease;
 use super::overlay::Overlay;
-use super::{KeyRange, OrderedStore, Usage, Visit, stamp};
+use super::{KeyRange, OrderedStore, Usage, Visit, position};
 use crate::disk::Open;
 use crate::{Error, ErrorKind, Offset, Partition, Result};
 
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
-const STAMP: TableDefinition<'_, (), &str> = TableDefinition::new("stamp");
+const POSITION: TableDefinition<'_, (), &str> = TableDefinition::new("stamp");
 
-/// The prefix of the stamp in a clean file.
+/// The prefix of the saved position in a clean file.
 const CLEAN: &str = "clean ";
 
 /// The approximate memory of a buffered change besides its key and value.
@@ -41,8 +41,8 @@ pub(super) struct Database {
     half_bytes: usize,
     /// The position in the file.
     position: Option<Offset>,
-    /// The stamp in the file, and whether it has the prefix [`CLEAN`].
-    stamp: Option<(String, bool)>,
+    /// The saved position in the file, and whether it has the prefix [`CLEAN`].
+    saved_position: Option<(String, bool)>,
     /// Whether no deleted or replaced value remains.
     is_clean: bool,
     is_damaged: Cell<bool>,
@@ -51,9 +51,9 @@ pub(super) struct Database {
 }
 
 impl Database {
-    /// Opens the database of a partition. Begins an empty one if the file is missing or damaged, or if its stamp does
-    /// not match the topic. The stamp says up to which offset the rows reflect the topic, and identifies the records
-    /// before that offset.
+    /// Opens the database of a partition. Begins an empty one if the file is missing or damaged, or if its saved
+    /// position does not match the topic. That says up to which offset the rows reflect the topic, and identifies the
+    /// records before that offset.
     pub(super) fn open(partition: &Partition, memory_bytes: usize, usage: Usage) -> Result<Database> {
         // `usage.shares` databases share the memory. Half of this one's part is for redb's cache, and half for the
         // buffered changes.
@@ -64,18 +64,18 @@ impl Database {
             changed_bytes: 0,
             half_bytes: (memory_bytes / usage.shares.max(1)).max(MEMORY_MIN) / 2,
             position: None,
-            stamp: None,
+            saved_position: None,
             is_clean: false,
             is_damaged: Cell::new(false),
             usage,
             lease: FileLease::take(partition, usage.patience)?,
         };
-        match database.open_file(Open::Write).and_then(|()| database.read_stamp()) {
-            Ok(Some(stamp)) => {
-                database.is_clean = stamp.starts_with(CLEAN);
-                let stamp = stamp.trim_start_matches(CLEAN);
-                database.position = stamp::check(partition, usage.generation.unwrap_or(0), stamp)?;
-                database.stamp = Some((stamp.to_owned(), database.is_clean));
+        match database.open_file(Open::Write).and_then(|()| database.read_saved_position()) {
+            Ok(Some(saved)) => {
+                database.is_clean = saved.starts_with(CLEAN);
+                let saved = saved.trim_start_matches(CLEAN);
+                database.position = position::check(partition, usage.generation.unwrap_or(0), saved)?;
+                database.saved_position = Some((saved.to_owned(), database.is_clean));
             }
             // A full disk is no reason to discard the file: a new one would need more space.
             Err(error) if error.is_full() => return Err(error),
@@ -96,11 +96,11 @@ impl Database {
         Ok(())
     }
 
-    fn read_stamp(&mut self) -> Result<Option<String>> {
+    fn read_saved_position(&mut self) -> Result<Option<String>> {
         self.open_rows()?;
         self.guarded(|| {
-            let stamps = self.database()?.begin_read()?.open_table(STAMP)?;
-            Ok(stamps.get(())?.map(|stamp| stamp.value().to_owned()))
+            let position_table = self.database()?.begin_read()?.open_table(POSITION)?;
+            Ok(position_table.get(())?.map(|saved| saved.value().to_owned()))
         })
     }
 
@@ -133,39 +133,39 @@ impl Database {
         Err(error)
     }
 
-    /// Adds the prefix `CLEAN` to the stamp in the file, or removes that prefix. The prefix says that the free pages
-    /// have no deleted or replaced row. Does nothing if there is no stamp, or if it is as wanted already. Writes no
-    /// rows.
+    /// Adds the prefix `CLEAN` to the saved position in the file, or removes that prefix. The prefix says that the free
+    /// pages have no deleted or replaced row. Does nothing if there is no saved position, or if it is as wanted
+    /// already. Writes no rows.
     fn set_clean_mark(&mut self, is_clean: bool) -> Result<()> {
-        // The stamp is taken, so later calls do nothing until `write` stores a new one.
-        let Some((stamp, _)) = self.stamp.take_if(|(_, is_marked)| *is_marked != is_clean) else {
+        // The saved position is taken, so later calls do nothing until `write` stores a new one.
+        let Some((saved, _)) = self.saved_position.take_if(|(_, is_marked)| *is_marked != is_clean) else {
             return Ok(());
         };
-        let stamp = if is_clean { format!("{CLEAN}{stamp}") } else { stamp };
+        let saved = if is_clean { format!("{CLEAN}{saved}") } else { saved };
         self.guarded(|| {
             let transaction = self.database()?.begin_write()?;
-            transaction.open_table(STAMP)?.insert((), stamp.as_str())?;
+            transaction.open_table(POSITION)?.insert((), saved.as_str())?;
             Ok(transaction.commit()?)
         })
     }
 
-    /// Writes the buffered changes and replaces the stamp, in one transaction. The stamp records the position of the
-    /// rows in the topic, and `None` removes it. If a row is deleted or replaced, `is_clean` becomes false, because the
-    /// old value can remain in a free page of the file.
-    fn write(&mut self, stamp: Option<&str>, durability: Durability) -> Result<()> {
+    /// Writes the buffered changes and replaces the saved position, in one transaction. That text records the position
+    /// of the rows in the topic, and `None` removes it. If a row is deleted or replaced, `is_clean` becomes false,
+    /// because the old value can remain in a free page of the file.
+    fn write(&mut self, saved: Option<&str>, durability: Durability) -> Result<()> {
         // Close the read transaction in `rows`, which would keep redb from reusing the old pages.
         self.rows = None;
         self.position = None;
         // An interrupted write can leave any row in a free page, so the file must not say meanwhile that it is clean.
         self.set_clean_mark(false)?;
-        self.stamp = None;
+        self.saved_position = None;
         // If the write fails, the file no longer counts as clean.
         let mut is_clean = std::mem::take(&mut self.is_clean);
         self.guarded(|| {
             let mut transaction = self.database()?.begin_write()?;
             transaction.set_durability(durability)?;
             let mut rows = transaction.open_table(ROWS)?;
-            let mut stamps = transaction.open_table(STAMP)?;
+            let mut position_table = transaction.open_table(POSITION)?;
             for (key, value) in &self.changes.0 {
                 let old = match value {
                     Some(value) => rows.insert(&key[..], &value[..])?,
@@ -174,14 +174,14 @@ impl Database {
                 // Only a new row, or the same value again, leaves nothing old in a free page.
                 is_clean = is_clean && old.is_none_or(|old| Some(old.value()) == value.as_deref());
             }
-            match stamp {
-                Some(stamp) => stamps.insert((), stamp)?,
-                None => stamps.remove(())?,
+            match saved {
+                Some(saved) => position_table.insert((), saved)?,
+                None => position_table.remove(())?,
             };
-            drop((rows, stamps));
+            drop((rows, position_table));
             Ok(transaction.commit()?)
         })?;
-        self.stamp = stamp.map(|stamp| (stamp.to_owned(), false));
+        self.saved_position = saved.map(|saved| (saved.to_owned(), false));
         self.is_clean = is_clean;
         self.changes = Overlay::default();
         self.changed_bytes = 0;
@@ -241,8 +241,8 @@ impl OrderedStore for Database {
         let replaces_other_value = matches!(&old, Some(Some(old)) if Some(&old[..]) != value);
         self.is_clean &= !replaces_other_value;
         self.changed_bytes = self.changed_bytes + bytes(value) - old.map_or(0, |old| bytes(old.as_deref()));
-        // A full buffer is written without a sync. The file's stamp is removed, because the rows match no position
-        // until the next commit.
+        // A full buffer is written without a sync. The file's saved position is removed, because the rows match no
+        // position until the next commit.
         if self.changed_bytes > self.half_bytes { self.write(None, Durability::None) } else { Ok(()) }
     }
 
@@ -253,7 +253,7 @@ impl OrderedStore for Database {
     /// Replaces the file by a new one, so that no free page has an old value.
     fn clear(&mut self) -> Result<()> {
         self.close();
-        self.stamp = None;
+        self.saved_position = None;
         // The new file is clean. That matters only to views, whose generation is the count of erasures. A stream
         // application has no generation, and its file never counts as clean.
         self.is_clean = self.usage.generation.is_some();
@@ -292,14 +292,14 @@ impl OrderedStore for Database {
         if self.position == Some(position) && self.changes.0.is_empty() {
             return Ok(());
         }
-        // A temporary file gets no stamp, so that no later open uses its rows.
-        let stamp = if self.usage.is_temporary {
+        // A temporary file gets no saved position, so that no later open uses its rows.
+        let saved = if self.usage.is_temporary {
             None
         } else {
-            stamp::write(&self.lease.partition, self.usage.generation.unwrap_or(0), position)?
+            position::write(&self.lease.partition, self.usage.generation.unwrap_or(0), position)?
         };
-        self.write(stamp.as_deref(), Durability::Immediate)?;
-        self.position = stamp.is_some().then_some(position);
+        self.write(saved.as_deref(), Durability::Immediate)?;
+        self.position = saved.is_some().then_some(position);
         Ok(())
     }
 }

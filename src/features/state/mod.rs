@@ -5,7 +5,7 @@
 
 // Invariants:
 // - A database stores its position in the same transaction as its rows.
-// - A database is used only if it passes its checksums, and its position belongs to the topic (`stamp`).
+// - A database is used only if it passes its checksums, and its position belongs to the topic (`position`).
 
 mod block;
 #[cfg(feature = "database")]
@@ -16,7 +16,7 @@ mod memory;
 #[cfg(any(feature = "events", feature = "database"))]
 mod overlay;
 #[cfg(feature = "database")]
-mod stamp;
+mod position;
 
 use std::time::Duration;
 

@@ -50,7 +50,7 @@ impl Sealed {
     }
 
     /// Sets the timestamp of every record to `now`, as an append time, and updates the checksum.
-    pub(crate) fn stamp_append_time(&mut self, now: i64) {
+    pub(crate) fn set_append_time(&mut self, now: i64) {
         self.header.attributes |= at::LOG_APPEND_TIME;
         self.header.max_timestamp = now;
         self.header.finish(&mut self.bytes[..self.header.size()]);

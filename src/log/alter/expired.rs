@@ -114,7 +114,7 @@ impl Log {
         let segment = input.segments.get(kept_index)?;
         let view = input.views.get(kept_index)?;
         // The segment must age by the newest timestamp of its records, and not by the time of its file.
-        let stamp = decision.stamp.filter(|stamp| stamp.by == AgeBasis::Records)?;
+        let age_time = decision.age_time.filter(|age_time| age_time.by == AgeBasis::Records)?;
         let first_ms =
             segment.first_timestamp().ok()?.filter(|first_ms| is_plausible(*first_ms, rules.now_ms))?;
         // The search below compares raw timestamps, which are too low if the clock was set back when they were taken.
@@ -125,7 +125,8 @@ impl Log {
         // an estimate that assumes the current settings.
         let began = segment.began_ms().filter(|began| *began >= self.env.opened_ms);
         let first_ms = began.map_or(first_ms, |began| began.max(first_ms));
-        let slack_ms = Log::expiry_slack_ms(&self.config(), first_ms..stamp.ms, segment.modified_ms().ok()?)?;
+        let slack_ms =
+            Log::expiry_slack_ms(&self.config(), first_ms..age_time.ms, segment.modified_ms().ok()?)?;
         // Give up unless the segment stays because its newest record has not expired.
         if decision.fate != RetentionDecision::Young {
             return None;

@@ -248,7 +248,7 @@ impl Log {
         self.check_writable()?;
         self.prepare_change()?;
         let stored =
-            env.space.reserve.write(purpose, || self.stamp_and_append(batches, expected_end, now_ms));
+            env.space.reserve.write(purpose, || self.prepare_and_append(batches, expected_end, now_ms));
         if let Ok(AppendOutcome::Batches(count)) = stored {
             self.warn_if_expired(batches.get(..count).unwrap_or_default(), now_ms);
         }
@@ -272,7 +272,7 @@ impl Log {
     }
 
     /// Sets the append time and encrypts the batches if the topic is configured so, and appends them.
-    fn stamp_and_append(
+    fn prepare_and_append(
         &self,
         batches: &mut [Sealed],
         expected_end: Option<Offset>,
@@ -288,7 +288,7 @@ impl Log {
         if self.settings.gives_timestamps() {
             // New timestamps need a new checksum, so they are set before the tail is locked.
             for batch in batches.iter_mut() {
-                batch.stamp_append_time(now_ms);
+                batch.set_append_time(now_ms);
             }
         }
         let append = |batches: &mut [Sealed]| match &self.encryption {
@@ -406,7 +406,7 @@ impl Log {
                     batch.place_duplicate(base_offset, self.leader_epoch, timestamp);
                     return Ok(AppendOutcome::Batches(1));
                 }
-                // `stamp_and_append` withdraws the promise, which needs a sync, and tries again.
+                // `prepare_and_append` withdraws the promise, which needs a sync, and tries again.
                 FirstBatch::Append if breaks_promise => return Ok(AppendOutcome::MustWait),
                 FirstBatch::Append if !tail.is_full_for(&[], batch, limits, now_ms) => {
                     return self.write_group(tail, producers, batches, limits, now_ms);

@@ -26,7 +26,7 @@ use crate::disk::replace;
 use crate::format::segment::Segment;
 use crate::format::segment::name::{self, DELETED_SUFFIX};
 use crate::log::Log;
-use crate::log::age::{Ages, Stamp};
+use crate::log::age::{AgeTime, Ages};
 use crate::log::env::cleaner::PendingDelete;
 use crate::log::flush::group_commit::SyncScope;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text, read_epochs};
@@ -156,12 +156,12 @@ impl<'l> Retention<'l> {
         let ages = Ages::new(&self.log.env, &self.log.dir, input.now);
         retention::decide(&input.rules, &input.views, all, |i| {
             let segment = input.segments.get(i).ok_or(ErrorKind::Closed)?;
-            let stamp = ages.youngest(segment)?;
+            let age_time = ages.youngest(segment)?;
             let now_ms = input.now.now_ms;
-            let Some(retention_ms) = input.rules.retention_ms else { return Ok(stamp) };
-            let has_expired = stamp.ms.saturating_add_unsigned(retention_ms) < now_ms;
+            let Some(retention_ms) = input.rules.retention_ms else { return Ok(age_time) };
+            let has_expired = age_time.ms.saturating_add_unsigned(retention_ms) < now_ms;
             if !input.keeps_new || !has_expired {
-                return Ok(stamp);
+                return Ok(age_time);
             }
             // The segment has expired, but `keeps_new` grants a grace period to records that were too old when they
             // arrived. Return a later time, with which the segment expires `NEW_RECORDS_MS` after the last write to its
@@ -169,11 +169,11 @@ impl<'l> Retention<'l> {
             // the future.
             let written_ms = segment.modified_ms()?;
             if written_ms > now_ms.saturating_add(1_000) {
-                return Ok(stamp);
+                return Ok(age_time);
             }
-            let stamp_for_grace_ms =
+            let time_for_grace_ms =
                 written_ms.saturating_sub_unsigned(retention_ms.saturating_sub(NEW_RECORDS_MS));
-            Ok(Stamp { ms: stamp_for_grace_ms.max(stamp.ms), ..stamp })
+            Ok(AgeTime { ms: time_for_grace_ms.max(age_time.ms), ..age_time })
         })
     }
 

@@ -14,7 +14,7 @@ use std::fmt;
 use crate::base::config::{Hold, TopicConfig};
 use crate::base::error::Result;
 use crate::base::types::Offset;
-use crate::log::age::Stamp;
+use crate::log::age::AgeTime;
 
 /// Knows how far groups have read. A topic's holds ([`TopicConfig::hold_for`](crate::TopicConfig::hold_for))
 /// depend on it.
@@ -184,18 +184,18 @@ impl fmt::Display for RetentionDecision {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentDecision {
     pub(crate) fate: RetentionDecision,
-    pub(crate) stamp: Option<Stamp>,
+    pub(crate) age_time: Option<AgeTime>,
     /// When it will be deleted for its age, if nothing else changes.
     pub(crate) until_ms: Option<i64>,
 }
 
 /// Decides about the segments, beginning with the oldest, up to the first one that stays or, if `all` is set,
-/// about each. `stamp` returns the time of a segment.
+/// about each. `age_time` returns the time of a segment.
 pub(crate) fn decide(
     rules: &RetentionRules,
     segments: &[SegmentView],
     all: bool,
-    mut stamp: impl FnMut(usize) -> Result<Stamp>,
+    mut age_time: impl FnMut(usize) -> Result<AgeTime>,
 ) -> Result<Vec<SegmentDecision>> {
     let mut remaining_bytes: u64 = segments.iter().map(|segment| segment.bytes).sum();
     let mut decisions = Vec::new();
@@ -204,7 +204,7 @@ pub(crate) fn decide(
     let mut earlier_deleted_at_ms = Some(i64::MIN);
     for (index, segment) in segments.iter().enumerate() {
         let is_last = index + 1 == segments.len();
-        let mut decision = decide_one(rules, segment, is_last, remaining_bytes, || stamp(index))?;
+        let mut decision = decide_one(rules, segment, is_last, remaining_bytes, || age_time(index))?;
         match first_kept_base {
             Some(base) if decision.fate.goes() => decision.fate = RetentionDecision::BehindOlder { base },
             None if decision.fate.goes() => remaining_bytes -= segment.bytes,
@@ -231,15 +231,15 @@ pub(crate) fn decide(
 }
 
 /// Decides about one segment, regardless of the older ones. `remaining_bytes` is the size of this segment and all later
-/// ones. `stamp` is only called if the age matters.
+/// ones. `age_time` is only called if the age matters.
 fn decide_one(
     rules: &RetentionRules,
     segment: &SegmentView,
     is_last: bool,
     remaining_bytes: u64,
-    stamp: impl FnOnce() -> Result<Stamp>,
+    age_time: impl FnOnce() -> Result<AgeTime>,
 ) -> Result<SegmentDecision> {
-    let untimed = |fate| Ok(SegmentDecision { fate, stamp: None, until_ms: None });
+    let untimed = |fate| Ok(SegmentDecision { fate, age_time: None, until_ms: None });
     if is_last && segment.bytes == 0 {
         return untimed(RetentionDecision::Active);
     }
@@ -261,13 +261,13 @@ fn decide_one(
     // A hold matters only if its group has not read the segment to its end.
     let held = rules.held.as_ref().filter(|held| held.position < segment.end);
     let does_age_matter = rules.retention_ms.is_some() || held.is_some_and(|held| held.max_ms.is_some());
-    let stamp = if does_age_matter { Some(stamp()?) } else { None };
-    let time_at_age = |ms: u64| stamp.map(|stamp| stamp.ms.saturating_add_unsigned(ms));
+    let age_time = if does_age_matter { Some(age_time()?) } else { None };
+    let time_at_age = |ms: u64| age_time.map(|age_time| age_time.ms.saturating_add_unsigned(ms));
     let is_past = |end: Option<i64>| end.is_some_and(|end| rules.now_ms > end);
     let expires_at = rules.retention_ms.and_then(time_at_age);
     let timed = |fate, until_ms: Option<i64>| {
         // A segment is deleted only after `end`, so `until_ms` is one millisecond later.
-        Ok(SegmentDecision { fate, stamp, until_ms: until_ms.map(|end| end.saturating_add(1)) })
+        Ok(SegmentDecision { fate, age_time, until_ms: until_ms.map(|end| end.saturating_add(1)) })
     };
     // Keep the hold only if it is within its size limit, which means that less than `max_bytes` would remain without
     // this segment.
@@ -329,24 +329,24 @@ mod tests {
         [0, 5, 10].map(|base| SegmentView { base, end: base + 5, bytes: 500 })
     }
 
-    fn at(ms: i64) -> impl FnMut(usize) -> Result<Stamp> {
-        move |_| Ok(Stamp { ms, by: AgeBasis::Records })
+    fn at(ms: i64) -> impl FnMut(usize) -> Result<AgeTime> {
+        move |_| Ok(AgeTime { ms, by: AgeBasis::Records })
     }
 
     fn fates(
         rules: &RetentionRules,
         segments: &[SegmentView],
-        stamp: impl FnMut(usize) -> Result<Stamp>,
+        age_time: impl FnMut(usize) -> Result<AgeTime>,
     ) -> Vec<RetentionDecision> {
-        decide(rules, segments, true, stamp).unwrap().into_iter().map(|decisions| decisions.fate).collect()
+        decide(rules, segments, true, age_time).unwrap().into_iter().map(|decisions| decisions.fate).collect()
     }
 
     fn count(
         rules: &RetentionRules,
         segments: &[SegmentView],
-        stamp: impl FnMut(usize) -> Result<Stamp>,
+        age_time: impl FnMut(usize) -> Result<AgeTime>,
     ) -> usize {
-        let decisions = decide(rules, segments, false, stamp).unwrap();
+        let decisions = decide(rules, segments, false, age_time).unwrap();
         decisions.iter().filter(|decisions| decisions.fate.goes()).count()
     }
 
@@ -404,9 +404,9 @@ mod tests {
     #[test]
     fn a_young_segment_keeps_all_later_ones() {
         let rules = RetentionRules { retention_ms: Some(1), ..rules() };
-        let stamp = |i: usize| Ok(Stamp { ms: if i == 1 { NOW } else { 0 }, by: AgeBasis::Records });
+        let age_time = |i: usize| Ok(AgeTime { ms: if i == 1 { NOW } else { 0 }, by: AgeBasis::Records });
         assert_eq!(
-            fates(&rules, &three(), stamp),
+            fates(&rules, &three(), age_time),
             [RetentionDecision::TooOld, RetentionDecision::Young, RetentionDecision::BehindOlder { base: 5 }]
         );
     }
@@ -429,8 +429,8 @@ mod tests {
             SegmentView { base: 10, end: 15, bytes: 1 },
         ];
         let rules = RetentionRules { retention_ms: Some(1), retention_bytes: Some(900), ..rules() };
-        let stamp = |i: usize| Ok(Stamp { ms: if i == 0 { 0 } else { NOW }, by: AgeBasis::Records });
-        assert_eq!(count(&rules, &segments, stamp), 1);
+        let age_time = |i: usize| Ok(AgeTime { ms: if i == 0 { 0 } else { NOW }, by: AgeBasis::Records });
+        assert_eq!(count(&rules, &segments, age_time), 1);
     }
 
     #[test]
@@ -439,7 +439,7 @@ mod tests {
         let rules = RetentionRules { retention_ms: Some(1), ..rules() };
         let decisions = decide(&rules, &three(), false, |i| {
             asked.push(i);
-            Ok(Stamp { ms: if i == 0 { 0 } else { NOW }, by: AgeBasis::Records })
+            Ok(AgeTime { ms: if i == 0 { 0 } else { NOW }, by: AgeBasis::Records })
         });
         assert_eq!((decisions.unwrap().len(), asked), (2, vec![0, 1]));
     }

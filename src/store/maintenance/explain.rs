@@ -123,8 +123,8 @@ fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
             end: view.end,
             bytes: view.bytes,
             fate: decision.fate,
-            aged_ms: decision.stamp.map(|stamp| stamp.ms),
-            aged_by: decision.stamp.map(|stamp| stamp.by),
+            aged_ms: decision.age_time.map(|age_time| age_time.ms),
+            aged_by: decision.age_time.map(|age_time| age_time.by),
             until_ms: decision.until_ms,
         });
         partitions.push(PartitionRetention {

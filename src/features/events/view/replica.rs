@@ -93,7 +93,7 @@ impl Replica {
     pub(super) fn open(events: &Events, partition: &Partition, storage: &StateStorage) -> Result<Replica> {
         let has_file = storage.is_database() && !partition.topic().is_read_only();
         let erasures = if has_file { Some(erasures(events)?) } else { None };
-        // A database is stamped with the event store's count of erasures, called its generation, and is valid only
+        // A database is saved with the event store's count of erasures, called its generation, and is valid only
         // while that count is unchanged.
         let generation = erasures.unwrap_or(0);
         let instance = partition.opened()?.instance();

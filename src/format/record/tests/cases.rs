@@ -191,7 +191,7 @@ fn sequence_numbers_wrap_around_when_they_are_increased_and_decreased() {
 fn with_append_time_every_record_has_the_time_of_the_batch() {
     let mut sealed = example(Compression::None);
     let before = sealed.header().crc;
-    sealed.stamp_append_time(T + 1234);
+    sealed.set_append_time(T + 1234);
     let (header, records) = read(sealed.bytes()).unwrap();
     assert_eq!(header, *sealed.header());
     assert_ne!(header.crc, before);

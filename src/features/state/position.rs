@@ -1,5 +1,5 @@
-//! The *stamp* of a database: its position in the topic, with the data to check that the topic still has the same
-//! records up to there.
+//! The *saved position* of a database: how far it has read the topic, with the data to check that the topic still has
+//! the same records up to there.
 //!
 //! The first line identifies the last record before the position. A compaction can remove that record. In that case the
 //! second line is used, which has the checksums of the records just before it: those that the compaction has left must
@@ -17,16 +17,16 @@ const SEARCHED: Offset = 64;
 /// How many offsets the second line describes.
 const NEIGHBOURS: Offset = 4;
 
-/// Returns the stamp for `position`: a text that a database stores to check later that the partition still has the same
-/// records up to there. Its first line identifies the last record before `position`. Its second line identifies the few
-/// records before that one, in case a compaction removes it. Returns `None` if the last `SEARCHED` offsets have no
-/// record.
+/// Returns the saved position for `position`: a text that a database stores to check later that the partition still has
+/// the same records up to there. Its first line identifies the last record before `position`. Its second line
+/// identifies the few records before that one, in case a compaction removes it. Returns `None` if the last `SEARCHED`
+/// offsets have no record.
 pub(super) fn write(partition: &Partition, generation: u64, position: Offset) -> Result<Option<String>> {
     let first = (position - SEARCHED).max(partition.try_log_start_offset()?);
     for last in (first..position).rev() {
         let Some(line) = describe(partition, generation, position, last)? else { continue };
         // The second line may be written only when the last record is durable. A view can be dropped in a callback that
-        // must not wait for a sync, and the stamp then has only the first line.
+        // must not wait for a sync, and the saved position then has only the first line.
         if callback::check_outside("View::drop").is_err() {
             return Ok(Some(line));
         }
@@ -36,15 +36,15 @@ pub(super) fn write(partition: &Partition, generation: u64, position: Offset) ->
     Ok(None)
 }
 
-/// Checks a stamp, the text with which a database records how far it has read the partition. Returns that position, or
-/// `None` if the stamp is malformed or the partition no longer has the same records. A stamp that was written for
-/// another `generation` of the database does not match either.
-pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Result<Option<Offset>> {
+/// Checks a saved position, the text with which a database records how far it has read the partition. Returns that
+/// position, or `None` if the saved position is malformed or the partition no longer has the same records. A saved
+/// position that was written for another `generation` of the database does not match either.
+pub(super) fn check(partition: &Partition, generation: u64, saved: &str) -> Result<Option<Offset>> {
     // The first line begins with the position and the offset `last` of the last record before it, and identifies that
     // record. The optional second line has the offsets and checksums of the few records before `last`.
-    let (first_line, second_line) = match stamp.split_once('\n') {
+    let (first_line, second_line) = match saved.split_once('\n') {
         Some((first, second)) => (first, Some(second)),
-        None => (stamp, None),
+        None => (saved, None),
     };
     let mut numbers = first_line.split(' ').map(|number| number.parse::<Offset>().ok());
     let Some(position) = numbers.next().flatten() else { return Ok(None) };
@@ -56,9 +56,9 @@ pub(super) fn check(partition: &Partition, generation: u64, stamp: &str) -> Resu
     }
     let is_valid = match (describe(partition, generation, position, last)?, second_line) {
         (Some(current_line), _) => current_line == first_line,
-        // The record at `last` is gone. The stamp still holds under three conditions: it is for the same topic,
-        // partition and generation (`owner`), a compaction has passed `last`, and the second line lists each record
-        // that is left just before `last`.
+        // The record at `last` is gone. The saved position still holds under three conditions: it is for the same
+        // topic, partition and generation (`owner`), a compaction has passed `last`, and the second line lists each
+        // record that is left just before `last`.
         (None, Some(second_line)) => {
             let is_listed = |record: &String| second_line.split(' ').any(|listed| listed == record);
             first_line.ends_with(&owner(partition, generation))
