@@ -72,7 +72,7 @@ pub(crate) use snapshot::{Kept, SnapshotFile, SnapshotStorage};
 pub(crate) use text_file::{TextFile, check_sum, with_sum};
 pub(crate) use tolerant::Tolerant;
 pub(crate) use watch::{Changes, Watch};
-pub(crate) use writer::ForkMark;
+pub(crate) use writer::ForkDetector;
 
 /// Implements methods of [`Storage`] or [`File`] for a wrapper, by calling those of one of its fields.
 macro_rules! forward {
@@ -188,10 +188,10 @@ pub(crate) trait Storage: fmt::Debug + Send + Sync {
     /// neither the lock of the directory nor the other threads, so it must not write. Calls that write, and
     /// drops, check this before they lock anything: see [`Process`](crate::base::sync::Process).
     fn check_process(&self) -> Result<()> {
-        self.fork_mark().map_or(Ok(()), |mark| mark.check_process())
+        self.fork_detector().map_or(Ok(()), |detector| detector.check_process())
     }
-    /// Returns the mark that [`Storage::check_process`] reads, or `None` if a forked process may use the disk.
-    fn fork_mark(&self) -> Option<&Arc<ForkMark>>;
+    /// Returns the detector that [`Storage::check_process`] reads, or `None` if a forked process may use the disk.
+    fn fork_detector(&self) -> Option<&Arc<ForkDetector>>;
     /// Returns how many bytes this process can still write to the file system of a directory, if that is known.
     fn free_bytes(&self, dir: &Path) -> Option<u64>;
     /// Waits until [`Storage::free_bytes`] includes the space of removed files. This can sync the whole file system.

@@ -160,7 +160,7 @@ impl Storage for SnapshotStorage {
         fn sync_dir(dir: &Path) -> Result<()>;
         fn has_restarted_since(written_ms: i64) -> bool;
         fn has_windows_rules() -> bool;
-        fn fork_mark() -> Option<&Arc<super::ForkMark>>;
+        fn fork_detector() -> Option<&Arc<super::ForkDetector>>;
         fn open_files() -> usize;
         fn max_open_files() -> usize;
         fn watch() -> Box<dyn Watch>;

@@ -18,15 +18,15 @@ const TAKEN: &str = "its lock file was removed, and another program has locked t
 const MOVED: &str = "the directory was moved, deleted or replaced while it was open; restore it, or close the \
                      store and open it at its new place";
 
-/// Detects, by reading one byte, whether this process was forked from the one that created the mark.
+/// Detects, by reading one byte, whether this process was forked from the one that created the detector.
 #[derive(Debug)]
-pub(crate) struct ForkMark {
+pub(crate) struct ForkDetector {
     page: Option<WipedPage>,
-    /// The process that created the mark. Its id is compared if the system offers no `page`.
+    /// The process that created the detector. Its id is compared if the system offers no `page`.
     process: Process,
 }
 
-impl ForkMark {
+impl ForkDetector {
     #[inline]
     fn is_forked(&self) -> bool {
         self.page.as_ref().map_or_else(|| !self.process.is_current(), WipedPage::is_wiped)
@@ -42,7 +42,7 @@ impl ForkMark {
 /// The locked directories of a disk, and whether it may still be written to.
 #[derive(Debug)]
 pub(super) struct Writer {
-    pub(super) mark: Arc<ForkMark>,
+    pub(super) fork_detector: Arc<ForkDetector>,
     locks: RwLock<Vec<Weak<DirLock>>>,
     /// The directory of the store, which is the first one that was locked.
     store_dir: OnceLock<PathBuf>,
@@ -53,7 +53,7 @@ pub(super) struct Writer {
 impl Writer {
     pub(super) fn new() -> Writer {
         Writer {
-            mark: Arc::new(ForkMark { page: WipedPage::new(), process: Process::current() }),
+            fork_detector: Arc::new(ForkDetector { page: WipedPage::new(), process: Process::current() }),
             locks: RwLock::ranked(Rank::DirLocks, Vec::new()),
             store_dir: OnceLock::new(),
             is_fenced: AtomicBool::new(false),
@@ -79,7 +79,7 @@ impl Writer {
     /// Returns an error in a forked process.
     #[inline]
     pub(super) fn check_process(&self) -> Result<()> {
-        self.mark.check_process()
+        self.fork_detector.check_process()
     }
 
     /// Returns an error if this process may not write. Called before every write.

@@ -11,7 +11,7 @@ use super::follower::while_moving;
 use super::key_index::LazyKeyIndex;
 use super::producers::Producers;
 use super::read::records::Source;
-use super::recovery::marks::{Marks, OpenHints};
+use super::recovery::bounds::{OpenHints, SavedBounds};
 use super::recovery::open::Opening;
 use super::segments::Segments;
 use super::settings::Settings;
@@ -92,8 +92,8 @@ impl Log {
         let producers = opening.producers(&segments, log_start, next_offset)?;
         let active =
             segments.last().cloned().ok_or_else(|| opening.damaged("it has no segment file".to_owned()))?;
-        let Opening { dir, hints, mut events, marks, proven, has_markers, .. } = opening;
-        let Marks { committed: committed_end, cleaned, stop, .. } = marks;
+        let Opening { dir, hints, mut events, bounds, proven, has_markers, .. } = opening;
+        let SavedBounds { committed: committed_end, cleaned, stop, .. } = bounds;
         let compaction = compact::CompactionState::new(cleaned, hints.cleaned_to);
         let segments = Arc::new(Segments::new(segments));
         let ends = Arc::new(Ends::new(log_start, next_offset));

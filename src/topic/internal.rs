@@ -11,7 +11,7 @@ use crate::base::error::Result;
 use crate::base::sync::Arc;
 use crate::base::time::Clock;
 use crate::base::types::Offset;
-use crate::log::compact::ReadMark;
+use crate::log::compact::LogVersion;
 use crate::log::{Log, ReadOptions};
 #[cfg(all(feature = "database", any(feature = "events", feature = "stream")))]
 use crate::{base::error::ErrorKind, base::sync::Weak, disk::Storage};
@@ -140,7 +140,7 @@ impl Partition {
     /// Returns the partition's present state, for checking later whether a record was removed since. Call it before
     /// reading records that are kept for later.
     pub(crate) fn origin(&self) -> Result<ReadOrigin> {
-        Ok(ReadOrigin::new(&self.topic().inner, ReadMark::of(&*self.log()?)))
+        Ok(ReadOrigin::new(&self.topic().inner, LogVersion::of(&*self.log()?)))
     }
 
     /// Returns the log as it is open now. Opens it if necessary.
@@ -264,23 +264,23 @@ pub(crate) struct Generation {
 #[derive(Clone, Debug)]
 pub(crate) struct ReadOrigin {
     topic: Arc<TopicInner>,
-    mark: ReadMark,
+    version: LogVersion,
 }
 
 impl ReadOrigin {
-    pub(crate) fn new(topic: &Arc<TopicInner>, mark: ReadMark) -> ReadOrigin {
-        ReadOrigin { topic: Arc::clone(topic), mark }
+    pub(crate) fn new(topic: &Arc<TopicInner>, version: LogVersion) -> ReadOrigin {
+        ReadOrigin { topic: Arc::clone(topic), version }
     }
 
-    /// See [`ReadMark::removal`].
+    /// See [`LogVersion::removal`].
     pub(crate) fn removal(&self, partition: i32, offset: Offset) -> Result<Option<Removal>> {
-        self.mark.removal(&*self.topic.log(partition)?, offset)
+        self.version.removal(&*self.topic.log(partition)?, offset)
     }
 
     /// Looks the partition up once, for a reader that asks about each of many records.
     #[cfg(feature = "stream")]
     pub(crate) fn in_partition(&self, partition: i32) -> Result<PartitionOrigin> {
-        Ok(PartitionOrigin { log: self.topic.log(partition)?, mark: self.mark })
+        Ok(PartitionOrigin { log: self.topic.log(partition)?, version: self.version })
     }
 }
 
@@ -288,15 +288,15 @@ impl ReadOrigin {
 #[cfg(feature = "stream")]
 pub(crate) struct PartitionOrigin {
     log: Arc<Log>,
-    mark: ReadMark,
+    version: LogVersion,
 }
 
 #[cfg(feature = "stream")]
 impl PartitionOrigin {
-    /// See [`ReadMark::removal`].
+    /// See [`LogVersion::removal`].
     #[inline]
     pub(crate) fn removal(&self, offset: Offset) -> Result<Option<Removal>> {
-        self.mark.removal(&self.log, offset)
+        self.version.removal(&self.log, offset)
     }
 }
 

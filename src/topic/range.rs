@@ -20,7 +20,7 @@ use crate::base::error::{Error, Result};
 use crate::base::limits::FOLLOW_INTERVAL;
 use crate::base::sync::Arc;
 use crate::base::types::{Offset, offset_range};
-use crate::log::compact::ReadMark;
+use crate::log::compact::LogVersion;
 use crate::log::{Cursor, CursorItem, Log, ReadAhead, ReadOptions, Records, SharedRecord, read_up_to};
 
 /// The size of the first read of each end. It is small, because many callers want only a few records.
@@ -99,7 +99,7 @@ struct End {
     /// The offsets that the read has covered.
     covered: Range<Offset>,
     /// The state of the log before the read.
-    mark: ReadMark,
+    version: LogVersion,
     step_bytes: usize,
 }
 
@@ -108,15 +108,15 @@ impl End {
         End {
             records: ReadAhead::default(),
             covered: 0..0,
-            mark: ReadMark::default(),
+            version: LogVersion::default(),
             step_bytes: FIRST_STEP_BYTES,
         }
     }
 
-    fn fill(&mut self, records: Records, covered: Range<Offset>, mark: ReadMark, log: &Log) {
+    fn fill(&mut self, records: Records, covered: Range<Offset>, version: LogVersion, log: &Log) {
         self.records.fill(records);
         self.covered = covered;
-        self.mark = mark;
+        self.version = version;
         let bytes_max = if log.is_encrypted() { ENCRYPTED_STEP_BYTES_MAX } else { STEP_BYTES_MAX };
         self.step_bytes = bytes_max.min(2 * self.step_bytes);
     }
@@ -171,7 +171,7 @@ impl RecordRange {
     fn pass_read_ahead(&mut self) -> bool {
         let is_valid = self.is_log_current()
             && !self.log.is_encrypted()
-            && self.front.mark.holds_from(&self.log, self.remaining.start);
+            && self.front.version.holds_from(&self.log, self.remaining.start);
         if is_valid
             && let Some(offset) = self.front.records.first_offset()
             && offset < self.remaining.end
@@ -194,7 +194,7 @@ impl RecordRange {
             return Ok(None);
         }
         self.follow_log()?;
-        if !self.front.mark.holds_from(&self.log, self.remaining.start) {
+        if !self.front.version.holds_from(&self.log, self.remaining.start) {
             self.front.discard();
         }
         loop {
@@ -221,9 +221,9 @@ impl RecordRange {
     /// Reads the first remaining offsets. If they are damaged, it passes over them and returns their error.
     fn read_front(&mut self) -> Result<Option<Error>> {
         let from = self.remaining.start;
-        let mark = ReadMark::of(&self.log);
+        let version = LogVersion::of(&self.log);
         match self.read(from, self.front.step_bytes)? {
-            Found::Records(records, end) => self.front.fill(records, from..end, mark, &self.log),
+            Found::Records(records, end) => self.front.fill(records, from..end, version, &self.log),
             Found::Damage(error, end) => {
                 self.remaining.start = end;
                 return Ok(Some(error));
@@ -238,7 +238,7 @@ impl RecordRange {
             return Ok(None);
         }
         self.follow_log()?;
-        if !self.back.mark.holds_from(&self.log, self.back.covered.start) {
+        if !self.back.version.holds_from(&self.log, self.back.covered.start) {
             self.back.discard();
         }
         loop {
@@ -274,12 +274,12 @@ impl RecordRange {
                 return self.pass_deleted().map(|()| None);
             }
             from = from.max(lowest);
-            let mark = ReadMark::of(&self.log);
+            let version = LogVersion::of(&self.log);
             let next = match self.read(from, self.back.step_bytes) {
                 Ok(Found::Deleted) => continue,
                 Ok(Found::Records(_, next) | Found::Damage(_, next)) if next < end => next,
                 Ok(Found::Records(records, _)) => {
-                    self.back.fill(records, from..end, mark, &self.log);
+                    self.back.fill(records, from..end, version, &self.log);
                     return Ok(None);
                 }
                 // The damage may begin before this read. It must still be one error.
@@ -339,7 +339,7 @@ impl RecordRange {
         Ok(())
     }
 
-    /// Keeps `log` the current log of the partition, so that the marks show what was removed from it.
+    /// Keeps `log` the current log of the partition, so that the versions show what was removed from it.
     #[inline]
     fn follow_log(&mut self) -> Result<()> {
         if self.is_log_current() { Ok(()) } else { self.look_up_log() }

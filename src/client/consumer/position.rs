@@ -9,7 +9,7 @@ use crate::base::error::{ErrorKind, Result};
 use crate::base::sync::{Arc, AtomicI64, ChangeFlags, Ordering};
 use crate::base::types::{Offset, TopicPartition};
 use crate::client::group::LostPartition;
-use crate::log::compact::ReadMark;
+use crate::log::compact::LogVersion;
 use crate::log::{Log, ReadCursor, ReadOptions, Records, deleted_records_end, read_up_to};
 use crate::topic::internal::ReadOrigin;
 use crate::topic::{TopicInner, Topics};
@@ -34,9 +34,9 @@ pub(super) struct Assigned {
     /// Records that were fetched and not returned yet. They begin at `position`.
     fetched: Records,
     /// The state of the log before that fetch.
-    mark: ReadMark,
-    /// The `mark` of the first records that were returned since [`Assigned::take_origin`].
-    returned_since: Option<ReadMark>,
+    version: LogVersion,
+    /// The `version` of the first records that were returned since [`Assigned::take_origin`].
+    returned_since: Option<LogVersion>,
     /// Where in the segment's file the last fetch ended.
     read_cursor: Option<ReadCursor>,
     /// Publishes the position to the group, for the lag of a partition without a committed offset.
@@ -64,7 +64,7 @@ impl Assigned {
             returned_to: None,
             reported: None,
             fetched: Records::default(),
-            mark: ReadMark::default(),
+            version: LogVersion::default(),
             returned_since: None,
             read_cursor: None,
             shared_position: None,
@@ -296,8 +296,8 @@ impl Assigned {
 
     /// Returns where the records came from that were returned since the last call, if there were any.
     pub(super) fn take_origin(&mut self) -> Option<ReadOrigin> {
-        let mark = self.returned_since.take()?;
-        Some(ReadOrigin::new(&self.topic, mark))
+        let version = self.returned_since.take()?;
+        Some(ReadOrigin::new(&self.topic, version))
     }
 
     /// Discards what was fetched if some of it may have been removed from the log.
@@ -306,7 +306,7 @@ impl Assigned {
         if self.fetched.is_empty() {
             return;
         }
-        let is_unchanged = |log: &Arc<Log>| self.position.is_some_and(|at| self.mark.holds_from(log, at));
+        let is_unchanged = |log: &Arc<Log>| self.position.is_some_and(|at| self.version.holds_from(log, at));
         // Each poll asks this of each paused partition, so a log that is known to be current is not looked up.
         let is_valid = match &self.read_from {
             Some(log) if log.is_in_use() => is_unchanged(log),
@@ -354,8 +354,8 @@ impl Assigned {
         }
         if !records.is_empty() {
             self.returned_to = self.position;
-            // Keep the mark of the earliest returned records, until `take_origin` collects it.
-            self.returned_since.get_or_insert(self.mark);
+            // Keep the version of the earliest returned records, until `take_origin` collects it.
+            self.returned_since.get_or_insert(self.version);
         }
         Ok(records)
     }
@@ -376,7 +376,7 @@ impl Assigned {
             return Ok(());
         }
         // Note the state of the log, by which `discard_deleted` later detects that fetched records were removed.
-        self.mark = ReadMark::of(&log);
+        self.version = LogVersion::of(&log);
         let options = ReadOptions {
             records_at_once: config.max_poll_records,
             check_crcs: config.check_crcs,

@@ -317,8 +317,8 @@ impl Storage for RawDisk {
         self.pool.access.copies.add(dir);
     }
 
-    fn fork_mark(&self) -> Option<&Arc<super::ForkMark>> {
-        Some(&self.pool.writer.mark)
+    fn fork_detector(&self) -> Option<&Arc<super::ForkDetector>> {
+        Some(&self.pool.writer.fork_detector)
     }
 
     fn may_be_locked(&self, path: &Path) -> bool {

@@ -118,7 +118,7 @@ impl Storage for SimDisk {
     }
 
     /// A forked process has a copy of the disk, which it may change.
-    fn fork_mark(&self) -> Option<&Arc<crate::disk::ForkMark>> {
+    fn fork_detector(&self) -> Option<&Arc<crate::disk::ForkDetector>> {
         None
     }
 

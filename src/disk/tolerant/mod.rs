@@ -360,7 +360,7 @@ impl<S: RawStorage> Storage for Tolerant<S> {
         fn has_windows_rules() -> bool;
         fn foreign_owner(dir: &Path) -> Result<Option<(u32, u32)>>;
         fn use_for_copy(dir: &Path);
-        fn fork_mark() -> Option<&Arc<super::ForkMark>>;
+        fn fork_detector() -> Option<&Arc<super::ForkDetector>>;
         fn free_bytes(dir: &Path) -> Option<u64>;
         fn settle_free_bytes(dir: &Path);
         fn free_inodes(dir: &Path) -> Option<u64>;

@@ -136,7 +136,7 @@ impl Database {
     /// Adds the prefix `CLEAN` to the saved position in the file, or removes that prefix. The prefix says that the free
     /// pages have no deleted or replaced row. Does nothing if there is no saved position, or if it is as wanted
     /// already. Writes no rows.
-    fn set_clean_mark(&mut self, is_clean: bool) -> Result<()> {
+    fn set_clean_prefix(&mut self, is_clean: bool) -> Result<()> {
         // The saved position is taken, so later calls do nothing until `write` stores a new one.
         let Some((saved, _)) = self.saved_position.take_if(|(_, is_marked)| *is_marked != is_clean) else {
             return Ok(());
@@ -157,7 +157,7 @@ impl Database {
         self.rows = None;
         self.position = None;
         // An interrupted write can leave any row in a free page, so the file must not say meanwhile that it is clean.
-        self.set_clean_mark(false)?;
+        self.set_clean_prefix(false)?;
         self.saved_position = None;
         // If the write fails, the file no longer counts as clean.
         let mut is_clean = std::mem::take(&mut self.is_clean);
@@ -308,8 +308,8 @@ impl Drop for Database {
     fn drop(&mut self) {
         // Record in the file that it is clean, so that it can be kept after an erasure.
         if self.is_clean && !self.is_damaged.get() {
-            // If the mark cannot be written, the file stays valid, but the next erasure rebuilds it.
-            let _ = self.set_clean_mark(true);
+            // If the prefix cannot be written, the file stays valid, but the next erasure rebuilds it.
+            let _ = self.set_clean_prefix(true);
             // A failure of that write must not cause the file to be deleted below.
             self.is_damaged.set(false);
         }

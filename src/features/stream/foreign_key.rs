@@ -51,8 +51,8 @@ impl Instruction {
         Instruction::Always,
     ];
 
-    fn from_mark(mark: i64) -> Option<Instruction> {
-        Instruction::ALL.into_iter().find(|instruction| *instruction as i64 == mark)
+    fn from_tag(tag: i64) -> Option<Instruction> {
+        Instruction::ALL.into_iter().find(|instruction| *instruction as i64 == tag)
     }
 }
 
@@ -255,14 +255,14 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
             let requested_hash =
                 task.memory(&foreign_join.request_hashes).0.get(key.unwrap_or_default()).copied().flatten();
             let key: K = stored(K::load(key.unwrap_or_default()))?;
-            // `foreign_key_mark` is a hash of the foreign key that the answer is about, or `NO_KEY` if the left row had
+            // `foreign_key_tag` is a hash of the foreign key that the answer is about, or `NO_KEY` if the left row had
             // no foreign key. `answered_hash` is the hash of the left value in the request.
-            let Pair { mark: foreign_key_mark, first: right_value, second: answered_hash } =
+            let Pair { tag: foreign_key_tag, first: right_value, second: answered_hash } =
                 stored(Pair::<T, u64>::load(answer.unwrap_or_default()))?;
             let current = left_row(task, &key)?.map(|(value, _)| value);
             let names_current_foreign_key = || -> Result<bool, Refusal> {
-                Ok(foreign_key_mark != NO_KEY
-                    && foreign_key_mark == key_mark((foreign_join.foreign_key)(&current).as_ref())?)
+                Ok(foreign_key_tag != NO_KEY
+                    && foreign_key_tag == key_tag((foreign_join.foreign_key)(&current).as_ref())?)
             };
             // The hash that an up-to-date answer has. If a request for this row is in flight, it is the hash in that
             // request. If none is, the subscription belongs to the current row, so any answer about its foreign key is
@@ -285,10 +285,10 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
                     return Ok(());
                 }
                 let foreign = (foreign_join.foreign_key)(&current);
-                match foreign_key_mark {
+                match foreign_key_tag {
                     // Apply the deletion if it is about the row's current foreign key. Answers about one foreign key
                     // come in order, so no newer one has been applied.
-                    mark if mark == key_mark(foreign.as_ref())? => {}
+                    tag if tag == key_tag(foreign.as_ref())? => {}
                     // The row had lost its foreign key and has one again. The answer for that key may have come
                     // already, or may never come, so request an answer again.
                     NO_KEY => {
@@ -322,11 +322,11 @@ fn key_bytes<K: Stored>(key: &Option<K>) -> Result<Option<Vec<u8>>, Refusal> {
     key.as_ref().map(bytes_of).transpose()
 }
 
-/// The mark of an answer that does not name a foreign key.
+/// The tag of an answer that does not name a foreign key.
 const NO_KEY: i64 = 0;
 
 /// Returns the hash that identifies the foreign key in an answer. It is odd, so it differs from [`NO_KEY`].
-fn key_mark<K2: Stored>(foreign: Option<&K2>) -> Result<i64, Refusal> {
+fn key_tag<K2: Stored>(foreign: Option<&K2>) -> Result<i64, Refusal> {
     let Some(foreign) = foreign else { return Ok(NO_KEY) };
     Ok(hash(foreign)? as i64 | 1)
 }
@@ -368,8 +368,8 @@ fn send_answer<K: Stored, K2: Stored, T: Stored>(
 ) -> StepResult {
     // The answer carries only a hash of the foreign key, or `NO_KEY`. By it the receiver checks whether the left row
     // still has this foreign key.
-    let mark = key_mark(foreign)?;
-    let value = |out: &mut Vec<u8>| pair::write_value(out, mark, row, hash.as_ref());
+    let tag = key_tag(foreign)?;
+    let value = |out: &mut Vec<u8>| pair::write_value(out, tag, row, hash.as_ref());
     task.send(answers, |out| store_some(Some(key), out), value, time)
 }
 
@@ -385,10 +385,10 @@ fn handle_request<K2: Stored, K: Stored, T: Stored>(
     request: Option<&[u8]>,
     time: i64,
 ) -> StepResult {
-    // A request has the number of its instruction (`mark`), the key of the left row, and a hash of the left value.
-    let Pair { mark, first: left, second: left_hash } =
+    // A request has the number of its instruction (`tag`), the key of the left row, and a hash of the left value.
+    let Pair { tag, first: left, second: left_hash } =
         stored(Pair::<K, u64>::load(request.unwrap_or_default()))?;
-    let (Some(instruction), Some(left)) = (Instruction::from_mark(mark), left) else {
+    let (Some(instruction), Some(left)) = (Instruction::from_tag(tag), left) else {
         return Ok(());
     };
     let mut foreign: Option<K2> = stored(foreign.map(K2::load).transpose())?;

@@ -8,25 +8,25 @@ use crate::HandlerError;
 const HAS_FIRST: u8 = 1;
 const HAS_SECOND: u8 = 2;
 
-/// The `mark` of a pair whose step does not use it.
-pub(super) const NO_MARK: i64 = 0;
+/// The `tag` of a pair whose step does not use it.
+pub(super) const NO_TAG: i64 = 0;
 
-/// Two optional values and a number, `mark`, whose meaning the step defines.
+/// Two optional values and a number, `tag`, whose meaning the step defines.
 pub(super) struct Pair<A, B> {
-    pub(super) mark: i64,
+    pub(super) tag: i64,
     pub(super) first: Option<A>,
     pub(super) second: Option<B>,
 }
 
-/// Appends the encoding of a `Pair`: `mark`, a byte that says which values are present, the first value with its
-/// length, and the second value. `mark` is a number whose meaning the stream step that stores the pair defines.
+/// Appends the encoding of a `Pair`: `tag`, a byte that says which values are present, the first value with its
+/// length, and the second value. `tag` is a number whose meaning the stream step that stores the pair defines.
 pub(super) fn write<A: Stored, B: Stored>(
     out: &mut Vec<u8>,
-    mark: i64,
+    tag: i64,
     first: Option<&A>,
     second: Option<&B>,
 ) -> Result<(), Refusal> {
-    out.extend(mark.to_be_bytes());
+    out.extend(tag.to_be_bytes());
     let mut present = 0;
     if first.is_some() {
         present |= HAS_FIRST;
@@ -44,11 +44,11 @@ pub(super) fn write<A: Stored, B: Stored>(
 #[inline]
 pub(super) fn write_value<A: Stored, B: Stored>(
     out: &mut Vec<u8>,
-    mark: i64,
+    tag: i64,
     first: Option<&A>,
     second: Option<&B>,
 ) -> Result<bool, Refusal> {
-    write(out, mark, first, second).map(|()| true)
+    write(out, tag, first, second).map(|()| true)
 }
 
 /// Appends the length of a value and its bytes. A missing value has no bytes.
@@ -77,21 +77,21 @@ impl<A: Stored, B: Stored> Stored for Pair<A, B> {
     }
 
     fn store(&self, out: &mut Vec<u8>) -> Result<(), Refusal> {
-        write(out, self.mark, self.first.as_ref(), self.second.as_ref())
+        write(out, self.tag, self.first.as_ref(), self.second.as_ref())
     }
 
     fn load(bytes: &[u8]) -> Result<Self, HandlerError> {
-        // The bytes are `mark` (a number whose meaning the stream step defines), a byte that says which values are
+        // The bytes are `tag` (a number whose meaning the stream step defines), a byte that says which values are
         // present, the first value with its length, and the second value.
         let read = || {
-            let (mark, rest) = bytes.split_first_chunk()?;
+            let (tag, rest) = bytes.split_first_chunk()?;
             let (present, mut rest) = rest.split_first()?;
-            Some((i64::from_be_bytes(*mark), *present, take_with_length(&mut rest)?, rest))
+            Some((i64::from_be_bytes(*tag), *present, take_with_length(&mut rest)?, rest))
         };
-        let (mark, present, first, second) = read().ok_or("the row has not two values")?;
+        let (tag, present, first, second) = read().ok_or("the row has not two values")?;
         let first = if present & HAS_FIRST != 0 { Some(A::load(first)?) } else { None };
         let second = if present & HAS_SECOND != 0 { Some(B::load(second)?) } else { None };
-        Ok(Pair { mark, first, second })
+        Ok(Pair { tag, first, second })
     }
 }
 
@@ -104,9 +104,9 @@ mod tests {
         for (first, second) in [(None, None), (Some("a"), None), (None, Some(5)), (Some(""), Some(7))] {
             let mut bytes = Vec::new();
             let first = first.map(str::to_owned);
-            Pair { mark: -3, first: first.clone(), second }.store(&mut bytes).unwrap();
+            Pair { tag: -3, first: first.clone(), second }.store(&mut bytes).unwrap();
             let read = Pair::<String, i64>::load(&bytes).unwrap();
-            assert_eq!((read.mark, read.first, read.second), (-3, first, second));
+            assert_eq!((read.tag, read.first, read.second), (-3, first, second));
         }
         assert!(Pair::<String, i64>::load(&[0; 9]).is_err());
     }

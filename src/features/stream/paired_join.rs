@@ -10,7 +10,7 @@ use super::builder::Builder;
 use super::fault::StepResult;
 use super::graph::{Graph, StateSpec};
 use super::ids::{StateId, StepId};
-use super::pair::{NO_MARK, Pair};
+use super::pair::{NO_TAG, Pair};
 use super::serde::{Stored, copied};
 use super::state::{Layout, Rows, StateLookup};
 use super::table::{Getter, Table, TableNode, TableWindows, rows_getter};
@@ -178,7 +178,7 @@ impl<K: Stored, A: Stored, B: Stored, R: Stored> PairedJoin<K, A, B, R> {
         change: impl FnOnce(&Task, &mut Pair<A, B>) -> StepResult,
     ) -> StepResult {
         let (mut pair, pair_time) =
-            self.pairs.get(task, key)?.unwrap_or((Pair { mark: NO_MARK, first: None, second: None }, time));
+            self.pairs.get(task, key)?.unwrap_or((Pair { tag: NO_TAG, first: None, second: None }, time));
         let old = task.map_old_value(|| self.row(&pair));
         let time = time.max(pair_time);
         change(task, &mut pair)?;

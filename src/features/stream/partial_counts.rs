@@ -24,7 +24,7 @@ const BYTES_MAX: usize = 4 << 20;
 
 /// The prefix of a partial count in the internal topic. Any other value counts as one record: it is left over in a
 /// stored repartition topic of `group_by`.
-const MARK: &[u8; 8] = b"\xff\0counts";
+const COUNT_PREFIX: &[u8; 8] = b"\xff\0counts";
 
 /// The counts of one task since the last release. All keys share one buffer, because the speed depends on how much of
 /// the table fits into the CPU's cache.
@@ -104,8 +104,8 @@ impl<'b, K: 'static, V: Data> Stream<'b, K, V> {
         let next = Arc::clone(&out);
         let step = self.app.read_raw(topic, move |task, key, value, time| {
             let Some(value) = value else { return Ok(()) };
-            // A value without `MARK` is an ordinary record of `group_by`, and counts as one.
-            let records = value.strip_prefix(MARK).and_then(|count| count.try_into().ok());
+            // A value without `COUNT_PREFIX` is an ordinary record of `group_by`, and counts as one.
+            let records = value.strip_prefix(COUNT_PREFIX).and_then(|count| count.try_into().ok());
             let key = decode(key, K2::Inner::load, "the key cannot be decoded")?;
             next.send(task, &key, &records.map_or(1, u64::from_be_bytes), time)
         });
@@ -191,8 +191,14 @@ fn release(task: &mut Task, slot: &MemorySlot<PartialCounts>, to: TopicId) -> St
             };
             let key = &keys[count.key];
             let records = count.records.to_be_bytes();
-            // The value is the count after the prefix `MARK`, which tells it from an ordinary record in that topic.
-            task.send(to, |out| write(out, &[key]), |out| write(out, &[MARK, &records]), count.latest)?;
+            // The value is the count after the prefix `COUNT_PREFIX`, which tells it from an ordinary record in that
+            // topic.
+            task.send(
+                to,
+                |out| write(out, &[key]),
+                |out| write(out, &[COUNT_PREFIX, &records]),
+                count.latest,
+            )?;
         }
         Ok(())
     })

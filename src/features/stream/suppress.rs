@@ -182,7 +182,7 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
 
 /// The step of a suppression.
 struct Buffer<K, V> {
-    /// For each buffered key: the start of its wait (`mark`), its new value (`first`), and the value that was emitted
+    /// For each buffered key: the start of its wait (`tag`), its new value (`first`), and the value that was emitted
     /// last (`second`).
     rows: Rows<K, Pair<V, V>>,
     queue: MemorySlot<Queue>,
@@ -208,8 +208,8 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
         let old = || change.old.as_ref().map(copied).transpose();
         let (wait_start, last_emitted) = match self.rows.value(task, key)? {
             // With the semantics of Kafka Streams, the old value of this change replaces the stored `second`.
-            Some(row) if !self.semantics.has_exact_old_values() => (row.mark, old()?),
-            Some(row) => (row.mark, row.second),
+            Some(row) if !self.semantics.has_exact_old_values() => (row.tag, old()?),
+            Some(row) => (row.tag, row.second),
             None => {
                 let wait_start = (self.rule.wait_start)(key, time);
                 // The key is not buffered yet, so add it to the index.
@@ -217,7 +217,7 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
                 (wait_start, old()?)
             }
         };
-        self.rows.put(task, key, &Some(Pair { mark: wait_start, first: new, second: last_emitted }), time)
+        self.rows.put(task, key, &Some(Pair { tag: wait_start, first: new, second: last_emitted }), time)
     }
 
     /// Updates a task's index of buffered keys, which lists them in the order of their emission, when a row leaves the
@@ -225,7 +225,7 @@ impl<K: Stored, V: Stored> Buffer<K, V> {
     fn note_move(&self, task: &mut Task, stored_key: &[u8], direction: RowMove) -> StepResult {
         let Some((row, _)) = self.rows.get_stored(task, stored_key)? else { return Ok(()) };
         let key = super::fault::stored(K::load(stored_key))?;
-        let position = sort_key(row.mark, &key)?;
+        let position = sort_key(row.tag, &key)?;
         match direction {
             RowMove::Leaving => self.keys(task)?.remove(&position),
             RowMove::Arrived => self.keys(task)?.insert(position, stored_key.to_owned()),
@@ -276,7 +276,7 @@ fn sort_key<K: Stored>(wait_start: i64, key: &K) -> Result<(i64, Vec<u8>), Refus
 fn load_keys<K: Stored, V: Stored>(task: &Task, rows: Rows<K, Pair<V, V>>) -> StepResult<Keys> {
     let mut keys = Vec::new();
     rows.scan(task, |stored_key, key, row| {
-        keys.push((row.mark, key, stored_key.to_owned()));
+        keys.push((row.tag, key, stored_key.to_owned()));
         true
     })?;
     keys.into_iter()

@@ -91,7 +91,7 @@ fn send_to_groups<K: Stored, V: Stored>(
 ) -> StepResult {
     let mut send_change = |key: &K, new: Option<&V>, old: Option<&V>| {
         let key = |out: &mut Vec<u8>| store_some(Some(key), out);
-        let value = |out: &mut Vec<u8>| pair::write_value(out, pair::NO_MARK, new, old);
+        let value = |out: &mut Vec<u8>| pair::write_value(out, pair::NO_TAG, new, old);
         task.send(topic, key, value, time)
     };
     match (&new, &old) {

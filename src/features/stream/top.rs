@@ -98,7 +98,7 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
             graph.record_mistake("top keeps 0 rows".to_owned());
         }
         // Send each change to an internal topic with the same empty key, so that one task gets them all. The value is a
-        // `Pair` of the row's key and its new value, whose field `mark` has the start of the window.
+        // `Pair` of the row's key and its new value, whose field `tag` has the start of the window.
         let topic = graph.repartition_after::<()>("KTABLE", self.step);
         self.node.out.add(Box::new(move |task, key, change, time| {
             let value =
@@ -135,7 +135,7 @@ impl<'b, K: Serde, V: Stored> Table<'b, Windowed<K>, V> {
             Some(Box::new(move |task| ranker_for_compute.rank_all(task)));
         changes.out.add(Box::new(move |task, (), change, time| {
             // Advance the stream time of these states, because a later join uses it to expire its windows.
-            let window_start = change.mark;
+            let window_start = change.tag;
             for state in states {
                 task.clock(state).now = task.clock(state).now.max(window_start);
             }
@@ -194,7 +194,7 @@ impl<K: Serde, V: Stored, R: Ord, F: Fn(&K, &V) -> R> Ranker<K, V, F> {
     /// Applies the change of one row, and sends the new ranking of its window on if the row is or was in that ranking.
     /// `change` has the start of the window, the key of the row, and its new value.
     fn change(&self, task: &mut Task, change: &Pair<K, V>, time: i64) -> StepResult {
-        let Pair { mark: start, first: Some(key), second: new } = change else {
+        let Pair { tag: start, first: Some(key), second: new } = change else {
             return Err(Box::new(Fault::Record("the change of a window has no key".to_owned().into())));
         };
         if self.rows.has_expired(task, *start) {

@@ -22,7 +22,7 @@ use crate::base::types::Offset;
 
 pub(crate) use hash::Hasher;
 pub(crate) use recent::Recent;
-pub(crate) use run::{Head, Mark, Run, range_of};
+pub(crate) use run::{Head, LastIndexed, Run, range_of};
 
 /// The location of one indexed key or header value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

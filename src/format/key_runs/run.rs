@@ -47,14 +47,14 @@ pub(crate) fn range_of(name: &str) -> Option<Range<Offset>> {
 
 /// Identifies the last batch that was indexed. As long as the log has it, it also has all batches indexed before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Mark {
+pub(crate) struct LastIndexed {
     pub(crate) base_offset: Offset,
     pub(crate) crc: u32,
 }
 
-impl Mark {
+impl LastIndexed {
     /// Stands for a range of offsets without any batch.
-    pub(crate) const NONE: Mark = Mark { base_offset: -1, crc: 0 };
+    pub(crate) const NONE: LastIndexed = LastIndexed { base_offset: -1, crc: 0 };
 }
 
 /// The header of a run. The offsets of its entries are less than 2^32 above `from`.
@@ -63,7 +63,7 @@ pub(crate) struct Head {
     pub(crate) from: Offset,
     pub(crate) to: Offset,
     pub(crate) count: u32,
-    pub(crate) last: Mark,
+    pub(crate) last: LastIndexed,
     pub(crate) secret: [u8; 16],
     /// A checksum of the settings that determine what is indexed.
     pub(crate) settings: u32,
@@ -98,7 +98,7 @@ impl Head {
             from: i64::from_le_bytes(take(&mut rest)?),
             to: i64::from_le_bytes(take(&mut rest)?),
             count: u32::from_le_bytes(take(&mut rest)?),
-            last: Mark {
+            last: LastIndexed {
                 base_offset: i64::from_le_bytes(take(&mut rest)?),
                 crc: u32::from_le_bytes(take(&mut rest)?),
             },

@@ -9,7 +9,7 @@ use crate::base::sync::Arc;
 use crate::disk::{Disk, SimDisk, Storage};
 
 fn head(offsets: Range<Offset>) -> Head {
-    let last = Mark { base_offset: offsets.end - 1, crc: 7 };
+    let last = LastIndexed { base_offset: offsets.end - 1, crc: 7 };
     Head { from: offsets.start, to: offsets.end, count: 0, last, secret: [3; 16], settings: 9 }
 }
 

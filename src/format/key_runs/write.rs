@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::path::Path;
 
 use super::run::{BLOCK_BYTES, BUCKETS, ENTRY_BYTES, HEAD_BYTES};
-use super::{Entry, Head, Mark, Run};
+use super::{Entry, Head, LastIndexed, Run};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::sync::Arc;
 use crate::base::sys::MappedVec;
@@ -146,10 +146,11 @@ impl Run {
         let (Some(first), Some(last)) = (runs.first(), runs.last()) else {
             return Err(ErrorKind::Closed.into());
         };
-        // A `Mark` identifies the last batch that a run has indexed. The merged run gets the mark of the newest run
+        // The merged run gets the last indexed batch of the newest run
         // that has one.
-        let marks = runs.iter().rev().map(|run| run.head.last);
-        let last_batch = marks.into_iter().find(|mark| *mark != Mark::NONE).unwrap_or(Mark::NONE);
+        let last_batches = runs.iter().rev().map(|run| run.head.last);
+        let last_batch =
+            last_batches.into_iter().find(|last| *last != LastIndexed::NONE).unwrap_or(LastIndexed::NONE);
         let head = Head { from: first.head.from, last: last_batch, ..last.head };
         let inputs = runs.iter().map(|run| MergeInput::new(run, head.from)).collect::<Result<_>>()?;
         Run::of_inputs(storage, dir, head, inputs, sync, stop)
@@ -171,7 +172,7 @@ impl Run {
             inputs.push(MergeInput::new(part, head.from)?);
             // The head of a run identifies the last batch that it has indexed. If the replaced offsets reach the end of
             // this run, that batch comes from `parts`.
-            if offsets.end == head.to && part.head.last != Mark::NONE {
+            if offsets.end == head.to && part.head.last != LastIndexed::NONE {
                 head.last = part.head.last;
             }
         }
@@ -185,7 +186,7 @@ impl Run {
         storage: &dyn Storage,
         dir: &Path,
         to: Offset,
-        last: Mark,
+        last: LastIndexed,
         stop: &dyn Fn() -> bool,
     ) -> Result<Run> {
         let input = MergeInput::new(self, self.head.from)?.without(&(to..self.head.to))?;

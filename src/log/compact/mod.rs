@@ -22,12 +22,12 @@
 mod change;
 mod fates;
 mod filter;
+mod log_version;
 mod map;
 mod output;
 mod pass;
 mod plan;
 mod progress;
-mod read_mark;
 mod source;
 mod swap;
 mod throttle;
@@ -47,12 +47,12 @@ use crate::base::time::CheckedTime;
 use crate::base::types::Offset;
 use crate::disk::Storage;
 use crate::format::segment::name;
+pub(crate) use log_version::{LogVersion, Removal};
 pub(crate) use map::OffsetMap;
 use pass::{ClosedSegments, CompactionPass, Stopped};
 pub(crate) use plan::Cleanable;
 use plan::{CleanerView, SegmentInfo};
 use progress::Progress;
-pub(crate) use read_mark::{ReadMark, Removal};
 pub(crate) use swap::{
     CLEANED, Cleaned, FILE_NAME, SWAP, Swap, SwapRecoveryError, apply_exchange_to_listing, exchange_for,
     readable, recover_swaps,

@@ -146,7 +146,7 @@ impl Storage for MarkedDisk {
         fn has_windows_rules() -> bool;
         fn foreign_owner(dir: &Path) -> Result<Option<(u32, u32)>>;
         fn use_for_copy(dir: &Path);
-        fn fork_mark() -> Option<&Arc<crate::disk::ForkMark>>;
+        fn fork_detector() -> Option<&Arc<crate::disk::ForkDetector>>;
         fn free_bytes(dir: &Path) -> Option<u64>;
         fn settle_free_bytes(dir: &Path);
         fn free_inodes(dir: &Path) -> Option<u64>;

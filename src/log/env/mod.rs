@@ -53,8 +53,8 @@ pub(crate) struct LogEnv {
     hooks: OnceLock<Weak<dyn StoreHooks>>,
     pub(crate) clock: Arc<dyn Clock>,
     checked_clock: CheckedClock,
-    /// The fork mark of `storage`. Each send reads it, so it is not fetched through the layers of the storage.
-    fork_mark: Option<Arc<crate::disk::ForkMark>>,
+    /// The fork detector of `storage`. Each send reads it, so it is not fetched through the layers of the storage.
+    fork_detector: Option<Arc<crate::disk::ForkDetector>>,
     /// When the store was opened, in milliseconds since 1970.
     pub(super) opened_ms: i64,
     /// The threads that work for a caller. Maintenance has other threads, so that it cannot delay a caller.
@@ -161,7 +161,7 @@ impl LogEnv {
         let space = StoreSpace::new(disk, &root, &options.failures);
         LogEnv {
             journal,
-            fork_mark: storage.fork_mark().cloned(),
+            fork_detector: storage.fork_detector().cloned(),
             storage,
             space,
             clean_mark,
@@ -230,7 +230,7 @@ impl LogEnv {
     /// Returns an error in a forked process: see [`Storage::check_process`].
     #[inline]
     pub(crate) fn check_process(&self) -> Result<()> {
-        self.fork_mark.as_ref().map_or(Ok(()), |mark| mark.check_process())
+        self.fork_detector.as_ref().map_or(Ok(()), |detector| detector.check_process())
     }
 
     /// Returns an error in a read-only store and in a forked process.

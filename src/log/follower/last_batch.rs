@@ -57,7 +57,7 @@ impl LastBatch {
                 Err(error) if error.is_not_found() => true,
                 file => !self.is_in(file?.as_ref())?,
             }
-        } else if segment.base() < opening.marks.cleaned.sparse_below {
+        } else if segment.base() < opening.bounds.cleaned.sparse_below {
             // A compaction may have rewritten the batch, so its checksum proves nothing.
             false
         } else {
@@ -71,6 +71,6 @@ impl LastBatch {
         };
         // A difference counts only if the number of exchanges is still the same as when the segments were found. A
         // compaction in between may have replaced the file.
-        Ok(differs && compact::readable(storage, &opening.dir)?.exchanges == opening.marks.cleaned.exchanges)
+        Ok(differs && compact::readable(storage, &opening.dir)?.exchanges == opening.bounds.cleaned.exchanges)
     }
 }

@@ -29,7 +29,7 @@ use std::time::Duration;
 
 use super::flush::committed_file::{Committed, FILE_NAME, FileContent};
 use super::offset_files::{LEADER_EPOCHS, LOG_STARTS, RECOVERY_POINTS, read_epochs, read_offsets};
-use super::recovery::marks::{Listing, Marks};
+use super::recovery::bounds::{Listing, SavedBounds};
 use super::recovery::open::Opening;
 use super::recovery::start;
 use super::{Log, LogEnv, OpenHints, checkpoint};
@@ -639,8 +639,8 @@ impl<'l> Follower<'l> {
             is_created_here: self.log.is_created_here,
             ..OpenHints::default()
         };
-        let marks = Marks::read(self.log.env.storage.as_ref(), &self.log.dir, &hints, Listing::Once)?;
-        let start = marks.start.unwrap_or(0);
+        let bounds = SavedBounds::read(self.log.env.storage.as_ref(), &self.log.dir, &hints, Listing::Once)?;
+        let start = bounds.start.unwrap_or(0);
         // The new start may be after the last record that is known here.
         self.log.ends.log_start.fetch_max(start.min(self.log.high_watermark()), Ordering::AcqRel);
         // The files agree if the whole new start was adopted, and the store's offset file has caught up with the
@@ -772,10 +772,10 @@ impl<'l> Follower<'l> {
             }
             // After a swap no segment is reused, because a new one may have the same base and length as the one that it
             // replaces.
-            let is_exchanged = opening.marks.cleaned.exchanges != self.log.compaction.cleaned().exchanges;
+            let is_exchanged = opening.bounds.cleaned.exchanges != self.log.compaction.cleaned().exchanges;
             let reuses_unchanged = why == Reload::Names && !is_exchanged;
             self.replace_segments(segments, reuses_unchanged);
-            self.log.compaction.set_cleaned(opening.marks.cleaned);
+            self.log.compaction.set_cleaned(opening.bounds.cleaned);
             self.log.ends.log_start.fetch_max(log_start, Ordering::AcqRel);
             self.publish(log_end);
             state.reloads += 1;

@@ -318,16 +318,16 @@ impl Journal {
         ends: impl Iterator<Item = (&'l Arc<Log>, &'l Journaled)>,
     ) -> bool {
         let now = env.clock.monotonic();
-        let (file, mark, frame_position, has_switched) = {
+        let (file, salt, frame_position, has_switched) = {
             let files = &mut self.state.lock().files;
             let is_full =
                 self.options.is_some_and(|options| files[0].end + frame.padded_len() > options.frames_end);
             if is_full {
                 files.swap(0, 1);
             }
-            (Arc::clone(&files[0].file), files[0].mark, files[0].end, is_full)
+            (Arc::clone(&files[0].file), files[0].salt, files[0].end, is_full)
         };
-        let bytes = frame.finish(mark);
+        let bytes = frame.finish(salt);
         let written = file.write_at(bytes, frame_position as u64).and_then(|()| file.sync_data());
         env.failures.report(Work::Journal, "", &written);
         let is_durable = written.is_ok();

@@ -3,7 +3,7 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::format::{self, ALIGNMENT, Entry, FIRST_FRAME, Frame, FrameBuilder, Header, Mark};
+use super::format::{self, ALIGNMENT, Entry, FIRST_FRAME, Frame, FrameBuilder, Header, Salt};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::limits::JOURNAL_FILE_BYTES_MAX;
 use crate::base::sync::Arc;
@@ -22,8 +22,8 @@ pub(crate) const NOTE_NAME: &str = "logstead-journal.damaged";
 
 const FILE_NAMES: [&str; 2] = ["frames-0", "frames-1"];
 
-/// The mark of files that get no frames.
-const NO_MARK: Mark = *b"inactive";
+/// The salt of files that get no frames.
+const NO_SALT: Salt = *b"inactive";
 
 /// Zeros are synced in chunks of this size, so that a commit on the same device waits for one chunk at most.
 const ZEROS_BYTES: usize = 256 * 1024;
@@ -32,27 +32,27 @@ pub(super) fn paths(root: &Path) -> [PathBuf; 2] {
     FILE_NAMES.map(|name| root.join(DIR_NAME).join(name))
 }
 
-pub(super) fn new_mark() -> Result<Mark> {
-    let mut mark = Mark::default();
-    getrandom::fill(&mut mark).map_err(|error| Error::io(Path::new("getrandom"), "read", &error.into()))?;
+pub(super) fn new_salt() -> Result<Salt> {
+    let mut salt = Salt::default();
+    getrandom::fill(&mut salt).map_err(|error| Error::io(Path::new("getrandom"), "read", &error.into()))?;
     // Neither zeros nor the trailer may look like a frame.
-    mark[0] |= 1;
-    Ok(mark)
+    salt[0] |= 1;
+    Ok(salt)
 }
 
 /// Creates both files with `len` bytes and without frames, durably. They are filled with zeros, so that the sync of a
-/// frame changes no metadata. `mark` is the random number with which each of their frames will begin.
+/// frame changes no metadata. `salt` is the random number with which each of their frames will begin.
 pub(super) fn create(
     storage: &dyn Storage,
     root: &Path,
     len: usize,
-    mark: Mark,
+    salt: Salt,
 ) -> Result<[Arc<dyn File>; 2]> {
     let dir = root.join(DIR_NAME);
     storage.create_dir(&dir)?;
     let [first, second] = paths(root).map(|path| {
         let file = storage.open(&path, Open::Truncate)?;
-        file.write_at(&Header::encode(mark, len), 0)?;
+        file.write_at(&Header::encode(salt, len), 0)?;
         write_zeros(file.as_ref(), FIRST_FRAME..len).map(|()| file)
     });
     let files = [first?, second?];
@@ -64,12 +64,12 @@ pub(super) fn create(
 /// Overwrites the frames up to `end` with zeros, durably. A power loss during that can leave any subset of the frames,
 /// and recovery takes a gap between frames for damage. So a trailer at `trailer_at`, which says that the file is being
 /// emptied, is made durable before the first byte of a frame changes.
-pub(super) fn clear(file: &dyn File, mark: Mark, end: usize, trailer_at: usize) -> Result<()> {
+pub(super) fn clear(file: &dyn File, salt: Salt, end: usize, trailer_at: usize) -> Result<()> {
     if end <= FIRST_FRAME + ALIGNMENT {
         // A single frame can leave no gap.
         return write_zeros(file, FIRST_FRAME..end);
     }
-    let trailer = format::trailer(mark);
+    let trailer = format::trailer(salt);
     file.write_at(&trailer, trailer_at as u64)?;
     file.sync_data()?;
     // Earlier versions of this crate do not know the trailer. The zeros are written from the end to the beginning, so
@@ -91,12 +91,12 @@ fn write_zeros(file: &dyn File, range: Range<usize>) -> Result<()> {
 
 /// Replaces the files, durably, by ones that have only these entries. Without entries this needs no free space.
 pub(super) fn keep_only(storage: &dyn Storage, root: &Path, entries: &[Entry<'_>]) -> Result<()> {
-    // The mark is a random number in the header, with which each frame begins. Files without frames get a constant
+    // The salt is a random number in the header, with which each frame begins. Files without frames get a constant
     // instead.
-    let mark = if entries.is_empty() { NO_MARK } else { new_mark()? };
+    let salt = if entries.is_empty() { NO_SALT } else { new_salt()? };
     // A full disk has no space for a new file, so the old one is truncated then.
-    let reduce_to_header = |path: &Path| match replace(storage, path, &Header::encode(mark, FIRST_FRAME)) {
-        Err(full) if full.is_full() => shorten(storage, path, mark, FIRST_FRAME).map_err(|_| full),
+    let reduce_to_header = |path: &Path| match replace(storage, path, &Header::encode(salt, FIRST_FRAME)) {
+        Err(full) if full.is_full() => shorten(storage, path, salt, FIRST_FRAME).map_err(|_| full),
         replaced => replaced,
     };
     storage.create_dir(&root.join(DIR_NAME))?;
@@ -109,22 +109,22 @@ pub(super) fn keep_only(storage: &dyn Storage, root: &Path, entries: &[Entry<'_>
         for entry in entries.iter() {
             frame.push(entry);
         }
-        let frame = frame.finish(mark);
-        replace(storage, &first, &[&Header::encode(mark, FIRST_FRAME + frame.len()), frame].concat())?;
+        let frame = frame.finish(salt);
+        replace(storage, &first, &[&Header::encode(salt, FIRST_FRAME + frame.len()), frame].concat())?;
     }
     reduce_to_header(&second)
 }
 
 /// Truncates a journal file in place to `len`, durably. The header states the length, and a file that is shorter than
 /// that counts as damaged, so the header is rewritten first.
-fn shorten(storage: &dyn Storage, path: &Path, mark: Mark, len: usize) -> Result<()> {
+fn shorten(storage: &dyn Storage, path: &Path, salt: Salt, len: usize) -> Result<()> {
     // A file with other hard links is replaced by a copy first, so that they keep their content.
     let listed = storage.list(path.parent().unwrap_or(path))?;
     if let Some(shared) = listed.iter().find(|file| path.ends_with(&file.name) && file.links > 1) {
         detach(storage, path, shared.len)?;
     }
     let file = storage.open(path, Open::Write)?;
-    file.write_at(&Header::encode(mark, len), 0)?;
+    file.write_at(&Header::encode(salt, len), 0)?;
     file.sync_data()?;
     drop(file);
     truncate(storage, path, len as u64)
@@ -219,7 +219,7 @@ pub(crate) fn has_entries(storage: &dyn Storage, root: &Path) -> Result<bool> {
 #[derive(Debug, Default)]
 pub(super) struct Content {
     files: [Vec<u8>; 2],
-    marks: [Option<Mark>; 2],
+    salts: [Option<Salt>; 2],
     /// The files that are missing or too short, or of which a part cannot be read.
     incomplete: [bool; 2],
     /// The files that have a trailer.
@@ -248,8 +248,8 @@ impl Content {
             content.modified_ms = content.modified_ms.max(file.modified_ms()?);
             let (mut bytes, mut is_whole) = read_all(file.as_ref(), &path)?;
             match Header::decode(&bytes) {
-                Header::Valid { mark, len } => {
-                    content.marks[number] = Some(mark);
+                Header::Valid { salt, len } => {
+                    content.salts[number] = Some(salt);
                     is_whole &= bytes.len() >= len.unwrap_or(FIRST_FRAME);
                     bytes.truncate(len.unwrap_or(usize::MAX));
                 }
@@ -271,27 +271,27 @@ impl Content {
             content.files[number] = bytes;
         }
         let has_trailer = |number: usize| {
-            content.mark(number).is_some_and(|mark| format::has_trailer(&content.files[number], mark))
+            content.salt(number).is_some_and(|salt| format::has_trailer(&content.files[number], salt))
         };
         content.being_emptied = [0, 1].map(has_trailer);
         Ok(content)
     }
 
-    /// Drops the content of a file after `end`, unless [`keep_only`] has replaced the file by one with another mark.
-    pub(super) fn truncate(&mut self, number: usize, mark: Mark, end: usize) {
-        if self.marks[number].is_none_or(|found| found == mark) {
+    /// Drops the content of a file after `end`, unless [`keep_only`] has replaced the file by one with another salt.
+    pub(super) fn truncate(&mut self, number: usize, salt: Salt, end: usize) {
+        if self.salts[number].is_none_or(|found| found == salt) {
             self.files[number].truncate(end);
         }
     }
 
-    /// Both files have the same mark, so one header is enough.
-    fn mark(&self, number: usize) -> Option<Mark> {
-        self.marks[number].or(self.marks[1 - number])
+    /// Both files have the same salt, so one header is enough.
+    fn salt(&self, number: usize) -> Option<Salt> {
+        self.salts[number].or(self.salts[1 - number])
     }
 
     /// Returns the whole frames of each file.
     pub(super) fn frames(&self) -> [Vec<Frame<'_>>; 2] {
-        [0, 1].map(|n| self.mark(n).map(|mark| format::frames(&self.files[n], mark)).unwrap_or_default())
+        [0, 1].map(|n| self.salt(n).map(|salt| format::frames(&self.files[n], salt)).unwrap_or_default())
     }
 
     /// Returns the journal files that may have lost a frame, or the directory if it is missing. The caller must make
@@ -322,7 +322,7 @@ impl Content {
             // Truncating removes the trailer, so the frames that the trailer has made obsolete must go too.
             let last = if self.being_emptied[number] { None } else { frames.last() };
             let end = last.map_or(FIRST_FRAME, |last| last.range.end);
-            let _ = shorten(storage, path, self.mark(number).unwrap_or(NO_MARK), end);
+            let _ = shorten(storage, path, self.salt(number).unwrap_or(NO_SALT), end);
         }
     }
 

@@ -1,16 +1,16 @@
 //! The bytes of a file of the journal. All numbers are big-endian, and all checksums are CRC-32.
 //!
 //! ```text
-//! header, at 0      "logstead-journal", version (4), mark (8), checksum (4),
+//! header, at 0      "logstead-journal", version (4), salt (8), checksum (4),
 //!                   length of the file (4), checksum of all before (4)
-//! frame             mark (8), length of the entries (4), their checksum (4), checksum of these 16 bytes (4), entries
+//! frame             salt (8), length of the entries (4), their checksum (4), checksum of these 16 bytes (4), entries
 //! entry             zero (1), tag of the topic (8), length of the topic (1), topic, partition (4),
 //!                   base of the segment (8), position (4), next offset (8), length (4), bytes
-//! trailer           "being emptied", mark (8); only while frames are overwritten with zeros
+//! trailer           "being emptied", salt (8); only while frames are overwritten with zeros
 //! ```
 //! The first frame begins at 4096, and each further one at the next multiple of 512. The trailer begins 4096 bytes
 //! before the end. The rest of the file is zeros.
-//! The mark is a random number, so a record cannot contain anything that looks like a frame. A header of
+//! The salt is a random number, so a record cannot contain anything that looks like a frame. A header of
 //! version 1 ends after its first checksum. An entry lacks its first two fields before version 3, and if its
 //! partition has no id.
 
@@ -36,11 +36,11 @@ const FRAME_HEADER_BYTES: usize = 20;
 /// The size of an entry without its tag, its topic and its bytes.
 const ENTRY_FIELDS_BYTES: usize = 29;
 
-/// Begins the trailer. Up to version 0.1.6 it took the place of the first frame. No mark begins with an even byte.
+/// Begins the trailer. Up to version 0.1.6 it took the place of the first frame. No salt begins with an even byte.
 const BEING_EMPTIED: &[u8] = b"being emptied";
 
 /// The random number with which the frames of a file begin.
-pub(super) type Mark = [u8; 8];
+pub(super) type Salt = [u8; 8];
 
 /// The first characters of the id of a topic, which distinguish it from other topics with the same name.
 pub(in crate::log) type TopicTag = [u8; 8];
@@ -52,7 +52,7 @@ pub(super) type FrameHeader = [u8; FRAME_HEADER_BYTES];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Header {
     Valid {
-        mark: Mark,
+        salt: Salt,
         /// The length that the file should have. Version 1 does not state it.
         len: Option<usize>,
     },
@@ -63,8 +63,8 @@ pub(super) enum Header {
 
 impl Header {
     /// Returns the first block of a file with this length.
-    pub(super) fn encode(mark: Mark, len: usize) -> Vec<u8> {
-        let mut bytes = [NAME.as_slice(), &VERSION.to_be_bytes(), &mark].concat();
+    pub(super) fn encode(salt: Salt, len: usize) -> Vec<u8> {
+        let mut bytes = [NAME.as_slice(), &VERSION.to_be_bytes(), &salt].concat();
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
         bytes.extend((len as u32).to_be_bytes());
         bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
@@ -87,18 +87,18 @@ impl Header {
         let mut input = Input(file);
         let name = input.array()?;
         let version = input.number()?;
-        let mark = input.array()?;
+        let salt = input.array()?;
         verify_checksum(&mut input)?;
         if name != *NAME {
             return None;
         }
         // From version 2 on, the header continues with the length of the file and a second checksum.
         match version {
-            1 => Some(Header::Valid { mark, len: None }),
+            1 => Some(Header::Valid { salt, len: None }),
             2..=VERSION => {
                 let len = usize::try_from(input.number::<u32>()?).ok()?;
                 verify_checksum(&mut input)?;
-                Some(Header::Valid { mark, len: Some(len) })
+                Some(Header::Valid { salt, len: Some(len) })
             }
             _ => Some(Header::Unknown),
         }
@@ -200,11 +200,11 @@ impl FrameBuilder {
         self.0.extend_from_slice(bytes);
     }
 
-    /// Fills in the header and returns the frame, padded with zeros to the alignment of the next one. `mark` is the
+    /// Fills in the header and returns the frame, padded with zeros to the alignment of the next one. `salt` is the
     /// random number with which each frame of the file begins.
-    pub(super) fn finish(&mut self, mark: Mark) -> &[u8] {
+    pub(super) fn finish(&mut self, salt: Salt) -> &[u8] {
         let (header, entries) = self.0.split_at_mut(FRAME_HEADER_BYTES);
-        header[..8].copy_from_slice(&mark);
+        header[..8].copy_from_slice(&salt);
         header[8..12].copy_from_slice(&(entries.len() as u32).to_be_bytes());
         header[12..16].copy_from_slice(&crc32fast::hash(entries).to_be_bytes());
         let sum = crc32fast::hash(&header[..16]);
@@ -223,14 +223,14 @@ pub(super) struct Frame<'b> {
     pub(super) entries: Vec<Entry<'b>>,
 }
 
-/// Returns the valid frames of a file, including those after a damaged one. `mark` is the random number with which each
+/// Returns the valid frames of a file, including those after a damaged one. `salt` is the random number with which each
 /// frame of this file begins.
-pub(super) fn frames(file: &[u8], mark: Mark) -> Vec<Frame<'_>> {
+pub(super) fn frames(file: &[u8], salt: Salt) -> Vec<Frame<'_>> {
     let mut frames = Vec::new();
     let mut position = FIRST_FRAME;
     while let Some((header, rest)) = file.get(position..).and_then(<[u8]>::split_first_chunk) {
         // Without a valid header here, try the next position at which a frame can begin.
-        let Some((bytes, sum)) = entries_after(header, rest, mark) else {
+        let Some((bytes, sum)) = entries_after(header, rest, salt) else {
             position += ALIGNMENT;
             continue;
         };
@@ -246,13 +246,13 @@ pub(super) fn frames(file: &[u8], mark: Mark) -> Vec<Frame<'_>> {
 }
 
 /// Returns the trailer of a file that is being emptied. All entries of such a file are synced in their partitions.
-pub(super) fn trailer(mark: Mark) -> Vec<u8> {
-    [BEING_EMPTIED, &mark].concat()
+pub(super) fn trailer(salt: Salt) -> Vec<u8> {
+    [BEING_EMPTIED, &salt].concat()
 }
 
-pub(super) fn has_trailer(file: &[u8], mark: Mark) -> bool {
+pub(super) fn has_trailer(file: &[u8], salt: Salt) -> bool {
     let block = file.last_chunk::<TRAILER_BYTES>();
-    block.is_some_and(|block| block.starts_with(&trailer(mark)))
+    block.is_some_and(|block| block.starts_with(&trailer(salt)))
 }
 
 /// Returns true if a frame is missing before one of these whole frames of a file. Each frame is synced before the
@@ -262,7 +262,7 @@ pub(super) fn has_gap(file: &[u8], frames: &[Frame<'_>]) -> bool {
     // Earlier versions had no trailer. They marked a file that they were emptying by overwriting the start of its first
     // frame: with zeros in version 1 of the format, and later with `BEING_EMPTIED`.
     let is_first_version = matches!(Header::decode(file), Header::Valid { len: None, .. });
-    let being_emptied = if is_first_version { &[0; size_of::<Mark>()] } else { BEING_EMPTIED };
+    let being_emptied = if is_first_version { &[0; size_of::<Salt>()] } else { BEING_EMPTIED };
     if file.get(FIRST_FRAME..).unwrap_or_default().starts_with(being_emptied) {
         return false;
     }
@@ -278,8 +278,8 @@ pub(super) fn has_gap(file: &[u8], frames: &[Frame<'_>]) -> bool {
 }
 
 /// Returns the encoded entries after a valid frame header, and the checksum that they should have.
-fn entries_after<'b>(header: &FrameHeader, rest: &'b [u8], mark: Mark) -> Option<(&'b [u8], u32)> {
-    let mut fields = Input(header.strip_prefix(&mark)?);
+fn entries_after<'b>(header: &FrameHeader, rest: &'b [u8], salt: Salt) -> Option<(&'b [u8], u32)> {
+    let mut fields = Input(header.strip_prefix(&salt)?);
     let len: u32 = fields.number()?;
     let sum: u32 = fields.number()?;
     let own_sum: u32 = fields.number()?;
@@ -317,7 +317,7 @@ pub(super) fn by_segment<'e, 'b>(entries: &'e [Entry<'b>]) -> impl Iterator<Item
 mod tests {
     use super::*;
 
-    const MARK: Mark = *b"12345678";
+    const SALT: Salt = *b"12345678";
 
     fn entry(position: u64, bytes: &[u8]) -> Entry<'_> {
         Entry {
@@ -332,17 +332,17 @@ mod tests {
     }
 
     fn file(frames: &[&[Entry<'_>]]) -> Vec<u8> {
-        let (mut file, mut frame) = (Header::encode(MARK, 9_000), FrameBuilder::default());
+        let (mut file, mut frame) = (Header::encode(SALT, 9_000), FrameBuilder::default());
         for entries in frames {
             frame.clear();
             entries.iter().for_each(|entry| frame.push(entry));
-            file.extend_from_slice(frame.finish(MARK));
+            file.extend_from_slice(frame.finish(SALT));
         }
         file
     }
 
     fn read(file: &[u8]) -> Vec<Vec<Entry<'_>>> {
-        frames(file, MARK).into_iter().map(|frame| frame.entries).collect()
+        frames(file, SALT).into_iter().map(|frame| frame.entries).collect()
     }
 
     #[test]
@@ -351,16 +351,16 @@ mod tests {
         let file = file(&all.each_ref().map(Vec::as_slice));
         assert_eq!(
             (Header::decode(&file), read(&file)),
-            (Header::Valid { mark: MARK, len: Some(9_000) }, all.to_vec())
+            (Header::Valid { salt: SALT, len: Some(9_000) }, all.to_vec())
         );
-        for (number, frame) in frames(&file, MARK).iter().enumerate() {
+        for (number, frame) in frames(&file, SALT).iter().enumerate() {
             let mut others = all.to_vec();
             others.remove(number);
             for at in frame.range.clone() {
                 let mut damaged = file.clone();
                 damaged[at] ^= 0x10;
                 assert_eq!(read(&damaged), others, "byte {at}");
-                assert_eq!(has_gap(&damaged, &frames(&damaged, MARK)), number + 1 < all.len(), "byte {at}");
+                assert_eq!(has_gap(&damaged, &frames(&damaged, SALT)), number + 1 < all.len(), "byte {at}");
             }
         }
     }
@@ -381,7 +381,7 @@ mod tests {
 
     #[test]
     fn the_header_of_a_later_version_is_told_from_a_damaged_one() {
-        let mut header = Header::encode(MARK, FIRST_FRAME);
+        let mut header = Header::encode(SALT, FIRST_FRAME);
         header[19] = 4;
         assert_eq!(Header::decode(&header), Header::Damaged);
         let sum = crc32fast::hash(&header[..28]);

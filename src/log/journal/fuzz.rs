@@ -12,14 +12,14 @@ use crate::format::segment::name;
 /// one frame with a valid checksum. Nothing may panic, and a read-only store must see the same segment as a replay of
 /// the journal writes.
 pub(crate) fn journal(data: &[u8]) {
-    const MARK: format::Mark = *b"MARKMARK";
-    let file = |frames: &[u8]| [&Header::encode(MARK, FIRST_FRAME + frames.len()), frames].concat();
+    const SALT: format::Salt = *b"MARKMARK";
+    let file = |frames: &[u8]| [&Header::encode(SALT, FIRST_FRAME + frames.len()), frames].concat();
     let _ = Header::decode(data);
     check(&file(data));
     let mut frame = FrameBuilder::default();
     frame.clear();
     frame.push_encoded(data);
-    check(&file(frame.finish(MARK)));
+    check(&file(frame.finish(SALT)));
 }
 
 /// Puts a segment and a journal file with the content `journal` on a simulated disk. Checks that `JournalView`, through

@@ -49,10 +49,10 @@ impl Journal {
         let now = env.clock.monotonic();
         let has_space = env.can_spare(2 * options.file_bytes() as u64, SPACE_SHARE);
         let create = || {
-            // Tests get a fixed mark, because they compare the files of two runs.
-            let mark = if options.is_eager { *b"for test" } else { files::new_mark()? };
-            let files = files::create(env.storage.as_ref(), &env.root, options.file_bytes(), mark)?;
-            announce().map(|()| (files, mark))
+            // Tests get a fixed salt, because they compare the files of two runs.
+            let salt = if options.is_eager { *b"for test" } else { files::new_salt()? };
+            let files = files::create(env.storage.as_ref(), &env.root, options.file_bytes(), salt)?;
+            announce().map(|()| (files, salt))
         };
         let created = if has_space { Some(create()) } else { None };
         if let Some(created) = &created {
@@ -60,11 +60,11 @@ impl Journal {
         }
         let mut state = self.state.lock();
         match created {
-            Some(Ok((files, mark))) => {
+            Some(Ok((files, salt))) => {
                 let journal_file = |(number, file)| JournalFile {
                     number,
                     file,
-                    mark,
+                    salt,
                     end: FIRST_FRAME,
                     began_at: now,
                     logs: SortedMap::new(),

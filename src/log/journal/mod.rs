@@ -41,7 +41,7 @@ use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
 use crate::base::types::Offset;
 use crate::disk::{File, HintWriter};
 use crate::format::segment::Segment;
-use format::{FIRST_FRAME, FrameBuilder, Mark, TRAILER_BYTES};
+use format::{FIRST_FRAME, FrameBuilder, Salt, TRAILER_BYTES};
 use sharing::SharedFrames;
 
 pub(super) use copies::Copies;
@@ -157,7 +157,7 @@ struct JournalFile {
     number: usize,
     file: Arc<dyn File>,
     /// The random number with which each frame of the file begins.
-    mark: Mark,
+    salt: Salt,
     /// The end of the last durable frame.
     end: usize,
     /// When the first frame was written.

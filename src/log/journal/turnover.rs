@@ -212,11 +212,11 @@ impl Turnover<'_> {
             let older = if is_open { state.files.get(1) } else { None };
             older.map(|older| {
                 let members = Vec::from_iter(older.logs.values().cloned());
-                (Arc::clone(&older.file), older.mark, older.end, members)
+                (Arc::clone(&older.file), older.salt, older.end, members)
             })
         };
         // A journal that is no longer open is stopped altogether.
-        let (Some((file, mark, end, members)), Some(options)) = (older, self.journal.options) else {
+        let (Some((file, salt, end, members)), Some(options)) = (older, self.journal.options) else {
             return self.stop();
         };
         if members.is_empty() {
@@ -227,7 +227,7 @@ impl Turnover<'_> {
         let is_all_synced = self.sync(members)?.is_empty();
         let mut is_cleared = false;
         if is_all_synced {
-            let cleared = files::clear(file.as_ref(), mark, end, options.frames_end);
+            let cleared = files::clear(file.as_ref(), salt, end, options.frames_end);
             // The empty string is the place of the failure: the whole store.
             self.env.failures.report(Work::Journal, "", &cleared);
             is_cleared = cleared.is_ok();
@@ -264,7 +264,7 @@ impl Turnover<'_> {
             }
             for file in &state.files {
                 members.extend(file.logs.values().cloned());
-                file_ends.push((file.number, file.mark, file.end));
+                file_ends.push((file.number, file.salt, file.end));
             }
         }
         // Wake maintenance, which removes a journal that is closing.
@@ -285,8 +285,8 @@ impl Turnover<'_> {
             self.journal.state.lock().not_before = now + IDLE_TIME;
             let mut content = Content::read(self.env.storage.as_ref(), &self.env.root, |_| Ok(()))?;
             // Truncate what follows the last durable frame, because a failed frame must not be used.
-            for (number, mark, end) in file_ends {
-                content.truncate(number, mark, end);
+            for (number, salt, end) in file_ends {
+                content.truncate(number, salt, end);
             }
             // The error is ignored: the users of these logs have got one already, and the write is retried later.
             let _ = self.write_again(&content, &mut kept, |_| true);

@@ -302,7 +302,7 @@ impl Storage for JournalView {
         fn has_windows_rules() -> bool;
         fn foreign_owner(dir: &Path) -> Result<Option<(u32, u32)>>;
         fn use_for_copy(dir: &Path);
-        fn fork_mark() -> Option<&Arc<crate::disk::ForkMark>>;
+        fn fork_detector() -> Option<&Arc<crate::disk::ForkDetector>>;
         fn open_files() -> usize;
         fn max_open_files() -> usize;
         fn dir_stamp(dir: &Path) -> Option<disk::DirStamp>;

@@ -6,16 +6,16 @@ use super::IndexSpec;
 use super::unread::resume_offset;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::types::Offset;
-use crate::format::key_runs::{Entry, Mark};
+use crate::format::key_runs::{Entry, LastIndexed};
 use crate::log::{Log, ReadCursor, ReadOptions, RecordRef};
 
 /// The approximate number of entries that are passed on at once, unless a run has fewer. Searches wait while they are
 /// added.
 const CHUNK_ENTRIES: usize = 1024;
 
-/// Receives new entries, the offset below which the index is then complete, and the mark of a batch that contains the
-/// last record or a later one.
-pub(super) type EntrySink<'t> = dyn FnMut(&mut Vec<Entry>, Offset, Mark) -> Result<()> + 't;
+/// Receives new entries, the offset below which the index is then complete, and the identity of a batch that contains
+/// the last record or a later one.
+pub(super) type EntrySink<'t> = dyn FnMut(&mut Vec<Entry>, Offset, LastIndexed) -> Result<()> + 't;
 
 impl IndexSpec {
     fn add(&self, record: &RecordRef<'_>, position: u32, entries: &mut Vec<Entry>) {
@@ -41,8 +41,9 @@ impl IndexSpec {
 /// Passes the index entries of the committed records in `offsets` to `sink`. The last read can return later records
 /// too, which are indexed as far as they are below `limit`. Unreadable ranges get an entry of their own.
 ///
-/// With the entries, `sink` gets the offset below which the index is then complete, and a `Mark`: the base offset and
-/// CRC of the last batch that was read, by which the index can later check that the log still has that batch.
+/// With the entries, `sink` gets the offset below which the index is then complete, and a `LastIndexed`: the base
+/// offset and CRC of the last batch that was read, by which the index can later check that the log still has that
+/// batch.
 pub(super) fn index_records(
     log: &Log,
     spec: &IndexSpec,
@@ -61,7 +62,7 @@ pub(super) fn index_records(
         ReadOptions::for_replay()
     };
     let mut next_offset = offsets.start;
-    let mut mark = Mark::NONE;
+    let mut last_indexed = LastIndexed::NONE;
     while next_offset < offsets.end {
         if !log.env.is_read_only() && log.is_closed() {
             log.check_not_deleted()?;
@@ -79,24 +80,24 @@ pub(super) fn index_records(
                     }
                     _ => return Err(error),
                 };
-                sink(&mut entries, next_offset, mark)?;
+                sink(&mut entries, next_offset, last_indexed)?;
                 continue;
             }
         };
         for batch in records.batches().take_while(|batch| batch.base_offset() < limit) {
-            mark = Mark { base_offset: batch.base_offset(), crc: batch.crc() };
+            last_indexed = LastIndexed { base_offset: batch.base_offset(), crc: batch.crc() };
             if batch.is_control() {
                 continue;
             }
             for record in batch.records().take_while(|record| record.offset() < limit) {
                 spec.add(&record, batch.position(), &mut entries);
                 if entries.len() >= chunk_entries {
-                    sink(&mut entries, record.offset() + 1, mark)?;
+                    sink(&mut entries, record.offset() + 1, last_indexed)?;
                 }
             }
         }
         next_offset = records.next_offset().unwrap_or(offsets.end).min(limit);
-        sink(&mut entries, next_offset, mark)?;
+        sink(&mut entries, next_offset, last_indexed)?;
     }
     Ok(())
 }

@@ -5,7 +5,7 @@ use super::tail::RecentEntries;
 use crate::base::error::{Error, ErrorKind, Result, unless_lost};
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
-use crate::format::key_runs::{Entry, Head, Mark, Run, range_of};
+use crate::format::key_runs::{Entry, Head, LastIndexed, Run, range_of};
 use crate::log::{Log, ReadOptions};
 
 /// This empty file says that the files of the index can have entries of erased records.
@@ -24,7 +24,7 @@ pub(super) fn may_write_index(log: &Log) -> bool {
 /// new file, which takes far less time than reading their records again.
 pub(super) fn trusted_part(log: &Log, run: Run) -> Result<Option<Run>> {
     let Head { from, to, last, .. } = run.head;
-    if to > log.high_watermark() || last == Mark::NONE {
+    if to > log.high_watermark() || last == LastIndexed::NONE {
         return Ok(None);
     }
     let durable_end = log.key_index.durable_when_opened;
@@ -46,9 +46,12 @@ pub(super) fn trusted_part(log: &Log, run: Run) -> Result<Option<Run>> {
 }
 
 /// Returns the first batch that has `offset` or a later one, or `None` if it is lost.
-fn batch_at(log: &Log, offset: Offset) -> Result<Option<Mark>> {
+fn batch_at(log: &Log, offset: Offset) -> Result<Option<LastIndexed>> {
     let records = unless_lost(log.read(offset, ReadOptions::max_bytes(1)))?.unwrap_or_default();
-    Ok(records.batches().next().map(|batch| Mark { base_offset: batch.base_offset(), crc: batch.crc() }))
+    Ok(records
+        .batches()
+        .next()
+        .map(|batch| LastIndexed { base_offset: batch.base_offset(), crc: batch.crc() }))
 }
 
 pub(super) fn write_run(log: &Log, spec: &IndexSpec, tail: &RecentEntries) -> Result<Run> {
@@ -63,7 +66,7 @@ pub(super) fn write_entries(
     entries: impl ExactSizeIterator<Item = Entry> + Clone,
 ) -> Result<Run> {
     // A range without a batch gets no file, because a later open could not compare that file with the log.
-    let goes_to_file = may_write_index(log) && head.last != Mark::NONE;
+    let goes_to_file = may_write_index(log) && head.last != LastIndexed::NONE;
     let target = if goes_to_file { Some((log.env.storage.as_ref(), &*log.dir)) } else { None };
     let run = Run::write(target, head, entries)?;
     if run.memory_bytes() > 0 && log.env.index_memory.is_full() {

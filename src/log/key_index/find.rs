@@ -12,7 +12,7 @@ use crate::base::error::{ErrorKind, Result};
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
 use crate::format::key_runs::Run;
-use crate::log::compact::ReadMark;
+use crate::log::compact::LogVersion;
 use crate::log::read::records::Picked;
 use crate::log::retry::retried;
 use crate::log::{Log, Records, SharedRecord};
@@ -295,7 +295,7 @@ impl KeyIndex<'_> {
                 log: Arc::clone(self.log),
                 wanted: wanted.clone(),
                 visible,
-                mark: ReadMark::of(self.log),
+                version: LogVersion::of(self.log),
                 locations: state.locations(&wanted, indexed),
                 unread,
                 scanned: VecDeque::new(),
@@ -390,7 +390,7 @@ struct Search {
     wanted: SearchTerm,
     visible: Visible,
     /// The state of the log before `scanned` and `batch` were read.
-    mark: ReadMark,
+    version: LogVersion,
     locations: Locations,
     /// Offsets that the index lacks, until they are read.
     unread: Range<Offset>,
@@ -404,15 +404,15 @@ impl Search {
     /// Returns the next visible record that retention or compaction has not removed since it was read.
     fn take(&mut self, from_back: bool) -> Result<Option<SharedRecord>> {
         self.log.refresh()?;
-        let mark = ReadMark::of(&self.log);
-        // Replaced segments make the cached batch stale. The mark is renewed only if no results were read ahead,
-        // because such results have to be checked against the mark from before their read.
-        if mark != self.mark && self.scanned.is_empty() {
+        let version = LogVersion::of(&self.log);
+        // Replaced segments make the cached batch stale. The version is renewed only if no results were read ahead,
+        // because such results have to be checked against the version from before their read.
+        if version != self.version && self.scanned.is_empty() {
             self.batch = None;
-            self.mark = mark;
+            self.version = version;
         }
         while let Some(record) = self.take_next(from_back)? {
-            let still_exists = self.mark.removal(&self.log, record.offset())?.is_none();
+            let still_exists = self.version.removal(&self.log, record.offset())?.is_none();
             if still_exists && self.visible.includes(&self.log, &record)? {
                 return Ok(Some(record));
             }
@@ -580,7 +580,7 @@ struct MergedSearch {
     records: KeyRecords,
     log: Arc<Log>,
     /// The state of the log before the search.
-    mark: ReadMark,
+    version: LogVersion,
     /// The records that were taken from its front and its back, and not returned yet.
     front: Option<SharedRecord>,
     back: Option<SharedRecord>,
@@ -589,13 +589,13 @@ struct MergedSearch {
 impl MergedSearch {
     /// Returns the slot with the next record at the front or the back. The slot holds `None` if no record is left.
     fn head(&mut self, from_back: bool) -> Result<&mut Option<SharedRecord>> {
-        let MergedSearch { records, log, mark, front, back } = self;
-        // Check the buffered records again. One that was removed from the log since `mark`, the state of the log before
-        // the search, is dropped. One whose encryption key was deleted is replaced by its erased form.
+        let MergedSearch { records, log, version, front, back } = self;
+        // Check the buffered records again. One that was removed from the log since `version`, the state of the log
+        // before the search, is dropped. One whose encryption key was deleted is replaced by its erased form.
         for buffered in [&mut *front, &mut *back] {
             let Some(record) = buffered else { continue };
             log.refresh()?;
-            if mark.removal(log, record.offset())?.is_some() {
+            if version.removal(log, record.offset())?.is_some() {
                 *buffered = None;
             } else if let Some(erased) = record.forgotten(&log.env.keyring)? {
                 *record = erased;
@@ -650,12 +650,13 @@ impl KeyRecords {
             Err(all) => {
                 let mut merged = Vec::new();
                 for records in all {
-                    // The first search of each partition gives its log, and the `mark` against which buffered records
-                    // are later checked for removal. A partition without a search has no records, and is left out.
+                    // The first search of each partition gives its log, and the `version` against which buffered
+                    // records are later checked for removal. A partition without a search has no records, and is left
+                    // out.
                     let Some(SearchSource::One(first)) = records.searches.front() else { continue };
                     let log = Arc::clone(&first.log);
-                    let mark = first.mark;
-                    merged.push(MergedSearch { records, log, mark, front: None, back: None });
+                    let version = first.version;
+                    merged.push(MergedSearch { records, log, version, front: None, back: None });
                 }
                 KeyRecords { searches: VecDeque::from([SearchSource::Merged(merged)]) }
             }

@@ -379,13 +379,20 @@ impl LoadedIndex {
         let mut tail = RecentEntries::new(offsets.start, self.memory.backlog_entries);
         let mut runs = Vec::new();
         let mut cursor = None;
-        index_records(log, spec, &mut cursor, offsets.clone(), offsets.end, &mut |entries, to, mark| {
-            while tail.add(entries, to, mark) {
-                runs.push(Arc::new(write_run(log, spec, &tail)?));
-                tail.restart();
-            }
-            Ok(())
-        })?;
+        index_records(
+            log,
+            spec,
+            &mut cursor,
+            offsets.clone(),
+            offsets.end,
+            &mut |entries, to, last_indexed| {
+                while tail.add(entries, to, last_indexed) {
+                    runs.push(Arc::new(write_run(log, spec, &tail)?));
+                    tail.restart();
+                }
+                Ok(())
+            },
+        )?;
         // Extend the last run to the end of the range, even if the last offsets have no entries.
         tail.recent.cover(offsets.end);
         if !tail.is_empty() {
@@ -404,8 +411,8 @@ impl LoadedIndex {
         let from = self.state.read().tail.recent.to().max(log.log_start());
         // Add the rest to the recent entries in memory.
         let no_limit = Offset::MAX;
-        index_records(log, &spec, cursor, from..end, no_limit, &mut |entries, to, mark| {
-            while self.state.write().tail.add(entries, to, mark) {
+        index_records(log, &spec, cursor, from..end, no_limit, &mut |entries, to, last_indexed| {
+            while self.state.write().tail.add(entries, to, last_indexed) {
                 self.write_tail(log, &spec)?;
             }
             // Report the new size. If the indexes of the store now use too much memory, `bound` writes some of their

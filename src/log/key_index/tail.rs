@@ -2,37 +2,37 @@
 
 use super::IndexSpec;
 use crate::base::types::Offset;
-use crate::format::key_runs::{Entry, Head, Mark, Recent};
+use crate::format::key_runs::{Entry, Head, LastIndexed, Recent};
 
 /// Entries that will become a run.
 #[derive(Debug)]
 pub(super) struct RecentEntries {
     pub(super) recent: Recent,
     /// A batch that contains the last of these records, or a later one.
-    mark: Mark,
+    last_indexed: LastIndexed,
     /// How many entries a run has.
     entries_max: usize,
 }
 
 impl RecentEntries {
     pub(super) fn new(from: Offset, entries_max: usize) -> RecentEntries {
-        RecentEntries { recent: Recent::new(from), mark: Mark::NONE, entries_max }
+        RecentEntries { recent: Recent::new(from), last_indexed: LastIndexed::NONE, entries_max }
     }
 
     /// Moves entries from the front of `entries` into this buffer, which is later written as one run. A run stores
     /// offsets as 32-bit deltas, so entries that are too far from its first offset stay in `entries`. Returns `true` if
     /// the run must be written before more is added.
     ///
-    /// `entries` has all new entries of the records below `to`. `mark` identifies the last batch that was indexed, or
-    /// is `Mark::NONE`.
-    pub(super) fn add(&mut self, entries: &mut Vec<Entry>, to: Offset, mark: Mark) -> bool {
+    /// `entries` has all new entries of the records below `to`. `last_indexed` identifies the last batch that was
+    /// indexed, or is `LastIndexed::NONE`.
+    pub(super) fn add(&mut self, entries: &mut Vec<Entry>, to: Offset, last_indexed: LastIndexed) -> bool {
         let first = self.recent.from();
         let fitting = entries.partition_point(|entry| entry.offset - first <= Offset::from(u32::MAX));
         for entry in entries.drain(..fitting) {
             self.recent.push(entry);
         }
-        if mark != Mark::NONE {
-            self.mark = mark;
+        if last_indexed != LastIndexed::NONE {
+            self.last_indexed = last_indexed;
         }
         // The run now covers the offsets up to the first entry that did not fit, or up to `to` if all did. That end may
         // be beyond the 32-bit range, because a compacted log can have huge gaps without entries.
@@ -50,7 +50,7 @@ impl RecentEntries {
 
     pub(super) fn restart_at(&mut self, from: Offset) {
         self.recent.restart(from);
-        self.mark = Mark::NONE;
+        self.last_indexed = LastIndexed::NONE;
     }
 
     /// Returns the header for the run that these entries will become. Its `count` is 0 until the writer of the run
@@ -60,7 +60,7 @@ impl RecentEntries {
             from: self.recent.from(),
             to: self.recent.to(),
             count: 0,
-            last: self.mark,
+            last: self.last_indexed,
             secret: spec.hasher.secret,
             settings: spec.checksum,
         }

@@ -16,15 +16,15 @@ impl Opening<'_> {
     /// start. A writable store removes the files of those segments.
     pub(in crate::log) fn without_deleted(&mut self) -> Result<Vec<(Offset, u64)>> {
         // Report each file that alone claims that more records were deleted. It may be right, so the user must decide.
-        for wrong in self.marks.wrong.iter().filter(|wrong| wrong.needs_decision) {
+        for wrong in self.bounds.wrong.iter().filter(|wrong| wrong.needs_decision) {
             self.events.push(RecoveryEvent::Rot {
                 file: wrong.file.clone(),
                 position: 0,
                 why: wrong.why.clone(),
             });
         }
-        let mut deleted = self.marks.logs.clone();
-        let remaining = deleted.split_off(self.marks.deleted_logs());
+        let mut deleted = self.bounds.logs.clone();
+        let remaining = deleted.split_off(self.bounds.deleted_logs());
         if !self.env.is_read_only() && !deleted.is_empty() {
             self.snapshots.retain(|offset| deleted.iter().all(|(base, _)| base != offset));
             let storage = &self.env.storage;
@@ -43,7 +43,7 @@ impl Opening<'_> {
     /// Returns the first offset: that of the first segment, unless the log is known to start elsewhere.
     pub(in crate::log) fn log_start(&mut self, segments: &[Arc<Segment>]) -> Offset {
         let first = segments.first().map_or(0, |first| first.base());
-        if let Some(lost) = self.marks.lost_before(first) {
+        if let Some(lost) = self.bounds.lost_before(first) {
             let why = format!("offsets {lost:?} before it are missing");
             self.events.push(RecoveryEvent::Rot {
                 file: self.dir.join(name::log(lost.end)),
@@ -52,7 +52,7 @@ impl Opening<'_> {
             });
             return lost.start;
         }
-        let stored_start = self.marks.own_start;
+        let stored_start = self.bounds.own_start;
         // In a log that this crate has created, recovery has already cleared `hints.log_start` if it was after the
         // log's end, because Kafka's files may be wrong. `logstead-start` has a checksum, so it counts even after the
         // log's end: all remaining records were deleted then.
@@ -65,7 +65,7 @@ impl Opening<'_> {
 
     /// Returns true if the leader epochs have an earlier start, because they could not be written.
     pub(in crate::log) fn has_epochs_before(&self, start: Offset) -> bool {
-        let is_behind = first_of(self.marks.epochs.as_deref()).is_some_and(|first| first < start);
+        let is_behind = first_of(self.bounds.epochs.as_deref()).is_some_and(|first| first < start);
         is_behind && self.hints.is_created_here && !self.env.is_read_only()
     }
 
@@ -82,7 +82,7 @@ impl Opening<'_> {
         if !self.hints.is_created_here {
             return;
         }
-        let epochs = match &self.marks.epochs {
+        let epochs = match &self.bounds.epochs {
             // Only the file of leader epochs claims a later start. It may be right, so it is left as it is until the
             // user decides.
             Some(epochs)
@@ -113,10 +113,10 @@ impl Opening<'_> {
             _ => epochs,
         };
         if !epochs.is_empty()
-            && self.marks.epochs.as_ref() != Some(&epochs)
+            && self.bounds.epochs.as_ref() != Some(&epochs)
             && replace(storage, &self.dir.join(LEADER_EPOCHS), epochs_text(&epochs).as_bytes()).is_ok()
         {
-            self.marks.epochs = Some(epochs);
+            self.bounds.epochs = Some(epochs);
         }
     }
 

@@ -4,8 +4,8 @@
 //! A broker that compacts a log does not update the files of this crate. So they count only if no broker has used the
 //! store.
 
+use super::bounds::{SavedBounds, WITHOUT_LOG};
 use super::classify::RecoveryEvent;
-use super::marks::{Marks, WITHOUT_LOG};
 use super::open::{CompactedPart, Opening};
 use crate::base::error::Result;
 use crate::base::sorted::SortedSet;
@@ -25,10 +25,10 @@ impl Opening<'_> {
             return Ok(SortedSet::new());
         }
         let storage = self.env.storage.as_ref();
-        let sparse_below = self.marks.cleaned.sparse_below;
-        let bases = self.marks.bases();
-        let lost = self.marks.lost_logs();
-        let Marks { entries, logs, cleaned, .. } = &mut self.marks;
+        let sparse_below = self.bounds.cleaned.sparse_below;
+        let bases = self.bounds.bases();
+        let lost = self.bounds.lost_logs();
+        let SavedBounds { entries, logs, cleaned, .. } = &mut self.bounds;
         let names: SortedSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
         let mut part = CompactedPart::default();
         // A broker does not update the files of this crate, so they are trusted only if no broker has taken the store
@@ -82,7 +82,7 @@ impl Opening<'_> {
         // again.
         if self.env.is_read_only()
             && !part.changed.is_empty()
-            && compact::readable(storage, &self.dir)?.exchanges != self.marks.cleaned.exchanges
+            && compact::readable(storage, &self.dir)?.exchanges != self.bounds.cleaned.exchanges
         {
             self.in_flux = Some(compact::FILE_NAME.to_owned());
         }

@@ -26,11 +26,11 @@ use crate::log::compact::{self, SwapRecoveryError};
 use crate::log::flush::committed_file::{self, may_be_stale, sync_unproven};
 use crate::log::flush::late_index::LATE_BYTES_MAX;
 use crate::log::offset_files::LEADER_EPOCHS;
+use crate::log::recovery::bounds::{Listing, OpenHints, SavedBounds};
 use crate::log::recovery::classify::{
     RecoveryEvent, ValidBatches, Verdict, classify, crash_window, distance_to_last_valid, is_whole,
     last_valid_after,
 };
-use crate::log::recovery::marks::{Listing, Marks, OpenHints};
 use crate::log::{LogCore, LogEnv};
 
 /// The largest number of threads that recover one partition.
@@ -74,7 +74,7 @@ pub(in crate::log) struct CompactedPart {
 #[derive(Clone, Copy, Debug)]
 pub(in crate::log) enum Proven {
     Below(Offset),
-    /// A clean stop has synced everything, but no mark has the end.
+    /// A clean stop has synced everything, but no small file has the end.
     All,
 }
 
@@ -108,7 +108,7 @@ pub(in crate::log) struct Opening<'c> {
     pub(in crate::log) config: &'c TopicConfig,
     pub(in crate::log) hints: OpenHints,
     pub(in crate::log) pins: Arc<Pins>,
-    pub(in crate::log) marks: Marks,
+    pub(in crate::log) bounds: SavedBounds,
     pub(in crate::log) proven: Proven,
     /// Where readers of committed records must stop, if a writer has published that.
     pub(in crate::log) limit: Option<Offset>,
@@ -131,44 +131,44 @@ pub(in crate::log) struct Opening<'c> {
     pub(in crate::log) events: Vec<RecoveryEvent>,
 }
 
-/// Reads the marks of a partition. A writer also completes an interrupted exchange of segments.
-fn read_marks(
+/// Reads the saved bounds of a partition. A writer also completes an interrupted exchange of segments.
+fn read_bounds(
     env: &LogEnv,
     dir: &Path,
     hints: &OpenHints,
     events: &mut Vec<RecoveryEvent>,
-) -> Result<Marks, SwapRecoveryError> {
+) -> Result<SavedBounds, SwapRecoveryError> {
     let storage = env.storage.as_ref();
     if env.is_read_only() {
         // A read-only store holds no lock, so `hints.now` checks again whether the store has the mark of a clean stop.
-        let marks = Marks::read(storage, dir, &hints.now(env)?, Listing::BesideWriter)?;
-        check_readable(&marks)?;
-        return Ok(marks);
+        let bounds = SavedBounds::read(storage, dir, &hints.now(env)?, Listing::BesideWriter)?;
+        check_readable(&bounds)?;
+        return Ok(bounds);
     }
-    let mut marks = Marks::read(storage, dir, hints, Listing::Once)?;
-    if marks.error_of(committed_file::FILE_NAME).is_some_and(Error::is_unreadable) {
+    let mut bounds = SavedBounds::read(storage, dir, hints, Listing::Once)?;
+    if bounds.error_of(committed_file::FILE_NAME).is_some_and(Error::is_unreadable) {
         // A block that cannot be read cannot be changed in place either.
         storage.open(&dir.join(committed_file::FILE_NAME), Open::Truncate)?;
-        marks = Marks::read(storage, dir, hints, Listing::Once)?;
+        bounds = SavedBounds::read(storage, dir, hints, Listing::Once)?;
     }
-    check_readable(&marks)?;
-    if marks.has_exchange() || marks.deleted_logs() > 0 {
-        // Files are about to be removed because a mark records an exchange or a later log start. A killed writer may
-        // not have synced the directory entry of that mark, so sync the directory first.
+    check_readable(&bounds)?;
+    if bounds.has_exchange() || bounds.deleted_logs() > 0 {
+        // Files are about to be removed because a small file records an exchange or a later log start. A killed writer
+        // may not have synced the directory entry of that file, so sync the directory first.
         storage.sync_dir(dir)?;
     }
     // If `logstead-cleaned`, which records the exchange, is damaged, `recover_swaps` reports it.
-    if marks.has_exchange() || marks.error_of(compact::FILE_NAME).is_some() {
+    if bounds.has_exchange() || bounds.error_of(compact::FILE_NAME).is_some() {
         compact::recover_swaps(storage, dir, hints.is_created_here, events)?;
-        marks = Marks::read(storage, dir, hints, Listing::Once)?;
+        bounds = SavedBounds::read(storage, dir, hints, Listing::Once)?;
     }
-    Ok(marks)
+    Ok(bounds)
 }
 
-/// Returns an error if a mark that recovery needs could not be read. Recovery can do without the file of leader epochs,
-/// whatever its error. It can also do without any file whose content is corrupt, except `logstead-committed`.
-fn check_readable(marks: &Marks) -> Result<()> {
-    for (name, error) in &marks.unreadable {
+/// Returns an error if a small file that recovery needs could not be read. Recovery can do without the file of leader
+/// epochs, whatever its error. It can also do without any file whose content is corrupt, except `logstead-committed`.
+fn check_readable(bounds: &SavedBounds) -> Result<()> {
+    for (name, error) in &bounds.unreadable {
         let is_dispensable =
             *name == LEADER_EPOCHS || error.is_corrupt() && *name != committed_file::FILE_NAME;
         if !is_dispensable {
@@ -179,8 +179,8 @@ fn check_readable(marks: &Marks) -> Result<()> {
 }
 
 impl<'c> Opening<'c> {
-    /// Reads the marks, and determines up to which offset the log is proven to be synced. For a read-only store that
-    /// returns only committed records, it also determines the offset at which the scan stops.
+    /// Reads the saved bounds, and determines up to which offset the log is proven to be synced. For a read-only store
+    /// that returns only committed records, it also determines the offset at which the scan stops.
     pub(in crate::log) fn new(
         env: &'c LogEnv,
         topic: &'c TopicName,
@@ -191,33 +191,33 @@ impl<'c> Opening<'c> {
     ) -> Result<Self> {
         let dir: Arc<Path> = env.root.join(format!("{topic}-{partition}")).into();
         // `logstead-committed` may lack the last commits, for example because its writer has crashed. That is checked
-        // before the marks are read: a recovery that ends in between would make an outdated end look current.
+        // before the saved bounds are read: a recovery that ends in between would make an outdated end look current.
         let may_lack_commits =
             env.has_visibility(ReadVisibility::Committed) && may_be_stale(env.storage.as_ref(), &dir)?;
         let mut events = Vec::new();
-        let marks = read_marks(env, &dir, &hints, &mut events).map_err(|failure| match failure {
+        let bounds = read_bounds(env, &dir, &hints, &mut events).map_err(|failure| match failure {
             SwapRecoveryError::Disk(error) => error,
             // An exchange was interrupted, and neither its old nor its new segments are complete.
             SwapRecoveryError::Neither(why) => {
                 ErrorKind::Damaged { topic: topic.to_string(), partition, why }.into()
             }
         })?;
-        let proven = match marks.proven_end {
+        let proven = match bounds.proven_end {
             None if hints.clean => Proven::All,
             // Everything before the start was synced before the start moved.
-            end if hints.is_created_here => Proven::below(end.max(marks.start).unwrap_or(0)),
+            end if hints.is_created_here => Proven::below(end.max(bounds.start).unwrap_or(0)),
             end => Proven::below(end.unwrap_or(0)),
         };
         // Only a read-only store of committed records stops at the end in `logstead-committed`, and only if that file
         // is current. If it may be stale, `limit` stays `None`, and the log ends where a recovery would end it.
-        let has_committed_end = marks.committed.is_some() && env.has_visibility(ReadVisibility::Committed);
+        let has_committed_end = bounds.committed.is_some() && env.has_visibility(ReadVisibility::Committed);
         let may_be_stale = has_committed_end && may_lack_commits;
         let mut limit = None;
         if has_committed_end && !may_be_stale {
             // The end in `logstead-committed` may be from before a crash, and so older than the last compaction. The
             // limit is therefore at least `needed_to`: the end of the records that replace those which compactions have
             // removed.
-            limit = Some(proven.bound().max(marks.cleaned.needed_to));
+            limit = Some(proven.bound().max(bounds.cleaned.needed_to));
         }
         Ok(Opening {
             env,
@@ -225,9 +225,9 @@ impl<'c> Opening<'c> {
             partition,
             dir,
             config,
-            hints: OpenHints { log_start: marks.start, ..hints },
+            hints: OpenHints { log_start: bounds.start, ..hints },
             pins: Arc::clone(pins),
-            marks,
+            bounds,
             proven,
             limit,
             may_be_stale,
@@ -280,11 +280,11 @@ impl<'c> Opening<'c> {
         self.survey()?;
         let log_files = self.without_deleted()?;
         let Some(last_index) = log_files.len().checked_sub(1) else {
-            // There is no segment. If the marks are missing too although the log has had records, the whole directory
-            // was lost. Return an error then, because a new segment would hide the loss, as if retention had deleted
-            // the records.
+            // There is no segment. If the saved bounds are missing too although the log has had records, the whole
+            // directory was lost. Return an error then, because a new segment would hide the loss, as if retention had
+            // deleted the records.
             let has_no_files =
-                self.hints.is_created_here && self.marks.epochs.is_none() && self.marks.committed.is_none();
+                self.hints.is_created_here && self.bounds.epochs.is_none() && self.bounds.committed.is_none();
             if has_no_files && let Some(end @ 1..) = self.hints.recovery_point {
                 return Err(self.damaged(format!(
                     "its directory has no segment, but it had records up to offset {end}; check that its disk is mounted"
@@ -463,7 +463,7 @@ impl<'c> Opening<'c> {
         }
         // In a writable store, report a last segment that has changed since the last clean close.
         if !self.env.is_read_only()
-            && let (Some(stop), Some(last)) = (self.marks.stop, segments.last())
+            && let (Some(stop), Some(last)) = (self.bounds.stop, segments.last())
             && let Some((position, why)) =
                 stop.compare(last.base(), last.written(), last.file(Open::Read)?.as_ref())?
         {
@@ -479,7 +479,7 @@ impl<'c> Opening<'c> {
             // A compaction has written the last segment, and its digest would not cover new batches. So `skip_damage`
             // begins a new segment after it, as it does after a damaged one.
             last.seal();
-            return self.skip_damage(segments, next_offset.max(self.marks.cleaned.sparse_below));
+            return self.skip_damage(segments, next_offset.max(self.bounds.cleaned.sparse_below));
         }
         if !self.env.is_read_only()
             && let Some(active) = segments.last()
@@ -507,7 +507,7 @@ impl<'c> Opening<'c> {
         let has_gaps = self.may_have_gaps(base) && !self.compacted.without_gaps.contains(&base);
         let config = if has_gaps { self.segment_config().with_gaps() } else { self.segment_config() };
         let segment = Segment::existing(&self.env.storage, &self.dir, base, config, &self.pins);
-        let stand_in = self.marks.stand_in.as_ref().filter(|(of, _)| *of == base);
+        let stand_in = self.bounds.stand_in.as_ref().filter(|(of, _)| *of == base);
         let segment = segment.compacted_to(self.compacted.changed.get(&base).copied());
         Arc::new(segment.with_temporary_path(stand_in.map(|(_, log)| self.dir.join(log))))
     }
@@ -516,7 +516,7 @@ impl<'c> Opening<'c> {
     /// own file is lost or older than the segments, the store's offset file still shows how far compactions
     /// went.
     fn may_have_gaps(&self, base: Offset) -> bool {
-        base < self.marks.cleaned.sparse_below.max(self.hints.cleaned_to.unwrap_or(0))
+        base < self.bounds.cleaned.sparse_below.max(self.hints.cleaned_to.unwrap_or(0))
     }
 
     fn segment_config(&self) -> SegmentConfig {
@@ -656,7 +656,7 @@ impl<'c> Opening<'c> {
             detach(self.env.storage.as_ref(), &segment.path(), len)?;
         }
         let file = segment.file(how)?;
-        let proven_bytes = match self.marks.committed {
+        let proven_bytes = match self.bounds.committed {
             Some(committed) if committed.segment_base == segment.base() => u64::from(committed.position),
             _ => 0,
         };
@@ -679,7 +679,7 @@ impl<'c> Opening<'c> {
 
     /// Returns the offset after the last batch of the last segment, if it is known.
     fn known_end(&self, segment: &Segment, len: u64) -> Option<Offset> {
-        let from_committed = self.marks.committed.filter(|committed| {
+        let from_committed = self.bounds.committed.filter(|committed| {
             committed.segment_base == segment.base() && u64::from(committed.position) <= len
         });
         let at_stop = if self.hints.clean { self.proven.end() } else { None };
@@ -762,7 +762,7 @@ impl<'c> Opening<'c> {
     }
 
     pub(in crate::log) fn leader_epoch(&self) -> i32 {
-        match self.marks.epochs.as_ref().and_then(|epochs| epochs.last()) {
+        match self.bounds.epochs.as_ref().and_then(|epochs| epochs.last()) {
             Some(&(epoch, _)) => epoch,
             // The batch checksum does not cover the leader epoch, so that of the batches is only a fallback.
             None => self.seen_epoch,

@@ -24,12 +24,12 @@ impl Opening<'_> {
     /// to the name of the file that shows it, and no segment is opened.
     pub(in crate::log) fn survey(&mut self) -> Result<()> {
         let storage = Arc::clone(&self.env.storage);
-        if self.marks.is_moving {
+        if self.bounds.is_moving {
             self.in_flux = Some(compact::FILE_NAME.to_owned());
         }
         let mut companion_files = Vec::new();
         let mut leftovers = Vec::new();
-        for entry in &self.marks.entries {
+        for entry in &self.bounds.entries {
             match SegmentFile::parse(&entry.name) {
                 Some(SegmentFile::Log(_)) if entry.kind != EntryKind::File => {
                     let name = &entry.name;
@@ -71,7 +71,7 @@ impl Opening<'_> {
                 Some(SegmentFile::Swap) if !self.env.is_read_only() => {
                     return Err(self.interrupted(&entry.name));
                 }
-                Some(SegmentFile::Swap) if self.marks.cleaned.swap.is_none() && !self.marks.is_moving => {
+                Some(SegmentFile::Swap) if self.bounds.cleaned.swap.is_none() && !self.bounds.is_moving => {
                     self.in_flux = Some(entry.name.clone())
                 }
                 Some(SegmentFile::Swap) | None => {}
@@ -79,18 +79,18 @@ impl Opening<'_> {
         }
         if self.in_flux.is_some() {
             // The listing cannot be trusted, so no segment is opened from it.
-            self.marks.logs.clear();
+            self.bounds.logs.clear();
             return Ok(());
         }
-        if !self.marks.cleaned.knows_compacted_segments() {
+        if !self.bounds.cleaned.knows_compacted_segments() {
             // Only the active segment cannot have been compacted.
-            self.marks.cleaned.sparse_below = self.marks.logs.last().map_or(0, |(base, _)| *base);
+            self.bounds.cleaned.sparse_below = self.bounds.logs.last().map_or(0, |(base, _)| *base);
             if !self.env.is_read_only() {
-                self.marks.cleaned.write(storage.as_ref(), &self.dir)?;
+                self.bounds.cleaned.write(storage.as_ref(), &self.dir)?;
             }
         }
         // Indexes and digests without a `.log` are leftovers too, unless they are the evidence of a lost segment.
-        let bases = self.marks.bases();
+        let bases = self.bounds.bases();
         let lost = self.survey_compacted()?;
         let is_leftover = |base: &Offset| bases.binary_search(base).is_err() && !lost.contains(base);
         leftovers

@@ -151,7 +151,7 @@ impl Storage for Hooked {
         fn has_restarted_since(written_ms: i64) -> bool;
         fn has_windows_rules() -> bool;
         fn foreign_owner(dir: &Path) -> Result<Option<(u32, u32)>>;
-        fn fork_mark() -> Option<&Arc<crate::disk::ForkMark>>;
+        fn fork_detector() -> Option<&Arc<crate::disk::ForkDetector>>;
         fn free_bytes(dir: &Path) -> Option<u64>;
     }
 }

@@ -15,10 +15,10 @@ use std::path::{Path, PathBuf};
 use super::compact::{self, Cleaned, SwapRecoveryError};
 use super::flush::committed_file::Committed;
 use super::origin;
+use super::recovery::bounds::{Listing, OpenHints, SavedBounds, WITHOUT_LOG};
 use super::recovery::classify::{
     ValidBatches, Verdict, classify, crash_window, distance_to_last_valid, last_valid,
 };
-use super::recovery::marks::{Listing, Marks, OpenHints, WITHOUT_LOG};
 use super::store_status::is_in_use;
 use super::verify::findings::VerifyReport;
 use super::verify::transactions::Transactions;
@@ -62,7 +62,7 @@ struct Verifying<'v> {
     dir: &'v Path,
     claims: Claims,
     report: &'v mut VerifyReport,
-    marks: Marks,
+    bounds: SavedBounds,
     /// The committed end, if the scan has to stop there.
     committed_end: Option<Committed>,
     /// What was compacted, and what is being exchanged.
@@ -105,26 +105,26 @@ pub(crate) fn verify(
     report: &mut VerifyReport,
 ) -> Result<()> {
     let storage = disk.as_ref();
-    let mut marks = Marks::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
+    let mut bounds = SavedBounds::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
     // If the last segment of a checkpoint differs from the recorded one, a refresh of the checkpoint is running or was
     // interrupted. So the files are treated as after a crash.
-    if claims.hints.clean && claims.tail.is_some_and(|tail| marks.logs.last() != Some(&tail)) {
+    if claims.hints.clean && claims.tail.is_some_and(|tail| bounds.logs.last() != Some(&tail)) {
         claims.hints.clean = false;
-        marks = Marks::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
+        bounds = SavedBounds::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
     }
     let root = dir.parent().unwrap_or(dir);
     let has_writer = || claims.lock_holder == LockHolder::Writer && is_in_use(storage, root);
-    if marks.has_exchange() && !has_writer() {
+    if bounds.has_exchange() && !has_writer() {
         let mut dry_run_report = report.clone();
         let outcome = verify_after_swap_recovery(disk, dir, claims.clone(), &mut dry_run_report);
         // Use the result only if no writer has started meanwhile, which would have renamed the files itself.
-        if !has_writer() && compact::readable(storage, dir)? == marks.cleaned {
+        if !has_writer() && compact::readable(storage, dir)? == bounds.cleaned {
             *report = dry_run_report;
             return outcome;
         }
-        marks = Marks::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
+        bounds = SavedBounds::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
     }
-    verify_files(storage, dir, claims, marks, report)
+    verify_files(storage, dir, claims, bounds, report)
 }
 
 /// Completes an interrupted exchange of segments in memory, and verifies the result.
@@ -143,22 +143,22 @@ fn verify_after_swap_recovery(
         // Neither the old nor the new segments are complete.
         Err(SwapRecoveryError::Neither(why)) => report.damage(dir, 0, why),
     }
-    let marks = Marks::read(&storage, dir, &claims.hints, Listing::Once)?;
-    verify_files(&storage, dir, claims, marks, report)
+    let bounds = SavedBounds::read(&storage, dir, &claims.hints, Listing::Once)?;
+    verify_files(&storage, dir, claims, bounds, report)
 }
 
-/// Verifies the listing, the last stop, all segments and the consistency of the marks.
+/// Verifies the listing, the last stop, all segments and the consistency of the saved bounds.
 fn verify_files(
     storage: &dyn Storage,
     dir: &Path,
     claims: Claims,
-    marks: Marks,
+    bounds: SavedBounds,
     report: &mut VerifyReport,
 ) -> Result<()> {
-    let logs = marks.live_logs().to_vec();
+    let logs = bounds.live_logs().to_vec();
     let first_base = logs.first().map_or(0, |(base, _)| *base);
-    let cleaned = marks.cleaned;
-    let proven = marks.proven_end.unwrap_or(0);
+    let cleaned = bounds.cleaned;
+    let proven = bounds.proven_end.unwrap_or(0);
     // The published committed end is used only in a `Disk` topic, which has an `unsynced_window`: a topic that was
     // changed to `PageCache` still has the end from before the change. The end must also reach the proven end and
     // `needed_to`, because after a crash it may be older than the recovery point or than a compaction. Finally, its
@@ -168,13 +168,13 @@ fn verify_files(
             && committed_end.end_offset >= proven.max(cleaned.needed_to)
             && is_of_these_bytes(*committed_end, cleaned, &logs)
     };
-    let committed_end = marks.committed.filter(is_current);
+    let committed_end = bounds.committed.filter(is_current);
     let mut verifying = Verifying {
         storage,
         dir,
         claims,
         report,
-        marks,
+        bounds,
         committed_end,
         cleaned,
         proven,
@@ -184,7 +184,7 @@ fn verify_files(
     };
     verifying.report.partitions += 1;
     verifying.verify_listing()?;
-    if let (Some(stop), Some(&(base, len))) = (verifying.marks.stop, logs.last())
+    if let (Some(stop), Some(&(base, len))) = (verifying.bounds.stop, logs.last())
         && let Some((position, why)) = stop.compare(base, len, verifying.open(base)?.as_ref())?
     {
         verifying.report.damage(&dir.join(name::log(base)), position, why);
@@ -197,11 +197,11 @@ fn verify_files(
 const LISTINGS_MAX: usize = 100;
 
 /// Returns the path and the text of a finding if there is no segment, or segments are lost before the first one.
-fn missing_start(dir: &Path, marks: &Marks) -> Option<(PathBuf, String)> {
-    let Some(&(first, _)) = marks.logs.first() else {
+fn missing_start(dir: &Path, bounds: &SavedBounds) -> Option<(PathBuf, String)> {
+    let Some(&(first, _)) = bounds.logs.first() else {
         return Some((dir.to_owned(), "it has no segment file".to_owned()));
     };
-    let lost = marks.lost_before(first)?;
+    let lost = bounds.lost_before(first)?;
     Some((dir.join(name::log(lost.end)), format!("offsets {lost:?} before it are missing")))
 }
 
@@ -215,22 +215,22 @@ fn is_of_these_bytes(committed_end: Committed, cleaned: Cleaned, logs: &[(Offset
 impl Verifying<'_> {
     /// Checks that the segments are files, and that the log starts with the first one.
     fn verify_listing(&mut self) -> Result<()> {
-        for entry in self.marks.entries.iter().filter(|entry| entry.kind != EntryKind::File) {
+        for entry in self.bounds.entries.iter().filter(|entry| entry.kind != EntryKind::File) {
             if let Some(SegmentFile::Log(_)) = SegmentFile::parse(&entry.name) {
                 self.report.damage(&self.dir.join(&entry.name), 0, "it is not a regular file");
             }
         }
-        let mut missing = missing_start(self.dir, &self.marks);
-        let mut is_moving = self.marks.is_moving;
+        let mut missing = missing_start(self.dir, &self.bounds);
+        let mut is_moving = self.bounds.is_moving;
         // A listing during an exchange can miss a segment that was being renamed. So while the start seems to be
         // missing in such a listing, the directory is listed again.
         for _ in 0..LISTINGS_MAX {
             if missing.is_none() || !is_moving {
                 break;
             }
-            let new_marks = self.read_marks()?;
-            missing = missing_start(self.dir, &new_marks);
-            is_moving = new_marks.is_moving;
+            let new_bounds = self.read_bounds()?;
+            missing = missing_start(self.dir, &new_bounds);
+            is_moving = new_bounds.is_moving;
         }
         if let Some((path, why)) = missing {
             self.report.damage(&path, 0, why);
@@ -238,28 +238,28 @@ impl Verifying<'_> {
         Ok(())
     }
 
-    /// Reports the marks that contradict the others, and the segments that have lost their `.log`.
+    /// Reports the saved bounds that contradict the others, and the segments that have lost their `.log`.
     fn report_contradictions(&mut self) -> Result<()> {
-        let lost = self.marks.lost_logs();
-        if lost.is_empty() && self.marks.wrong.is_empty() {
+        let lost = self.bounds.lost_logs();
+        if lost.is_empty() && self.bounds.wrong.is_empty() {
             return Ok(());
         }
         // A writer changes one file after the other, so only a contradiction that stays is damage.
-        let new_marks = self.read_marks()?;
+        let new_bounds = self.read_bounds()?;
         // Missing `.log` files are not reported while an exchange is under way, because it renames and removes them.
-        if new_marks.cleaned.swap.is_none() {
-            for base in new_marks.lost_logs().iter().filter(|base| lost.contains(*base)) {
+        if new_bounds.cleaned.swap.is_none() {
+            for base in new_bounds.lost_logs().iter().filter(|base| lost.contains(*base)) {
                 self.report.damage(&self.dir.join(name::log(*base)), 0, WITHOUT_LOG);
             }
         }
-        for wrong in new_marks.wrong.into_iter().filter(|wrong| self.marks.wrong.contains(wrong)) {
+        for wrong in new_bounds.wrong.into_iter().filter(|wrong| self.bounds.wrong.contains(wrong)) {
             self.report.damage(&wrong.file, 0, wrong.why);
         }
         Ok(())
     }
 
-    fn read_marks(&self) -> Result<Marks> {
-        Marks::read(self.storage, self.dir, &self.claims.hints, Listing::BesideWriter)
+    fn read_bounds(&self) -> Result<SavedBounds> {
+        SavedBounds::read(self.storage, self.dir, &self.claims.hints, Listing::BesideWriter)
     }
 
     /// Verifies the segments in order, up to the end of the committed log. Adapts to segments that a writer deletes or
@@ -288,12 +288,12 @@ impl Verifying<'_> {
             if self.cleaned.reread(self.storage, self.dir)? != self.cleaned {
                 // A compaction has exchanged segments since the listing, so the verification continues with a new
                 // listing. The committed end is dropped if its byte position refers to a segment that was replaced.
-                let marks = self.read_marks()?;
+                let bounds = self.read_bounds()?;
                 self.committed_end = self
                     .committed_end
-                    .filter(|committed_end| is_of_these_bytes(*committed_end, marks.cleaned, &logs));
-                self.cleaned = marks.cleaned;
-                logs = marks.logs;
+                    .filter(|committed_end| is_of_these_bytes(*committed_end, bounds.cleaned, &logs));
+                self.cleaned = bounds.cleaned;
+                logs = bounds.logs;
                 next_index = logs.partition_point(|(listed_base, _)| *listed_base < base.max(self.floor));
                 self.restart_at(logs.get(next_index).map(|(next_base, _)| *next_base));
                 continue;
@@ -727,7 +727,7 @@ impl Verifying<'_> {
             return Err(Invalid::Field { name: "format", why: "it is unknown" });
         }
         if self.claims.hints.is_created_here
-            && let Some(epochs) = &self.marks.epochs
+            && let Some(epochs) = &self.bounds.epochs
         {
             let epoch = epochs.iter().rev().find(|(_, start)| *start <= header.base_offset);
             if epoch.is_some_and(|(epoch, _)| *epoch != header.leader_epoch) {

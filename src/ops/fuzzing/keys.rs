@@ -5,7 +5,7 @@ use std::path::Path;
 use super::Bytes;
 use crate::base::sync::Arc;
 use crate::disk::SimDisk;
-use crate::format::key_runs::{Head, Mark, Run};
+use crate::format::key_runs::{Head, LastIndexed, Run};
 
 /// Reads the input as a file of the index, as it is and with correct checksums. Nothing may panic, and searches only
 /// return entries that the file has.
@@ -21,7 +21,7 @@ pub fn keys(data: &[u8]) {
         // With 131,080 entries, the file's directory has the start of each bucket. With few, it has the bucket of each
         // entry.
         count: if bytes.byte() == 0 { 131_080 } else { bytes.number::<1>() as u32 },
-        last: Mark { base_offset: from, crc: 0 },
+        last: LastIndexed { base_offset: from, crc: 0 },
         secret: [0; 16],
         settings: 0,
     };

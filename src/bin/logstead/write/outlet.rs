@@ -76,7 +76,7 @@ impl Outlet {
 
     /// Returns an offset that separates the flushed records from the next ones. Through an inbox it also returns the
     /// next sequence number, because the program's own records can be interleaved with those of the command.
-    pub(super) fn mark(&self, topic: &Topic, partition: i32) -> Result<(i64, Option<i32>)> {
+    pub(super) fn resume_point(&self, topic: &Topic, partition: i32) -> Result<(i64, Option<i32>)> {
         let Outlet::Beside(feed) = self else {
             return Ok((topic.partition(partition)?.try_log_end_offset()?, None));
         };
@@ -85,8 +85,8 @@ impl Outlet {
     }
 
     /// Returns how many records an earlier run of the command has stored in a partition since a point that it had
-    /// saved, even if they were deleted since. The point comes from [`Outlet::mark`]: `end` is the offset from which
-    /// the counted records lie, and `sequence` is the producer's sequence number for the first of them.
+    /// saved, even if they were deleted since. The point comes from [`Outlet::resume_point`]: `end` is the offset from
+    /// which the counted records lie, and `sequence` is the producer's sequence number for the first of them.
     pub(super) fn stored_since(
         &self,
         store: &Store,

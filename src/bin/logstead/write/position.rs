@@ -101,18 +101,20 @@ impl Position {
     pub(super) fn save(&mut self, place: Value) -> Done {
         let Sender { producer, topic, done, number, .. } = &self.sender;
         producer.flush()?;
-        // The next run counts from these marks how many rows were stored after this save.
-        let marks = (0..).zip(done).map(|(partition, _)| producer.mark(topic, partition));
-        let marks: Vec<_> = marks.collect::<logstead::Result<_>>()?;
+        // The next run counts from these points how many rows were stored after this save.
+        let resume_points = (0..).zip(done).map(|(partition, _)| producer.resume_point(topic, partition));
+        let resume_points: Vec<_> = resume_points.collect::<logstead::Result<_>>()?;
         let partitions: Vec<(i64, u64)> =
-            marks.iter().zip(done).map(|((end, _), done)| (*end, *done)).collect();
+            resume_points.iter().zip(done).map(|((end, _), done)| (*end, *done)).collect();
         let last = (0..).zip(done).map(|(partition, _)| producer.last_offset(topic, partition));
         let last: Vec<Option<i64>> = last.collect::<logstead::Result<_>>()?;
         let mut saved = json!({
             "topic_id": topic.id(), "partitions": partitions, "rows": number, "options": self.options, "place": place,
             "last": last,
         });
-        if let Some(sequences) = marks.iter().map(|(_, sequence)| *sequence).collect::<Option<Vec<_>>>() {
+        if let Some(sequences) =
+            resume_points.iter().map(|(_, sequence)| *sequence).collect::<Option<Vec<_>>>()
+        {
             saved["sequences"] = sequences.into();
         }
         // `note` commits the record to the topic that stores the position.

@@ -500,10 +500,10 @@ impl<'a> Inputs<'a> {
                 let is_own = planned.is_passed_on
                     && record.headers().get(PASSED_ON) == Some(self.plan.name().as_bytes());
                 // An erasure in an event store ends with a record without a key and a value, which is no event.
-                let is_erasure_mark = record.key().is_none()
+                let marks_erasure = record.key().is_none()
                     && record.value().is_none()
                     && input.topic.settings().is_event_store();
-                let is_wanted = !is_own && !is_erasure_mark && record.offset() < input.until;
+                let is_wanted = !is_own && !marks_erasure && record.offset() < input.until;
                 if is_wanted {
                     let message = Message::new(input.id, record.key(), record.value(), record.timestamp_ms());
                     input.messages.push(&Message {

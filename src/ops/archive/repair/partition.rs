@@ -134,8 +134,8 @@ impl PartitionRepair<'_> {
         self.findings.iter().any(|finding| finding.file == path)
     }
 
-    /// Rewrites or removes those of the partition's small files (its metadata and marks) that differ from their right
-    /// content.
+    /// Rewrites or removes those of the partition's small files (its metadata and saved bounds) that differ from their
+    /// right content.
     fn repair_small_files(&mut self, survey: &Survey<'_>) -> Result<()> {
         let PartitionFacts { storage, dir, .. } = survey.facts;
         for (name, bytes) in self.wanted_small_files(survey) {

@@ -20,7 +20,7 @@ use crate::format::segment::{
 };
 use crate::log::compact::{self, Cleaned};
 use crate::log::offset_files::LEADER_EPOCHS;
-use crate::log::recovery::marks::{Listing, Marks, OpenHints, without_log};
+use crate::log::recovery::bounds::{Listing, OpenHints, SavedBounds, without_log};
 use crate::log::recovery::start::epochs_from;
 use crate::ops::archive::capture::compacted;
 use crate::ops::archive::state::{LastBatch, Version};
@@ -103,8 +103,8 @@ pub(super) struct Survey<'f> {
 }
 
 impl<'f> PartitionFacts<'f> {
-    /// Reads the marks of the partition as recovery would. A missing directory gives empty marks.
-    fn marks(&self) -> Result<Marks> {
+    /// Reads the saved bounds of the partition as recovery would. A missing directory gives empty saved bounds.
+    fn bounds(&self) -> Result<SavedBounds> {
         let hints = OpenHints {
             recovery_point: self.end,
             log_start: self.start,
@@ -112,9 +112,9 @@ impl<'f> PartitionFacts<'f> {
             is_created_here: self.topic_id.is_some(),
             cleaned_to: None,
         };
-        match Marks::read(self.storage, self.dir, &hints, Listing::Once) {
-            Err(error) if error.is_not_found() => Ok(Marks::without_files(self.dir, &hints)),
-            marks => marks,
+        match SavedBounds::read(self.storage, self.dir, &hints, Listing::Once) {
+            Err(error) if error.is_not_found() => Ok(SavedBounds::without_files(self.dir, &hints)),
+            bounds => bounds,
         }
     }
 
@@ -131,7 +131,7 @@ impl<'f> PartitionFacts<'f> {
     /// records.
     pub(super) fn may_lack_end(&self) -> Result<bool> {
         let Some(in_backup) = self.backup_end() else { return Ok(false) };
-        Ok(in_backup > self.marks()?.proven_end.unwrap_or(0))
+        Ok(in_backup > self.bounds()?.proven_end.unwrap_or(0))
     }
 }
 
@@ -140,24 +140,24 @@ impl<'f> Survey<'f> {
     /// of them are filled from the backup. Nothing is written. Returns `None` if the backup has other batches than the
     /// store at the same places, so that it must not be used.
     pub(super) fn take(facts: PartitionFacts<'f>) -> Result<Option<Survey<'f>>> {
-        let marks = facts.marks()?;
-        let logs: SortedMap<Offset, u64> = marks.logs.iter().copied().collect();
+        let bounds = facts.bounds()?;
+        let logs: SortedMap<Offset, u64> = bounds.logs.iter().copied().collect();
         // The end of the log counts as recorded if `logstead-committed` has an end, or if there is a proven end and the
         // store was closed cleanly. After a crash, the proven end is only a lower bound.
-        let is_end_recorded = (marks.proven_end.is_some() && facts.is_clean) || marks.committed.is_some();
+        let is_end_recorded = (bounds.proven_end.is_some() && facts.is_clean) || bounds.committed.is_some();
         let mut survey = Survey {
             facts,
-            entries: marks.entries.clone(),
+            entries: bounds.entries.clone(),
             start: 0,
-            end: marks.proven_end.max(facts.backup_end()).unwrap_or(0),
+            end: bounds.proven_end.max(facts.backup_end()).unwrap_or(0),
             is_end_known: !logs.is_empty() || is_end_recorded,
             cleaned: Cleaned::default(),
             is_same_compaction: false,
-            epochs: marks.epochs.clone().unwrap_or_default(),
+            epochs: bounds.epochs.clone().unwrap_or_default(),
             segments: Vec::new(),
         };
-        survey.find_start(&marks);
-        survey.find_compactions(&marks, &logs);
+        survey.find_start(&bounds);
+        survey.find_compactions(&bounds, &logs);
         // Segments before the one that contains the log start are left out.
         let first_base = logs.range(..=survey.start).next_back().map_or(0, |(base, _)| *base);
         for (&base, &len) in logs.range(first_base..) {
@@ -167,7 +167,7 @@ impl<'f> Survey<'f> {
         // Find the holes in the store's own files, add the segments whose files are missing, and plan how the backup
         // fills the gaps.
         survey.scan_own()?;
-        survey.add_missing(&marks, &logs)?;
+        survey.add_missing(&bounds, &logs)?;
         let has_same_history = survey.patch()?;
         Ok(has_same_history.then_some(survey))
     }
@@ -176,18 +176,18 @@ impl<'f> Survey<'f> {
         self.facts.topic_id.is_some()
     }
 
-    /// Determines the log start from the partition's own files (`marks`), the backup and the first segment.
-    fn find_start(&mut self, marks: &Marks) {
+    /// Determines the log start from the partition's own files (`bounds`), the backup and the first segment.
+    fn find_start(&mut self, bounds: &SavedBounds) {
         let saved_start = self.facts.start;
-        let first_base = marks.logs.first().map(|(base, _)| *base);
-        // `marks.start` is a start that the files confirm. Without it, use the start in the leader epoch file, or
+        let first_base = bounds.logs.first().map(|(base, _)| *base);
+        // `bounds.start` is a start that the files confirm. Without it, use the start in the leader epoch file, or
         // else in the offset file of log starts. Such an unconfirmed start can show that segments are lost, but is not
         // trusted to delete records. So it is capped at the base of the first segment.
         let first_epoch = self.epochs.first().map(|(_, start)| *start);
         let unconfirmed =
             first_epoch.or(saved_start).map(|unconfirmed| unconfirmed.min(first_base.unwrap_or(unconfirmed)));
         let in_backup = self.facts.backup_of_store().map(|backup| backup.summary.start);
-        let own_start = marks.start.or(unconfirmed);
+        let own_start = bounds.start.or(unconfirmed);
         // Take the later of the store's own start and the backup's start. `None` is less than any offset.
         self.start = own_start.max(in_backup).or(first_base).unwrap_or(0);
         if !self.is_ours() {
@@ -199,13 +199,13 @@ impl<'f> Survey<'f> {
     /// Determines how far the log is compacted (`self.cleaned`), and whether the backup was made in that same state of
     /// compaction (`self.is_same_compaction`). The sources are `logstead-cleaned` of the store or of the backup, and
     /// the digests.
-    fn find_compactions(&mut self, marks: &Marks, logs: &SortedMap<Offset, u64>) {
+    fn find_compactions(&mut self, bounds: &SavedBounds, logs: &SortedMap<Offset, u64>) {
         let in_backup = self.facts.backup_of_store().map(|backup| {
             let file = backup.summary.files.get(compact::FILE_NAME);
             file.and_then(|bytes| Cleaned::parse(bytes).ok()).unwrap_or_default()
         });
-        let is_lost = self.entries.is_empty() || marks.error_of(compact::FILE_NAME).is_some();
-        let own = if is_lost { None } else { Some(marks.cleaned) };
+        let is_lost = self.entries.is_empty() || bounds.error_of(compact::FILE_NAME).is_some();
+        let own = if is_lost { None } else { Some(bounds.cleaned) };
         // Use the store's file only if it is at least as new as the backup's. `exchanges` counts the replacements of
         // segments, so it only grows.
         let own = own.filter(|own| in_backup.is_none_or(|in_backup| in_backup.exchanges <= own.exchanges));
@@ -337,7 +337,7 @@ impl<'f> Survey<'f> {
     }
 
     /// Adds the segments whose `.log` is missing, as far as the other files and the backup show that they existed.
-    fn add_missing(&mut self, marks: &Marks, logs: &SortedMap<Offset, u64>) -> Result<()> {
+    fn add_missing(&mut self, bounds: &SavedBounds, logs: &SortedMap<Offset, u64>) -> Result<()> {
         if !self.is_ours() {
             return Ok(());
         }
@@ -348,7 +348,7 @@ impl<'f> Survey<'f> {
         // `.log`, the end of the compacted range, and the base of the segment that `logstead-committed` names.
         let mut missing = without_log(&self.entries, &bases, Some(self.start), sparse_below);
         missing.extend(Some(sparse_below).filter(|base| *base > self.start));
-        missing.extend(marks.committed.map(|committed| committed.segment_base));
+        missing.extend(bounds.committed.map(|committed| committed.segment_base));
         missing.retain(|base| *base >= self.start);
         missing.extend(self.bases_from_backup());
         // Drop the candidates that an existing segment covers: it begins at that offset, or begins earlier and has

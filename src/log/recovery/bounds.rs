@@ -1,9 +1,9 @@
 //! Reads the small files that say where the log of a partition starts and how far it is proven. Recovery, `verify`,
-//! repairs, statistics and read-only stores all get their answers here. `docs/design.md` has the table of these marks.
+//! repairs, statistics and read-only stores all get their answers here.
 //!
 //! Invariants:
 //! - Nothing is changed, and no segment is scanned.
-//! - A mark with a checksum is preferred to one of Kafka's files, and the file that differs is named.
+//! - A file with a checksum is preferred to one of Kafka's files, and the file that differs is named.
 //! - A damaged file counts as missing. A transient error is returned, because it says nothing about the file.
 
 use std::ops::Range;
@@ -61,9 +61,9 @@ pub(crate) enum Listing {
     BesideWriter,
 }
 
-/// One of Kafka's files that contradicts the other marks.
+/// One of Kafka's files that contradicts the other saved bounds.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct WrongMark {
+pub(crate) struct WrongBound {
     pub(crate) file: PathBuf,
     pub(crate) why: String,
     /// Whether the file says that records were deleted and may be right, so that the user must decide. Other wrong
@@ -71,9 +71,9 @@ pub(crate) struct WrongMark {
     pub(crate) needs_decision: bool,
 }
 
-/// What the marks of a partition say, and the listing that they were compared with.
+/// The bounds that the small files of a partition record, and the listing that they were compared with.
 #[derive(Debug, Default)]
-pub(crate) struct Marks {
+pub(crate) struct SavedBounds {
     dir: PathBuf,
     hints: OpenHints,
     /// The directory, as if the exchange that is under way were complete.
@@ -82,7 +82,7 @@ pub(crate) struct Marks {
     pub(crate) logs: Vec<(Offset, u64)>,
     /// Everything below this offset was deleted. `None` if no deletion is confirmed.
     pub(crate) start: Option<Offset>,
-    /// Everything below this offset was synced. `None` if no mark says how much.
+    /// Everything below this offset was synced. `None` if no file says how much.
     pub(crate) proven_end: Option<Offset>,
     /// The committed end that a writer has published.
     pub(crate) committed: Option<Committed>,
@@ -98,61 +98,62 @@ pub(crate) struct Marks {
     pub(crate) own_start: Option<Offset>,
     /// The leader epochs, if there are any.
     pub(crate) epochs: Option<Vec<(i32, Offset)>>,
-    pub(crate) wrong: Vec<WrongMark>,
+    pub(crate) wrong: Vec<WrongBound>,
     /// The files that are damaged or cannot be read, by name.
     pub(crate) unreadable: Vec<(&'static str, Error)>,
 }
 
-impl Marks {
-    /// Reads the marks of the partition in `dir`.
+impl SavedBounds {
+    /// Reads the saved bounds of the partition in `dir`.
     pub(crate) fn read(
         storage: &dyn Storage,
         dir: &Path,
         hints: &OpenHints,
         listing: Listing,
-    ) -> Result<Marks> {
-        let mut marks = Marks::without_files(dir, hints);
+    ) -> Result<SavedBounds> {
+        let mut bounds = SavedBounds::without_files(dir, hints);
         match listing {
             Listing::Once => {
-                marks.entries = storage.list(dir)?;
-                if marks.has(committed_file::FILE_NAME) {
-                    marks.read_end(storage)?;
+                bounds.entries = storage.list(dir)?;
+                if bounds.has(committed_file::FILE_NAME) {
+                    bounds.read_end(storage)?;
                 }
-                if marks.entries.iter().any(is_of_compaction) {
-                    marks.set_cleaned(Cleaned::read(storage, dir))?;
+                if bounds.entries.iter().any(is_of_compaction) {
+                    bounds.set_cleaned(Cleaned::read(storage, dir))?;
                 }
             }
             // The committed end is read before the listing, because a writer publishes an end only after it has created
             // the segment. The start of the log is read after the listing, at the end of this function, because a
             // writer publishes a start before it removes a segment.
             Listing::BesideWriter => {
-                marks.read_end(storage)?;
-                marks.set_cleaned(Cleaned::read_file(storage, dir))?;
-                marks.list_beside_writer(storage)?;
-                marks.check_cleaned_is_not_lost(storage)?;
+                bounds.read_end(storage)?;
+                bounds.set_cleaned(Cleaned::read_file(storage, dir))?;
+                bounds.list_beside_writer(storage)?;
+                bounds.check_cleaned_is_not_lost(storage)?;
             }
         }
-        marks.find_logs();
+        bounds.find_logs();
         // Ignore the recorded stop if an empty segment follows it, because the record of a later stop may have been
         // lost.
-        marks.forget_outdated_stop();
-        let epochs = marks.keep_error(LEADER_EPOCHS, read_epochs(storage, &dir.join(LEADER_EPOCHS)))?;
-        marks.epochs = epochs.filter(|epochs| !epochs.is_empty());
-        if listing == Listing::BesideWriter || marks.has(start::FILE_NAME) {
-            marks.own_start = marks.keep_error(start::FILE_NAME, start::read_start(storage, dir))?.flatten();
+        bounds.forget_outdated_stop();
+        let epochs = bounds.keep_error(LEADER_EPOCHS, read_epochs(storage, &dir.join(LEADER_EPOCHS)))?;
+        bounds.epochs = epochs.filter(|epochs| !epochs.is_empty());
+        if listing == Listing::BesideWriter || bounds.has(start::FILE_NAME) {
+            bounds.own_start =
+                bounds.keep_error(start::FILE_NAME, start::read_start(storage, dir))?.flatten();
         }
-        marks.find_start();
-        marks.find_proven_end(storage)?;
-        Ok(marks)
+        bounds.find_start();
+        bounds.find_proven_end(storage)?;
+        Ok(bounds)
     }
 
     /// Returns what is known of a partition whose directory is missing.
-    pub(crate) fn without_files(dir: &Path, hints: &OpenHints) -> Marks {
-        Marks {
+    pub(crate) fn without_files(dir: &Path, hints: &OpenHints) -> SavedBounds {
+        SavedBounds {
             dir: dir.to_owned(),
             hints: hints.clone(),
             proven_end: hints.recovery_point,
-            ..Marks::default()
+            ..SavedBounds::default()
         }
     }
 
@@ -162,7 +163,7 @@ impl Marks {
         self.lost_before(first).map_or(self.start.unwrap_or(0).max(first), |lost| lost.start)
     }
 
-    /// Returns the lost offsets before the first segment, whose base is `first`: those that no mark declares deleted.
+    /// Returns the lost offsets before the first segment, whose base is `first`: those that no file declares deleted.
     pub(crate) fn lost_before(&self, first: Offset) -> Option<Range<Offset>> {
         if !self.hints.is_created_here || self.highest_start()? >= first {
             return None;
@@ -358,12 +359,12 @@ impl Marks {
         }
         if let Some((name, why)) = wrong {
             let file = if name == LOG_STARTS { self.in_root(name) } else { self.dir.join(name) };
-            self.wrong.push(WrongMark { file, why, needs_decision });
+            self.wrong.push(WrongBound { file, why, needs_decision });
         }
     }
 
     /// Sets `proven_end`, normally to the higher of the recovery point and the committed end. The recovery point has no
-    /// checksum, so two marks with a checksum override it: the end of the last clean stop, and else a lower committed
+    /// checksum, so two files with a checksum override it: the end of the last clean stop, and else a lower committed
     /// end at which the last segment really ends. `prefer_end` reports a recovery point beyond such an end as wrong.
     fn find_proven_end(&mut self, storage: &dyn Storage) -> Result<()> {
         self.proven_end = self.hints.recovery_point.max(self.committed.map(|end| end.end_offset));
@@ -400,7 +401,7 @@ impl Marks {
                 "it says that {partition} has reached offset {point}, but the partition's own files end at {end}; \
                  if that directory is an older copy, restore a newer one, otherwise run \"logstead repair\""
             );
-            self.wrong.push(WrongMark { file: self.in_root(RECOVERY_POINTS), why, needs_decision: false });
+            self.wrong.push(WrongBound { file: self.in_root(RECOVERY_POINTS), why, needs_decision: false });
         }
         self.proven_end = Some(end);
     }

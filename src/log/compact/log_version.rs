@@ -7,7 +7,7 @@ use crate::log::{Log, ReadOptions};
 
 /// The state of a log before a read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ReadMark {
+pub(crate) struct LogVersion {
     instance: u64,
     rewrites: u64,
 }
@@ -21,14 +21,14 @@ pub(crate) enum Removal {
     Rewritten,
 }
 
-impl ReadMark {
-    pub(crate) fn of(log: &Log) -> ReadMark {
-        ReadMark { instance: log.instance(), rewrites: log.compaction.rewrites.load(Ordering::Acquire) }
+impl LogVersion {
+    pub(crate) fn of(log: &Log) -> LogVersion {
+        LogVersion { instance: log.instance(), rewrites: log.compaction.rewrites.load(Ordering::Acquire) }
     }
 
-    /// Returns true if it is certain that no record from this offset on was removed since the mark.
+    /// Returns true if it is certain that no record from this offset on was removed since this version.
     pub(crate) fn holds_from(self, log: &Log, offset: Offset) -> bool {
-        log.log_start() <= offset && ReadMark::of(log) == self
+        log.log_start() <= offset && LogVersion::of(log) == self
     }
 
     /// Returns why the record that was read at this offset is gone, or `None` if it still exists. `self` is the state
