@@ -234,20 +234,21 @@ impl ProducerShared {
     ///
     /// Draining can wait for other threads, so this thread must not be syncing, draining or calling the user's code.
     fn append_lingering(&self) {
-        // Unlike the list of lingering queues, this one has those whose batches another thread is appending.
-        for queue in self.unflushed_queues() {
-            // A batch that cannot be appended now stays in its queue.
-            let _ = queue.try_drain_all(None);
-        }
+        self.append_lingering_of(|_| true);
     }
 
     /// Like [`ProducerShared::append_lingering`], for the batches that can replace rows. Those of a transaction replace
     /// none before its commit, and would hold the compaction back.
     fn append_lingering_rows(&self) {
-        if self.slot.is_some() {
-            return;
+        if self.slot.is_none() {
+            self.append_lingering_of(|queue| queue.topic.config().cleanup.compact);
         }
-        for queue in self.unflushed_queues().iter().filter(|queue| queue.topic.config().cleanup.compact) {
+    }
+
+    fn append_lingering_of(&self, is_wanted: fn(&PartitionQueue) -> bool) {
+        // Unlike the list of lingering queues, this one has those whose batches another thread is appending.
+        for queue in self.unflushed_queues().into_iter().filter(|queue| is_wanted(queue)) {
+            // A batch that cannot be appended now stays in its queue.
             let _ = queue.try_drain_all(None);
         }
     }

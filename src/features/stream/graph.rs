@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::clock::Closing;
+use super::clock::{Closing, TIME_MAX};
 use super::fault::StepResult;
 use super::ids::{StateId, StepId, TopicId};
 use super::keys::{KeyType, SourceKey};
@@ -315,6 +315,16 @@ impl Graph {
     /// Records a mistake in the topology. Only the first is kept, and `Builder::build` returns it as an error.
     pub(super) fn record_mistake(&mut self, why: String) {
         self.mistake.get_or_insert(why);
+    }
+
+    /// Returns `ms` as the retention of `what`, windows or sessions. Records a mistake if it is below `needed_ms`.
+    pub(super) fn checked_retention(&mut self, ms: u64, needed_ms: i64, what: &str) -> i64 {
+        let ms = i64::try_from(ms).unwrap_or(TIME_MAX).min(TIME_MAX);
+        if ms < needed_ms {
+            let why = format!("the retention of {ms} ms is shorter than the {needed_ms} ms that {what} need");
+            self.record_mistake(why);
+        }
+        ms
     }
 
     /// Returns the headers of an input record that are passed on to its results. Headers of this crate are filtered

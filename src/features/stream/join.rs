@@ -4,13 +4,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use super::builder::Builder;
-use super::fault::StepResult;
 use super::graph::StepKind;
 use super::paired_join::Join;
 use super::serde::{Data, Stored};
 use super::steps::{Partitioning, Stream};
 use super::table::{Getter, Table, TableNode, TableWindows, rows_getter};
-use super::task::Task;
 
 impl<'b, K: Data, V: Data> Stream<'b, K, V> {
     /// Joins each record with the current row of its key in a table. Records whose key has no row are left
@@ -150,60 +148,24 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         }
         let node = TableNode::new();
 
-        // A row of this table changes.
-        let table = Arc::clone(&node);
         let apply = Arc::clone(&join);
-        let get_partner = Arc::clone(&right);
-        let has_expired = other.has_expired();
-        self.node.out.add(Box::new(move |task, key, change, time| {
-            let (partner, partner_time) = get_partner(task, key)?.unzip();
-            // The partner is missing because its window has expired in the other table, so this change is late.
-            if partner.is_none() && change.new.is_some() && has_expired(task, key) {
-                task.count_late();
-            }
-            let has_no_row_before_or_after = change.new.is_none() && change.old.is_none();
-            // Without a partner, an inner join has no result. A left or outer join has one only if the changed row
-            // exists or has existed.
-            if partner.is_none() && (kind == JoinKind::Inner || has_no_row_before_or_after) {
-                return Ok(());
-            }
-            let result = |value: &Option<V>| apply(value.as_ref(), partner.as_ref());
-            put_and_send(
-                &table,
-                task,
-                key,
-                &result(change.new),
-                || result(change.old),
-                latest(time, partner_time),
-            )
-        }));
-
-        // A row of the other table changes.
-        let table = Arc::clone(&node);
+        let is_left_outer = kind != JoinKind::Inner;
+        self.join_changes(
+            other,
+            Arc::clone(&right),
+            Arc::clone(&node),
+            is_left_outer,
+            move |row, partner| apply(row, partner),
+        );
         let apply = Arc::clone(&join);
-        let get_partner = Arc::clone(&left);
-        let has_expired = self.has_expired();
-        other.node.out.add(Box::new(move |task, key, change, time| {
-            let (partner, partner_time) = get_partner(task, key)?.unzip();
-            // The partner is missing because its window has expired in the left table, so this change is late.
-            if partner.is_none() && change.new.is_some() && has_expired(task, key) {
-                task.count_late();
-            }
-            let has_no_row_before_or_after = change.new.is_none() && change.old.is_none();
-            // Without a left row only an outer join has a result, and only if the right row exists or has existed.
-            if partner.is_none() && (kind != JoinKind::Outer || has_no_row_before_or_after) {
-                return Ok(());
-            }
-            let result = |value: &Option<T>| apply(partner.as_ref(), value.as_ref());
-            put_and_send(
-                &table,
-                task,
-                key,
-                &result(change.new),
-                || result(change.old),
-                latest(time, partner_time),
-            )
-        }));
+        let is_right_outer = kind == JoinKind::Outer;
+        other.join_changes(
+            self,
+            Arc::clone(&left),
+            Arc::clone(&node),
+            is_right_outer,
+            move |row, partner| apply(partner, row),
+        );
 
         // Later steps call `send_old` to get the old result with each change, and `getter` to look results up. An old
         // result is computed from the old rows, so both input tables must send their old rows, even if they need a
@@ -225,24 +187,36 @@ impl<'b, K: Stored, V: Stored> Table<'b, K, V> {
         let table = Table::new(self.app, step, node, send_old, getter);
         Table { windows: TableWindows::joined(self.windows, other.windows), ..table }
     }
-}
 
-fn latest(time: i64, row: Option<i64>) -> i64 {
-    row.map_or(time, |row| time.max(row))
-}
-
-/// Writes the new row of a join to `table` and sends the change on. `old` is called only if a later step needs it.
-fn put_and_send<K: Stored, R: Stored>(
-    table: &TableNode<K, R>,
-    task: &mut Task,
-    key: &K,
-    new: &Option<R>,
-    old: impl FnOnce() -> Option<R>,
-    time: i64,
-) -> StepResult {
-    let old = if table.sends_old() { old() } else { None };
-    table.put(task, key, new, time)?;
-    table.send(task, key, new, &old, time)
+    /// Connects one side of a join: each change of this table is joined with its partner in `other`, and goes to
+    /// `joined`. `is_outer` says whether a row of this side has a result without a partner.
+    fn join_changes<T: Stored, R: Stored>(
+        &self,
+        other: &Table<'b, K, T>,
+        get_partner: Getter<K, T>,
+        joined: Arc<TableNode<K, R>>,
+        is_outer: bool,
+        join: impl Fn(Option<&V>, Option<&T>) -> Option<R> + Send + Sync + 'static,
+    ) {
+        let has_expired = other.has_expired();
+        self.node.out.add(Box::new(move |task, key, change, time| {
+            let (partner, partner_time) = get_partner(task, key)?.unzip();
+            // The partner is missing because its window has expired in the other table, so this change is late.
+            if partner.is_none() && change.new.is_some() && has_expired(task, key) {
+                task.count_late();
+            }
+            let has_no_row_before_or_after = change.new.is_none() && change.old.is_none();
+            // Without a partner only an outer side has a result, and only if its row exists or has existed.
+            if partner.is_none() && (!is_outer || has_no_row_before_or_after) {
+                return Ok(());
+            }
+            let new = join(change.new.as_ref(), partner.as_ref());
+            let old = if joined.sends_old() { join(change.old.as_ref(), partner.as_ref()) } else { None };
+            let time = partner_time.map_or(time, |partner_time| time.max(partner_time));
+            joined.put(task, key, &new, time)?;
+            joined.send(task, key, &new, &old, time)
+        }));
+    }
 }
 
 /// Returns the getter of a join that has no state. It looks up both rows and joins them on each call.

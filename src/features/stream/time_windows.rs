@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::clock::{Closing, TIME_MAX, UNKNOWN};
+use super::clock::{Closing, UNKNOWN};
 use super::fault::StepResult;
 use super::graph::StepKind;
 use super::grouped::{Fold, GroupedStream};
@@ -94,15 +94,7 @@ where
     /// Like [`retention`](Self::retention), in milliseconds.
     #[doc(hidden)]
     pub fn retention_ms(mut self, ms: u64) -> Self {
-        let ms = i64::try_from(ms).unwrap_or(TIME_MAX).min(TIME_MAX);
-        if ms < self.retention {
-            let why = format!(
-                "the retention of {ms} ms is shorter than the {} ms that windows need",
-                self.retention
-            );
-            self.grouped.stream.app.graph().record_mistake(why);
-        }
-        self.retention = ms;
+        self.retention = self.grouped.stream.app.graph().checked_retention(ms, self.retention, "windows");
         self
     }
 

@@ -582,6 +582,11 @@ impl Tail {
         self.next_offset
     }
 
+    /// Returns the end of the log: the active segment, the position in it, and the next offset.
+    pub(super) fn end(&self) -> (Arc<Segment>, u64, Offset) {
+        (Arc::clone(&self.active), self.active.written(), self.next_offset)
+    }
+
     pub(super) fn copies(&self) -> &Copies {
         &self.copies
     }

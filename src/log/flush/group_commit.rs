@@ -312,8 +312,7 @@ impl Log {
         // A thread can become the leader after the close has synced its records. By then the store may be open again,
         // and writing this log's end would set `logstead-committed` back.
         if self.flush.is_finished() {
-            let tail = self.writer.lock_end();
-            return Ok((Arc::clone(tail.active()), tail.active().written(), tail.next_offset()));
+            return Ok(self.writer.lock_end().end());
         }
         // Every sync restarts the `flush.ms` timer, so with that setting it must include the active segment.
         let active_too = scope == SyncScope::All || self.settings.syncs_page_cache();
@@ -326,7 +325,7 @@ impl Log {
             }
             // Free the copies of batches that were kept for a frame of the journal.
             tail.forget_copies();
-            (Arc::clone(tail.active()), tail.active().written(), tail.next_offset())
+            tail.end()
         });
         // Sync the files. The duration counts for the statistics only if a file had unsynced bytes.
         let dirty_active = (active_too && active.is_dirty()).then_some(&active);

@@ -5,12 +5,11 @@
 
 use std::path::Path;
 
+use super::log_files;
 use crate::base::error::Result;
-use crate::base::sorted::sort_by_key;
 use crate::base::types::{Offset, TopicName};
-use crate::disk::{Entry, Open, Storage};
+use crate::disk::{Open, Storage};
 use crate::format::record::{RecordIter, decompress};
-use crate::format::segment::name::SegmentFile;
 use crate::format::segment::{Scan, ScanStep};
 use crate::topic::catalog::TopicId;
 
@@ -42,13 +41,7 @@ pub(super) fn find(storage: &dyn Storage, root: &Path, topic: &TopicName) -> Res
     };
     let snapshot = files.iter().filter_map(|file| Some((end_of_snapshot(&file.name)?, file)));
     let snapshot = snapshot.max_by_key(|(end, _)| *end);
-    let mut logs: Vec<(Offset, &Entry)> = Vec::new();
-    for file in &files {
-        if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&file.name) {
-            logs.push((base, file));
-        }
-    }
-    sort_by_key(&mut logs, |(base, _)| *base);
+    let logs = log_files(&files);
 
     let name = compact_string(topic);
     let mut state = InCluster::Missing;

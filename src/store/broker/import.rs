@@ -10,7 +10,6 @@ use std::path::Path;
 
 use crate::base::config::TopicConfig;
 use crate::base::error::Result;
-use crate::base::sorted::sort_by_key;
 use crate::base::sync::{Arc, in_parallel};
 use crate::base::types::{Offset, TopicName};
 use crate::disk::{Entry, Open, read_small, write_new};
@@ -21,7 +20,7 @@ use crate::log::offset_files::{
 use crate::log::store_status::CLEAN_MARK;
 use crate::log::{LogEnv, OpenHints};
 use crate::store::broker::{
-    Broker, BrokerTopic, OpenTransaction, SegmentCopier, SegmentSource, TransferReport,
+    Broker, BrokerTopic, OpenTransaction, SegmentCopier, SegmentSource, TransferReport, log_files,
 };
 use crate::store::dirs::remove_partition_dir;
 use crate::store::partitions::{check_empty, partition_dir};
@@ -277,13 +276,7 @@ impl Broker<'_> {
         let storage = self.storage;
         let from = self.dir(partition);
         let files = self.files(partition)?;
-        let mut logs: Vec<(Offset, &Entry)> = Vec::new();
-        for file in &files {
-            if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&file.name) {
-                logs.push((base, file));
-            }
-        }
-        sort_by_key(&mut logs, |(base, _)| *base);
+        let logs = log_files(&files);
         let first_base = logs.first().map_or(0, |(base, _)| *base);
         storage.create_dir(to)?;
         // A broker's log may be compacted, so `contiguous: false` accepts gaps between offsets.

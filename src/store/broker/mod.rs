@@ -20,9 +20,11 @@ use super::dirs::{METADATA, list_root, partition_dirs};
 use super::meta;
 use super::open::LOCK;
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sorted::sort_by_key;
 use crate::base::types::{Offset, TopicName};
 use crate::disk::{Entry, File, LockGuard, Open, Storage, read_small};
 use crate::format::record::move_to_another_cluster;
+use crate::format::segment::name::SegmentFile;
 use crate::format::segment::{Scan, ScanStep};
 use crate::log::offset_files::{HIGH_WATERMARKS, RECOVERY_POINTS, read_offsets};
 use crate::log::{LogEnv, RecoveryEvent};
@@ -344,4 +346,16 @@ impl SegmentCopier<'_> {
              file from a backup first"
         ))
     }
+}
+
+/// Returns the `.log` files of a listing with their base offsets, in ascending order.
+fn log_files(files: &[Entry]) -> Vec<(Offset, &Entry)> {
+    let mut logs = Vec::new();
+    for file in files {
+        if let Some(SegmentFile::Log(base)) = SegmentFile::parse(&file.name) {
+            logs.push((base, file));
+        }
+    }
+    sort_by_key(&mut logs, |(base, _)| *base);
+    logs
 }

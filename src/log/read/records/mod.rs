@@ -118,12 +118,18 @@ impl BatchSlice {
 
     /// Skips the first `count` records without decoding them. The batch must have no gaps between its
     /// offsets; since offsets increase, this is known from the number of its records.
-    fn without_first(self, count: u32) -> BatchSlice {
-        let count = count.min(self.len);
+    fn without_first(mut self, count: u32) -> BatchSlice {
+        self.skip(count.min(self.len));
+        self
+    }
+
+    /// Removes the first `count` records, which must exist.
+    #[inline(always)]
+    fn skip(&mut self, count: u32) {
         let mut records = RecordIter::new(self.bytes());
         records.step_over(count);
-        let start = u32::try_from(self.section.len() - records.rest().len()).unwrap_or(u32::MAX);
-        BatchSlice { start, len: self.len - count, ..self }
+        self.start = u32::try_from(self.section.len() - records.rest().len()).unwrap_or(u32::MAX);
+        self.len -= count;
     }
 
     /// Splits the records in two, before the first one that does not satisfy `in_front`.
@@ -196,10 +202,7 @@ impl BatchSlice {
     #[inline(always)]
     fn pop_first(&mut self) -> SharedRecord {
         let start = self.start;
-        let mut records = RecordIter::new(self.bytes());
-        records.step_over(1);
-        self.start = u32::try_from(self.section.len() - records.rest().len()).unwrap_or(u32::MAX);
-        self.len -= 1;
+        self.skip(1);
         self.record_at(start)
     }
 
