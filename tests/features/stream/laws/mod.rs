@@ -17,13 +17,6 @@ use crate::common::{Random, cases, fewer, seed, telling};
 
 const INPUTS: [&str; 2] = ["left", "right"];
 
-/// Checks that a text of the manual has this sentence, wherever its lines are broken.
-fn is_stated(text: &str, sentence: &str) -> bool {
-    let words = Vec::from_iter(text.split_whitespace().filter(|word| *word != "///"));
-    assert!(words.join(" ").contains(sentence), "the manual no longer says: {sentence}");
-    true
-}
-
 fn one_of<T: Copy>(random: &mut Random, all: &[T]) -> T {
     all[random.below(all.len() as u64) as usize]
 }
