@@ -4,7 +4,7 @@
 //! - `poll-and-commit`: the same, with a durable commit after each 100 records.
 //! - `commit`, `commit_async`: commits of one offset, with and without waiting for the sync.
 //! - `rebalance`: one member joins 99 others, or one of 100 leaves, in a store in memory. The time includes the polls
-//!   of all members until each has its share of 1,000 partitions. `assign.rs` measures the assignment alone.
+//!   of all members until each has its share of 1,000 partitions.
 #![allow(missing_docs, clippy::unwrap_used, reason = "a benchmark")]
 
 mod support;
