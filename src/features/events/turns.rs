@@ -35,7 +35,8 @@ impl TurnTerms {
         TurnTerms { wait, length: FIRST_TURN, is_retry: false }
     }
 
-    /// Returns the terms for a retry after a decision that took this long. The turn lasts at least twice that time.
+    /// Returns the terms for the retry of a command whose last attempt took the time `decision`. The retry may hold the
+    /// turn for at least twice that time, so that a slow command can finish before a waiter takes the turn away.
     pub(super) fn after(self, decision: Duration) -> TurnTerms {
         TurnTerms { length: self.length.max(decision.saturating_mul(2)), is_retry: true, ..self }
     }

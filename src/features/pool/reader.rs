@@ -367,7 +367,7 @@ impl Reader {
         // After the start of the pool, the interval begins short and doubles with each commit, so that a program that
         // is killed again and again still makes progress.
         let interval = commit_pause(interval, self.started_at, self.committed_at);
-        if !self.context.schedule(|schedule| schedule.has_moved) {
+        if !self.context.schedule(|schedule| schedule.needs_commit) {
             return Ok(Duration::MAX);
         }
         let now = self.context.clock.monotonic();
@@ -380,7 +380,7 @@ impl Reader {
             return Ok(if has_queue { sleep_time.min(TIGHT_CHECK_INTERVAL) } else { sleep_time });
         }
         // The flag is cleared before the commit, so that a record which is done meanwhile sets it again.
-        self.context.schedule(|schedule| schedule.has_moved = false);
+        self.context.schedule(|schedule| schedule.needs_commit = false);
         let committed = commit(&self.context, &mut self.consumer, None);
         // A failed commit starts a new interval too.
         if !matches!(committed, Ok(false)) {
@@ -391,7 +391,7 @@ impl Reader {
             self.context.report(Activity::Commit, &committed);
             return Ok(Duration::MAX);
         }
-        self.context.schedule(|schedule| schedule.has_moved = true);
+        self.context.schedule(|schedule| schedule.needs_commit = true);
         ignore_recoverable(committed.map(drop))?;
         Ok(self.context.watch.sleep_time(interval.max(RETRY_PAUSE_MIN)))
     }

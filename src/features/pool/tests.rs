@@ -137,7 +137,7 @@ fn a_partition_is_paused_at_its_share_and_resumed_at_half_of_it() {
     add(&mut schedule, &records, 0, 9..15);
     assert_eq!(schedule.pauses_and_resumes(), (vec![name(0)], vec![]));
     assert_eq!(schedule.pauses_and_resumes(), (vec![], vec![]));
-    schedule.has_moved = true;
+    schedule.needs_commit = true;
     for left in (0..15).rev() {
         let task = schedule.take(Duration::ZERO, Choice::Any).unwrap();
         assert_eq!(std::mem::take(&mut schedule.needs_reader), left <= 5, "{left} left");

@@ -22,7 +22,8 @@ use crate::{Error, ErrorKind, Offset, Partition, Result};
 const ROWS: TableDefinition<'_, &[u8], &[u8]> = TableDefinition::new("rows");
 const POSITION: TableDefinition<'_, (), &str> = TableDefinition::new("stamp");
 
-/// The prefix of the saved position in a clean file.
+/// Precedes the saved position if no free page of the file holds a deleted or replaced row. Without it, an erasure must
+/// rebuild the file to be sure that the erased data is gone.
 const CLEAN: &str = "clean ";
 
 /// The approximate memory of a buffered change besides its key and value.
@@ -296,7 +297,7 @@ impl OrderedStore for Database {
         let saved = if self.usage.is_temporary {
             None
         } else {
-            position::write(&self.lease.partition, self.usage.generation.unwrap_or(0), position)?
+            position::prepare(&self.lease.partition, self.usage.generation.unwrap_or(0), position)?
         };
         self.write(saved.as_deref(), Durability::Immediate)?;
         self.position = saved.is_some().then_some(position);

@@ -17,28 +17,39 @@ const SEARCHED: Offset = 64;
 /// How many offsets the second line describes.
 const NEIGHBOURS: Offset = 4;
 
-/// Returns the saved position for `position`: a text that a database stores to check later that the partition still has
-/// the same records up to there. Its first line identifies the last record before `position`. Its second line
-/// identifies the few records before that one, in case a compaction removes it. Returns `None` if the last `SEARCHED`
-/// offsets have no record.
-pub(super) fn write(partition: &Partition, generation: u64, position: Offset) -> Result<Option<String>> {
-    let first = (position - SEARCHED).max(partition.try_log_start_offset()?);
-    for last in (first..position).rev() {
-        let Some(line) = describe(partition, generation, position, last)? else { continue };
-        // The second line may be written only when the last record is durable. A view can be dropped in a callback that
-        // must not wait for a sync, and the saved position then has only the first line.
-        if callback::check_outside("View::drop").is_err() {
-            return Ok(Some(line));
+/// Returns the text that a database saves when it has read up to `position`, and syncs the records that it describes.
+/// Returns `None` if no record is near enough to identify the position.
+pub(super) fn prepare(partition: &Partition, generation: u64, position: Offset) -> Result<Option<String>> {
+    let Some((last, first_line)) = describe_last_record(partition, generation, position)? else {
+        return Ok(None);
+    };
+    // The second line needs a sync, but a view can be dropped in a callback that must not wait for one.
+    let may_sync = callback::check_outside("View::drop").is_ok();
+    if !may_sync {
+        return Ok(Some(first_line));
+    }
+    partition.sync_below(last + 1)?;
+    let second_line = neighbours(partition, last)?.join(" ");
+    Ok(Some(format!("{first_line}\n{second_line}")))
+}
+
+/// Finds the last record among the `SEARCHED` offsets before `position`. Returns its offset and the first line.
+fn describe_last_record(
+    partition: &Partition,
+    generation: u64,
+    position: Offset,
+) -> Result<Option<(Offset, String)>> {
+    let search_start = (position - SEARCHED).max(partition.try_log_start_offset()?);
+    for offset in (search_start..position).rev() {
+        if let Some(line) = describe(partition, generation, position, offset)? {
+            return Ok(Some((offset, line)));
         }
-        partition.sync_below(last + 1)?;
-        return Ok(Some(format!("{line}\n{}", neighbours(partition, last)?.join(" "))));
     }
     Ok(None)
 }
 
-/// Checks a saved position, the text with which a database records how far it has read the partition. Returns that
-/// position, or `None` if the saved position is malformed or the partition no longer has the same records. A saved
-/// position that was written for another `generation` of the database does not match either.
+/// Returns the position in a text of [`prepare`]. Returns `None` if the text is malformed or of another `generation` of
+/// the database, or if the partition no longer has the same records.
 pub(super) fn check(partition: &Partition, generation: u64, saved: &str) -> Result<Option<Offset>> {
     // The first line begins with the position and the offset `last` of the last record before it, and identifies that
     // record. The optional second line has the offsets and checksums of the few records before `last`.

@@ -68,8 +68,8 @@ pub(super) struct ProducerCache {
     state: Option<ProducerState>,
     /// The offsets of the snapshots in the directory.
     snapshots: SortedSet<Offset>,
-    /// From here on the log must be read to load the state, because its indexes of aborted transactions may
-    /// be lost.
+    /// The offset from which a crash may have lost entries of the `.txnindex` files. Only a replay of the batches finds
+    /// those aborted transactions again, so loading the state must not start from a later snapshot.
     unproven: Offset,
     /// Whether the log was closed cleanly.
     clean: bool,

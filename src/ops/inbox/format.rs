@@ -349,13 +349,19 @@ fn put_compatible_kind(error: &Error, out: &mut Writer) -> bool {
 /// can read.
 impl Wire for Error {
     fn put(&self, out: &mut Writer) {
-        // The figures of a full disk are in its advice. Earlier versions would take that for a kind, unless one is
-        // there.
-        let advice = if matches!(self.kind(), ErrorKind::Full { .. }) { self.advice() } else { None };
-        if !put_compatible_kind(self, out) || advice.is_some() {
+        // Only the advice of a full disk is sent, because it has the figures.
+        let is_full_disk = matches!(self.kind(), ErrorKind::Full { .. });
+        let advice = if is_full_disk { self.advice() } else { None };
+        // The first field is a kind that all versions can decode: the exact one, or else a fallback.
+        let is_first_kind_exact = put_compatible_kind(self, out);
+        // A reader tries to decode what follows as the exact kind. So the kind is repeated before an advice, which
+        // earlier versions would otherwise mistake for one.
+        if !is_first_kind_exact || advice.is_some() {
             self.kind().put(out);
-            self.resume_at().map(|(partition, _)| partition).put(out);
+            let partition = self.resume_at().map(|(partition, _)| partition);
+            partition.put(out);
         }
+        // Fields that were added to a kind come last, where earlier versions ignore them.
         if let ErrorKind::QueueFull { holder, .. } = self.kind() {
             holder.put(out);
         }

@@ -178,31 +178,24 @@ impl<'k> NewerKeys<'k> {
         log: &Log,
         survey: &mut MovedKeysSurvey,
     ) -> Result<ReplacedRecords, Interrupted> {
-        let partitions = self.history.partitions();
         let is_own_partition = log.partition() == self.partition;
-        let mut updated = survey.clone();
-        let has_grown_again = updated.partitions != partitions;
-        // If a collected key now belongs to another partition itself, its older records there are outside of the
-        // survey's range, which has only keys that have left that partition.
-        let survey_may_miss_records = self.has_moved_keys && !is_own_partition;
-        if has_grown_again || survey_may_miss_records {
-            // Start a new survey, so that the whole partition is read.
-            updated = MovedKeysSurvey { partitions, ..MovedKeysSurvey::default() };
-        }
+        // The survey is replaced only at the end, so that an interrupted search leaves it valid.
+        let mut updated = self.survey_to_continue(survey, is_own_partition);
         let unread = updated.read_to..log.high_watermark();
+        updated.read_to = unread.end;
         // The survey's range is read again and rebuilt, because some of its records may be gone. Nothing is replaced in
         // the partition from which the keys were collected, so there the survey is only extended.
-        let moved = if is_own_partition { 0..0 } else { std::mem::take(&mut updated.moved) };
+        let reread = if is_own_partition { 0..0 } else { std::mem::take(&mut updated.moved) };
         let is_encrypted = log.config().encrypted;
         let mut older = ReplacedRecords::default();
-        updated.read_to = unread.end;
-        for offsets in [moved, unread] {
+        for offsets in [reread, unread] {
             walk(log, offsets, IsolationLevel::ReadUncommitted, self.options, &mut |step| {
                 match step {
                     WalkStep::Record(record) => {
                         self.classify_record(record, is_encrypted, &mut updated, &mut older)
                     }
                     WalkStep::Damage(offsets) => {
+                        // The damage may hide moved keys, so the next search must read it again.
                         older.has_damage |= !is_own_partition;
                         updated.include(offsets);
                     }
@@ -213,6 +206,20 @@ impl<'k> NewerKeys<'k> {
         }
         *survey = updated;
         Ok(older)
+    }
+
+    /// Returns a copy of `survey` if a search can rely on it. Otherwise returns an empty one, so that the whole
+    /// partition is read.
+    fn survey_to_continue(&self, survey: &MovedKeysSurvey, is_own_partition: bool) -> MovedKeysSurvey {
+        let partitions = self.history.partitions();
+        let has_grown_again = survey.partitions != partitions;
+        // If a collected key now belongs to another partition itself, its older records there are outside of the
+        // survey's range, which has only keys that have left that partition.
+        let may_miss_records = self.has_moved_keys && !is_own_partition;
+        if has_grown_again || may_miss_records {
+            return MovedKeysSurvey { partitions, ..MovedKeysSurvey::default() };
+        }
+        survey.clone()
     }
 
     /// Compares one record of a searched partition with the newer record that was collected for its key. If the record

@@ -89,8 +89,8 @@ pub(super) struct Schedule {
     tasks: usize,
     has_suspect: bool,
     /// Whether there may be offsets to commit. The reader clears the flag before it commits.
-    pub(super) has_moved: bool,
-    /// Whether the reader must be woken, for example because a partition can be resumed or `has_moved` was set. The
+    pub(super) needs_commit: bool,
+    /// Whether the reader must be woken, for example because a partition can be resumed or `needs_commit` was set. The
     /// thread that wakes it clears the flag.
     pub(super) needs_reader: bool,
     /// The buffers of queues and tasks that have ended, kept for reuse.
@@ -327,23 +327,27 @@ impl Schedule {
         self.finish_none(task);
     }
 
-    /// Marks these records of one queue as done in their partition, and asks for a commit.
+    /// Marks these records as done, so that the next commit can include them. They are of one queue, and at least one.
     fn mark_done(&mut self, items: &[Item]) {
-        self.aside_bytes -= items.iter().map(Item::aside_bytes).sum::<usize>();
+        let freed_aside_bytes: usize = items.iter().map(Item::aside_bytes).sum();
+        self.aside_bytes -= freed_aside_bytes;
         self.histories.finish(items);
-        let Some(progress) = self.partitions.get_mut(&items[0].queue.assignment) else { return };
+        // All records of a queue are of one partition. If that was revoked and forgotten, there is nothing to commit.
+        let assignment = &items[0].queue.assignment;
+        let Some(progress) = self.partitions.get_mut(assignment) else { return };
         progress.in_flight -= items.len();
         for item in items {
             progress.finish(item);
         }
         progress.release_borrowed(&self.share);
-        if !self.has_moved {
-            self.has_moved = true;
+        // The reader commits. One wake-up is enough for all records that are done before it does.
+        if !self.needs_commit {
+            self.needs_commit = true;
             self.needs_reader = true;
         }
-        // If the partition has no unfinished record left, `want_more` wakes the polling thread in case it has put off a
-        // sync.
-        if progress.open == 0 {
+        // The reader may have put off a sync while there was work left. It must now decide again.
+        let is_partition_idle = progress.open == 0;
+        if is_partition_idle {
             self.want_more();
         }
     }

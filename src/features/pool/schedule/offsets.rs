@@ -24,7 +24,7 @@ impl Schedule {
     /// Sets the offset of the next record that will be read from a partition.
     pub(in crate::features::pool) fn read_up_to(&mut self, name: &TopicPartition, position: Offset) {
         if self.progress(name).is_some_and(|progress| progress.position.replace(position) != Some(position)) {
-            self.has_moved = true;
+            self.needs_commit = true;
         }
     }
 

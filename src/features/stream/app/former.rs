@@ -100,13 +100,16 @@ impl FormerTasks {
         self.inputs.iter().any(|input| input.id == topic)
     }
 
-    /// Whether the topic of a record had reached the record's timestamp before the growth, so that its windows began
-    /// before the growth.
+    /// Returns whether the topic had a timestamp at least as late as this record's before it got more partitions. The
+    /// record's windows may then have begun in the former task of its key. Returns false if the topic has not grown.
     pub(super) fn is_time_before_growth(&mut self, plan: &Plan, message: &Message<'_>) -> Result<bool> {
-        let Some(input) = self.inputs.iter_mut().find(|input| input.id == message.topic) else {
-            return Ok(false);
-        };
-        Ok(message.time <= input.keys(plan)?.latest)
+        let Some(input) = self.grown_input(message.topic) else { return Ok(false) };
+        let latest_before_growth = input.keys_before_growth(plan)?.latest;
+        Ok(message.time <= latest_before_growth)
+    }
+
+    fn grown_input(&mut self, topic: TopicId) -> Option<&mut GrownInput> {
+        self.inputs.iter_mut().find(|input| input.id == topic)
     }
 
     /// Returns the tasks that had a record's key before the topic grew, and that may have closed a window of the record
@@ -125,11 +128,9 @@ impl FormerTasks {
         if self.latest <= open_until {
             return Ok(Vec::new());
         }
-        let Some(input) = self.inputs.iter_mut().find(|input| input.id == message.topic) else {
-            return Ok(Vec::new());
-        };
+        let Some(input) = self.grown_input(message.topic) else { return Ok(Vec::new()) };
         let history = Arc::clone(&input.history);
-        let keys = input.keys(plan)?;
+        let keys = input.keys_before_growth(plan)?;
         // If no timestamp before a growth has passed `open_until` either, no window of the record had closed by then.
         if keys.latest <= open_until {
             return Ok(Vec::new());
@@ -153,7 +154,8 @@ impl FormerTasks {
 }
 
 impl GrownInput {
-    fn keys(&mut self, plan: &Plan) -> Result<&KeysBeforeGrowth> {
+    /// The first call reads them from the topic.
+    fn keys_before_growth(&mut self, plan: &Plan) -> Result<&KeysBeforeGrowth> {
         Ok(match &mut self.keys {
             Some(keys) => keys,
             unread => unread.insert(KeysBeforeGrowth::read(plan, self.id, &self.topic, &self.history)?),

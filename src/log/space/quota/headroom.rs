@@ -35,7 +35,8 @@ pub(super) struct Headroom {
     last: Mutex<Measurement>,
     /// How many measurements have differed from the one before.
     measurements: AtomicU64,
-    /// See [`Headroom::note_removals`].
+    /// How often the store had removed files when it last waited for the file system to free their space. Another such
+    /// wait can help only after further removals.
     removals: AtomicU64,
 }
 
