@@ -134,6 +134,7 @@
 //! | limit what is kept | [retention](guide::retention), [compaction](guide::compaction) |
 //! | find records by key | [keys](guide::keys) |
 //! | use event sourcing | [event stores](guide::events), [projections](guide::views) |
+//! | react to events with commands, as in a saga | [process managers](guide::process_managers) |
 //! | change events that are already stored | [changing events](guide::changing_events) |
 //! | protect or remove personal data | [encryption](guide::encryption), [erasing](guide::erasing) |
 //! | count, join and aggregate in windows | [streams](guide::streams) |
@@ -405,6 +406,9 @@ pub mod guide {
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/platforms.md")]
     pub mod platforms {}
+    #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
+    #[cfg_attr(any(not(doctest), all(feature = "events", feature = "serde")), doc = include_str!("../docs/process-managers.md"))]
+    pub mod process_managers {}
     #[cfg_attr(not(doctest), doc = include_str!("../docs/rustdoc-links.txt"))]
     #[doc = include_str!("../docs/retention.md")]
     pub mod retention {}

@@ -9,6 +9,7 @@ mod days;
 mod events;
 mod loops;
 mod pools;
+mod process_manager;
 mod second_start;
 mod site;
 
@@ -55,4 +56,5 @@ table! {
     the_view_survives_bad_days: events::view::start, Never, backlog 100, not [SlowWork, Outage];
     the_emails_survive_bad_days: events::emails::start, Never, backlog 60, not [SlowWork, BadRecord, Outage];
     the_thanks_survive_bad_days: events::thanks::start, Never, backlog 60, not [SlowWork, BadRecord, Outage];
+    the_process_manager_survives_bad_days: process_manager::start, AfterTrouble, backlog 30, not [];
 }
