@@ -1,5 +1,5 @@
-//! What all layers use: errors, settings, small types, clocks, locks and system calls.
-//! It imports no other folder.
+//! What all layers use: errors, settings, small types, clocks, metrics, locks and system calls. This folder imports no
+//! other one, and its modules may import each other.
 
 #[cfg(test)]
 pub(crate) mod cases;

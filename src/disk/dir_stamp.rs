@@ -1,4 +1,5 @@
-//! Evidence that the names in a directory have not changed, which takes no listing.
+//! Evidence that the names in a directory have not changed, which takes no listing. This *stamp* consists of the
+//! identity and the times of the directory. Only local file systems of Linux have stamps.
 //!
 //! Equal times alone prove nothing, because two changes within one tick of the clock get the same time. So a directory
 //! has a stamp only while its time is clearly in the past. Any later change then gives it another one.

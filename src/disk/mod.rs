@@ -1,5 +1,5 @@
-//! Access to files and directories. This module knows nothing about Kafka, and the rest of the crate reaches
-//! the disk only through it.
+//! Files, directories, memory maps and file locks, real or simulated. This folder knows nothing about Kafka, and
+//! imports only `base`.
 //!
 //! Invariants:
 //! - Every byte that the crate reads or writes passes through [`Storage`] and [`File`].

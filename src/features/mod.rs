@@ -1,5 +1,15 @@
-//! What programs build on a store: event stores, streams, worker pools, timers and typed topics.
-//! It reaches a log only through the public methods of a topic and `topic/internal.rs`.
+//! What programs build on a store: event stores, streams, worker pools, timers, typed topics and encryption keys. This
+//! folder may import `store`, the folders before it and the exports of `lib.rs`, but neither `log` nor
+//! `format::segment`.
+//!
+//! A feature reaches a log only through the public methods of a topic and `topic/internal.rs`. To find the partition of
+//! a key, it also uses `topic/growth/` and `topic/partitioner.rs`. State that exists once for each store is kept by
+//! `store/attached.rs`.
+//!
+//! Inside the folder, a module imports only from earlier lines of this list:
+//! 1. `codec`, which only converts bytes, and so imports nothing but `base`
+//! 2. `handlers`, `state` and `typed`
+//! 3. `pool`, `timers`, `events`, `encryption`, `stream` and `catch_up`
 
 pub(crate) mod catch_up;
 pub mod codec;

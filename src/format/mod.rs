@@ -1,5 +1,8 @@
-//! The bytes of batches, segments and key indexes, and their encryption. It knows no log.
-//! It imports `base` and `disk`.
+//! The bytes of batches, segments and key indexes, and the encryption of batches. This folder knows no log, and may
+//! import `base` and `disk`.
+//!
+//! `record` only converts bytes, so it imports nothing but `base`. `segment`, `key_runs` and `cipher` may import
+//! `record`, but not each other.
 
 pub(crate) mod cipher;
 pub(crate) mod key_runs;

@@ -1,4 +1,10 @@
-//! One partition: an ordered list of segments, one of them active.
+//! One partition: an ordered list of segments, one of them active, with its recovery, retention and compaction. This
+//! folder may import `base`, `disk` and `format`.
+//!
+//! `Log` appends (`append`), syncs (`flush`) and reads (`read`), and `LogCore` has its settings, segments and offsets.
+//! `Retention`, `Compactor`, `KeyIndex`, `Space` and `Follower` are types of their own with private state, which
+//! `log.retention()` and similar methods return. The *tail* is the end of a log, with the active segment and the next
+//! offset. A segment is *sealed* once it is closed for writing.
 //!
 //! Invariants:
 //! - The high watermark passes a record only after it is committed: written (`PageCache`), or synced in

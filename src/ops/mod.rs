@@ -1,5 +1,11 @@
-//! What reaches a store from outside: archives, the inbox, and what the command and the fuzz targets call.
-//! It may import every other folder.
+//! What reaches a store from outside: archives, the inbox, and what the command and the fuzz targets call. This folder
+//! may import the exports of `lib.rs`, and all other folders except `bin`.
+//!
+//! Inside the folder, a module imports only from earlier lines of this list:
+//! 1. `archive`
+//! 2. `inspect`
+//! 3. `inbox` and `shell`
+//! 4. `fuzzing`
 
 pub mod archive;
 #[cfg(feature = "testing")]

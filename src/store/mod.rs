@@ -1,9 +1,18 @@
-//! The store: a directory of topics that one process at a time can write to.
+//! The store: a directory of topics that one process at a time can write to. Opening, maintenance, checkpoints, the
+//! exchange of topics with a broker, and closing belong here. This folder may import all others except `features`,
+//! `ops` and `bin`.
+//!
+//! A close has four steps:
+//! 1. It refuses new work: calls of the store, transactions, and sends. Only delivery hooks may still send, until the
+//!    hooks that are due have returned.
+//! 2. It ends the running work. It stops the maintenance, waits for commits and for changes outside of open logs
+//!    (`running`), aborts the other transactions, and appends what was sent.
+//! 3. It closes the logs, each after its appends in flight (`base/sync/in_flight.rs`).
+//! 4. It checks that nothing is left, and writes the mark of a clean stop (`stop_mark`).
 //!
 //! Invariants:
 //! - The lock is taken before anything is written, and released after everything else is closed.
-//! - A close refuses new work, then finishes or aborts the running work, then closes the logs. Only then does it check
-//!   whether a transaction is still open.
+//! - A close checks whether a transaction is still open only after it has closed the logs.
 //! - The mark of a clean stop is written last, and only if every partition was closed without an error and every
 //!   transaction has ended. It is not synced: if a power loss takes it or its content, the next open only checks more.
 

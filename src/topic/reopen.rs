@@ -1,4 +1,5 @@
-//! Replaces the open log of a partition by one that a recovery has read from its files.
+//! Replaces the open log of a partition by one that a recovery has read from its files. The store stays open, and
+//! records that were not synced can be lost.
 
 use super::{PartitionState, TopicInner};
 use crate::base::error::{ErrorKind, Result};

@@ -1,7 +1,8 @@
 //! Keeps track of what a thread is doing, so that user code cannot make it wait for itself.
 //!
 //! - A thread that runs a user's function ([`run`]) may be leading a sync or draining a queue, and other threads may
-//!   wait for that. So each blocking call first calls [`check_outside`], which returns an error inside such a function.
+//!   wait for that. So each blocking call first calls [`check_outside`], which returns `WouldWaitForItself` inside such
+//!   a function.
 //! - A thread that leads a sync, drains a queue or runs a user's function is [`Busy`]: closing a store would
 //!   wait for it. The user's values that it drops ([`drop_user_value`]) may own the last handle of a store. The store
 //!   is then closed when the thread is idle ([`when_idle`]).

@@ -3,6 +3,10 @@
 //! With `--cfg logstead_shuttle` they are those of shuttle, which runs a test under many schedules and
 //! reports those that end in a deadlock: see `src/store/schedules.rs`. Debug builds check the order in which
 //! a thread takes locks: see [`Rank`].
+//!
+//! No code of the user runs while a lock is held, and no value of the user is dropped then. This concerns delivery
+//! hooks, partitioners, assignors, listeners, handlers, clocks and wakers. `callback` keeps such code from waiting for
+//! its own thread.
 
 pub(crate) mod atomic64;
 mod background;

@@ -1,7 +1,36 @@
 //! Starts threads. The closures are boxed, so that the code for starting a thread is compiled only once.
 //!
+//! All stores of a process share `logstead-timer` and the `logstead-worker` threads (`background`), which run the tasks
+//! of `store/maintenance/threads.rs`. With `Maintenance::Manual` a store starts no thread. Otherwise it can have these:
+//! - `logstead-io` threads append, sync and commit for a caller, so that maintenance cannot delay this work. Together
+//!   with the caller they are at most `flush_threads`.
+//! - `logstead-task` threads recover, create or index several parts at once, during one call. They have the same limit.
+//! - `logstead-follow` watches the files of a read-only store, once a reader has waited or polls more than 32
+//!   partitions.
+//! - `logstead-log` calls the logger, while the store has messages.
+//! - `logstead-close` closes a store whose last handle one of its own threads has dropped.
+//!
+//! The higher layers add these:
+//! - A worker pool has `logstead-pool`, which polls and commits, and as many `logstead-pool-N` as its setting
+//!   `threads`, which run the handler. A pool for jobs has two of the latter: one wakes receivers when a pause ends,
+//!   and one stores dead letters.
+//! - A stream application has up to `threads` named `logstead-stream-N`. The first reads and commits, and all run
+//!   tasks.
+//! - Each name of timers that has a handle has `logstead-timers`, which fires them.
+//! - Each `SubjectKeys` uses its vault on a pool of `logstead-keys` threads, because the caller can hold locks of
+//!   another store.
+//! - An archiver has `logstead-rounds`, which makes the rounds, and `logstead-prune`, which asks for the daily full
+//!   round, looks for lost objects, and deletes old history. A pool of `logstead-object` threads calls `Objects`, so
+//!   that the archiver can stop waiting.
+//! - An inbox has `logstead-inbox`, which claims and answers requests, and up to four `logstead-request` threads, which
+//!   run compactions, retention and `send_back` for it.
+//!
+//! Threads sleep until an event or their next deadline, and a `ManualClock` wakes them through `ClockWatch`. If a
+//! thread panics while it works for other threads, they repeat the work or get `ErrorKind::Panicked`.
+//!
 //! Invariants:
-//! - The library's own threads block the signals that are sent to the process, from their first instruction on.
+//! - The library's own threads block the signals that are sent to the process, from their first instruction on. Those
+//!   of worker pools and stream applications do not.
 //! - Under a memory limit, a thread that only adds speed is started only if [`has_memory_for_thread`] allows it.
 
 use std::io;

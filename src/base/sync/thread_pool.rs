@@ -1,5 +1,5 @@
-//! A pool of threads that are started on demand, and exit after they were not needed for a while. They are kept that
-//! long because starting a thread takes about as long as a sync. They exit because allocators keep memory for each
+//! A pool of threads that are started on demand, and exit after they were not needed for ten seconds. They are kept
+//! that long because starting a thread takes about as long as a sync. They exit because allocators keep memory for each
 //! thread.
 //!
 //! Invariant: work is queued only while the pool has a thread, and no thread ends while work is queued.

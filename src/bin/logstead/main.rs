@@ -1,4 +1,5 @@
-//! The command `logstead`, which shows, checks and copies a store from the shell, and writes and reads records.
+//! The command `logstead`, which shows, checks and copies a store from the shell, and writes and reads records. It is a
+//! crate of its own, so it may import only what the library exports.
 //!
 //! Each command is a module with its arguments and a function `run`. Commands that only read open the store
 //! read-only. They take no lock, change nothing, and work while another program writes. Most others use that

@@ -3,6 +3,8 @@
 //! From time to time the partitions that are read to their end become *idle*. The others are *active*. A poll visits
 //! only the active ones, so its cost does not depend on how many others there are.
 //!
+//! The next append to an idle partition sets a flag of the consumer, before it publishes the new end.
+//!
 //! Invariants:
 //! - An idle partition is at its end, or its flag is set: see [`Log::flag_next_change`]. In a read-only store the
 //!   log of an idle partition is quiet, and the watcher sets the flag when that ends.

@@ -1,4 +1,6 @@
-//! Appends the queued batches of a queue to the log.
+//! *Drains* a queue: seals its batches and appends them to the log. The *goal* of a thread is the number of the last
+//! batch that it wants appended. A `logstead-io` thread that takes over the rest goes on while its pool has no other
+//! work.
 //!
 //! Invariants:
 //! - Batches of a queue are appended in the order in which they were opened, by one thread at a time

@@ -4,7 +4,7 @@
 //! - A batch has claimed at least the size of its records, from before they are added until it is appended or fails.
 //! - A batch gets no spare buffer of more than twice the size that it has claimed.
 //! - Senders that wait for memory are served in order: a sender leaves free what all earlier ones wait for. Only a
-//!   sender that must not wait takes whatever is free.
+//!   sender that must not wait takes whatever is free: a callback, an async task, or one with a `max.block.ms` of 0.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! A queue holds the open batch and the full batches of one producer for one partition. The module `drain`
-//! appends them to the log.
+//! A queue holds the open batch and the full batches of one producer for one partition. The module `drain` appends them
+//! to the log. This `PartitionQueue` is unrelated to the topics that users call queues, whose limit is `queue_bytes`.
 //!
 //! Invariant: a full batch is due at once. When all full batches are large enough for one write
 //! (`GATHER_BYTES`), a thread of the pool appends them, or the thread that filled the last one. Until then, they may be

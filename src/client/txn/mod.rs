@@ -4,6 +4,21 @@
 //! decision is a record in `__transaction_state` ([`states`]). Markers in the partitions only inform readers of it.
 //! [`recover`] ends the transactions that an earlier process has left open.
 //!
+//! A transaction that commits takes these steps:
+//!
+//! | step | write | sync |
+//! |---|---|---|
+//! | 1 | `Ongoing` with the partitions, to `__transaction_state` | no |
+//! | 2 | the records, and the offsets of groups | |
+//! | 3 | | all partitions of the transaction, at the same time |
+//! | 4 | `PrepareCommit`, which is the decision | yes |
+//! | 5 | a marker in each partition. Then `Transaction::commit` returns | within 10 ms in a `Disk` topic |
+//! | 6 | `CompleteCommit`, before the id is used again | with the next decision |
+//!
+//! Step 3 comes before step 4, because a decision must not outlive its records. `slot` explains what step 6 waits for.
+//! The leader of a wave does steps 3 to 5 for all its transactions, and with a journal steps 3 and 4 are one frame.
+//! Readers go by the decision and not by the markers (`log/producers/stable_offset.rs`).
+//!
 //! Invariants:
 //! - A transaction is committed from the moment when its record `PrepareCommit` is synced. Recovery then writes the
 //!   missing markers. Every other transaction of this crate that recovery finds is aborted.

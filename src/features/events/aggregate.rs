@@ -1,5 +1,9 @@
 //! Aggregates: the state that the events of a stream, or of a query, lead to.
 //!
+//! An *epoch* ends with each erasure and each recovery. Within one, a load of a cached state skips the log if the high
+//! watermark has not moved, or if the versions that appends have cached show only other streams. Encrypted and
+//! read-only stores always read the last event again, because their epoch can miss a removal.
+//!
 //! Invariants:
 //! - A state is computed only from decoded events, so it is the same after a restart.
 //! - A state is used only in the [`Epoch`] in which its first event or its snapshot was read.

@@ -1,5 +1,8 @@
 //! Commands: load a state, decide, append, and decide again if the state was outdated.
 //!
+//! Other writers must not wait for a command that keeps losing, so it returns its conflict after 100 in a row. Only
+//! plain appends can make it lose so often, because it gets the priority after each tenth conflict (`priority`).
+//!
 //! Invariants:
 //! - The events of a command are appended only if no event that the state depends on was appended since it was read.
 //! - Before the append, each event is decoded and applied to every loaded state that it belongs to. So a command stores

@@ -5,6 +5,9 @@
 //! and its derive, are parsed directly. Each other part, such as a map, an `f32` or a sequence with a hand-written
 //! visitor, still passes through a `Value`.
 //!
+//! The direct way gives the same result as the `Value`, or accepts more. After any error the event is decoded again
+//! from its `Value`.
+//!
 //! Invariant: a result is returned only if no step of the parser has failed. A `Deserialize` can replace an error by a
 //! default, and the `Value` might have had no error there.
 

@@ -5,7 +5,8 @@
 //! them. The order of the results is that of Kafka Streams.
 //!
 //! A new window inherits the result of its neighbour, which may be closed. So a late record is added to closed windows
-//! too, but to a *shadow* of their row, which is neither emitted nor shown by queries.
+//! too, but to a *shadow* of their row, which is stored and logged like a row, but neither emitted nor shown by
+//! queries.
 //!
 //! Invariant: the shadow of a window, or else its row, has each of its records that an open window can contain.
 

@@ -1,5 +1,6 @@
-//! The stored form of a timer. The key of its record is the id, and the value is that of the record to send. Headers
-//! that begin with `__timer.` have the rest, with numbers as decimal text. A tombstone deletes the timer.
+//! The stored form of a timer, in a compacted topic. The key of its record is the id, and the value is that of the
+//! record to send. Headers that begin with `__timer.` have the rest, with numbers as decimal text. A tombstone deletes
+//! the timer.
 
 use std::fmt;
 use std::str::FromStr;

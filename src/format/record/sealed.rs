@@ -1,4 +1,4 @@
-//! A finished batch that is ready to be appended to a log.
+//! A finished batch that is ready to be appended to a log. It lacks only its offset and its leader epoch.
 
 use super::header::BatchHeader;
 use super::layout as at;

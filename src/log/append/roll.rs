@@ -1,4 +1,7 @@
 //! Seals the active segment and creates the next one. `roll_due` decides when that is due.
+//!
+//! The commit of an append that begins a segment syncs the directory and the new file. The indexes of a small old
+//! segment are left to maintenance (`log/flush/late_index.rs`).
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::Duration;

@@ -4,6 +4,9 @@
 //! filters all closed segments up to there ([`filter`]), in groups that become one segment each ([`plan`]),
 //! and replaces the old segments by the new ones ([`swap`]).
 //!
+//! The decisions are pure functions, so that a test can compare them with Kafka's cleaner. The header of each
+//! producer's last batch stays even if all its records are removed. `Producers::last_of_each` says which batch that is.
+//!
 //! Invariants:
 //! - Order and offsets never change. The active segment, open transactions and uncommitted records are not
 //!   touched.

@@ -1,5 +1,6 @@
-//! Replaces segments by the one that a compaction has made of them. If a crash interrupts this, the next open
-//! completes it, also for exchanges that a broker has started.
+//! Replaces segments by the one that a compaction, an erasure or a repair has made of them. This *exchange* follows
+//! Kafka's swap protocol. If a crash interrupts this, the next open completes it, also for exchanges that a broker has
+//! started.
 //!
 //! The steps are as follows, and the directory is synced after each:
 //! 1. The new files are written with the suffix `.cleaned` and synced.

@@ -1,4 +1,5 @@
-//! Leaves the mark of a clean stop in place until the store is first changed. So a run that only reads writes nothing.
+//! Leaves the mark of a clean stop in place until the store is first changed. So a run that only reads writes nothing,
+//! and needs no recovery if it crashes.
 //!
 //! Invariant: the removal of the mark is durable before any other file of the store is changed. A writable store
 //! reaches its disk only through [`MarkedDisk`], so no change can miss this.

@@ -1,4 +1,5 @@
-//! The state that all logs of a store share.
+//! The state that all logs of a store share, such as the disk, the clock, the journal and the size limits. A variable
+//! named `env` is usually this `LogEnv`.
 
 mod clean_mark;
 pub(crate) mod cleaner;

@@ -7,6 +7,10 @@
 //!
 //! A thread that waits for a commit is served by any leader. One that needs the lead itself, such as a roll or a sync
 //! of a `PageCache` topic, could lose every election. So the leader hands over to the longest waiting of these threads.
+//!
+//! The *lead*, the right to sync, is a flag and not a lock. Its holder may append, and may wait for threads that drain
+//! a `PartitionQueue`, so these must never wait for a sync (`client/producer/drain.rs`). Kafka's `leader_epoch` has
+//! nothing to do with this leader.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};

@@ -5,6 +5,10 @@
 //! directory), or if the reader wants all that was written, a refresh accepts every further complete batch with a valid
 //! checksum. For a new segment, and for anything else that is not a simple continuation, the files are opened again.
 //!
+//! A read-only store skips work only on evidence that nothing has changed. For the catalog that is the same inode,
+//! time, length and checksum line (`disk/ledger.rs`). For the listing of a directory it is the same stamp
+//! (`disk/dir_stamp.rs`), and for a whole partition that its log is quiet (`quiet`).
+//!
 //! Invariants:
 //! - No file is written or renamed, and no lock makes the writer wait.
 //! - Records of a later topic with the same name are never taken for those of this one.

@@ -2,6 +2,9 @@
 //!
 //! A commit is the group commit leader of each of its logs. It waits for no leader while it leads another log, because
 //! that leader may be waiting for this one. A log that cannot take part is left to the caller, which syncs its file.
+//!
+//! After the sync, `logstead-committed` is written for all logs of the frame together, on Linux through maps
+//! (`base/sys/unix/scatter.rs`).
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,7 @@
 //! The directory of the journal, and its two files.
+//!
+//! The journal is a directory to keep brokers out (see `DIR_NAME`): a broker must not use a store whose commits are
+//! still in the journal.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};

@@ -1,5 +1,5 @@
-//! Lets threads that commit different logs share a frame. Each of them is the group commit leader of its log. One
-//! writes the frame for all, and those that arrive meanwhile wait for the next one.
+//! Lets three or more threads that commit different logs at the same time share a frame. Each of them is the group
+//! commit leader of its log. One writes the frame for all, and those that arrive meanwhile wait for the next one.
 //!
 //! Invariants:
 //! - A thread keeps the lead of its log, and waits, until the frame that took the log has ended.

@@ -10,6 +10,9 @@
 //! | 4 | CRC-32 of the segment's base, the place and checksum of the last batch, and the entries of `.txnindex` |
 //! | rest | a [snapshot] of the producers |
 //!
+//! This *restart point* would save little if recovery had to read the segment to rebuild its index. So the index of an
+//! active segment is written after each 4 MiB, and in a bulk load at least after each 20 MiB (`Segment::is_index_due`).
+//!
 //! Invariants:
 //! - The file is a hint and is not synced. It is used only if the log and the `.txnindex` give the same checksum.
 //! - It is written after the records before its offset are durable, so no recovery replaces these by others.

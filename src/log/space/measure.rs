@@ -1,4 +1,9 @@
 //! Queries the free space of the disk, and asks the store to free space before a write is refused.
+//!
+//! The store queries the disk before its first write, each time it has written a sixteenth of the remaining space or 16
+//! MiB, and before it refuses a record. Each pass of a compaction does so too, because the free space limits what it
+//! merges. XFS and Btrfs report the space of unlinked files late, so after a deletion the store syncs such a file
+//! system once before it refuses a record.
 
 use std::time::Duration;
 

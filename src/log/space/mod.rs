@@ -1,4 +1,5 @@
-//! The rules for space: what a store may write when a queue, the store or its disk is full.
+//! The rules for space: what a store may write when a queue, the store or its disk is full. `docs/rules.md` has the
+//! behaviour and the figures that users see.
 //!
 //! | file | decides |
 //! |---|---|

@@ -1,5 +1,8 @@
 //! Verifies every byte of a partition's log. Nothing is repaired, truncated, rebuilt or written.
 //!
+//! An interrupted exchange of segments is completed in memory (`disk/dry_run.rs`), so the check sees the files that a
+//! recovery would leave.
+//!
 //! Invariants:
 //! - Files are opened for reading only. What a writer appends, rolls or deletes meanwhile is not damage.
 //! - Invalid bytes after the committed end are not damage either: a crash or an unfinished write leaves them.

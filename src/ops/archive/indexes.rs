@@ -2,6 +2,8 @@
 //!
 //! Kafka trusts these files after a clean stop, so a restore and a repair write them at once. The batches were checked
 //! before, and only their headers are read here.
+//!
+//! The index of aborted transactions of a rewritten segment is built from the markers in that segment.
 
 use std::path::Path;
 

@@ -3,6 +3,9 @@
 //! Small files are part of the state. A segment is a list of extents, which are byte ranges of objects: first pieces,
 //! then ranges of round and extra objects. Indexes and digests are not archived, because they are derived from the
 //! batches.
+//!
+//! An *extent* always consists of whole batches. A *piece* is an object with one extent of one segment, and outlives
+//! its round while a later one references it.
 
 use std::fmt;
 

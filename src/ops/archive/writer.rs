@@ -1,5 +1,8 @@
 //! Adds rounds to an archive: reads its head, checks that the store continues it, and commits the next round.
 //!
+//! A round is an incremental backup: a cut of the store, stored as the changes since its parent. The object with its
+//! number can be created only once, and creating it commits the round.
+//!
 //! Invariants:
 //! - Whenever the last round is in doubt, the head is read again before the next cut is taken.
 //! - A round that puts something, or that has a waiter, first checks that the last round still exists.

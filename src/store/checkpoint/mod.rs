@@ -1,4 +1,4 @@
-//! Makes a copy of a store while it is being written to.
+//! Makes a copy of a store while it is being written to. A *refresh* brings an earlier copy up to date.
 //!
 //! This takes a [`cut`] of the store. For each of its partitions it checks the bytes that the copy lacks, creates hard
 //! links to the closed segments, and copies the rest ([`partition`]). Then it writes the files of the root directory,

@@ -1,5 +1,8 @@
 //! Runs the compactions that the checks of partitions have queued, and limits their memory and speed.
 //!
+//! `compact_now` works up to the end that each log has when the call reaches it, and leaves later records to the
+//! maintenance.
+//!
 //! Invariants:
 //! - The queue is served in sweeps. A sweep has the logs that were queued when it began, and takes the most urgent
 //!   first. So a log waits for at most two compactions of each other one.

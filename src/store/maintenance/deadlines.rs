@@ -1,5 +1,10 @@
 //! When each partition is checked next. All times are on the monotonic clock, and nothing here reads it.
 //!
+//! A deadline is at most one interval away, by default five minutes. That limit is needed because no event reports the
+//! end of a hold, the sleep of the machine, or a change of the clock. A log asks for an earlier check when it is opened
+//! or has closed a segment, so other appends do nothing for this. Deadlines are not stored: the first check of each run
+//! derives them from the files.
+//!
 //! Invariant: from its first check on, a partition is checked at least once in each interval. Callers can only make a
 //! check earlier, so an error or a panic does not take a partition off the schedule.
 

@@ -1,4 +1,5 @@
-//! Opens partitions again that a transient error has stopped.
+//! Opens partitions again that a transient error has stopped. The pauses between the attempts double, up to 30 seconds.
+//! After a failed sync, only `Store::recover` reopens a partition.
 
 use crate::base::error::{Result, each};
 use crate::base::failures::{FailureSite, Work};

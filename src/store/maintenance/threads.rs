@@ -3,6 +3,11 @@
 //! One task finds out which jobs are due, and never accesses files. Up to `flush_threads` others do these jobs, at most
 //! one for each partition or producer. Each kind of [`SlowWork`] has a further task, so that it delays neither syncs
 //! nor the other kinds. A read-only store has only one task, which closes the files that its writer has deleted.
+//!
+//! Up to eight further tasks call the delivery hooks that other threads have handed on, and free space for async
+//! senders.
+//!
+//! The tasks of a store begin 50 ms after its open, unless work wakes them earlier. A close drops those that sleep.
 
 use std::collections::{HashMap, HashSet, VecDeque};
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -1,6 +1,9 @@
 //! Keeps the line `placement` of the growth file true. `placement hash` promises that the default partitioner has
 //! placed every record with a key since the topic first grew. Only then may a record replace one in another partition.
 //!
+//! A copy of the file that can be older than the records never has the promise, because it may have missed the
+//! withdrawal.
+//!
 //! Invariants:
 //! - The promise is withdrawn durably before a record that breaks it is appended, and is never given again.
 //! - The file is read and written only under the lock of [`Promise`]. No log is synced or opened under that lock.

@@ -7,7 +7,7 @@
 //! and no `SIGBUS`.
 //!
 //! inotify does not report such changes. A reader that relies on inotify locks a byte of the store's directory, and the
-//! writer checks for that lock after the change.
+//! writer checks for that lock after the change. Once there is such a reader, each file also gets an ordinary write.
 #![allow(unsafe_code)]
 
 use std::fs::File;

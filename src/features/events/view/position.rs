@@ -2,6 +2,9 @@
 //!
 //! Its value is the position and a checksum, as text. Headers have the version unless it is 0, the checksum of lost
 //! encryption keys if there are any, and for a view with a database the end of its last tombstone.
+//!
+//! The last of these headers is `deleted-to`. A database that has read up to that offset has missed no tombstone, and
+//! so need not be rebuilt after a compaction.
 
 use std::fmt;
 

@@ -1,4 +1,6 @@
 //! What a call of `wait_caught_up` waits for, and how far an application has come.
+//!
+//! A goal has the ends that the inputs had when it was set, so later records do not keep the caller waiting.
 
 use std::collections::HashMap;
 

@@ -1,5 +1,7 @@
 //! The main thread of an application: it restores the states, processes records, and commits.
 //!
+//! After a lack of space the application starts again from its last commit for as long as it takes, with pauses.
+//!
 //! Invariants:
 //! - One commit has the positions of all inputs, and the rows, clocks and timers of all tasks.
 //! - After an error nothing more is committed. Everything in memory is dropped, and a new run starts from the last

@@ -6,7 +6,8 @@
 //! - An exempt partition is at most as large as its *peak*: the size from which it certainly has a segment to delete.
 //!   Beyond that the headroom applies, so the sender has to run retention first.
 //! - What an exempt partition adds beyond the start of the margin moves that start up, so it takes no space from
-//!   tombstones and the results of jobs.
+//!   tombstones and the results of jobs. What it deletes moves the start back, except in a queue, where the space of
+//!   finished jobs is for their results.
 
 use super::Space;
 use crate::base::config::TopicConfig;

@@ -1,5 +1,9 @@
 //! Admission control: checks records against the size limits of their queue and of the store before they are accepted.
 //!
+//! Before a sender is refused, it frees space in up to 32 passes. If one gains nothing, a producer appends the batches
+//! that linger for compacted topics outside of transactions, because they can replace rows. The sender gives up after a
+//! pass in which no thread has freed anything, or after two such passes if records were appended meanwhile.
+//!
 //! Invariants:
 //! - A [`CapacityClaim`] is a claim on capacity, which counts against both limits until its batch is appended. Neither
 //!   limit refuses that batch later.

@@ -1,5 +1,16 @@
 //! Finds out how much a compaction of a log would free. If that is little, a size limit puts the compaction off, and
-//! the topic may exceed the limit by as much instead. It may also do so while the compaction cannot run.
+//! the topic may exceed the limit by as much instead. These bytes are its *credit*.
+//!
+//! The store must therefore know how many bytes new records have replaced. The first sender that reaches the limit
+//! reads the log, and remembers the sizes of its largest rows under the hashes of their keys.
+//!
+//! A credit counts from the limit itself, so a restart adds nothing. What other topics have used of their own credits
+//! is added, so that they do not take this one away. A log also has its credit while an open transaction or
+//! `min.compaction.lag.ms` can hold the compaction back. The replaced rows can then exceed the topic's share of the
+//! margin, so it borrows the shares of topics that need none (`store/space.rs`).
+//!
+//! The credit covers only the rows of its own log. So in a topic with added partitions, the search for replaced rows in
+//! the other partitions runs before a refusal, even without a compaction.
 //!
 //! Invariants:
 //! - No compaction is put off on an estimate: the size of a replaced row is known, or counts with an upper bound.

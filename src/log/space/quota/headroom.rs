@@ -1,7 +1,7 @@
 //! Turns the free space of the disk into a size limit, which leaves some of it free: the *headroom*.
 //!
-//! Commits, the margin of the limit and the copy that a compaction writes fit into the headroom. So a store that has
-//! filled its disk by itself gets no error from the file system.
+//! The margin and the copy that a compaction writes are shares of the limit. They are capped so that they fit into the
+//! headroom, together with commits. So a store that has filled its disk by itself gets no error from the file system.
 //!
 //! Invariant: the limit is expressed as a size of the records. So the store's own appends and deletions count at once,
 //! and all other changes on the disk count from the next measurement of its free space.

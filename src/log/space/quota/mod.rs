@@ -3,6 +3,9 @@
 //!
 //! Records are counted as they are written. The other files and the free space of the disk are measured from time to
 //! time: the less capacity remains, the more often.
+//!
+//! The *margin* is the space beyond a limit that tombstones and the results of jobs may use. While neither limit
+//! applies, the store neither claims space for batches nor lists its files.
 
 mod headroom;
 

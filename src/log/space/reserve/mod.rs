@@ -3,6 +3,9 @@
 //!
 //! The reserve has two parts. When a write finds the disk full, one part is deleted and the write is retried.
 //!
+//! On a full disk the store also reclaims all space that it can. To get the space for a deletion, a store without a
+//! reserve unlinks indexes and a file that only a broker reads (`store/maintenance/retention.rs`).
+//!
 //! Invariants:
 //! - A write is refused while a part is missing that it may not use. So new records cannot take the space that a
 //!   deletion needs, and neither can tombstones or compactions.

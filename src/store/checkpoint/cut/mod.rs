@@ -1,4 +1,4 @@
-//! The cut: the topics and logs of a store as they were at one instant.
+//! The cut: the topics and logs of a store as they were at one instant. Checkpoints and archives both copy a cut.
 //!
 //! A writable store records the state of all logs while it holds their append locks, so its cut is what a kill of the
 //! process would leave. Everything that survives a kill therefore survives a restore, without rules of its own. A
