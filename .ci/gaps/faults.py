@@ -15,8 +15,8 @@ CORE = """
 """.split()
 # The functions that sync and return `Result<()>`.
 SYNCS = """
-    sync sync_aborted sync_all sync_below sync_cut sync_cuts sync_data sync_dir sync_for_reuse sync_index sync_journaled
-    sync_logs sync_name sync_offset_index sync_or_evict sync_to sync_unproven
+    sync sync_aborted sync_all sync_below sync_data sync_dir sync_for_reuse sync_index sync_journaled sync_logs sync_name
+    sync_offset_index sync_or_evict sync_to sync_truncation sync_truncations sync_unproven
 """.split()
 WAKE = re.compile(r"(notify|wake|unpark)(_\w+)?")
 OFFSET = re.compile(r"offset|end|base|last|start|next|position|version|first", re.IGNORECASE)
