@@ -136,6 +136,11 @@ impl Error {
         }
     }
 
+    /// Whether a consumer has met a batch whose checksum is wrong. The client does not tell in which partition.
+    pub(crate) fn is_corrupt_batch(&self) -> bool {
+        matches!(self, Error::Kafka { cause: KafkaError::MessageConsumption(Code::BadMessage), .. })
+    }
+
     /// Whether another attempt, with new clients, can succeed.
     pub(crate) fn may_pass(&self) -> bool {
         match self {
@@ -206,6 +211,15 @@ fn advice(cause: &KafkaError) -> &'static str {
             ". Raise message.timestamp.after.max.ms or message.timestamp.before.max.ms of the topic in Kafka"
         }
         Some(Code::InvalidRecord) => ". A topic with compaction takes only records with a key",
+        Some(Code::BadMessage) if matches!(cause, KafkaError::MessageConsumption(_)) => {
+            ". A batch is corrupt. Make a broker with an intact copy the leader of the partition. If there is none, see \
+             \"When the bridge ends\" in the bridge's README"
+        }
+        Some(
+            Code::TopicAuthorizationFailed
+            | Code::GroupAuthorizationFailed
+            | Code::TransactionalIdAuthorizationFailed,
+        ) => ". Give the account the ACLs under \"Permissions\" in the bridge's README",
         _ => "",
     }
 }

@@ -9,7 +9,7 @@ use logstead::{
 };
 use rdkafka::Offset;
 use rdkafka::consumer::Consumer;
-use rdkafka::message::{BorrowedMessage, Headers, Message};
+use rdkafka::message::{BorrowedMessage, Message};
 
 use crate::error::{Error, Result, cannot};
 use crate::kafka::{self, Cluster, LARGEST_RECORD, Sees};
@@ -53,7 +53,17 @@ fn run(bridge: &Bridge, status: &Status) -> Result<Copied> {
     loop {
         status.check_running()?;
         let stops_at_end = status.stops_at_end();
-        let first = kafka::poll(&consumer, WAIT).map_err(|cause| failed()(cause))?;
+        let mut corrupt = None;
+        let mut poll = |limit| match kafka::poll(&consumer, limit).map_err(|cause| failed()(cause)) {
+            // The records before the batch are committed, so that continuing after it skips no other one. The consumer
+            // must not be polled again, because it may go on after the batch.
+            Err(error) if error.is_corrupt_batch() => {
+                corrupt = Some(error);
+                Ok(None)
+            }
+            polled => polled,
+        };
+        let first = poll(WAIT)?;
         let is_idle = first.is_none();
         let mut tally = Tally::new();
         let txn = producer.begin()?;
@@ -74,8 +84,7 @@ fn run(bridge: &Bridge, status: &Status) -> Result<Copied> {
                 lasts.insert((route, message.partition() as usize), (message, delivery));
             }
             let goes_on = tally.began.elapsed() < TRANSACTION;
-            next =
-                if goes_on { kafka::poll(&consumer, PAUSE).map_err(|cause| failed()(cause))? } else { None };
+            next = if goes_on { poll(PAUSE)? } else { None };
         }
         for ((route, partition), (message, delivery)) in lasts {
             routes[route].copied(partition, Fingerprint::in_kafka(&message), delivery.wait()?.offset);
@@ -110,6 +119,11 @@ fn run(bridge: &Bridge, status: &Status) -> Result<Copied> {
         }
         if let Some((partition, offset, cause)) = refused {
             return Err(Error::Refused { partition, offset, cause });
+        }
+        if let Some(error) = corrupt {
+            // This reads each partition alone at its position, so its error names the partition and the offset.
+            look(&cluster, &mut routes, true)?;
+            return Err(error);
         }
         if stops_at_end && is_idle && behind == Some(0) {
             return Ok(Copied::All);
@@ -180,8 +194,9 @@ fn commit(bridge: &Bridge, txn: Transaction, routes: &mut [Route<'_>]) -> Result
 }
 
 fn send(txn: &Transaction, message: &BorrowedMessage<'_>) -> logstead::Result<Delivery> {
-    let headers = message.headers().into_iter().flat_map(Headers::iter);
-    let headers: Vec<_> = headers.map(|header| Header { key: header.key, value: header.value }).collect();
+    let Some(headers) = kafka::headers(message) else {
+        return Err(ErrorKind::InvalidRecord { why: "the key of a header is not UTF-8" }.into());
+    };
     let mut record = Record::to(message.topic()).partition(message.partition()).headers(&headers);
     record = record.timestamp_ms(message.timestamp().to_millis().unwrap_or(-1));
     if let Some(key) = message.key() {

@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::panic::catch_unwind;
 use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use logstead::Header;
 use rdkafka::admin::{
     AdminClient, AdminOptions, NewPartitions, NewTopic, ResourceSpecifier, TopicReplication,
 };
@@ -14,7 +16,7 @@ use rdkafka::client::ClientContext;
 use rdkafka::config::{ClientConfig, FromClientConfigAndContext, RDKafkaLogLevel};
 use rdkafka::consumer::{BaseConsumer, Consumer, ConsumerContext};
 use rdkafka::error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code};
-use rdkafka::message::{BorrowedMessage, Message};
+use rdkafka::message::{BorrowedMessage, Headers, Message};
 use rdkafka::{Offset, TopicPartitionList};
 
 use crate::Bridge;
@@ -58,10 +60,10 @@ impl<'b> Cluster<'b> {
                 ("queued.min.messages", "1000"),
                 ("fetch.queue.backoff.ms", "10"),
             ];
-            consumer(
-                bridge,
-                &[&short[..], &[("enable.partition.eof", "true"), ("isolation.level", isolation)]].concat(),
-            )
+            // With a rack they could read from a follower that lags, and take its end for the end of a range.
+            let whole =
+                [("enable.partition.eof", "true"), ("client.rack", ""), ("isolation.level", isolation)];
+            consumer(bridge, &[short, whole].concat())
         };
         Ok(Cluster {
             bridge,
@@ -203,7 +205,13 @@ impl<'b> Cluster<'b> {
             return Ok(());
         }
         let reader = self.reader(sees);
-        let failed = || cannot(format!("read {topic} in Kafka"));
+        let place = match ranges.first_key_value() {
+            Some((partition, range)) if ranges.len() == 1 => {
+                format!("{topic}-{partition} from offset {}", range.start)
+            }
+            _ => topic.to_owned(),
+        };
+        let failed = || cannot(format!("read {place} in Kafka"));
         assign(reader, ranges.iter().map(|(partition, range)| (topic, *partition, range.start)))?;
         let mut heard = Instant::now();
         while !ranges.is_empty() {
@@ -258,7 +266,9 @@ pub(crate) fn client<C: ClientContext, T: FromClientConfigAndContext<C>>(
 /// Creates a consumer that never moves its position by itself.
 pub(crate) fn consumer(bridge: &Bridge, needed: &[(&str, &str)]) -> Result<BaseConsumer<Log>> {
     let always = [("enable.auto.commit", "false"), ("auto.offset.reset", "error")];
-    client(bridge, &[("group.id", &bridge.name)], &[&always, needed].concat(), Log::new(bridge))
+    // A broker sends batches as they are on its disk, and the store would give corrupt bytes a valid checksum.
+    let defaults = [("group.id", bridge.name.as_str()), ("check.crcs", "true")];
+    client(bridge, &defaults, &[&always, needed].concat(), Log::new(bridge))
 }
 
 pub(crate) fn assign<'t>(
@@ -285,6 +295,14 @@ pub(crate) fn poll(
         }
         polled => polled,
     }
+}
+
+/// Returns the headers of a record, or `None` if the key of one is not UTF-8.
+pub(crate) fn headers<'m>(message: &'m BorrowedMessage<'_>) -> Option<Vec<Header<'m>>> {
+    let headers = message.headers().into_iter().flat_map(Headers::iter);
+    let headers = headers.map(|header| Header { key: header.key, value: header.value });
+    // The client panics at such a key, and has no safe call that returns its bytes.
+    catch_unwind(|| headers.collect()).ok()
 }
 
 /// Passes on the errors that librdkafka logs, such as a refused connection.

@@ -8,11 +8,11 @@
 use std::collections::HashMap;
 
 use logstead::{ErrorKind, IsolationLevel};
-use rdkafka::message::{Headers, Message};
+use rdkafka::message::Message;
 
 use crate::Bridge;
 use crate::error::{Error, Result};
-use crate::kafka::{Cluster, Sees};
+use crate::kafka::{self, Cluster, Sees};
 use crate::sides::Fingerprint;
 
 pub(crate) const HEADER: &str = "logstead-bridge";
@@ -111,7 +111,7 @@ impl Positions {
         let range = |partition| Ok((partition, cluster.offsets(Sees::Committed, &topic, partition)?));
         let ranges = (0..cluster.count_partitions(&topic)?).map(range).collect::<Result<_>>()?;
         cluster.read(Sees::Committed, &topic, ranges, |message| {
-            let mut headers = message.headers().into_iter().flat_map(Headers::iter);
+            let mut headers = kafka::headers(message).into_iter().flatten();
             let header = headers.find(|header| header.key == HEADER).and_then(|header| header.value);
             let key = String::from_utf8_lossy(message.key().unwrap_or_default());
             found.add(&key, message.partition(), message.payload(), header);

@@ -144,10 +144,20 @@ impl Side for KafkaTopic<'_> {
     fn records_at(&self, offsets: &BTreeMap<i32, i64>) -> Result<BTreeMap<i32, Fingerprint>> {
         let ranges = offsets.iter().map(|(partition, offset)| (*partition, *offset..offset + 1)).collect();
         let mut found = BTreeMap::new();
-        self.cluster.read(Sees::All, self.name, ranges, |message| {
+        let read = self.cluster.read(Sees::All, self.name, ranges, |message| {
             found.insert(message.partition(), Fingerprint::in_kafka(message));
             false
-        })?;
+        });
+        match read {
+            // While the client waits for one partition it reads ahead in the others, so the batch may be a later one.
+            Err(error) if error.is_corrupt_batch() && offsets.len() > 1 => {
+                for (partition, offset) in offsets {
+                    let alone = BTreeMap::from([(*partition, *offset)]);
+                    found.extend(self.records_at(&alone)?);
+                }
+            }
+            read => read?,
+        }
         Ok(found)
     }
 

@@ -58,15 +58,28 @@ pub(crate) fn copy(bridge: &Bridge, status: &Status) -> Result<Copied> {
             Direction::ToKafka,
         );
         pair.check_owner(bridge, &positions)?;
-        let mut settings = topic.config().properties();
-        settings.retain(|(name, _)| SHARED_SETTINGS.contains(name));
         let partitions = topic.partitions() as i32;
-        cluster.open_topic(topic.name(), partitions, &settings)?;
+        open_copy(&cluster, topic, partitions)?;
         pairs.push((pair, partitions));
     }
     let mut sender = Sender::new(&cluster, status, &topics)?;
     let copied = run(&mut sender, pairs);
     sender.end(copied)
+}
+
+/// Creates the topic in Kafka if it is missing, and adds partitions if it has too few.
+fn open_copy(cluster: &Cluster<'_>, topic: &Topic, partitions: i32) -> Result<()> {
+    let mut settings = topic.config().properties();
+    settings.retain(|(name, _)| SHARED_SETTINGS.contains(name));
+    match cluster.open_topic(topic.name(), partitions, &settings) {
+        // Kafka before 3.6 does not know this setting, and by default takes every timestamp. Kafka 4 needs it, or it
+        // refuses records that are more than an hour ahead.
+        Err(error) if error.code() == Some(Code::InvalidConfig) => {
+            settings.retain(|(name, _)| *name != "message.timestamp.after.max.ms");
+            cluster.open_topic(topic.name(), partitions, &settings)
+        }
+        opened => opened,
+    }
 }
 
 fn run(sender: &mut Sender<'_>, pairs: Vec<(Pair<'_>, i32)>) -> Result<Copied> {
@@ -273,10 +286,26 @@ impl<'c> Sender<'c> {
         Ok(())
     }
 
+    /// Returns an error if the open transaction has failed because the account may not write to one of its topics. The
+    /// delivery reports then say only that the records were purged, as they do after temporary errors.
+    fn denial(&self) -> Option<Error> {
+        self.open_since?;
+        // In an open transaction this call changes nothing, and returns the error with which that has failed.
+        let cause = self.producer.begin_transaction().err()?;
+        if cause.rdkafka_error_code() != Some(Code::TopicAuthorizationFailed) {
+            return None;
+        }
+        let bridge = self.cluster.bridge;
+        let doing =
+            format!("write to {} or {} in Kafka", bridge.to_kafka.join(", "), bridge.positions_topic());
+        Some(cannot(doing)(cause))
+    }
+
     /// Aborts the open transaction, and finds the cause of an error.
     fn end(self, copied: Result<Copied>) -> Result<Copied> {
         let bridge = self.cluster.bridge;
         let refused = lock(&self.producer.context().delivered).failure.clone();
+        let denial = self.denial();
         if self.open_since.is_some() {
             // Consumers of committed records wait for it. If this fails, the next run or the time-out aborts it.
             let _ = self.producer.abort_transaction(CALL);
@@ -289,7 +318,8 @@ impl<'c> Sender<'c> {
         let fatal = self.producer.client().fatal_error();
         let fatal =
             fatal.map(|(code, why)| cannot(format!("write to Kafka ({why})"))(KafkaError::Global(code)));
-        let error = fatal.or(refused).unwrap_or(error);
+        // A denial comes first, because the abort fails fatally if the broker has added no partition to the transaction.
+        let error = denial.or(fatal).or(refused).unwrap_or(error);
         let timeout = bridge.setting("transaction.timeout.ms").and_then(|ms| ms.parse().ok());
         let timeout = Duration::from_millis(timeout.unwrap_or(60_000));
         let has_timed_out = self

@@ -1,5 +1,7 @@
 //! The broker of Kafka that the tests share, on the loopback interface.
 
+use std::fs;
+use std::io::{Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::{LazyLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
@@ -138,6 +140,16 @@ impl Broker {
             producer.send(record).map_err(|(error, _)| error).unwrap();
         }
         producer.flush(ANSWER).unwrap();
+    }
+
+    /// Overwrites bytes in the first segment of a partition, and leaves the checksum of their batch as it is.
+    pub(crate) fn overwrite(&self, partition: &str, old: &[u8], new: &[u8]) {
+        let path = self.home.join(format!("data/{partition}/00000000000000000000.log"));
+        let segment = fs::read(&path).unwrap();
+        let start = segment.windows(old.len()).position(|bytes| bytes == old).unwrap();
+        let mut file = fs::OpenOptions::new().write(true).open(path).unwrap();
+        file.seek(SeekFrom::Start(start as u64)).unwrap();
+        file.write_all(new).unwrap();
     }
 
     /// Returns the committed values of a topic, with spaces between them and ` | ` between the partitions.

@@ -4,11 +4,13 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use kafka_bridge::{Direction, Error};
-use logstead::{Record, Store, TopicConfig};
+use logstead::{Header, Record, Store, TopicConfig};
 use rdkafka::consumer::{BaseConsumer, Consumer};
+use rdkafka::error::RDKafkaErrorCode as Code;
 
 use crate::broker::Broker;
 use crate::common::{ANSWER, bridge, copy, in_store, store_with, text, until, write};
+use crate::proxy::Proxy;
 
 #[test]
 #[ignore = "starts a broker; .ci/run runs it"]
@@ -138,4 +140,105 @@ fn batches_fit_into_a_topic_in_kafka_that_takes_less_than_that_of_the_store() {
     broker.create("small-batches", 1, &[("max.message.bytes", "20000")]);
     let store = store_with("small-batches", &vec!["x".repeat(1_000); 100].join(" "));
     assert_eq!(copy(&broker.bridge(&store, "small-batches").to_kafka("small-batches")).unwrap(), 100);
+}
+
+#[test]
+#[ignore = "starts a broker; .ci/run runs it"]
+fn a_corrupt_batch_is_neither_copied_nor_skipped_and_the_records_before_it_arrive() {
+    let broker = Broker::shared();
+    let store = Store::in_memory().unwrap();
+    let bridge = broker.bridge(&store, "corrupt").from_kafka("corrupt");
+    broker.create("corrupt", 2, &[]);
+    broker.write("corrupt", 0, "a");
+    broker.write("corrupt", 1, "x");
+    copy(&bridge).unwrap();
+    broker.write("corrupt", 0, "b");
+    for batch in ["y", "original", "z"] {
+        broker.write("corrupt", 1, batch);
+    }
+    broker.overwrite("corrupt-1", b"original", b"0riginal");
+    // The second start shows that no position after the batch was saved.
+    for _ in 0..2 {
+        let why = copy(&bridge).unwrap_err().to_string();
+        assert!(why.contains("corrupt-1 from offset 2") && why.contains("intact copy"), "{why}");
+        assert_eq!(text(&in_store(&store, "corrupt")[1..]), "x y");
+    }
+    copy(&bridge.continue_at("corrupt", 1, 3)).unwrap();
+    assert_eq!(text(&in_store(&store, "corrupt")), "a b | x y z");
+}
+
+#[test]
+#[ignore = "starts a broker; .ci/run runs it"]
+fn a_header_whose_key_is_not_utf8_is_refused_with_its_offset() {
+    let broker = Broker::shared();
+    let source = store_with("latin", "a");
+    let headers = [Header { key: "the cafe", value: None }];
+    source.producer().unwrap().send_all([Record::to("latin").value("b").headers(&headers)]).unwrap();
+    write(&source, "latin", 0, "c");
+    copy(&broker.bridge(&source, "latin").to_kafka("latin")).unwrap();
+    assert_eq!(broker.values("latin"), "a b c");
+    // No safe call of the client sends such a key. So it is changed on disk, and the checksum is ignored.
+    broker.overwrite("latin-0", b"the cafe", b"the caf\xe9");
+    let store = Store::in_memory().unwrap();
+    let bridge = broker.bridge(&store, "latin").set("check.crcs", "false").from_kafka("latin");
+    let error = copy(&bridge).unwrap_err();
+    let Error::Refused { offset, .. } = error else { panic!("{error}") };
+    assert!(error.to_string().contains("not UTF-8"), "{error}");
+    copy(&bridge.continue_at("latin", 0, offset + 1)).unwrap();
+    assert_eq!(text(&in_store(&store, "latin")), "a c");
+}
+
+#[test]
+#[ignore = "starts a broker; .ci/run runs it"]
+fn a_topic_gets_the_limit_of_timestamps_only_if_the_broker_knows_that_setting() {
+    let broker = Broker::shared();
+    // The broker refuses the changed name, as Kafka before 3.6 refuses the right one.
+    let proxy = Proxy::start(&broker, &[(b"timestamp.after.max", b"timestamp.other.max")]);
+    let store = store_with("old-broker", "a");
+    let bridge = broker.bridge(&store, "versions");
+    let through_proxy = bridge.clone().set("bootstrap.servers", &proxy.address.to_string());
+    copy(&through_proxy.to_kafka("old-broker")).unwrap();
+    assert!(proxy.has_replaced());
+    assert_eq!(broker.values("old-broker"), "a");
+
+    store.create_topic("new-broker", TopicConfig::keep_all()).unwrap();
+    let far_ahead = Record::to("new-broker").value("b").timestamp_ms(1 << 50);
+    store.producer().unwrap().send_all([far_ahead]).unwrap();
+    copy(&bridge.to_kafka("new-broker")).unwrap();
+    assert_eq!(broker.values("new-broker"), "b");
+}
+
+/// A cluster sends only a client that names its rack to a follower, which may lack the newest position.
+#[test]
+#[ignore = "starts a broker; .ci/run runs it"]
+fn positions_are_read_without_the_rack_of_the_client() {
+    let broker = Broker::shared();
+    let proxy = Proxy::start(&broker, &[(b"northern-rack", b"southern-rack")]);
+    let store = store_with("racks", "a");
+    let bridge = broker.bridge(&store, "racks").to_kafka("racks");
+    copy(&bridge).unwrap();
+    let through_proxy = bridge.set("bootstrap.servers", &proxy.address.to_string());
+    assert_eq!(copy(&through_proxy.set("client.rack", "northern-rack")).unwrap(), 0);
+    assert!(!proxy.has_replaced());
+}
+
+#[test]
+#[ignore = "starts a broker; .ci/run runs it"]
+fn a_bridge_without_the_right_to_write_ends_with_the_cause() {
+    let broker = Broker::shared();
+    // AddPartitionsToTxn has the topic, the number of partitions and each partition, in the answer with its error. The
+    // broker is asked for a partition that it lacks, so that it adds none to the transaction, as after a real denial.
+    let request = |partition: i32| [&b"denied\0\0\0\x01"[..], &partition.to_be_bytes()].concat();
+    let answer = |partition, code: Code| [&request(partition)[..], &(code as i16).to_be_bytes()].concat();
+    let unknown = answer(9, Code::UnknownTopicOrPartition);
+    let denied = answer(0, Code::TopicAuthorizationFailed);
+    let proxy = Proxy::start(&broker, &[(&request(0), &request(9)), (&unknown, &denied)]);
+    let store = store_with("denied", "a");
+    let bridge = broker.bridge(&store, "denied").to_kafka("denied");
+    let through_proxy = bridge.clone().set("bootstrap.servers", &proxy.address.to_string());
+    let mut running = through_proxy.start().unwrap();
+    let why = running.wait(ANSWER).unwrap_err().to_string();
+    assert!(why.contains("write to denied") && why.contains("ACLs"), "{why}");
+    copy(&bridge).unwrap();
+    assert_eq!(broker.values("denied"), "a");
 }

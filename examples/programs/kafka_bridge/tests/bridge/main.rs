@@ -8,5 +8,6 @@ mod common;
 mod exactly_once;
 mod failures;
 mod moving;
+mod proxy;
 mod secure;
 mod speed;
