@@ -101,6 +101,8 @@ impl Drop for Bucket {
 
 fn to_io(error: Error) -> io::Error {
     let kind = match error {
+        // This comes first, because a quota can be reported with the status of a missing permission.
+        _ if is_full(&error) => io::ErrorKind::StorageFull,
         Error::NotFound { .. } => io::ErrorKind::NotFound,
         Error::AlreadyExists { .. } => io::ErrorKind::AlreadyExists,
         Error::PermissionDenied { .. } | Error::Unauthenticated { .. } => io::ErrorKind::PermissionDenied,
@@ -108,6 +110,14 @@ fn to_io(error: Error) -> io::Error {
         _ => io::ErrorKind::Other,
     };
     io::Error::new(kind, error)
+}
+
+/// Whether the storage has no free space, or the bucket has reached its quota. The archiver prunes after no other error.
+fn is_full(error: &Error) -> bool {
+    // Only the text of the error has the status and the body of the answer.
+    let text = error.to_string();
+    let signs = ["status code: 507", "<Code>QuotaExceeded<", "<Code>XMinioAdminBucketQuotaExceeded<"];
+    signs.iter().any(|sign| text.contains(sign))
 }
 
 impl Objects for Bucket {

@@ -1,4 +1,4 @@
-//! Tests against a real S3 server. `test-with-seaweedfs` starts one, and runs them. One test has a server of its own.
+//! Tests against a real S3 server. `test-with-seaweedfs` starts one, and runs them. Two have servers of their own.
 
 use std::io::{BufRead, BufReader, ErrorKind, Write};
 use std::path::{Path, PathBuf};
@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use logstead::archive::{Archive, ArchiveConfig, Objects, Restore};
 use logstead::{Acks, Record, Store, TopicConfig};
+use object_store::RetryConfig;
 use object_store::aws::AmazonS3Builder;
 use s3_archive::Bucket;
 
@@ -41,25 +42,50 @@ fn of_puts_that_race_one_wins_and_reads_end_with_the_object() {
     assert_eq!(bucket.get("a/b", 0..1).unwrap_err().kind(), ErrorKind::NotFound);
 }
 
-#[test]
-fn storage_that_lacks_conditional_writes_or_the_bucket_is_refused() {
+/// Returns a bucket whose server gives this answer to every request.
+fn bucket_that_answers(status: &str, body: &str) -> Bucket {
     #[allow(deprecated, reason = "the crate uses this provider too")]
     let _ = rustls::crypto::ring::default_provider().install_default();
+    let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let endpoint = format!("http://{}", server.local_addr().unwrap());
+    let answer =
+        format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{body}", body.len());
+    std::thread::spawn(move || {
+        for mut client in server.incoming().map(Result::unwrap) {
+            let mut lines = BufReader::new(&client).lines().map_while(Result::ok);
+            lines.find(String::is_empty);
+            let _ = client.write_all(answer.as_bytes());
+            let _ = std::io::copy(&mut client, &mut std::io::sink());
+        }
+    });
+    let builder =
+        AmazonS3Builder::new().with_endpoint(endpoint).with_allow_http(true).with_bucket_name("archive");
+    let builder = builder.with_retry(RetryConfig { max_retries: 0, ..Default::default() });
+    let client = builder.with_access_key_id("test").with_secret_access_key("test").build().unwrap();
+    Bucket::new(Arc::new(client), "prefix".into(), "s3://archive/prefix").unwrap()
+}
+
+#[test]
+fn only_a_full_bucket_is_reported_as_full() {
+    let cases = [
+        ("507 Insufficient Storage", "XMinioStorageFull", ErrorKind::StorageFull),
+        ("400 Bad Request", "XMinioAdminBucketQuotaExceeded", ErrorKind::StorageFull),
+        ("403 Forbidden", "QuotaExceeded", ErrorKind::StorageFull),
+        ("403 Forbidden", "AccessDenied", ErrorKind::PermissionDenied),
+        ("503 Service Unavailable", "SlowDown", ErrorKind::Other),
+    ];
+    for (status, code, kind) in cases {
+        let bucket = bucket_that_answers(status, &format!("<Error><Code>{code}</Code></Error>"));
+        // The name of the object is in the text of the error too, and must not count.
+        let error = bucket.put_new("QuotaExceeded/507", b"bytes").unwrap_err();
+        assert_eq!(error.kind(), kind, "{error}");
+    }
+}
+
+#[test]
+fn storage_that_lacks_conditional_writes_or_the_bucket_is_refused() {
     for status in ["501 Not Implemented", "404 Not Found"] {
-        let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-        let endpoint = format!("http://{}", server.local_addr().unwrap());
-        std::thread::spawn(move || {
-            for mut client in server.incoming().map(Result::unwrap) {
-                let mut lines = BufReader::new(&client).lines().map_while(Result::ok);
-                lines.find(String::is_empty);
-                let _ = write!(client, "HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
-                let _ = std::io::copy(&mut client, &mut std::io::sink());
-            }
-        });
-        let builder =
-            AmazonS3Builder::new().with_endpoint(endpoint).with_allow_http(true).with_bucket_name("archive");
-        let client = builder.with_access_key_id("test").with_secret_access_key("test").build().unwrap();
-        let bucket = Bucket::new(Arc::new(client), "prefix".into(), "s3://archive/prefix").unwrap();
+        let bucket = bucket_that_answers(status, "");
         let error = Store::in_memory().unwrap().archive_to(bucket, ArchiveConfig::default()).unwrap_err();
         assert!(matches!(error.kind(), logstead::ErrorKind::ArchiveRefused { .. }), "{status}: {error}");
     }
