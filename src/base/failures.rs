@@ -183,6 +183,11 @@ impl WarnOnce {
     pub(crate) fn is_due(&self) -> bool {
         ::log::max_level() >= Level::Warn && !self.0.load(Ordering::Relaxed)
     }
+
+    /// Suppresses the warning from now on, because its case is ruled out or can no longer be recognized.
+    pub(crate) fn dismiss(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
 }
 
 /// The current failures of a store. A clone does not keep the store open.

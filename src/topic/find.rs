@@ -130,6 +130,7 @@ impl Topic {
     }
 
     /// Returns the last record with this key, from the partition of the key: see [`Partition::last_of`].
+    /// The record can be a tombstone, which has no value. So a deleted key is `Some` until compaction removes that.
     ///
     /// If the topic has got more partitions, this also searches those to which the key belonged before. For records
     /// that a producer put into another partition, use [`Partition::last_of`]. Records of aborted transactions are left

@@ -17,8 +17,8 @@ use crate::log::{Log, ReadOptions};
 use crate::{base::error::ErrorKind, base::sync::Weak, disk::Storage};
 #[cfg(feature = "events")]
 use crate::{
-    base::sync::Task, base::time::ClockFreeze, format::cipher::Prepared, format::record::Sealed,
-    log::RecordRef, log::SharedRecord, log::key_index::KeyRecords, log::still_has,
+    base::failures::WarnOnce, base::sync::Task, base::time::ClockFreeze, format::cipher::Prepared,
+    format::record::Sealed, log::RecordRef, log::SharedRecord, log::key_index::KeyRecords, log::still_has,
 };
 
 pub(crate) use crate::log::compact::Removal;
@@ -87,6 +87,16 @@ impl Topic {
 impl Topic {
     pub(crate) fn check_not_deleted(&self) -> Result<()> {
         self.inner.check_not_deleted()
+    }
+
+    /// The warning that an aggregate of this event store cannot write its snapshots.
+    pub(crate) fn missing_save_warning(&self) -> &WarnOnce {
+        &self.inner.warnings.missing_save
+    }
+
+    /// The warning that the view in this topic is open with different queries.
+    pub(crate) fn other_query_warning(&self) -> &WarnOnce {
+        &self.inner.warnings.other_query
     }
 
     /// Refuses the topics that only the store itself writes to.

@@ -271,8 +271,9 @@ impl Partition {
         Ok(is_committed)
     }
 
-    /// Reads about `max_bytes` of committed records, starting at offset `from`. For a number of records, use
-    /// `range(from..)?.take(count)`.
+    /// Reads from offset `from` on, by default including the records of aborted and open transactions: see
+    /// [`Partition::isolation_level`]. It returns about `max_bytes` of records below the high watermark. For a number
+    /// of records, use `range(from..)?.take(count)`.
     ///
     /// This reads whole batches, and at least one if there is one. Records before `from` are left out. The result is
     /// empty at the end of the log, and also if its batches have only markers or aborted records. So continue with
@@ -322,8 +323,11 @@ impl Partition {
         if self.without_values { options.without_values() } else { options }
     }
 
-    /// Returns an iterator over chunks of records, from `from` to the current end of the log. It is empty if `from`
-    /// is beyond the end. This is the fastest way to read a partition; [`Partition::range`] returns single records.
+    /// Reads from offset `from` to the current end of the log, by default including the records of aborted and open
+    /// transactions: see [`Partition::isolation_level`].
+    ///
+    /// The iterator returns chunks of records, and is empty if `from` is beyond the end. This is the fastest way to
+    /// read a partition; [`Partition::range`] returns single records.
     ///
     /// ```
     /// # use logstead::{Acks, Record, Store, TopicConfig};
@@ -400,7 +404,8 @@ impl Partition {
         Ok(Some(records))
     }
 
-    /// Returns the record at an offset. Returns `None` if compaction has removed the record, or if the offset
+    /// Returns the record at an offset, by default even if its transaction is aborted or open: see
+    /// [`Partition::isolation_level`]. Returns `None` if compaction has removed the record, or if the offset
     /// belongs to a transaction marker.
     ///
     /// On Linux, a read by offset or key takes only its batch from the device. If the system drops that batch from its

@@ -10,6 +10,10 @@ pub(super) struct Warnings {
     other_destination: WarnOnce,
     /// The logs of all partitions share it.
     pub(super) expired_batch: Arc<WarnOnce>,
+    #[cfg(feature = "events")]
+    pub(super) missing_save: WarnOnce,
+    #[cfg(feature = "events")]
+    pub(super) other_query: WarnOnce,
 }
 
 impl TopicInner {

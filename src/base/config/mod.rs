@@ -62,5 +62,14 @@ fn each_once<'a>(
 }
 
 fn unknown(name: &str) -> Error {
-    invalid("property", name, "logstead has no setting with this name")
+    let why = match name {
+        "bootstrap.servers" => {
+            "logstead has no setting with this name, because there is no broker; give Store::open a directory"
+        }
+        "message.timeout.ms" => {
+            "logstead has no setting with this name; set the producer's delivery.timeout.ms"
+        }
+        _ => "logstead has no setting with this name",
+    };
+    invalid("property", name, why)
 }

@@ -535,7 +535,11 @@ pub enum ErrorKind {
         held: Arc<[HeldSpace]>,
     },
     /// Another store or a broker has the directory open.
-    #[error("{} is in use by {holder}; close the store there, or open it here with Store::open_read_only, to read it or to back it up", path.display())]
+    #[error(
+        "{} is in use by {holder}; {}close the store there, or open it here with Store::open_read_only, to read it or to back it up",
+        path.display(),
+        if holder.starts_with("this process") { "clone the Store if you need a second handle, or " } else { "" }
+    )]
     Locked {
         /// The lock file.
         path: PathBuf,
@@ -887,7 +891,7 @@ pub enum ErrorKind {
     },
     /// An aggregate could not decode an event that is stored.
     #[error(
-        "the event at position {position} of event store {store:?} (kind {kind:?}) cannot be decoded: {why}; make Aggregate::decode or EventType::upgrade accept every kind and form of event that was ever stored"
+        "the event at position {position} of event store {store:?} (kind {kind:?}) cannot be decoded: {why}; make Aggregate::decode or EventType::upgrade accept every kind and form of event that was ever stored, or list a renamed kind in EventType::RENAMED, or give a new field #[serde(default)]"
     )]
     UnknownEvent {
         /// The name of the event store.

@@ -21,6 +21,9 @@ impl Consumer {
     /// processed. The commit is durable when this returns: after a crash, the group continues after these
     /// records.
     ///
+    /// Call it after the last record of a poll. A call after the first one commits the others too, so the group skips
+    /// them if the loop ends early. To commit after each record, use [`Consumer::commit_offsets`].
+    ///
     /// ```
     /// # use std::time::Duration;
     /// # use logstead::{Record, Store, TopicConfig};
@@ -147,6 +150,8 @@ impl Consumer {
             let value = "true".to_owned();
             return Err(ErrorKind::InvalidConfig { name: "enable.auto.commit", value, why }.into());
         }
+        // The transaction can commit after the consumer has closed.
+        member.cell.commit_warning.dismiss();
         let groups = Arc::clone(&member.groups);
         let cell = Arc::clone(&member.cell);
         let read = self.assigned_by_hand().into();

@@ -267,11 +267,11 @@ impl Membership {
 }
 
 impl Group {
-    /// Creates a consumer of this group with the default settings of [`ConsumerConfig`]. It becomes a member
-    /// with the first `poll` or seek after a `subscribe`, and it does not commit automatically.
+    /// Creates a consumer that starts at the end if the group is new, and also returns the records of aborted and open
+    /// transactions, as in Kafka. [`Group::consume`] does neither, and [`Group::from_beginning`] changes the start.
     ///
-    /// As in Kafka, a new group then skips the existing records, and the records of aborted transactions are returned.
-    /// [`Group::consume`] does neither.
+    /// A group with committed offsets continues there. The consumer has the default settings of [`ConsumerConfig`]. It
+    /// becomes a member with the first `poll` or seek after a `subscribe`, and it does not commit automatically.
     ///
     /// # Errors
     /// Returns the errors of [`Group::consumer_with`].
@@ -443,7 +443,15 @@ impl Consumer {
     /// Returns the errors of [`Consumer::unsubscribe`].
     pub fn close(mut self) -> Result<()> {
         let by_hand = self.member.as_ref().is_some_and(|member| !member.is_subscribed());
-        if by_hand && self.config.enable_auto_commit { self.commit() } else { self.unsubscribe() }
+        if by_hand && self.config.enable_auto_commit {
+            return self.commit();
+        }
+        self.unsubscribe()?;
+        // A drop does not warn, because that is also how a program gives up after an error.
+        if let Some(member) = &self.member {
+            member.groups.warn_of_missing_commit(&member.cell);
+        }
+        Ok(())
     }
 
     /// Sets the listener that is informed when partitions are assigned or revoked. It replaces an earlier
@@ -461,6 +469,7 @@ impl Consumer {
     pub(crate) fn drive(&mut self) {
         let Some(member) = &self.member else { return };
         self.is_driven = true;
+        member.cell.commit_warning.dismiss();
         self.config.max_poll_interval_ms.get_or_insert(u64::MAX);
         if let Some(handle) = &member.handle {
             member.groups.allow_poll_interval(handle, self.config.get_max_poll_interval());
@@ -533,6 +542,10 @@ impl Consumer {
 
     /// Gets the partitions of a new subscription now, so that a seek applies to them.
     pub(super) fn join_for_seek(&mut self) -> Result<()> {
+        // A program that seeks may store its positions elsewhere, and then needs no commits.
+        if let Some(member) = &self.member {
+            member.cell.commit_warning.dismiss();
+        }
         if !self.member.as_ref().is_some_and(|member| member.list_changed && !member.is_in_listener) {
             return Ok(());
         }
@@ -709,8 +722,11 @@ impl Consumer {
 
     /// Records that a poll returns records, which the next automatic commit has to cover.
     pub(super) fn note_returned(&mut self, records: &Records) {
-        if let Some(member) = &mut self.member {
-            member.has_returned |= self.config.enable_auto_commit && !records.is_empty();
+        if let Some(member) = &mut self.member
+            && !records.is_empty()
+        {
+            member.has_returned |= self.config.enable_auto_commit;
+            member.cell.has_read.store(true, Ordering::Relaxed);
         }
     }
 

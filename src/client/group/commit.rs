@@ -246,6 +246,10 @@ impl Groups {
         txn: Option<&InTransaction<'_>>,
     ) -> Result<Appended> {
         self.check_writable()?;
+        // A commit without offsets only checks the membership.
+        if !offsets.is_empty() {
+            cell.commit_warning.dismiss();
+        }
         // `without_durable` leaves out the positions that are already the group's durable offsets. But a position may
         // be durable because another member has processed and committed the same records. So a transaction must own the
         // partitions of all its offsets, including those that are left out.

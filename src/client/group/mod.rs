@@ -97,6 +97,11 @@ pub(crate) struct GroupCell {
     keeps_offsets: AtomicBool,
     /// The warning that the group has skipped records by starting at the end.
     pub(crate) skip_warning: WarnOnce,
+    /// The warning that the group has read records and has no commit. Any sign that the program keeps track of its
+    /// position dismisses it, so closing a consumer need not read the offsets.
+    pub(crate) commit_warning: WarnOnce,
+    /// A consumer of the group has returned records.
+    pub(crate) has_read: AtomicBool,
 }
 
 /// Which other members a consumer accepts when it joins.
@@ -209,6 +214,8 @@ impl Groups {
             state: Mutex::ranked(Rank::Coordinator, Coordinator::new(0)),
             keeps_offsets: AtomicBool::new(false),
             skip_warning: WarnOnce::default(),
+            commit_warning: WarnOnce::default(),
+            has_read: AtomicBool::new(false),
         };
         // Restore the group from `__consumer_offsets`. The result has the epoch in the last record about the group's
         // members, and whether that record lists any.
@@ -415,6 +422,22 @@ impl Groups {
         }
     }
 
+    /// Warns if a consumer that closes leaves the group empty, with records read and no offset committed. A remaining
+    /// member may still commit, and a read-only store is not told of the writer's commits.
+    pub(crate) fn warn_of_missing_commit(&self, cell: &GroupCell) {
+        let lacks_commit = cell.commit_warning.is_due() && cell.has_read.load(Ordering::Relaxed);
+        if lacks_commit && !self.env.is_read_only() && cell.state.lock().is_empty() {
+            self.env.failures.warn_once(
+                &cell.commit_warning,
+                format_args!(
+                    "group {:?} has read records and closes without a committed offset, so it reads them again at its \
+                     next start; call Consumer::commit when they are handled, or set enable.auto.commit",
+                    cell.id
+                ),
+            );
+        }
+    }
+
     /// The newest epoch whose assignment the member has taken completely.
     pub(crate) fn epoch_of(&self, handle: &MemberHandle) -> Option<i32> {
         let state = handle.cell.state.lock();
@@ -473,9 +496,12 @@ impl MemberHandle {
 }
 
 impl GroupCell {
-    /// Restores `keeps_offsets` from the stored offsets. Returns the epoch in the log's last record about the members,
-    /// and whether that record lists any.
+    /// Restores `keeps_offsets` and `commit_warning` from the stored offsets. Returns the epoch in the log's last
+    /// record about the members, and whether that record lists any.
     fn restore_from(&self, replay: &replay::Replay) -> Option<(i32, bool)> {
+        if replay.may_have_commit(&self.id) {
+            self.commit_warning.dismiss();
+        }
         let group = replay.groups.get(&*self.id)?;
         self.set_keeps_offsets(group.offsets().any(|(_, _, value)| value.is_kept()));
         group.listed.as_ref().map(|listed| (listed.generation, listed.members > 0))

@@ -17,7 +17,7 @@ use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::path::PathBuf;
 
-use super::codec::{AWAITED, GroupValue, Key, OffsetValue};
+use super::codec::{AWAITED, GroupValue, Key, OffsetValue, START};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sorted::SortedMap;
 use crate::base::sync::Arc;
@@ -164,6 +164,16 @@ impl Replay {
     /// Returns `true` if offsets that have not expired may be lost.
     pub(super) fn is_damaged(&self) -> bool {
         self.damage.iter().any(|damage| !damage.is_expired)
+    }
+
+    /// Returns `false` if the group certainly has no committed offset. A stored start is none, but corrupt records and
+    /// undecided transactions can hide one.
+    pub(super) fn may_have_commit(&self, group: &str) -> bool {
+        let is_start = |value: &OffsetValue| value.metadata == START || value.metadata == AWAITED;
+        let topics = self.groups.get(group).into_iter().flat_map(|group| group.topics.values());
+        let mut entries = topics.flat_map(SortedMap::values);
+        let has_only_starts = entries.all(|entry| entry.value.as_ref().is_ok_and(is_start));
+        !has_only_starts || self.is_damaged() || self.has_open_transactions()
     }
 
     /// Marks the damage as expired whose lost records are all older than the retention time of offsets.

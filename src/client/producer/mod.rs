@@ -245,7 +245,8 @@ impl Producer {
         inner.send(topic, record, task)
     }
 
-    /// Sends records and waits for all of them. Returns one receipt per record, in order.
+    /// Sends records and waits for all of them, which is not atomic: after an error, some of them can be stored.
+    /// Returns one receipt per record, in order. To store all or none, use a [`Transaction`](crate::Transaction).
     ///
     /// ```
     /// # use logstead::{Record, Store, TopicConfig};

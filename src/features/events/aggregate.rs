@@ -12,6 +12,7 @@
 //!   events in between, and then applies its new events to it.
 
 use std::any::type_name;
+use std::cell::Cell;
 use std::collections::HashSet;
 use std::error::Error as StdError;
 use std::fmt;
@@ -43,6 +44,12 @@ const COPY_COST_DIVISOR: u64 = 32;
 
 /// The prefix of the tag that stores the request id of a command over a query. The query's hash and the id follow.
 pub(super) const ONCE_OVER: &str = "once-over:";
+
+thread_local! {
+    /// The type for which the default of [`Aggregate::save`] has run last. The result `None` does not show that an
+    /// aggregate lacks `save`, because an implementation may decline some states.
+    static TYPE_WITHOUT_SAVE: Cell<&'static str> = const { Cell::new("") };
+}
 
 /// An aggregate: the state that the events of a stream lead to, and on which commands decide. If the events are a type
 /// with `serde`, implement `TypedAggregate` instead, which needs no `encode` and `decode`.
@@ -159,6 +166,7 @@ pub trait Aggregate: Clone + Default {
 
     /// Returns the state as a snapshot, or `None` if there are no snapshots. See [`Aggregates::snapshots`].
     fn save(&self) -> Option<Vec<u8>> {
+        TYPE_WITHOUT_SAVE.set(type_name::<Self>());
         None
     }
 
@@ -179,6 +187,8 @@ pub fn given<A: Aggregate>(events: impl IntoIterator<Item = A::Event>) -> A {
 }
 
 /// Loads aggregates of one type and executes commands on them. Created by [`Events::aggregates`].
+///
+/// The type is no part of a stream's name, so give each type its own prefix, as in `order-42`.
 ///
 /// It caches the states that were used last, so that only new events have to be read. Clones share them. A large state
 /// is expensive to clone. So for a stream with 256 events or more it keeps two copies of the state, and applies each
@@ -481,6 +491,9 @@ pub(super) fn decode_preview<A: Aggregate>(
 impl Events {
     /// Returns a handle for commands on aggregates of this type. Keep it, because it remembers their states.
     ///
+    /// All aggregate types of an event store share one set of stream names, so an order `42` and a customer `42` would
+    /// be one stream. Put the type into the name: `order-42` and `customer-42`.
+    ///
     /// From now on, a query by kind also matches an event that was stored with another kind, if this type reads it as
     /// one of the kinds that the query names: see [`guide::changing_events`](crate::guide::changing_events).
     ///
@@ -536,7 +549,8 @@ impl<A: Aggregate> Aggregates<A> {
     }
 
     /// Stores a snapshot of an aggregate whenever its stream has grown by `every` events. This shortens the first load
-    /// of long streams. [`Aggregate::save`] and [`Aggregate::load`] must be implemented for it.
+    /// of long streams. [`Aggregate::save`] and [`Aggregate::load`] must be implemented for it. A `TypedAggregate` has
+    /// neither, so it needs [`Aggregates::snapshots_with`].
     ///
     /// Snapshots are disposable. One that is missing or cannot be loaded is replaced by the events, and a snapshot that
     /// cannot be stored is no error. They are in the topic `<event store>.snapshots`, which keeps the last one of
@@ -977,7 +991,7 @@ impl<A: Aggregate> Aggregates<A> {
         // An aggregate without an encoding has no snapshots.
         let (state, omitted) = match snapshot_form::encode(&*self.codec, &*cached.state) {
             Ok(Some(encoded)) => encoded,
-            Ok(None) => return,
+            Ok(None) => return self.warn_of_missing_save(),
             Err(why) => {
                 let why = format!("its snapshot: {}", codec::reason(&*why, self.events.is_encrypted()));
                 let refused = ErrorKind::Unencodable { topic: self.events.name().to_owned(), why };
@@ -998,6 +1012,22 @@ impl<A: Aggregate> Aggregates<A> {
         snapshots.report("writing", &written);
         // Also after a failed write, so the next attempt comes only after `every` further events.
         cached.snapshot_version = cached.state.version;
+    }
+
+    /// Warns if [`Aggregate::save`], which has just returned `None` on this thread, is not implemented.
+    fn warn_of_missing_save(&self) {
+        let aggregate = type_name::<A>();
+        let warning = self.events.inner.topic.missing_save_warning();
+        if warning.is_due() && TYPE_WITHOUT_SAVE.take() == aggregate {
+            self.events.inner.store.failures().warn_once(
+                warning,
+                format_args!(
+                    "Aggregates::snapshots never writes a snapshot of {aggregate} in event store {:?}, because the \
+                     type does not implement Aggregate::save; use Aggregates::snapshots_with and a codec such as Json",
+                    self.events.name()
+                ),
+            );
+        }
     }
 }
 

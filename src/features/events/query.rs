@@ -137,6 +137,21 @@ impl Query {
         self.items.iter().any(|item| item.matches(event))
     }
 
+    /// Returns true if both queries match the same events, however their alternatives are ordered or split.
+    pub(super) fn is_equivalent(&self, other: &Query) -> bool {
+        let covers = |wide: &Query, narrow: &Query| narrow.items.iter().all(|item| wide.covers(item));
+        self == other || covers(self, other) && covers(other, self)
+    }
+
+    /// Returns true if the query matches every event that `item` matches.
+    fn covers(&self, item: &QueryItem) -> bool {
+        let wider = || self.items.iter().filter(|own| own.covers_streams_and_tags(item));
+        if item.kinds.is_empty() {
+            return wider().any(|own| own.kinds.is_empty());
+        }
+        item.kinds.iter().all(|kind| wider().any(|own| own.has_kind(kind)))
+    }
+
     pub(super) fn has_kinds(&self) -> bool {
         self.items.iter().any(|item| !item.kinds.is_empty())
     }
@@ -191,6 +206,12 @@ fn owned(texts: impl IntoIterator<Item = impl AsRef<str>>) -> Vec<String> {
 impl QueryItem {
     pub(super) fn names_streams(&self) -> bool {
         self.stream.as_ref().is_some_and(|stream| !stream.is_empty()) || !self.prefix.is_empty()
+    }
+
+    fn covers_streams_and_tags(&self, other: &QueryItem) -> bool {
+        (self.stream.is_none() || self.stream == other.stream)
+            && other.stream.as_ref().unwrap_or(&other.prefix).starts_with(&self.prefix)
+            && self.tags.iter().all(|tag| other.tags.contains(tag))
     }
 
     fn has_kind(&self, kind: &str) -> bool {

@@ -47,6 +47,10 @@ const SEARCHED_BYTES: usize = 1 << 20;
 /// As an iterator it waits for events. It ends when its [`Waker`] is used, even if more events are waiting, or when the
 /// store is closed. Asking for the next event marks the previous one as handled. Async code uses
 /// [`Subscription::into_async`].
+///
+/// A subscription that is kept after its handler has failed goes on with the next event, and skips the failed one. To
+/// get that event again, drop the subscription without a commit and subscribe anew, or handle the events with
+/// [`Subscription::next_transactional`].
 #[doc(alias = "catch-up subscription")]
 pub struct Subscription {
     events: Events,
@@ -88,6 +92,9 @@ impl Events {
     /// [`Subscription::commit`]. It never expires, and an event may take any time. If several subscriptions have
     /// the same name, one of them gets all events, and another one takes over when it is dropped. The name is that
     /// of a consumer group, which [`Store::group`](crate::Store::group) shows.
+    ///
+    /// Asking for the next event marks the previous one as handled, even if its handler has failed. So after a failure,
+    /// drop the subscription and subscribe anew.
     ///
     /// ```
     /// use std::time::Duration;

@@ -169,6 +169,8 @@ fn events_rows_and_records_are_stored_and_read_with_the_types_that_their_errors_
     events.append("s", 0, [Event::encode(&Old::Measured(2.0))]).unwrap();
     let stored = events.get(0).unwrap().unwrap();
     told(stored.decode::<New>(), "EventType::upgrade");
+    told(stored.decode::<New>(), "EventType::RENAMED");
+    told(stored.decode::<New>(), "#[serde(default)]");
     assert!(matches!(stored.decode().unwrap(), Upgraded::Weighed(2.0)));
 
     let texts: TypedView<String, String> = events
@@ -431,4 +433,19 @@ fn a_store_that_was_moved_or_has_lost_its_lock_is_written_again_after_the_advice
         append(&store, "d").unwrap();
         assert_eq!(letters(&store, 0).unwrap(), "abcd", "{advice}");
     }
+}
+
+#[test]
+fn a_second_open_in_one_process_is_told_to_clone_the_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let _store = Store::open(dir.path()).unwrap();
+    told(Store::open(dir.path()), "clone the Store");
+}
+
+#[test]
+fn a_setting_of_a_kafka_client_is_told_what_replaces_it() {
+    let set = |name| logstead::ProducerConfig::from_properties([(name, "1000")]);
+    told(set("bootstrap.servers"), "there is no broker");
+    told(set("message.timeout.ms"), "delivery.timeout.ms");
+    set("delivery.timeout.ms").unwrap();
 }

@@ -3,11 +3,16 @@
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
-use logstead::events::{Event, Events};
+use logstead::codec::{CodecError, Json};
+use logstead::events::{
+    Aggregate, Aggregates, Event, EventType, Events, Query, RecordedEvent, TypedAggregate, ViewConfig,
+};
 use logstead::testing::SimDisk;
 use logstead::{
-    Acks, AutoOffsetReset, CleanupPolicy, Consumer, ConsumerConfig, ManualClock, Record, Store, TopicConfig,
+    Acks, AutoOffsetReset, CleanupPolicy, Consumer, ConsumerConfig, ManualClock, Record, Store, StoreOptions,
+    TopicConfig,
 };
+use serde::{Deserialize, Serialize};
 
 use super::failures::install;
 use crate::common::{manual, ran_alone};
@@ -16,14 +21,25 @@ const NOW_MS: i64 = 1_800_000_000_000;
 const DAY: Duration = Duration::from_secs(86_400);
 
 struct Logged {
+    options: StoreOptions,
     store: Store,
     lines: Receiver<String>,
 }
 
 impl Logged {
     fn new() -> Logged {
-        let store = manual(&ManualClock::new(NOW_MS as u64)).disk(&SimDisk::new(1)).open("/data").unwrap();
-        Logged { store, lines: install(|_| ()) }
+        let options = manual(&ManualClock::new(NOW_MS as u64)).disk(&SimDisk::new(1));
+        let store = options.clone().open("/data").unwrap();
+        Logged { options, store, lines: install(|_| ()) }
+    }
+
+    fn restart(&mut self) {
+        self.store.clone().close().unwrap();
+        self.store = self.options.clone().open("/data").unwrap();
+    }
+
+    fn read_only(&self) -> Store {
+        self.options.clone().open_read_only("/data").unwrap()
     }
 
     /// Checks that one warning with each of these texts was logged since the last call, and nothing else.
@@ -146,4 +162,230 @@ fn a_record_that_is_appended_to_another_partition_than_it_names_is_logged() {
         }
     }
     logged.expect(&["in t-0, although the record names topic \"u\"", "names topic \"t\"", "names v-1"]);
+}
+
+#[derive(Serialize, Deserialize)]
+struct Counted {}
+
+impl EventType for Counted {}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+struct Typed(u8);
+
+impl TypedAggregate for Typed {
+    type Event = Counted;
+
+    fn apply(&mut self, _: &Counted) {
+        self.0 += 1;
+    }
+}
+
+#[derive(Clone, Default)]
+struct WithoutSave;
+
+impl Aggregate for WithoutSave {
+    type Event = Counted;
+
+    fn apply(&mut self, _: &Counted) {}
+
+    fn encode(_: &Counted) -> Event {
+        Event::new("Counted", "{}")
+    }
+
+    fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> {
+        Ok(Counted {})
+    }
+}
+
+/// Saves only some states. For the others, it calls the default `save` of another type.
+#[derive(Clone, Default)]
+struct Selective(u8);
+
+impl Aggregate for Selective {
+    type Event = Counted;
+
+    fn apply(&mut self, _: &Counted) {
+        self.0 += 1;
+    }
+
+    fn encode(_: &Counted) -> Event {
+        Event::new("Counted", "{}")
+    }
+
+    fn decode(_: &RecordedEvent) -> Result<Counted, CodecError> {
+        Ok(Counted {})
+    }
+
+    fn save(&self) -> Option<Vec<u8>> {
+        if self.0 == 3 { Some(vec![3]) } else { WithoutSave.save() }
+    }
+}
+
+fn execute_commands<A: Aggregate<Event = Counted>>(aggregates: &Aggregates<A>, stream: &str) {
+    for _ in 0..5 {
+        aggregates.execute(stream, |_| Ok::<_, logstead::Error>([Counted {}])).unwrap();
+    }
+}
+
+#[test]
+fn snapshots_that_can_never_be_written_are_logged() {
+    if ran_alone(snapshots_that_can_never_be_written_are_logged) {
+        return;
+    }
+    let logged = Logged::new();
+    let open = |name| Events::open(&logged.store, name).unwrap();
+    execute_commands(&open("e").aggregates::<Typed>(), "a");
+    execute_commands(&open("e").aggregates::<Typed>().snapshots_with("json", 2, Json).unwrap(), "b");
+    execute_commands(&open("e").aggregates::<Selective>().snapshots("some", 2).unwrap(), "c");
+    logged.expect(&[]);
+
+    for stream in ["d", "e"] {
+        execute_commands(&open("e").aggregates::<Typed>().snapshots("none", 2).unwrap(), stream);
+        execute_commands(&open("f").aggregates::<WithoutSave>().snapshots("none", 2).unwrap(), stream);
+    }
+    logged.expect(&["Typed in event store \"e\"", "use Aggregates::snapshots_with"]);
+}
+
+#[test]
+fn a_view_that_is_open_with_two_queries_is_logged() {
+    if ran_alone(a_view_that_is_open_with_two_queries_is_logged) {
+        return;
+    }
+    let logged = Logged::new();
+    let open_both = |store: &Store, name: &str, queries: [Query; 2]| {
+        queries.map(|query| Events::open(store, "e").unwrap().view(name, query, |_, _| Ok(())).unwrap())
+    };
+    let kind = |kind| Query::kinds([kind]);
+    for equivalent in [
+        [kind("a"), kind("a")],
+        [Query::matching(["a", "b"], ["x", "y"]), Query::matching(["b", "a"], ["y", "x"])],
+        [Query::kinds(["a", "b"]), kind("b").or(kind("a"))],
+        [Query::stream_prefix("s"), Query::stream("s1").or(Query::stream_prefix("s"))],
+    ] {
+        open_both(&logged.store, "v", equivalent);
+    }
+    let reader = logged.read_only();
+    open_both(&reader, "v", [kind("a"), kind("b")]);
+    reader.close().unwrap();
+    let events = Events::open(&logged.store, "e").unwrap();
+    let _open = [("v", 1, "a"), ("v", 2, "b"), ("w", 2, "c")].map(|(name, version, wanted)| {
+        let config = ViewConfig::<String, u8>::new(Json).version(version);
+        events.view_with(name, kind(wanted), config, |_, _| Ok(())).unwrap()
+    });
+    logged.expect(&[]);
+
+    for (name, different) in [
+        ("kinds", [kind("a"), Query::kinds(["a", "b"])]),
+        ("all", [Query::all(), kind("a")]),
+        ("tags", [Query::tags(["x"]), Query::tags(["x", "y"])]),
+        ("streams", [Query::stream("s"), Query::stream_prefix("s")]),
+        ("prefixes", [Query::stream_prefix("s"), Query::stream_prefix("s1")]),
+    ] {
+        open_both(&logged.store, name, different.clone());
+        open_both(&logged.store, name, different);
+        logged.expect(&[&format!("view {name:?} of event store \"e\" is already open with another query")]);
+    }
+}
+
+/// Returns a store whose topics `t` and `u` have one record each.
+fn with_records() -> Logged {
+    let logged = Logged::new();
+    for name in ["t", "u"] {
+        logged.store.create_topic(name, TopicConfig::keep_all()).unwrap();
+        logged.store.producer().unwrap().send_all([Record::to(name)]).unwrap();
+    }
+    logged
+}
+
+#[track_caller]
+fn polled(mut consumer: Consumer) -> Consumer {
+    assert_eq!(consumer.poll(Duration::ZERO).unwrap().len(), 1);
+    consumer
+}
+
+fn member(store: &Store, group: &str, topic: &str) -> Consumer {
+    store.group(group).consume([topic]).unwrap()
+}
+
+fn assigned(store: &Store, group: &str) -> Consumer {
+    let mut consumer = store.group(group).from_beginning().consumer().unwrap();
+    consumer.assign_all(["t"]).unwrap();
+    consumer
+}
+
+#[test]
+fn a_group_that_closes_without_any_commit_is_logged() {
+    if ran_alone(a_group_that_closes_without_any_commit_is_logged) {
+        return;
+    }
+    let mut logged = with_records();
+    // The second run finds the stored starts of the groups, which are no commits.
+    for _ in 0..2 {
+        for _ in 0..2 {
+            polled(member(&logged.store, "g", "t")).close().unwrap();
+            polled(assigned(&logged.store, "h")).close().unwrap();
+        }
+        logged.expect(&["group \"g\" has read records and closes without a committed offset", "group \"h\""]);
+        logged.restart();
+    }
+}
+
+#[test]
+fn a_group_that_commits_in_any_way_is_not_logged() {
+    if ran_alone(a_group_that_commits_in_any_way_is_not_logged) {
+        return;
+    }
+    let mut logged = with_records();
+    polled(member(&logged.store, "earlier", "u")).commit().unwrap();
+    logged.restart();
+    let store = &logged.store;
+    polled(member(store, "earlier", "t")).close().unwrap();
+
+    let mut other = polled(member(store, "two", "u"));
+    polled(member(store, "two", "t")).close().unwrap();
+    other.commit_async().unwrap();
+    other.close().unwrap();
+
+    let config = ConsumerConfig::default().enable_auto_commit(true);
+    let mut automatic = store.group("automatic").from_beginning().consumer_with(config).unwrap();
+    automatic.subscribe(["t"]).unwrap();
+    polled(automatic).close().unwrap();
+
+    let consumer = polled(assigned(store, "transactional"));
+    let producer = store.producer().unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.commit_offsets_of(&consumer.group_metadata().unwrap(), [("t", 0, 1)]).unwrap();
+    consumer.close().unwrap();
+    transaction.commit().unwrap();
+    logged.expect(&[]);
+}
+
+#[test]
+fn a_group_that_has_a_reason_not_to_commit_is_not_logged() {
+    if ran_alone(a_group_that_has_a_reason_not_to_commit_is_not_logged) {
+        return;
+    }
+    let logged = with_records();
+    let store = &logged.store;
+    store.create_topic("empty", TopicConfig::keep_all()).unwrap();
+    let mut idle = member(store, "idle", "empty");
+    idle.poll(Duration::ZERO).unwrap();
+    idle.close().unwrap();
+
+    let mut seeking = member(store, "seeking", "t");
+    seeking.seek("t", 0, 0).unwrap();
+    polled(seeking).close().unwrap();
+
+    drop(polled(member(store, "dropped", "t")));
+    store.group("failing").catch_up(["t"], |_| Err("refused".into())).unwrap_err();
+
+    let events = Events::open(store, "e").unwrap();
+    events.append("s", 0, [Event::new("k", "v")]).unwrap();
+    events.subscribe("driven", Query::all()).unwrap().next().unwrap().unwrap();
+    polled(member(store, "driven", "t")).close().unwrap();
+
+    let reader = logged.read_only();
+    polled(assigned(&reader, "reader")).close().unwrap();
+    reader.close().unwrap();
+    logged.expect(&[]);
 }

@@ -88,7 +88,11 @@ struct ViewInner {
 }
 
 /// The view version of the open handles of a topic. The topic itself records no version until they store something.
-struct OpenVersion(u32);
+struct OpenVersion {
+    number: u32,
+    /// The query of the first handle.
+    query: Query,
+}
 
 impl Attachment for OpenVersion {}
 
@@ -228,8 +232,11 @@ impl Events {
         let turn = opening.take();
         let mut topic = self.view_topic(name)?;
         // The version that the open handles of this topic use. If there are none, it becomes this handle's version.
-        let open_version =
-            |topic: &Topic| store.attached(topic.identity(), || Ok(OpenVersion(settings.version)));
+        let open_version = |topic: &Topic| {
+            store.attached(topic.identity(), || {
+                Ok(OpenVersion { number: settings.version, query: query.clone() })
+            })
+        };
         if is_read_only {
             // Called only for its error if the writer has stored another version.
             stored_position(&topic.partition(0)?, settings.version)?;
@@ -237,15 +244,27 @@ impl Events {
             let can_continue = Position::can_continue(&topic.partition(0)?, settings.version, self)?;
             // Rebuild the view if its stored rows cannot be continued, or if other handles are open with another
             // version. Such handles may have stored nothing yet, so `can_continue` does not see them.
-            if !can_continue || open_version(&topic)?.0 != settings.version {
+            if !can_continue || open_version(&topic)?.number != settings.version {
                 store.delete_topic(topic.name())?;
                 topic = self.view_topic(name)?;
             }
         }
         let partition = topic.partition(0)?;
         // The handle keeps this alive, so that a later open can see which version is in use.
-        let _version = open_version(&topic)?;
+        let version = open_version(&topic)?;
         drop(turn);
+        // A read-only store applies no events, so its queries have no effect.
+        let warning = topic.other_query_warning();
+        if warning.is_due() && !is_read_only && !version.query.is_equivalent(&query) {
+            store.failures().warn_once(
+                warning,
+                format_args!(
+                    "view {name:?} of event store {:?} is already open with another query, so both handles write the \
+                     same rows and skip each other's events; give each view its own name",
+                    self.name()
+                ),
+            );
+        }
         let rows = Rows::new(&partition);
         let selector = Selector::new(self, query);
         let projector = Projector {
@@ -266,7 +285,8 @@ impl Events {
         let events = self.clone();
         let progressed = Condvar::new();
         let replica = SharedReplica::of(self, &topic, &settings.storage)?;
-        let inner = ViewInner { events, topic, partition, state, progressed, settings, replica, _version };
+        let inner =
+            ViewInner { events, topic, partition, state, progressed, settings, replica, _version: version };
         Ok(View { inner: Arc::new(inner) })
     }
 
