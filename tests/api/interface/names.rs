@@ -191,9 +191,10 @@ fn each_setting_of_a_topic_can_be_read() {
 /// The text of all files with settings.
 fn settings() -> Vec<String> {
     let src = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut paths = ["config", "pool/config.rs", "stream/app/config.rs", "store/options.rs"]
-        .map(|path| src.join(path))
-        .to_vec();
+    let mut paths =
+        ["base/config", "features/pool/config.rs", "features/stream/app/config.rs", "store/options.rs"]
+            .map(|path| src.join(path))
+            .to_vec();
     let mut texts = Vec::new();
     while let Some(path) = paths.pop() {
         if path.is_dir() {
