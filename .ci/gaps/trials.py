@@ -28,6 +28,8 @@ HANG_MARGIN_SECONDS = 15
 MEMORY_BYTES = 8 << 30
 # How often a test may fail without a fault that explains it, before it counts as noticing nothing.
 UNEXPLAINED_MAX = 2
+# This test limits the size of files, which kills a process that logs the faults that it reaches.
+SKIPPED = "host::under_each_condition"
 
 
 @dataclasses.dataclass(frozen=True)
@@ -60,7 +62,7 @@ def in_parallel(function, items):
 
 def list_tests(programs):
     for program, path in programs.items():
-        for line in subprocess.check_output([path, "--list"], text=True).splitlines():
+        for line in subprocess.check_output([path, "--list", "--skip", SKIPPED], text=True).splitlines():
             if line.endswith(": test"):
                 yield Test(program, path, line.removesuffix(": test"))
 

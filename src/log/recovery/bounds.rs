@@ -1,6 +1,8 @@
 //! Reads the small files that say where the log of a partition starts and how far it is proven. Recovery, `verify`,
 //! repairs, statistics and read-only stores all get their answers here.
 //!
+//! An offset is *proven* if these files show that it was synced. `log/recovery/mod.rs` says why each of them is needed.
+//!
 //! Invariants:
 //! - Nothing is changed, and no segment is scanned.
 //! - A file with a checksum is preferred to one of Kafka's files, and the file that differs is named.
