@@ -313,6 +313,7 @@ impl Archiver {
 
     /// Archives the current state of the store as a full [round](crate::archive::Round), and deletes all earlier
     /// rounds. Then the archive has nothing that was erased, compacted or deleted in the store before the call.
+    /// A bucket with versioning keeps the deleted objects as old versions, until these expire or you delete them.
     ///
     /// ```
     /// # use logstead::archive::{Archive, ArchiveConfig, Directory};
