@@ -193,7 +193,7 @@ pub fn given<A: Aggregate>(events: impl IntoIterator<Item = A::Event>) -> A {
 /// It caches the states that were used last, so that only new events have to be read. Clones share them. A large state
 /// is expensive to clone. So for a stream with 256 events or more it keeps two copies of the state, and applies each
 /// event to both. A command still clones the state if the program holds on to earlier results, or if the aggregate has
-/// its own `decode`.
+/// its own `decode`. Commands with request ids also clone it now and then, to answer repeated requests.
 #[doc(alias = "aggregate", alias = "repository")]
 pub struct Aggregates<A> {
     pub(super) events: Events,
