@@ -10,7 +10,7 @@ use logstead::{
     IsolationLevel, ManualClock, Record, Result, SimDisk, Store, TopicConfig, Transaction,
 };
 
-use crate::common::{Caller, manual};
+use crate::common::{Caller, after_power_cut, manual};
 use crate::tasks::Task;
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -727,4 +727,23 @@ fn a_group_for_which_a_topic_keeps_records_begins_at_the_first_one_unless_it_is_
             assert_eq!(consumer.poll(Duration::ZERO).unwrap().len(), expected, "{group}");
         }
     }
+}
+
+#[test]
+fn a_read_only_store_makes_the_records_below_its_saved_positions_durable() -> Result<()> {
+    let Bench { disk, clock, store } = Bench::new(1);
+    store.create_topic("cached", TopicConfig::keep_all().durability(Durability::PageCache))?;
+    fill(&store, "cached", 0, 3);
+    let durable_end = || {
+        let restarted = manual(&clock).disk(&after_power_cut(&disk)).open("/s")?;
+        restarted.topic("cached")?.partition(0)?.try_high_watermark()
+    };
+    let reader = manual(&clock).disk(&disk).open_read_only("/s")?;
+    let mut consumer = reader.consumer_with(earliest())?;
+    consumer.assign_all(["cached"])?;
+    assert_eq!(poll(&mut consumer).len(), 3);
+    assert_eq!(durable_end()?, 0);
+    consumer.save_positions("/positions")?;
+    assert_eq!(durable_end()?, 3);
+    Ok(())
 }

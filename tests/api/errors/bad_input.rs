@@ -841,6 +841,7 @@ fn a_read_only_store_changes_not_a_byte_and_refuses_to_write() {
         let words = ["data", "read-only", "Store::open"];
         let words = if killed { &words[1..] } else { &words[..] };
         refused(partition.append([Record::to(&topic).value("v")], None, Acks::All), read_only, words);
+        refused(partition.writer(ProducerConfig::default()), read_only, words);
         refused(store.create_topic("x", TopicConfig::default()), read_only, words);
         refused(store.producer(), read_only, words);
         refused(store.recover("t", 0), read_only, words);

@@ -2,9 +2,13 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use logstead::testing::SimDisk;
-use logstead::{Acks, CleanupPolicy, ErrorKind, ManualClock, Record, Result, Store, TopicConfig};
+use logstead::{
+    Acks, CleanupPolicy, ConsumerConfig, ErrorKind, IsolationLevel, ManualClock, Record, Result, Store,
+    TopicConfig,
+};
 
 use crate::common::manual;
 
@@ -255,5 +259,51 @@ fn a_reader_gives_up_its_checkpoint_if_the_writer_deletes_records_without_a_paus
     assert!(matches!(refused.unwrap_err().kind(), ErrorKind::TransactionsInCopy { .. }));
     reader.checkpoint(COPY)?;
     assert_eq!(options.verify(COPY)?.damaged, []);
+    Ok(())
+}
+
+#[test]
+fn a_poll_beside_a_commit_gets_all_or_none_of_a_transaction_that_begins_at_offset_0() -> Result<()> {
+    for stop in 0.. {
+        let disk = SimDisk::new(1);
+        let clock = ManualClock::new(0);
+        let options = manual(&clock).disk(&disk);
+        let store = options.clone().open(DIR)?;
+        store.create_topic("t", TopicConfig::keep_all().partitions(2))?;
+        let transaction = store.producer()?.begin()?;
+        for partition in 0..2 {
+            transaction.send(Record::to("t").partition(partition).value("v"))?.wait()?;
+        }
+        let reader = options.open_read_only(DIR)?;
+        let config = ConsumerConfig::default().isolation_level(IsolationLevel::ReadCommitted);
+        let mut consumer = reader.consumer_with(config)?;
+        consumer.assign_all(["t"])?;
+        consumer.seek_to_beginning()?;
+        assert!(consumer.poll(Duration::ZERO)?.is_empty());
+        clock.advance(Duration::from_secs(1));
+        // The observer is dropped with the disk locked, so it must not have the last handle.
+        let open = Arc::new(Mutex::new(Some(transaction)));
+        let (to_commit, writer) = (Arc::clone(&open), store.clone());
+        let commit = move || {
+            let transaction = to_commit.lock().unwrap().take().unwrap();
+            transaction.commit().unwrap();
+            // Another process sees the markers only after their sync.
+            writer.sync().unwrap();
+        };
+        let operations = AtomicU64::new(0);
+        disk.observe(move |_| {
+            if operations.fetch_add(1, Ordering::SeqCst) == stop {
+                // The observed thread may hold locks.
+                std::thread::scope(|scope| drop(scope.spawn(&commit)));
+            }
+        });
+        let polled = consumer.poll(Duration::ZERO);
+        disk.observe(|_| ());
+        assert_ne!(polled?.len(), 1, "operation {stop}");
+        if open.lock().unwrap().is_some() {
+            assert!(stop > 0, "the poll does not use the disk");
+            break;
+        }
+    }
     Ok(())
 }

@@ -86,3 +86,21 @@ fn opening_a_topic_applies_flush_ms_only_if_it_is_set_also_in_a_copy_of_the_prop
         assert_eq!(durable(&disk), synced);
     }
 }
+
+#[test]
+fn a_commit_causes_no_sync_of_the_plain_records_after_it() {
+    let (clock, disk) = (ManualClock::new(0), SimDisk::new(1));
+    let store = manual(&clock).disk(&disk).open("/data").unwrap();
+    store.create_topic("t", config().flush_ms(1_000)).unwrap();
+    // No timed sync at all is due in the first `flush.ms` of the clock.
+    clock.advance(Duration::from_secs(2));
+    let transaction = store.producer().unwrap().begin().unwrap();
+    for partition in 0..2 {
+        transaction.send(Record::to("t").partition(partition).value("v")).unwrap();
+    }
+    transaction.commit().unwrap();
+    send(&store);
+    clock.advance(Duration::from_millis(100));
+    store.maintain().unwrap();
+    assert_eq!(durable(&disk), 2, "only the record of the transaction and its marker");
+}

@@ -1030,3 +1030,19 @@ fn explain_retention_prints_a_table_and_agrees_with_what_is_deleted() {
     let going = fates(&bench.store).iter().filter(|fate| fate.goes()).count() as u64;
     assert_eq!(bench.store.run_retention_now().unwrap().segments, going);
 }
+
+#[test]
+fn delete_records_closes_a_large_active_segment_only_if_segment_bytes_is_not_set() {
+    let bases_after_deletion = |config| {
+        let bench = Bench::new();
+        bench.store.create_topic("t", config).unwrap();
+        let value = vec![7; 600_000];
+        for _ in 0..2 {
+            bench.partition().append([Record::to("t").value(&value)], None, Acks::All).unwrap();
+        }
+        bench.store.delete_records("t", 0, 1).unwrap();
+        bench.bases()
+    };
+    assert_eq!(bases_after_deletion(TopicConfig::keep_all()), [0, 2]);
+    assert_eq!(bases_after_deletion(TopicConfig::keep_all().segment_bytes(64 << 20)), [0]);
+}

@@ -4,8 +4,8 @@ use std::future::poll_fn;
 use std::pin::Pin;
 
 use futures_core::Stream;
-use logstead::events::{Event, Expected, Query};
-use logstead::{Error, ErrorKind, FaultKind, FaultOp, SimDisk};
+use logstead::events::{Event, Events, Expected, Query};
+use logstead::{Durability, Error, ErrorKind, FaultKind, FaultOp, SimDisk, TopicConfig};
 
 use super::room::{Room, book, open_manual, open_threaded};
 use crate::tasks::{Task, block_on, poll_and_drop, run_all};
@@ -151,4 +151,20 @@ fn a_waiting_transactional_subscription_is_woken_by_its_events() {
     events.append("a", 1, vec![Event::new("happened", ""); 2]).unwrap();
     assert_eq!(batch.finish().unwrap(), 2);
     assert_eq!(events.subscription_position("saga").unwrap(), Some(2));
+}
+
+#[test]
+fn an_awaited_append_to_a_page_cache_topic_causes_no_sync() {
+    let disk = SimDisk::new(1);
+    let (store, _) = open_manual(&disk);
+    // Without `flush.ms` the maintenance would not look at this topic.
+    let config = TopicConfig::default().durability(Durability::PageCache).flush_ms(1_000);
+    let events = Events::open_with(&store, "cached", config).unwrap();
+    events.append("a", 0, happened()).unwrap();
+    store.maintain().unwrap();
+    let before = disk.counts().syncs;
+    let appended = poll_and_drop(events.append_async("a", 1, happened()));
+    assert_eq!(appended.unwrap().unwrap(), 1..2);
+    store.maintain().unwrap();
+    assert_eq!(disk.counts().syncs, before);
 }

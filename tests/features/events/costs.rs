@@ -453,6 +453,21 @@ fn commands_do_not_copy_a_large_state_and_do_not_change_one_that_is_in_use() {
 }
 
 #[test]
+fn commands_with_request_ids_do_not_each_copy_a_large_state() -> Result<()> {
+    let (_store, events) = open(&SimDisk::new(1))?;
+    events.append("a", 0, (0..300).map(|n| Event::encode(&Booked(n))))?;
+    let accounts = events.aggregates::<Account>();
+    COPIED.set(0);
+    for n in 0..20 {
+        let request = format!("r{n}");
+        accounts.command("a").once(&request).execute(|_| Ok::<_, Error>([Booked(n)]))?;
+    }
+    let copies = COPIED.get() / 300;
+    assert!(copies <= 4, "{copies} copies");
+    Ok(())
+}
+
+#[test]
 fn a_subscription_to_one_stream_catches_up_through_the_index() {
     for name in [None, Some("named")] {
         assert_flat(5_000, |times| {

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
-use logstead::testing::FaultOp;
+use logstead::testing::{FaultKind, FaultOp};
 use logstead::{Acks, CleanupPolicy, TopicConfig, header};
 
 use super::Sweep;
 use super::site::{Site, record, small};
 use super::writing::{journaled, send_to_both};
+use crate::common::after_power_cut;
 
 #[test]
 fn compacting() {
@@ -92,4 +93,26 @@ fn deleting_a_topic_and_creating_it_again() {
         }
         site.store().open_topic("t", small().partitions(2)).map(drop)
     });
+}
+
+/// Without that mark, records that the first segment loses later would count as compacted away.
+#[test]
+fn an_erasure_in_a_later_segment_succeeds_only_after_it_has_marked_the_first_as_without_gaps() {
+    const MARK: &str = "/s/t-0/seg-00000000000000000000.sum";
+    let disk = Site::with(small(), &["a", "b", "c-secret", "d"]).closed();
+    assert!(disk.read_file(MARK).is_err());
+    for nth in 1.. {
+        let mut site = Site::on(disk.kill());
+        site.open().unwrap();
+        let before = site.disk.counts().creates;
+        site.disk.fail_nth(FaultOp::Create, nth, FaultKind::Io, false);
+        let erased = site.store().erase_records("t", |record| record.key() == Some(b"c"));
+        site.disk.clear_faults();
+        let is_marked = after_power_cut(&site.disk).read_file(MARK).is_ok();
+        assert!(erased.is_err() || is_marked, "creation {nth}");
+        if site.disk.counts().creates - before + 1 < nth {
+            erased.unwrap();
+            break;
+        }
+    }
 }

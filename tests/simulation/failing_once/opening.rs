@@ -244,3 +244,13 @@ fn opening_a_checkpoint_that_shares_its_files() {
 fn reading_beside_a_writer_that_was_killed() {
     Sweep::on(Site::with(small(), &["a", "abort b", "commit c", "d"]).killed()).run_closed(read);
 }
+
+#[test]
+fn opening_with_an_index_that_a_broker_has_not_renamed_yet() {
+    const INDEX: &str = "/s/t-0/00000000000000000000.index";
+    let disk = Site::with(small(), &["a", "b", "c"]).closed();
+    let content = disk.read_file(INDEX).unwrap();
+    disk.write_file(format!("{INDEX}.swap"), content).unwrap();
+    disk.delete_file(INDEX).unwrap();
+    Sweep::on(disk.kill()).only(FaultOp::SyncDir).run_closed(open);
+}

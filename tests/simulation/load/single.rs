@@ -12,7 +12,7 @@ use logstead::events::{Aggregate, Event, Events, Expected, Query, RecordedEvent}
 use logstead::testing::{FaultOp, SimDisk};
 use logstead::{
     Acks, CleanupPolicy, Clock, Compression, Durability, Error, ErrorKind, GroupPositions, Maintenance,
-    Partition, ProducerConfig, Record, Store, TopicConfig,
+    ManualClock, Partition, ProducerConfig, Record, Store, TopicConfig,
 };
 
 use super::{LONG, Outcome};
@@ -421,4 +421,36 @@ fn send_async_leaves_the_compactions_near_the_size_limit_to_the_threads_of_the_s
         block_on(sent.unwrap()).unwrap();
     }
     assert_eq!(renames.load(SeqCst), 0);
+}
+
+#[test]
+fn maintenance_beside_an_abort_writes_no_second_marker() {
+    let (disk, clock) = (SimDisk::new(1), ManualClock::new(0));
+    let store = without_threads(&disk).clock(clock.clone()).open("/s").unwrap();
+    let topic = store.create_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
+    let begin = |partition| {
+        let producer = store.producer_with(ProducerConfig::default().transaction_timeout_ms(100)).unwrap();
+        let transaction = producer.begin().unwrap();
+        transaction.send(Record::to("t").partition(partition).value("v")).unwrap().wait().unwrap();
+        transaction
+    };
+    let aborted = begin(0);
+    // Its timeout makes the maintenance look at all transactions.
+    let _forgotten = begin(1);
+    store.sync().unwrap();
+    store.maintain().unwrap();
+    let gate = Gate::before_writes(&disk);
+    // The state of the transaction is written before its marker.
+    gate.arm_for(2);
+    let aborting = Caller::start(move || aborted.abort());
+    gate.wait_for_thread();
+    clock.advance(Duration::from_millis(100));
+    let same_store = store.clone();
+    let maintaining = Caller::start(move || same_store.maintain());
+    gate.open();
+    aborting.finish().unwrap();
+    maintaining.finish().unwrap();
+    let ends =
+        Vec::from_iter(topic.iter_partitions().map(|partition| partition.try_log_end_offset().unwrap()));
+    assert_eq!(ends, [2, 2]);
 }
