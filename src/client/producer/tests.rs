@@ -135,3 +135,26 @@ fn a_durable_send_takes_at_most_12_locks() {
     let taken = crate::base::sync::locks_taken_by(send);
     assert!(taken.len() <= 12, "{} locks: {taken:#?}", taken.len());
 }
+
+#[test]
+fn a_drain_with_nothing_due_adds_no_partition_to_the_next_transaction() {
+    let (store, topic, _) = narrow();
+    let producer = store.producer().unwrap();
+    let first = producer.begin().unwrap();
+    drop(first.send(Record::to(&topic).value("v")).unwrap());
+    first.commit().unwrap();
+    // A session is reused only after two syncs: that of its markers, and that of `CompleteCommit`.
+    let session = (0..3).find_map(|_| {
+        store.sync().unwrap();
+        producer.take_session().unwrap()
+    });
+    let session = session.expect("the session is ready");
+    let queues = session.producer().0.shared.all_queues();
+    assert_eq!(queues.len(), 1);
+    producer.keep_session(session);
+    let _second = producer.begin().unwrap();
+    // The linger timer may have picked the queue before the commit emptied it.
+    queues[0].drain_due(Duration::ZERO);
+    // A transaction is listed as soon as it has a partition.
+    assert_eq!(store.transactions().unwrap(), []);
+}

@@ -904,6 +904,30 @@ fn flipped_bits_that_the_checksum_does_not_cover_are_detected_in_a_compacted_seg
     }
 }
 
+#[test]
+fn a_segment_with_an_offset_of_the_next_one_is_not_compacted_even_without_its_digest() {
+    let bench = Bench::new(Arc::new(SimDisk::new(1)), None);
+    let (log, _) = bench.open(&compacted());
+    puts(&log, &["0", "1", "0", "2"]);
+    clean(&log);
+    let next_base = log.log_end();
+    let last_size = headers(&bench, &log).last().unwrap().size();
+    drop(log);
+    // The checksum of a batch does not cover its base offset, but the digest does.
+    let digest = bench.names().into_iter().find(|name| name.ends_with(".sum")).unwrap();
+    bench.storage.remove_file(&bench.path(&digest)).unwrap();
+    let last_position = bench.read(&log_name(0)).unwrap().len() - last_size;
+    bench.damage(&log_name(0), last_position, &next_base.to_be_bytes());
+    let damaged = bench.read(&log_name(0));
+    let hints = OpenHints { clean: true, cleaned_to: Some(next_base), ..HINTS };
+    let (log, _) = bench.open_with(&compacted(), hints);
+    puts(&log, &["1"]);
+    log.roll_active().unwrap();
+    let error = try_compact(&log, 1 << 20).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::Corrupt { .. }), "{error}");
+    assert_eq!(bench.read(&log_name(0)), damaged);
+}
+
 // ───────── G: exchanges that a broker left half done
 
 /// The files of a partition before and after a compaction.
@@ -1111,6 +1135,32 @@ fn a_running_pass_is_waited_for_if_the_options_say_so() {
             assert!(waits.join().unwrap().is_some());
         });
     });
+}
+
+#[test]
+fn a_pass_that_has_waited_keeps_all_records_if_the_policy_has_become_delete() {
+    let bench = Bench::new(Arc::new(SimDisk::new(1)), None);
+    let config = compacted().durability(Durability::Disk);
+    let (log, _) = bench.open(&config);
+    puts(&log, &["0", "1", "0"]);
+    log.roll_active().unwrap();
+    // A pass commits this record after its first look at the policy, which shows that it has come so far.
+    puts(&log, &["2"]);
+    let pass = || log.compactor().compact(&CompactOptions { wait: true, ..options(&|| false) });
+    std::thread::scope(|scope| {
+        let running = log.compaction.block();
+        let waits = scope.spawn(pass);
+        // `wait_committed` would commit the record itself.
+        let deadline = std::time::Instant::now() + Duration::from_secs(100);
+        while log.high_watermark() < 4 {
+            assert!(std::time::Instant::now() < deadline, "the pass has not begun");
+            std::thread::yield_now();
+        }
+        log.set_config(&Arc::new(config.cleanup_policy(CleanupPolicy::DELETE)));
+        drop(running);
+        assert_eq!(waits.join().unwrap().unwrap(), None);
+    });
+    assert_eq!(only_keys(&log), ["0", "1", "0", "2"]);
 }
 
 #[test]

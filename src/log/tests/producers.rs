@@ -337,6 +337,34 @@ fn an_open_transaction_stays_known_after_its_segments_are_deleted() {
 }
 
 #[test]
+fn a_durable_snapshot_survives_a_crash_while_it_is_written_again() {
+    let (disk, bench) = on_sim(1);
+    let (log, _) = bench.open(&page_cache());
+    let named = log.env.producers.names.claim(&disk, &bench.root, "p").unwrap();
+    put_some(&log, sent(named.id, 0), 2).unwrap();
+    log.roll_active().unwrap();
+    log.sync_all().unwrap();
+    // An earlier attempt to delete leaves such a snapshot, and the old segment may count as deleted since.
+    log.producers.keep(2).unwrap();
+    let name = format!("{:020}.snapshot", 2);
+    let durable = bench.read(&name).unwrap();
+    disk.record_states(true);
+    truncate_front(&log, 2);
+    let points = disk.crash_points();
+    assert!(!points.is_empty());
+    for point in points {
+        for state in point.states(8, 1) {
+            let (root, clock) = (bench.root.clone(), bench.clock.clone());
+            let bench = Bench { storage: Arc::new(state), root, clock, _home: None };
+            assert_eq!(bench.read(&name).as_ref(), Some(&durable), "operation {}", point.op());
+            let hints = OpenHints { log_start: Some(2), is_created_here: true, ..OpenHints::default() };
+            let (log, _) = bench.open_with(&page_cache(), hints);
+            assert_eq!(known(&log), [(named.id, 1, 1)], "operation {}", point.op());
+        }
+    }
+}
+
+#[test]
 fn producers_without_records_are_read_from_the_newest_proven_snapshot() {
     let (disk, bench) = on_sim(1);
     let (log, _) = bench.open(&page_cache());

@@ -688,3 +688,16 @@ fn a_waker_called_by_a_commit_may_commit_for_the_same_group() {
     });
     is_done.recv_timeout(Duration::from_secs(100)).expect("somebody is told while the group is locked");
 }
+
+#[test]
+fn a_commit_does_not_count_as_before_its_own_millisecond() {
+    const NOW_MS: i64 = 1_700_000_000_000;
+    let clock = crate::ManualClock::new(NOW_MS.cast_unsigned());
+    let options = crate::Store::options().maintenance(crate::Maintenance::Manual).clock(clock);
+    let store = options.disk(&crate::disk::SimDisk::new(1)).open("/s").unwrap();
+    store.create_topic("t", crate::TopicConfig::default()).unwrap();
+    let group = store.group("g");
+    group.commit_offsets([("t", 0, 0)]).unwrap();
+    assert!(!group.has_committed_before(NOW_MS, &[("t", 0)]).unwrap());
+    assert!(group.has_committed_before(NOW_MS + 1, &[("t", 0)]).unwrap());
+}
