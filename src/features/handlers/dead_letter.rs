@@ -290,10 +290,24 @@ fn truncate(message: &str) -> String {
     message.chars().take(MESSAGE_CHARS_MAX).collect()
 }
 
-/// Removes the layer from the paths of this crate's errors and handlers. Programs compare the names in letters of all
-/// versions.
+/// Returns the name that a type has in letters. Programs compare the letters of all versions, so the paths of this
+/// crate's types do not follow its private modules.
 fn stored_name(type_name: &str) -> String {
-    type_name.replace("logstead::base::", "logstead::").replace("logstead::features::", "logstead::")
+    const STORED_PATHS: [(&str, &str); 8] = [
+        ("logstead::base::", "logstead::"),
+        ("logstead::disk::", "logstead::storage::"),
+        ("logstead::format::", "logstead::"),
+        ("logstead::log::read::", "logstead::log::"),
+        ("logstead::client::", "logstead::"),
+        ("logstead::features::handlers::", "logstead::workers::"),
+        ("logstead::features::", "logstead::"),
+        ("logstead::ops::", "logstead::"),
+    ];
+    let mut name = type_name.to_owned();
+    for (path, stored) in STORED_PATHS {
+        name = name.replace(path, stored);
+    }
+    name
 }
 
 /// Formats the error and its causes, one per line, as Java prints them.

@@ -1,11 +1,14 @@
 //! The names of the crate's own types in dead letters. Programs compare them, so they stay when a private module moves.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
+use std::sync::mpsc::SendError;
 
+use logstead::archive::Archive;
 use logstead::codec::Plain;
 use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::typed::TypedTopic;
-use logstead::{Error, ErrorKind, RecordRef};
+use logstead::{Error, ErrorKind, Header, Producer, RecordRef, SharedRecord, SimDisk};
 
 use super::{PATIENCE, World};
 
@@ -41,6 +44,22 @@ fn the_errors_of_the_crate_keep_their_names() {
     assert!(shared.ends_with("::Arc<logstead::error::Error>"), "{shared}");
     let trace = header_of_letter("exception.stacktrace", |_| Err(closed().into()));
     assert_eq!(trace, format!("logstead::error::Error: {}", closed()));
+}
+
+#[test]
+fn the_types_of_each_layer_keep_their_names_inside_an_error() {
+    type Unsent = (SimDisk, Header<'static>, SharedRecord, Producer, HandlerError, Archive);
+    let name = header_of_letter("exception.class.name", |_| Err(SendError(PhantomData::<Unsent>).into()));
+    for path in [
+        "logstead::storage::sim::SimDisk",
+        "logstead::record::Header",
+        "logstead::log::records::SharedRecord",
+        "logstead::producer::Producer",
+        "logstead::workers::handler_error::HandlerError",
+        "logstead::archive::reader::Archive",
+    ] {
+        assert!(name.contains(path), "{name} lacks {path}");
+    }
 }
 
 #[test]
