@@ -71,6 +71,7 @@ pub(super) struct Membership {
     auto_commit_from: Option<Duration>,
     /// Records were returned since the last automatic commit.
     has_returned: bool,
+    has_ever_returned: bool,
 }
 
 impl Membership {
@@ -106,6 +107,7 @@ impl Membership {
             topics_seen: topics.version(),
             auto_commit_from: None,
             has_returned: false,
+            has_ever_returned: false,
         })))
     }
 
@@ -448,7 +450,9 @@ impl Consumer {
         }
         self.unsubscribe()?;
         // A drop does not warn, because that is also how a program gives up after an error.
-        if let Some(member) = &self.member {
+        if let Some(member) = &self.member
+            && member.has_ever_returned
+        {
             member.groups.warn_of_missing_commit(&member.cell);
         }
         Ok(())
@@ -726,7 +730,7 @@ impl Consumer {
             && !records.is_empty()
         {
             member.has_returned |= self.config.enable_auto_commit;
-            member.cell.has_read.store(true, Ordering::Relaxed);
+            member.has_ever_returned = true;
         }
     }
 

@@ -100,8 +100,6 @@ pub(crate) struct GroupCell {
     /// The warning that the group has read records and has no commit. Any sign that the program keeps track of its
     /// position dismisses it, so closing a consumer need not read the offsets.
     pub(crate) commit_warning: WarnOnce,
-    /// A consumer of the group has returned records.
-    pub(crate) has_read: AtomicBool,
 }
 
 /// Which other members a consumer accepts when it joins.
@@ -215,7 +213,6 @@ impl Groups {
             keeps_offsets: AtomicBool::new(false),
             skip_warning: WarnOnce::default(),
             commit_warning: WarnOnce::default(),
-            has_read: AtomicBool::new(false),
         };
         // Restore the group from `__consumer_offsets`. The result has the epoch in the last record about the group's
         // members, and whether that record lists any.
@@ -422,11 +419,10 @@ impl Groups {
         }
     }
 
-    /// Warns if a consumer that closes leaves the group empty, with records read and no offset committed. A remaining
+    /// Warns if a consumer that has read records leaves the group empty, with no offset committed. A remaining
     /// member may still commit, and a read-only store is not told of the writer's commits.
     pub(crate) fn warn_of_missing_commit(&self, cell: &GroupCell) {
-        let lacks_commit = cell.commit_warning.is_due() && cell.has_read.load(Ordering::Relaxed);
-        if lacks_commit && !self.env.is_read_only() && cell.state.lock().is_empty() {
+        if cell.commit_warning.is_due() && !self.env.is_read_only() && cell.state.lock().is_empty() {
             self.env.failures.warn_once(
                 &cell.commit_warning,
                 format_args!(

@@ -346,6 +346,10 @@ fn a_group_that_commits_in_any_way_is_not_logged() {
     other.commit_async().unwrap();
     other.close().unwrap();
 
+    let mut other = polled(assigned(store, "by-hand"));
+    assigned(store, "by-hand").close().unwrap();
+    other.commit().unwrap();
+
     let config = ConsumerConfig::default().enable_auto_commit(true);
     let mut automatic = store.group("automatic").from_beginning().consumer_with(config).unwrap();
     automatic.subscribe(["t"]).unwrap();
