@@ -1,6 +1,9 @@
 //! Reads all records at some positions from both ends, without an index.
 //!
 //! Both ends may have read the same record ahead. It is returned only while its position is in `remaining`.
+//!
+//! `Partition::range` is a similar reader. It checks the version of the log for each record, which slows a replay, and
+//! it continues after damage, where events must stop.
 
 use std::ops::Range;
 
