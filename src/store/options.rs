@@ -538,6 +538,7 @@ impl StoreOptions {
     ///
     /// # Errors
     /// Returns the errors of [`Store::open`], and [`ErrorKind::InvalidConfig`] if a setting is invalid.
+    #[doc(alias = "bootstrap.servers")]
     pub fn open(self, dir: impl AsRef<Path>) -> Result<Store> {
         let is_valid_mode = |mode: u32| {
             let has_only_read_write_bits = mode & !0o666 == 0;

@@ -280,7 +280,7 @@ impl ProducerConfig {
 
     /// `delivery.timeout.ms`: the longest time that `wait` takes, at least `linger.ms`. Default 2 minutes. If
     /// `wait` has started a sync itself, it finishes that sync even after this time.
-    #[doc(alias = "delivery.timeout.ms")]
+    #[doc(alias = "delivery.timeout.ms", alias = "message.timeout.ms")]
     #[must_use]
     pub fn delivery_timeout(self, duration: Duration) -> Self {
         self.delivery_timeout_ms(to_ms(duration))
