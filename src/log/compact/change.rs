@@ -140,7 +140,8 @@ impl Compactor<'_> {
         // Leave out the segments from the first one whose files are not final and durable yet.
         closed.keep_synced(self.log);
         let aborted = closed.aborts_below(self.log, closed.active_base)?;
-        let producers = self.log.producers.last_of_each(closed.active_base)?;
+        let producers =
+            self.log.producers.last_of_each(closed.active_base, |end| self.log.is_durable(end))?;
         let mut pass = CompactionPass::new(self.log, options, config, closed, now.now_ms);
         // Each erasure can roll the active segment while that is still tiny, so small neighbours are merged, up to
         // `WORTH_CLOSING` bytes. A re-encryption has no such limit of its own.

@@ -461,7 +461,8 @@ impl<'l> Compactor<'l> {
         // The compacted part is rewritten too, and it can end inside a segment that is held back.
         let aborted =
             pass.closed.aborts_below(self.log, cleanable.first_uncleanable.max(cleanable.first_dirty))?;
-        let last_batches = self.log.producers.last_of_each(pass.closed.active_base)?;
+        let last_batches =
+            self.log.producers.last_of_each(pass.closed.active_base, |end| self.log.is_durable(end))?;
         let (map, map_was_full) = pass.build_offset_map(&cleanable, &aborted)?;
         let end = map.latest() + 1;
         let mut report = CompactionReport {

@@ -429,16 +429,28 @@ impl Producers {
     /// Returns what must be kept of each producer when the segments before `end` are rewritten.
     ///
     /// These segments are durable, but a power loss can lose what follows. So a named producer keeps its last batch
-    /// before `end`, even if it has written later ones.
-    pub(crate) fn last_of_each(&self, end: Offset) -> Result<HashMap<i64, LastOfProducer>> {
+    /// before `end`, even if it has written later ones. So does a transaction that is open at `end`, until the rest of
+    /// the log is durable: a recovery that finds none of its batches would not replace its lost marker, and it would
+    /// stay open in the snapshot at `end`.
+    pub(crate) fn last_of_each(
+        &self,
+        end: Offset,
+        is_durable: impl Fn(Offset) -> bool,
+    ) -> Result<HashMap<i64, LastOfProducer>> {
         let names = &self.env.producers.names;
-        let mut last_batches = self.with(|state| state.last_of_producers())?;
+        let (mut last_batches, log_end) = self.with(|state| (state.last_of_producers(), state.end()))?;
         let named_wrote_later =
             last_batches.iter().any(|(id, last)| last.last_data_offset >= Some(end) && names.is_named(*id));
-        if named_wrote_later {
-            let durable = self.state_at(end)?.last_of_producers();
-            // For named producers, the state at `end` overwrites the current one.
-            last_batches.extend(durable.into_iter().filter(|(id, _)| names.is_named(*id)));
+        let has_transactions = last_batches.keys().any(|id| names::is_for_transactions(*id));
+        let may_lose_marker = has_transactions && log_end > end && !is_durable(log_end);
+        if named_wrote_later || may_lose_marker {
+            let durable = self.state_at(end)?;
+            for (id, last) in durable.last_of_producers() {
+                let is_open = durable.get(id).is_some_and(|entry| entry.txn_first.is_some());
+                if named_wrote_later && names.is_named(id) || may_lose_marker && is_open {
+                    last_batches.insert(id, last);
+                }
+            }
         }
         Ok(last_batches)
     }

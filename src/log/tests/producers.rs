@@ -611,7 +611,7 @@ fn the_last_offset_of_each_producer_is_returned() {
     put_some(&log, sent(1, 0), 2).unwrap();
     put_some(&log, sent(2, 0), 3).unwrap();
     put(&log, end_of(3, Commit)).unwrap();
-    let last = log.producers.last_of_each(log.log_end()).unwrap();
+    let last = log.producers.last_of_each(log.log_end(), |end| log.is_durable(end)).unwrap();
     assert_eq!(last[&1].last_data_offset, Some(1));
     assert_eq!(last[&2].last_data_offset, Some(4));
     assert_eq!((last[&3].last_data_offset, last[&3].epoch), (None, 0));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{Acks, Durability, ManualClock, Record, Result, TopicConfig};
+use logstead::{Acks, CleanupPolicy, Durability, ManualClock, Record, Result, TopicConfig};
 
 use super::files::{check_close_is_durable, check_durable};
 use super::{
@@ -207,5 +207,38 @@ fn the_frames_of_the_journal_are_overwritten_only_after_its_trailer_is_durable()
     let has_trailer =
         |disk: &SimDisk| disk.read_file(FRAMES).unwrap()[FRAMES_END..].iter().any(|byte| *byte != 0);
     check_order(&points, has_trailer, is_overwritten);
+    Ok(())
+}
+
+/// The snapshot at the roll has the transaction open. So the recovery must find it too, and write its marker again.
+#[test]
+fn a_transaction_ends_although_its_records_are_removed_before_its_marker_is_durable() -> Result<()> {
+    for is_erased in [true, false] {
+        let clock = ManualClock::new(START_MS);
+        let config = small().durability(Durability::PageCache).cleanup_policy(CleanupPolicy::COMPACT);
+        let (disk, store) = store_with_clock(&clock, config)?;
+        append(&store, "a", "first")?;
+        let transaction = store.producer()?.begin()?;
+        // This record leaves no space for the marker in its segment.
+        transaction.send(Record::to("t").key("b").value(&[b'x'; 820]))?.wait()?;
+        transaction.abort()?;
+        let snapshot = disk.read_file(segment_file(2, "snapshot"))?;
+        if is_erased {
+            store.erase_records("t", |record| record.key() == Some(b"b"))?;
+        } else {
+            clock.advance(Duration::from_secs(20));
+            store.maintain()?;
+        }
+        assert!(disk.read_file(segment_file(0, "log"))?.len() < 820, "the record is removed");
+
+        check_states(&[now(&disk)], 16, |disk| {
+            // The system may write the snapshot back at any time.
+            disk.write_file(segment_file(2, "snapshot"), &snapshot).unwrap();
+            let store = options(disk).open(DIR).unwrap();
+            append(&store, "c", "later").unwrap();
+            let reader = options(disk).open_read_only(DIR).unwrap();
+            assert_eq!(read_logs(&reader).unwrap(), read_logs(&store).unwrap(), "erased: {is_erased}");
+        });
+    }
     Ok(())
 }
