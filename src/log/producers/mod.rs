@@ -447,7 +447,9 @@ impl Producers {
             let durable = self.state_at(end)?;
             for (id, last) in durable.last_of_producers() {
                 let is_open = durable.get(id).is_some_and(|entry| entry.txn_first.is_some());
-                if named_wrote_later && names.is_named(id) || may_lose_marker && is_open {
+                let keeps_sequence = named_wrote_later && names.is_named(id);
+                let keeps_transaction = may_lose_marker && is_open;
+                if keeps_sequence || keeps_transaction {
                     last_batches.insert(id, last);
                 }
             }
