@@ -452,6 +452,7 @@ impl Consumer {
         // A drop does not warn, because that is also how a program gives up after an error.
         if let Some(member) = &self.member
             && member.has_ever_returned
+            && !self.config.enable_auto_commit
         {
             member.groups.warn_of_missing_commit(&member.cell);
         }
@@ -544,12 +545,16 @@ impl Consumer {
         self.start()
     }
 
-    /// Gets the partitions of a new subscription now, so that a seek applies to them.
-    pub(super) fn join_for_seek(&mut self) -> Result<()> {
-        // A program that seeks may store its positions elsewhere, and then needs no commits.
+    pub(super) fn dismiss_commit_warning(&self) {
         if let Some(member) = &self.member {
             member.cell.commit_warning.dismiss();
         }
+    }
+
+    /// Gets the partitions of a new subscription now, so that a seek applies to them.
+    pub(super) fn join_for_seek(&mut self) -> Result<()> {
+        // A program that seeks may store its positions elsewhere, and then needs no commits.
+        self.dismiss_commit_warning();
         if !self.member.as_ref().is_some_and(|member| member.list_changed && !member.is_in_listener) {
             return Ok(());
         }

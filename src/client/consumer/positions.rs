@@ -64,6 +64,7 @@ impl Consumer {
     /// the disk. The file is unchanged then.
     pub fn save_positions(&mut self, file: impl AsRef<Path>) -> Result<()> {
         let (env, path) = self.positions_file(file.as_ref())?;
+        self.dismiss_commit_warning();
         let storage = env.storage.as_ref();
         let old_content = read_small(storage, &path)?.unwrap_or_default();
         if !old_content.is_empty() && !old_content.starts_with(FILE.0.as_bytes()) {

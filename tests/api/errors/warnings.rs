@@ -380,6 +380,17 @@ fn a_group_that_has_a_reason_not_to_commit_is_not_logged() {
     seeking.seek("t", 0, 0).unwrap();
     polled(seeking).close().unwrap();
 
+    let mut saving = polled(assigned(store, "saving"));
+    saving.save_positions("/positions").unwrap();
+    saving.close().unwrap();
+
+    let config = ConsumerConfig::default().enable_auto_commit(true);
+    let mut automatic = store.group("automatic").from_beginning().consumer_with(config).unwrap();
+    automatic.subscribe(["u"]).unwrap();
+    let automatic = polled(automatic);
+    store.delete_topic("u").unwrap();
+    automatic.close().unwrap();
+
     drop(polled(member(store, "dropped", "t")));
     store.group("failing").catch_up(["t"], |_| Err("refused".into())).unwrap_err();
 
