@@ -99,8 +99,9 @@ impl Log {
     }
 
     /// Applies `retention.ms` inside the oldest segment that retention keeps, if its timestamps span more time than the
-    /// current settings allow for a segment. Returns the first offset to keep (-1 if it is not inside the segment) and
-    /// the time of the next check. Returns `None` if the segment can only be deleted whole, or cannot be read.
+    /// current settings allow for a segment. Returns the first offset to keep (-1 if it is not inside the segment, or if
+    /// no record precedes it) and the time of the next check. Returns `None` if the segment can only be deleted whole,
+    /// or cannot be read.
     pub(crate) fn expired_inside(self: &Arc<Self>, input: &RetentionInput) -> Option<(Offset, i64)> {
         let rules = &input.rules;
         if !rules.delete {
@@ -131,12 +132,12 @@ impl Log {
         if decision.fate != RetentionDecision::Young {
             return None;
         }
-        // Returns the offset of the first record that is at most `ms` old.
-        let first_within = |ms: u64| {
-            let found =
-                self.find_time(rules.now_ms.saturating_sub_unsigned(ms), IsolationLevel::ReadUncommitted);
+        let first_since = |timestamp_ms: i64| {
+            let found = self.find_time(timestamp_ms, IsolationLevel::ReadUncommitted);
             found.ok().map(|found| found.map_or(view.end, |(offset, _)| offset))
         };
+        // Returns the offset of the first record that is at most `ms` old.
+        let first_within = |ms: u64| first_since(rules.now_ms.saturating_sub_unsigned(ms));
         let mut new_start = first_within(retention_ms)?;
         if let Some(held) = &rules.held {
             // A hold keeps the records from its group's position on, but only within its own age limit.
@@ -147,7 +148,10 @@ impl Log {
             new_start = new_start.min(first_held);
         }
         // An offset outside of this segment is left to the retention of whole segments.
-        let new_start = if (view.base + 1..view.end).contains(&new_start) { new_start } else { NOT_INSIDE };
+        let is_inside = (view.base + 1..view.end).contains(&new_start);
+        // If only markers and compacted offsets precede it, nothing has expired, and readers there keep their position.
+        let passes_record = is_inside && first_since(0)? < new_start;
+        let new_start = if passes_record { new_start } else { NOT_INSIDE };
         let next_check_ms = rules.now_ms.saturating_add_unsigned(slack_ms);
         Some((new_start, next_check_ms))
     }

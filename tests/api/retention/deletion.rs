@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use logstead::{
-    Acks, AgedBy, AutoOffsetReset, Cleanup, ConsumerConfig, Durability, ErrorKind, Fate, FaultKind, FaultOp,
-    GroupPositions, Maintenance, ManualClock, Offset, Partition, ProducerConfig, Record, SimDisk, Store,
-    StoreOptions, Topic, TopicConfig,
+    Acks, AgedBy, AutoOffsetReset, Cleanup, CleanupPolicy, ConsumerConfig, Durability, ErrorKind, Fate,
+    FaultKind, FaultOp, GroupPositions, Maintenance, ManualClock, Offset, Partition, ProducerConfig, Record,
+    SimDisk, Store, StoreOptions, Topic, TopicConfig,
 };
 
 const DIR: &str = "/s/data";
@@ -1045,4 +1045,28 @@ fn delete_records_closes_a_large_active_segment_only_if_segment_bytes_is_not_set
     };
     assert_eq!(bases_after_deletion(TopicConfig::keep_all()), [0, 2]);
     assert_eq!(bases_after_deletion(TopicConfig::keep_all().segment_bytes(64 << 20)), [0]);
+}
+
+#[test]
+fn the_start_moves_inside_a_compacted_segment_only_when_a_record_has_expired() {
+    const SECOND: i64 = 1_000;
+    let bench = Bench::new();
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT_DELETE);
+    let config = config.retention(Duration::from_secs(200)).segment_ms(5_000);
+    bench.store.create_topic("t", config).unwrap();
+    // The last batch of each producer keeps its header, so the merged segment begins with the time of offset 0.
+    for key in ["replaced", "kept", "replaced"] {
+        bench.store.producer().unwrap().send_all([Record::to("t").key(key).value("v")]).unwrap();
+        bench.advance(30 * SECOND);
+    }
+    bench.store.compact_now("t").unwrap();
+    assert_eq!(bench.bases(), [0, 2, 3]);
+
+    bench.store.run_retention_now().unwrap();
+    let records = bench.partition().read(0, 1_000).unwrap();
+    assert_eq!(records.iter().next().unwrap().offset(), 1);
+
+    bench.advance(150 * SECOND);
+    bench.store.run_retention_now().unwrap();
+    assert_eq!(bench.partition().try_log_start_offset().unwrap(), 2);
 }
