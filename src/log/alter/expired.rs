@@ -99,9 +99,9 @@ impl Log {
     }
 
     /// Applies `retention.ms` inside the oldest segment that retention keeps, if its timestamps span more time than the
-    /// current settings allow for a segment. Returns the first offset to keep (-1 if it is not inside the segment, or if
-    /// no record precedes it) and the time of the next check. Returns `None` if the segment can only be deleted whole,
-    /// or cannot be read.
+    /// current settings allow for a segment. Returns the first offset to keep (-1 if it is not inside the segment, or
+    /// if no record precedes it) and the time of the next check. Returns `None` if the segment can only be deleted
+    /// whole, or cannot be read.
     pub(crate) fn expired_inside(self: &Arc<Self>, input: &RetentionInput) -> Option<(Offset, i64)> {
         let rules = &input.rules;
         if !rules.delete {
