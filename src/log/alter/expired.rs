@@ -4,7 +4,8 @@
 //! can span much more. Then the log start advances inside it, and its file is removed when none of its records is left.
 //!
 //! Invariants:
-//! - The log start only passes records that are beyond `retention.ms` or `retention.bytes` and that no hold keeps.
+//! - The log start only passes records that are beyond `retention.ms` or `retention.bytes` and that no hold keeps. A
+//!   record without a timestamp is passed together with the expired ones beside it.
 //! - Other segments are deleted whole, as in Kafka. That includes those whose records were old when they arrived.
 
 use std::ops::Range;

@@ -66,6 +66,10 @@ impl TopicConfig {
     /// clock has come within an hour of such a timestamp, it counts again. With wrong timestamps a segment can stay
     /// active for twice the usual time, because after a restart its beginning can only be estimated.
     ///
+    /// A record without a timestamp has no age of its own if others in its segment have one. It can be deleted as soon
+    /// as the records before it have expired, however new it is, or stay until the next one with a timestamp has. Do
+    /// not mix both kinds in a topic with this limit.
+    ///
     /// [`guide::retention`]: crate::guide::retention
     #[doc(alias = "retention.ms")]
     #[must_use]
