@@ -424,7 +424,7 @@ impl Segment {
         let last = self.with_index(|_, times| time_index::last(times, self.base))?;
         match last {
             Some(last) if self.time_entry_matches_log(last)? => Ok(last.timestamp),
-            None if self.visible() == 0 => Ok(NO_TIMESTAMP),
+            None if self.written() == 0 => Ok(NO_TIMESTAMP),
             _ => {
                 self.rebuild_index()?;
                 if self.index.damaged.load(Ordering::Acquire) {
@@ -445,8 +445,10 @@ impl Segment {
             return Ok(cached);
         }
         let was_loaded = self.has_index_in_memory();
+        // This is read first, because an active segment can get more records and be sealed meanwhile.
+        let was_sealed = self.is_sealed();
         let youngest = self.max_timestamp()?;
-        if self.is_sealed() && !self.index.damaged.load(Ordering::Acquire) {
+        if was_sealed && !self.index.damaged.load(Ordering::Acquire) {
             self.age.youngest.store(youngest, Ordering::Relaxed);
         }
         if !was_loaded {
@@ -481,12 +483,12 @@ impl Segment {
         if self.index.damaged.load(Ordering::Acquire) {
             return Ok(self.base);
         }
+        let visible = self.visible();
         let hint = self.with_index(|_, times| time_index::lookup(times, self.base, timestamp))?;
         match hint {
             None => Ok(self.base),
             Some(entry) if self.time_entry_matches_log(entry)? => Ok(entry.offset),
-            // The entry does not match the log, but the index of an active segment cannot be rebuilt.
-            Some(_) if !self.is_sealed() => Ok(self.base),
+            Some(_) if !self.can_judge_index(visible) => Ok(self.base),
             // The entry does not match the log: rebuild the index and look again.
             Some(_) => {
                 self.rebuild_index()?;
@@ -556,7 +558,7 @@ impl Segment {
 
     /// Returns true if the entries of both index files increase and are in range, and the time index is not truncated.
     fn are_index_files_sane(&self, offsets: &[u8], times: &[u8]) -> Result<bool> {
-        Ok(offset_index::is_sane(offsets, self.visible())
+        Ok(offset_index::is_sane(offsets, self.written())
             && time_index::is_sane(times, self.base)
             && self.time_index_covers_tail(offsets, times)?)
     }
@@ -583,6 +585,12 @@ impl Segment {
         let read = file.read_at(&mut bytes, 0)?;
         bytes.truncate(read);
         Ok(Some(Region::heap(bytes)))
+    }
+
+    /// Returns true if an entry that matches nothing in the first `visible` bytes is a reason to rebuild the index.
+    /// Until the segment is sealed and committed, the entry may belong to a batch that readers do not see yet.
+    pub(super) fn can_judge_index(&self, visible: u64) -> bool {
+        self.is_sealed() && visible >= self.written()
     }
 
     /// Rebuilds the index of a sealed segment in memory from its batches, skipping damage.
@@ -634,14 +642,14 @@ impl Segment {
         Ok(())
     }
 
-    /// Scans the batches that readers may see, and returns the indexes for them. As for a closed segment, the time
-    /// index ends with an entry for the largest timestamp. Marks the segment as damaged if the scan has to skip damage.
+    /// Scans all written batches, and returns the indexes for them. As for a closed segment, the time index ends
+    /// with an entry for the largest timestamp. Marks the segment as damaged if the scan has to skip damage.
     pub(super) fn build_index_from_log(&self) -> Result<GrowingIndex> {
         let file = self.file(Open::Read)?;
         let mut growing = GrowingIndex::new(self.base, &self.config);
         let is_next_offset_exact = true;
         // `batches` verifies checksums, because a wrong length would hide batches from all later searches.
-        let mut batches = self.batches(file.as_ref(), 0..self.visible(), self.base, is_next_offset_exact)?;
+        let mut batches = self.batches(file.as_ref(), 0..self.written(), self.base, is_next_offset_exact)?;
         loop {
             match batches.next()? {
                 BatchOrDamage::Batch { position, header } => growing.note(position, &header),
@@ -660,10 +668,15 @@ impl Segment {
         let last_indexed_timestamp =
             time_index::last(times, self.base).map_or(NO_TIMESTAMP, |last| last.timestamp);
         let from = offset_index::last(offsets, self.base).map_or(0, |last| u64::from(last.position));
-        let mut scan = self.scan(self.file(Open::Read)?.as_ref(), from, self.visible());
+        self.has_no_newer_batch(from..self.written(), last_indexed_timestamp)
+    }
+
+    /// Returns true if these bytes of the `.log` are batches with valid headers, and none is newer than `timestamp`.
+    fn has_no_newer_batch(&self, bytes: std::ops::Range<u64>, timestamp: i64) -> Result<bool> {
+        let mut scan = self.scan(self.file(Open::Read)?.as_ref(), bytes.start, bytes.end);
         loop {
             match scan.next_header()? {
-                ScanStep::Batch { header, .. } if header.max_timestamp <= last_indexed_timestamp => {}
+                ScanStep::Batch { header, .. } if header.max_timestamp <= timestamp => {}
                 ScanStep::End => return Ok(true),
                 ScanStep::Batch { .. } | ScanStep::Bad { .. } => return Ok(false),
             }
@@ -767,7 +780,8 @@ impl Segment {
         // stop increasing.
         let offsets = offset_index::sane_prefix(offsets, len).to_vec();
         let mut offsets = OffsetIndex::from_bytes(self.base, offsets, index_bytes_max);
-        let times = time_index::sane_prefix(times, self.base).to_vec();
+        let stored_times = times;
+        let times = time_index::sane_prefix(stored_times, self.base).to_vec();
         let mut times = TimeIndex::from_bytes(self.base, times, index_bytes_max);
         offsets.truncate_to(proven);
         let Some(last) = offsets.last() else { return Ok(None) };
@@ -791,6 +805,16 @@ impl Segment {
         // The time index must cover the batch of the last offset entry.
         if header.max_timestamp > growing.max_timestamp {
             return Ok(None);
+        }
+        // A dropped time entry may be corrupt, and belong to a batch before the caller's scan. Such a batch follows the
+        // last entry that is kept, so few headers are read if the timestamps increase.
+        let has_dropped_entry = stored_times.iter().skip(times.bytes().len()).any(|byte| *byte != 0);
+        if has_dropped_entry {
+            let newest = offset_index::lookup(offsets.bytes(), self.base, growing.max_timestamp_offset);
+            let from = newest.map_or(0, |entry| u64::from(entry.position));
+            if !self.has_no_newer_batch(from..u64::from(last.position), growing.max_timestamp)? {
+                return Ok(None);
+            }
         }
         growing.offsets = offsets;
         growing.times = times;

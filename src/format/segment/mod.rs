@@ -6,6 +6,7 @@
 //!   the file is not truncated below it.
 //! - An index is only a hint: its entries are compared with the batches that they point to, and a wrong index
 //!   is rebuilt from the log.
+//! - An index covers all written batches, including those that are not committed yet. A sealed segment can have such.
 //! - The index files of a sealed segment are exact: there are no zeros at their end, and the last time entry
 //!   is the record with the largest timestamp.
 
@@ -615,7 +616,7 @@ impl Segment {
         visible: u64,
     ) -> Result<IndexHint, Fault> {
         match self.hint(map, offset, visible)? {
-            IndexHint::Wrong if self.is_sealed() => {
+            IndexHint::Wrong if self.can_judge_index(visible) => {
                 self.rebuild_index()?;
                 self.hint(map, offset, visible)
             }

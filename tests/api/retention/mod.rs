@@ -4,6 +4,7 @@ mod aborts;
 mod adverse_conditions;
 mod compaction;
 mod deletion;
+mod indexes;
 mod progress;
 mod resume;
 mod space;
