@@ -151,7 +151,8 @@ impl Log {
         // An offset outside of this segment is left to the retention of whole segments.
         let is_inside = (view.base + 1..view.end).contains(&new_start);
         // If only markers and compacted offsets precede it, nothing has expired, and readers there keep their position.
-        let passes_record = is_inside && first_since(0)? < new_start;
+        // A batch that cannot be read counts as a record, or else it would stay at the log start and stop retention.
+        let passes_record = is_inside && first_since(0).is_none_or(|first| first < new_start);
         let new_start = if passes_record { new_start } else { NOT_INSIDE };
         let next_check_ms = rules.now_ms.saturating_add_unsigned(slack_ms);
         Some((new_start, next_check_ms))

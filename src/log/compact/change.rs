@@ -139,7 +139,6 @@ impl Compactor<'_> {
         let mut closed = self.closed_segments(&config, now, super::SegmentDetail::ForPass)?;
         // Leave out the segments from the first one whose files are not final and durable yet.
         closed.keep_synced(self.log);
-        let aborted = closed.aborts_below(self.log, closed.active_base)?;
         let producers =
             self.log.producers.last_of_each(closed.active_base, |end| self.log.is_durable(end))?;
         let mut pass = CompactionPass::new(self.log, options, config, closed, now.now_ms);
@@ -163,6 +162,7 @@ impl Compactor<'_> {
             keeps_marker_headers: true,
             high_watermark: self.log.high_watermark(),
         });
+        let mut known_aborts = None;
         for group in groups {
             let base = pass.closed.infos.get(group.start).map_or(0, |info| info.base);
             let group_offsets = base..pass.closed.next_base(group.end - 1);
@@ -178,12 +178,18 @@ impl Compactor<'_> {
             if !is_affected {
                 continue;
             }
+            // The aborts are read before the first swap, for whole segments. Those before the first affected group are
+            // left out, so that a transaction in doubt there does not prevent the change.
+            let aborted = match &mut known_aborts {
+                Some(aborted) => aborted,
+                unknown => unknown.insert(self.log.producers.aborted_in(base..pass.closed.active_base)?),
+            };
             #[cfg(any(feature = "events", feature = "encryption"))]
             if let Change::Erase(_) = change {
                 self.log.key_index().begin_erasure()?;
             }
             // Groups that are not affected are skipped, so each one begins in the middle of the log.
-            let mut transactions = TransactionTracker::continuing(&aborted, group_offsets.clone());
+            let mut transactions = TransactionTracker::continuing(aborted, group_offsets.clone());
             // A change expires no tombstones, and its removals do not depend on later records that replace them.
             let legacy_horizon_ms = 0;
             let needed_to = 0;

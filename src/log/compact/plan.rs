@@ -130,8 +130,7 @@ pub(super) fn cleanable(view: &CleanerView<'_>, config: &TopicConfig, now_ms: i6
     let cleanable_bytes = sum(dirty_segments.get(..cleanable_count).unwrap_or_default());
     // Compute the deadlines, in milliseconds since 1970.
     let max_lag_ms = i64::try_from(config.max_compaction_lag_ms).unwrap_or(i64::MAX);
-    let oldest_dirty_ms =
-        dirty_segments.iter().filter_map(|segment| segment.first_timestamp).filter(|ms| *ms > 0).min();
+    let oldest_dirty_ms = dirty_segments.iter().filter_map(|segment| segment.first_timestamp).min();
     let max_lag_ends_ms =
         oldest_dirty_ms.map(|oldest_ms| oldest_ms.saturating_add(max_lag_ms).saturating_add(1));
     // A compaction is due only a fraction of `delete.retention.ms` after the first tombstone can be removed, so that

@@ -210,3 +210,36 @@ fn a_compaction_keeps_the_header_of_a_marker_while_the_newest_snapshot_is_lost()
     assert_eq!(store.compact_now("t")?.len(), 1);
     assert_that_a_reader_passes_the_transaction(manual(&clock).disk(&disk))
 }
+
+#[test]
+fn a_deleted_transaction_in_doubt_does_not_keep_the_old_value_of_a_moved_key_in_a_later_segment() -> Result<()>
+{
+    const FIRST_SEGMENT: &str = "/s/t-0/00000000000000000000.log";
+    const IN_MARKER: u64 = 146;
+    let disk = SimDisk::new(1);
+    let options = manual(&ManualClock::new(1_800_000_000_000)).disk(&disk);
+    let store = options.clone().open(DIR)?;
+    let partition = store.create_topic("t", table().segment_bytes(40_000))?.partition(0)?;
+    let transaction = store.producer()?.begin()?;
+    transaction.send(row("a", "tx"))?;
+    transaction.commit()?;
+    let keys = Vec::from_iter((0..30).map(|number| format!("k{number}")));
+    for key in &keys {
+        partition.append([row(key, &"v".repeat(5_000))], None, logstead::Acks::All)?;
+    }
+    store.update_topic("t", TopicConfig::default().partitions(2))?;
+    store.close()?;
+    disk.rot(FIRST_SEGMENT, IN_MARKER, 0xff)?;
+
+    let store = options.open(DIR)?;
+    store.delete_records("t", 0, 2)?;
+    let topic = store.topic("t")?;
+    let moved = keys.iter().rfind(|key| topic.partition_for_key(key) == 1).unwrap();
+    store.producer()?.send_all([Record::to("t").key(moved)])?;
+    assert!(store.compact_now("t").is_err(), "the corrupt segment is still reported");
+    store.delete_records("t", 1, 1)?;
+    for record in topic.partition(0)?.range(..)? {
+        assert_ne!(record?.key(), Some(moved.as_bytes()));
+    }
+    Ok(())
+}

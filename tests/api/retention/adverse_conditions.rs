@@ -246,3 +246,58 @@ fn a_damaged_new_segment_does_not_replace_an_equal_old_one_after_a_kill() -> log
     assert!(damaged_files > 5, "{damaged_files}");
     Ok(())
 }
+
+#[test]
+fn compactions_do_not_keep_a_record_without_a_usable_timestamp_from_expiring() {
+    for timestamp_ms in [-1, i64::MAX / 2] {
+        let machine = Machine::new();
+        let store = machine.open();
+        let config =
+            TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT_DELETE).retention(24 * HOUR);
+        let partition = store.create_topic("t", config).unwrap().partition(0).unwrap();
+        let odd = Record::to("t").key("odd").value("v").timestamp_ms(timestamp_ms);
+        partition.append([odd], None, Acks::All).unwrap();
+        for hour in 1..=48 {
+            machine.pass(HOUR);
+            append(&store, "t", 1);
+            store.maintain().unwrap();
+            assert!(hour >= 24 || partition.get(0).unwrap().is_some());
+        }
+        assert!(partition.try_log_start_offset().unwrap() > 0, "{timestamp_ms}");
+    }
+}
+
+#[test]
+fn a_tombstone_with_the_timestamp_0_removes_its_value_within_the_maximum_lag() {
+    let machine = Machine::new();
+    let store = machine.open();
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).max_compaction_lag(4 * HOUR);
+    let partition = store.create_topic("t", config).unwrap().partition(0).unwrap();
+    for key in 0..50 {
+        partition.append([Record::to("t").key(&key.to_string()).value("v")], None, Acks::All).unwrap();
+    }
+    store.compact_now("t").unwrap();
+    partition.append([Record::to("t").key("7").timestamp_ms(0)], None, Acks::All).unwrap();
+    for _ in 0..6 {
+        machine.pass(HOUR);
+        store.maintain().unwrap();
+    }
+    assert!(partition.get(7).unwrap().is_none());
+}
+
+#[test]
+fn a_corrupt_batch_at_the_log_start_does_not_stop_a_shortened_retention() {
+    let machine = Machine::new();
+    let store = machine.open();
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    for _ in 0..100 {
+        append(&store, "t", 1);
+        machine.pass(HOUR);
+    }
+    store.close().unwrap();
+    machine.disk.rot("/s/t-0/00000000000000000000.log", 500, 0xff).unwrap();
+    let store = machine.open();
+    store.update_topic("t", TopicConfig::default().retention(24 * HOUR)).unwrap();
+    store.run_retention_now().unwrap();
+    assert_eq!(store.topic("t").unwrap().partition(0).unwrap().try_log_start_offset().unwrap(), 76);
+}
