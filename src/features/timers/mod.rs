@@ -66,6 +66,9 @@ impl Store {
     /// Like [`Store::timers`], with settings for the topic. Timers whose records go to an encrypted topic need
     /// [`TopicConfig::encrypted`]. The topic always has one partition and is compacted, by default at least daily.
     ///
+    /// A timer that is too large for the topic raises its `max.message.bytes`, and its `segment.bytes` if necessary.
+    /// The topic keeps these values even if `config` has lower ones. [`Store::update_topic`] lowers them.
+    ///
     /// The ids of timers are not encrypted, because they are the keys of the records. With `SubjectKeys`, a timer
     /// belongs to the subject that its id names, and does not fire once that subject is forgotten.
     ///
@@ -82,7 +85,10 @@ impl Store {
     pub fn timers_with(&self, name: &str, mut config: TopicConfig) -> Result<Timers> {
         let name = TopicRole::Timers.name(name);
         match self.topic(&name) {
-            Ok(topic) => check_has_timers(&topic)?,
+            Ok(topic) => {
+                check_has_timers(&topic)?;
+                adopt_raised_limits(&mut config, &topic.config());
+            }
             Err(error) if self.is_read_only() => return Err(error),
             // The topic is new, so give it a maximum compaction lag. Tombstones are small, so those of large timers
             // alone would never reach the dirty ratio that triggers a compaction.
@@ -118,6 +124,16 @@ impl Store {
             Vec::from_iter(topics.filter_map(|topic| Some(TopicRole::Timers.stem(topic.name())?.to_owned())));
         sort(&mut names);
         names
+    }
+}
+
+/// Takes over the limits that `Store::accept_batches_of` may have raised for a large timer, so that they do not count
+/// as a difference.
+fn adopt_raised_limits(wanted: &mut TopicConfig, stored: &TopicConfig) {
+    wanted.max_message_bytes = wanted.max_message_bytes.max(stored.max_message_bytes);
+    let fits_in_segment = wanted.segment_bytes >= stored.max_message_bytes as u64;
+    if !fits_in_segment && stored.segment_bytes == TopicConfig::SEGMENT_BYTES {
+        wanted.segment_bytes = stored.segment_bytes;
     }
 }
 
@@ -443,7 +459,8 @@ impl Timers {
         let mut record = timer.record();
         let topic = timer::destination(&self.shared.store, &record)?;
         let partition = timer::partition_of(&topic, timer.id(), &record);
-        // The timestamp of a timer that is not due is not checked, because the topic judges it at the time of firing.
+        timer::check_timestamp(&record)?;
+        // The topic compares the timestamp with the time of firing, so that check waits until the timer is due.
         if record.timestamp_ms.is_some() && timer.due_ms() > self.shared.now_ms() {
             record.timestamp_ms = None;
         }

@@ -149,6 +149,16 @@ pub(super) fn partition_of(topic: &Topic, id: &str, record: &Record<'_>) -> i32 
     record.partition.unwrap_or_else(|| topic.partition_for_key(record.key.unwrap_or(id.as_bytes())))
 }
 
+/// Returns an error if the record has a timestamp that no topic accepts at any time.
+pub(super) fn check_timestamp(record: &Record<'_>) -> Result<()> {
+    const NO_TIMESTAMP: i64 = -1;
+    if record.timestamp_ms.is_some_and(|ms| ms < NO_TIMESTAMP) {
+        let why = "its timestamp must be at least 0, or -1 for none";
+        return Err(ErrorKind::InvalidRecord { why }.into());
+    }
+    Ok(())
+}
+
 /// A record for the topic of the timers, which sets or cancels one.
 pub(super) struct Change {
     pub(super) id: String,
@@ -180,7 +190,8 @@ impl Change {
                        Store::timers_with and TopicConfig::encrypted";
             return Err(ErrorKind::InvalidTopic { topic: target.name().to_owned(), why }.into());
         }
-        // The timestamp is not checked now, because the destination judges it at the time of firing.
+        check_timestamp(&record)?;
+        // The destination compares the timestamp with the time of firing, so that is not checked now.
         let mut without_timestamp = record;
         without_timestamp.timestamp_ms = None;
         check_storable(&target, partition_of(&target, id, &record), &without_timestamp)?;

@@ -333,3 +333,34 @@ fn the_space_of_fired_timers_is_freed_without_further_traffic() {
     }
     assert!(world.store.topic("d.timers").unwrap().partition(0).unwrap().try_size_bytes().unwrap() < 10_000);
 }
+
+#[test]
+fn timers_open_with_the_same_settings_after_a_large_timer_has_raised_their_limits() {
+    let small_batches = TopicConfig::default().max_message_bytes(10_000);
+    let small_segments = TopicConfig::default().segment_bytes(20_000);
+    for config in [small_batches.clone().segment_bytes(20_000), small_batches, small_segments] {
+        let world = World::new();
+        let timers = world.store.timers_with("d", config.clone()).unwrap();
+        timers.send_after("large", SECOND, Record::to("t").value(&[7; 30_000])).unwrap();
+        let next = world.killed();
+        assert_eq!(ids(&next.store.timers_with("d", config.clone()).unwrap()), ["large"]);
+        for other in [config.clone().max_message_bytes(5 << 20), config.segment_bytes(5 << 20)] {
+            let error = next.store.timers_with("d", other).unwrap_err();
+            assert!(matches!(error.kind(), ErrorKind::TopicDiffers { .. }), "{error}");
+        }
+    }
+}
+
+#[test]
+fn a_timer_refuses_a_timestamp_that_no_send_accepts() {
+    let world = World::new();
+    let (timers, producer) = (world.store.timers("d").unwrap(), world.store.producer().unwrap());
+    let record = Record::to("t").value("1").timestamp_ms(-2);
+    let refusal = producer.send(record).unwrap_err().to_string();
+    assert_eq!(timers.send_after("a", SECOND, record).unwrap_err().to_string(), refusal);
+    let txn = producer.begin().unwrap();
+    assert_eq!(timers.within(&txn).send_at("a", 0, record).unwrap_err().to_string(), refusal);
+    txn.abort().unwrap();
+    timers.send_at("a", 0, record.timestamp_ms(-1)).unwrap();
+    assert_eq!(timers.fire_due().unwrap(), 1);
+}
