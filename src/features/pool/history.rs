@@ -6,13 +6,13 @@
 //! failed as succeeded, for example none, it stays as it was. But that time does not count as time alone if other
 //! records have failed in it too: an outage soon blocks every partition or key, and then only retries show it.
 //!
-//! If a record is given up and no newer one has succeeded in its time, the histories of all others begin anew. So a
+//! If a record is given up and no other one has succeeded in its time, the histories of all others begin anew. So a
 //! long outage costs one record in 36 hours, and not one of each key.
 //!
 //! The histories of a partition are one word in the metadata of its committed offset, between the crash note and the
 //! done list: `logstead-failing=<time>;<offset>,<sum>,<failed>,<alone>,<flags>;…`. `<time>` is the wall clock when it
 //! was written, and `<sum>` the checksum of the record's batch. All times are milliseconds. The flag `a` says that the
-//! record is alone, `e` that it is excused, and `s` that a newer record has succeeded. Unknown flags are ignored.
+//! record is alone, `e` that it is excused, and `s` that another record has succeeded. Unknown flags are ignored.
 //!
 //! Invariants:
 //! - A history never applies to another record with the same offset, because the checksum differs.
@@ -70,6 +70,8 @@ struct Tally {
     /// The records whose first attempt has succeeded, and those whose first attempt has failed.
     succeeded: u64,
     failed: u64,
+    /// All records that have succeeded, also in a retry.
+    handled: u64,
     /// All attempts that have failed, also retries.
     failed_attempts: u64,
 }
@@ -87,7 +89,7 @@ struct History {
     /// record is not retried, and earlier ones can use up the memory of its partition for days.
     is_unread: bool,
     is_reported: bool,
-    /// Whether a newer record has succeeded in the time of `failed`.
+    /// Whether another record has succeeded in the time of `failed`, at any attempt.
     has_seen_success: bool,
     /// The pause before this run. It counts for `alone` only if newer records succeed in this run too, because a
     /// program may well start in an outage.
@@ -103,8 +105,9 @@ impl History {
     fn update(&mut self, tally: Tally) {
         let succeeded = tally.succeeded - self.tally.succeeded;
         let earlier_records = succeeded.min(self.earlier_records);
+        let handled = tally.handled - self.tally.handled;
+        self.has_seen_success |= handled > self.earlier_records;
         self.earlier_records -= earlier_records;
-        self.has_seen_success |= succeeded > earlier_records;
         let is_waiting = self.is_excused || self.is_unread;
         let time = if is_waiting { Duration::ZERO } else { tally.time - self.tally.time };
         let was_alone = self.is_alone;
@@ -271,6 +274,7 @@ impl Histories {
         self.is_disk_full = false;
         let first_attempts = items.iter().filter(|item| self.is_first_attempt(item, item.attempts));
         self.tally.succeeded += first_attempts.count() as u64;
+        self.tally.handled += items.len() as u64;
     }
 
     /// Counts a failed attempt, whose call is counted in the task already. `failed_index` is the index of the record

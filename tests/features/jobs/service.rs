@@ -214,6 +214,19 @@ fn bad_records_do_not_wait_for_each_other_if_a_newer_one_has_succeeded_even_in_a
 }
 
 #[test]
+fn bad_records_do_not_wait_for_each_other_if_a_newer_one_has_succeeded_in_a_retry() {
+    let not_ready = |_: RecordRef<'_>| Err(HandlerError::retry_after(SECOND, "not ready"));
+    for first_attempt in [is_down, not_ready] {
+        let mut service = Service::start(World::new(), by_key().breaker_failures(0));
+        service.step(3, Duration::ZERO, is_down);
+        service.step(1, STEP, first_attempt);
+        service.step(0, 36 * HOUR, |record| if number(record) < 3 { is_down(record) } else { Ok(()) });
+        service.work(is_down);
+        assert_eq!(service.letters().len(), 3);
+    }
+}
+
+#[test]
 fn an_outage_that_blocks_every_partition_gives_up_no_record_although_a_few_succeeded_at_its_start() {
     let world = World::new();
     world.store.update_topic("t", TopicConfig::default().partitions(4)).unwrap();
