@@ -31,7 +31,7 @@ pub(super) type PartitionDirs = SortedMap<TopicName, SortedSet<u32>>;
 /// The cached listing of the partition directories in the root of a read-only store.
 #[derive(Default)]
 pub(super) struct KnownDirs {
-    /// The partitions that had a directory when the topics were read. `None` in a checkpoint and in a writable store.
+    /// The partitions that had a directory when the topics were read. `None` in a writable store.
     partitions: Option<PartitionDirs>,
     /// The directories of the last listing that are named like partitions.
     candidates: PartitionDirs,

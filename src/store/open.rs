@@ -12,7 +12,9 @@ use super::checkpoint::marker::{self, Marker};
 use super::checkpoint::renames;
 use super::dirs::{self, PartitionDirs, list_root, parse_dir, partition_dirs, remove_partition_dir};
 use super::offset_files::SavedOffsets;
-use super::partitions::{make_partitions, partition_dir, unmake_partitions, why_missing};
+use super::partitions::{
+    is_unused_partition, make_partitions, partition_dir, unmake_partitions, why_missing,
+};
 use super::stop_mark::StopMark;
 use super::{RecoveryReport, journal, meta, modes};
 use crate::base::config::TopicConfig;
@@ -103,12 +105,12 @@ fn open_read_only(env: &Arc<LogEnv>) -> Result<OpenedStore> {
     let broker_ids = read_broker_ids(env, &catalog, &topic_dirs)?;
     let mut opened = OpenedStore::read(env, &entries, catalog, report)?;
     // In a checkpoint, the directories that an interrupted refresh has left are only taken out of `topic_dirs`, and
-    // stay on disk. Any other store remembers its directories in `opened.dirs`, to notice later whether a writer has
-    // changed them.
-    match checkpoint_marker {
-        Some(marker) => drop(take_leftovers(env, &marker, &opened.catalog, &mut topic_dirs)),
-        None => opened.dirs = dirs::KnownDirs::of(topic_dirs.clone()),
+    // stay on disk.
+    if let Some(marker) = checkpoint_marker {
+        take_leftovers(env, &marker, &opened.catalog, &mut topic_dirs);
     }
+    // Remember the directories, to notice later whether a writer or a refresh has changed them.
+    opened.dirs = dirs::KnownDirs::of(topic_dirs.clone());
     add_topics(env, &mut opened, topic_dirs);
     for (name, ids) in &broker_ids {
         if let Ok(topic) = opened.topics.known(name.as_str()) {
@@ -786,9 +788,12 @@ pub(super) fn rename_for_deletion(
     let storage = env.storage.as_ref();
     let entries = list_root(storage, &env.root)?;
     let mut renamed = Vec::new();
-    let is_of_topic =
-        |(topic, partition): &(TopicName, u32)| topic == name && *partition < entry.config.partitions;
-    for (topic, partition) in entries.iter().filter_map(parse_dir).filter(is_of_topic) {
+    for (topic, partition) in entries.iter().filter_map(parse_dir).filter(|(topic, _)| topic == name) {
+        // A failed call that added partitions can have left more directories, which would keep the name taken.
+        let is_surplus = partition >= entry.config.partitions;
+        if is_surplus && !is_unused_partition(env, name, &entry.id, partition)? {
+            continue;
+        }
         // A broker's topic can lack partitions, and a user's directory can have the name of one.
         let files = unless_lost(storage.list(&partition_dir(env, name, partition)))?.unwrap_or_default();
         if dirs::is_of_user(&files) {

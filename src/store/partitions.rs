@@ -10,7 +10,7 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use super::dirs::{METADATA, holds_records, is_neutral, is_of_user, list_root};
+use super::dirs::{METADATA, holds_records, is_neutral, is_of_partition, is_of_user, list_root};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::{OnceLock, in_parallel};
 use crate::base::types::TopicName;
@@ -131,6 +131,24 @@ pub(super) fn unmake_partitions(
         ignore_missing(storage.remove_dir(&dir))?;
     }
     storage.sync_dir(&env.root)
+}
+
+/// Returns `true` if a directory has files that [`make_partitions`] has created for this topic, and no records.
+pub(super) fn is_unused_partition(
+    env: &LogEnv,
+    name: &TopicName,
+    id: &TopicId,
+    partition: u32,
+) -> Result<bool> {
+    let files = match env.storage.list(&partition_dir(env, name, partition)) {
+        // Another account's directory can have the name of a partition.
+        Err(error) if error.is_not_found() || error.is_not_permitted() => return Ok(false),
+        files => files?,
+    };
+    if holds_records(&files) || !files.iter().any(is_of_partition) {
+        return Ok(false);
+    }
+    Ok(!TopicDirs::new(env, name, id).belongs_to_other_topic(partition)?)
 }
 
 /// The directories of the partitions of one topic.

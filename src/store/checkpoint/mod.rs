@@ -42,6 +42,7 @@ use crate::client::txn::STATE_TOPIC;
 use crate::disk::read_small;
 use crate::log::{LogEnv, LogSnapshot};
 use crate::topic::catalog::{self, CatalogEntry, TopicId, TopicState};
+use crate::topic::identity::read_id;
 use crate::topic::{TopicInner, Topics};
 pub(crate) use cut::{ChangingPartitions, Cut};
 use deleted::DeletedTopics;
@@ -366,6 +367,7 @@ impl<'s> Checkpointer<'s> {
         // Refuse before the copy is changed, if the refresh would remove data that the source has lost.
         self.check_no_topic_is_lost(&target, &catalog)?;
         self.check_not_rolled_back(&target, &topics, &catalog)?;
+        self.check_no_topic_is_replaced(&target, &topics, &catalog)?;
         target.prepare(&catalog, meta, clean)?;
         // Until the refresh is finished, the copy can have a transaction in only some of its partitions.
         if has_new_transactions(&target, &topics) {
@@ -544,6 +546,36 @@ impl<'s> Checkpointer<'s> {
             }
             None => Ok(()),
         }
+    }
+
+    /// Returns an error if the copy has a partition of an earlier topic with the same name, which the refresh would
+    /// continue. A broker creates and deletes topics without changing the catalog, so only the ids on disk show that.
+    fn check_no_topic_is_replaced(
+        &self,
+        target: &Target<'_>,
+        topics: &[(Arc<TopicInner>, Vec<Result<LogSnapshot>>)],
+        source_catalog: &SortedMap<TopicName, CatalogEntry>,
+    ) -> Result<()> {
+        for (topic, snapshots) in topics {
+            // If the catalog shows the change, the refresh replaces the topic.
+            let source_id = source_catalog.get(&topic.name).map(|entry| entry.id);
+            let copied_entry = target.catalog.topics.get(&topic.name);
+            if topic.is_created_here() || copied_entry.is_some_and(|entry| Some(entry.id) != source_id) {
+                continue;
+            }
+            for snapshot in snapshots.iter().flatten() {
+                let dir = format!("{}-{}", topic.name, snapshot.partition());
+                if target.marker.tails.contains_key(&dir)
+                    && let Some(id) = read_id(self.env.storage.as_ref(), &self.env.root.join(&dir))?
+                    && let Some(copied_id) = read_id(target.storage, &target.root.join(&dir))?
+                    && id != copied_id
+                {
+                    let why = format!("its {dir} belongs to an earlier topic with this name");
+                    return Err(ErrorKind::NotACheckpoint { path: target.root.clone(), why }.into());
+                }
+            }
+        }
+        Ok(())
     }
 
     /// Returns true if a topic was deleted after the cut.

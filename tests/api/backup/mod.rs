@@ -3,5 +3,6 @@
 mod archive;
 mod checkpoint_cut;
 mod checkpoints;
+mod of_broker;
 mod refresh;
 mod standby;

@@ -840,3 +840,43 @@ fn a_topic_keeps_which_settings_were_set() {
     store.close().unwrap();
     assert_eq!(set(&Store::open(dir.path()).unwrap()), [""; 0]);
 }
+
+#[test]
+fn a_deletion_frees_the_name_wherever_the_addition_of_a_partition_has_failed() {
+    let two_partitions = || TopicConfig::keep_all().partitions(2);
+    for nth in 1.. {
+        let disk = SimDisk::new(1);
+        let store = open(&disk);
+        store.create_topic("t", TopicConfig::keep_all()).unwrap();
+        disk.fail_nth(FaultOp::Any, nth, FaultKind::Io, true);
+        if store.update_topic("t", two_partitions()).is_ok() {
+            break;
+        }
+        disk.clear_faults();
+        store.delete_topic("t").unwrap();
+        let restarted = open(&disk.kill());
+        for store in [store, restarted] {
+            telling(|| format!("operation {nth}"), || store.create_topic("t", two_partitions()).unwrap());
+        }
+    }
+}
+
+#[test]
+fn a_deletion_leaves_other_directories_that_are_named_like_further_partitions() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    let files = [
+        ("t-1/notes.txt", "of a user"),
+        ("t-2/00000000000000000000.log", "records"),
+        ("t-3/partition.metadata", "version: 0\ntopic_id: MkU3OEVBNTcwNTJENDM2Qg"),
+        ("t-4/.gitkeep", ""),
+    ];
+    for (name, content) in files {
+        let path = dir.path().join(name);
+        std::fs::create_dir(path.parent().unwrap()).unwrap();
+        std::fs::write(path, content).unwrap();
+    }
+    store.delete_topic("t").unwrap();
+    assert!(files.iter().all(|(name, _)| dir.path().join(name).exists()));
+}
