@@ -22,7 +22,7 @@ elif command -v valgrind >/dev/null; then
   tool="callgrind"
   scale=1
   count() {
-    LOGSTEAD_BENCH_STD_CLOCK=1 valgrind --tool=callgrind --callgrind-out-file=/dev/null "$walk" "$@" 2>"$scratch" >/dev/null &&
+    valgrind --tool=callgrind --callgrind-out-file=/dev/null "$walk" "$@" 2>"$scratch" >/dev/null &&
       grep -o 'Collected : [0-9]*' "$scratch" | grep -o '[0-9]*'
   }
 else

@@ -87,31 +87,6 @@ pub fn temp_dir() -> TempDir {
     TempDir::with_prefix_in("logstead-bench-", root).unwrap()
 }
 
-/// The clock of the standard library. The crate's own clock uses the kernel's vDSO, which is not available
-/// under valgrind.
-#[derive(Debug)]
-struct StdClock(Instant);
-
-impl logstead::Clock for StdClock {
-    fn now_ms(&self) -> i64 {
-        std::time::SystemTime::now()
-            .duration_since(std::time::UNIX_EPOCH)
-            .map_or(0, |now| now.as_millis() as i64)
-    }
-
-    fn monotonic(&self) -> Duration {
-        self.0.elapsed()
-    }
-}
-
-/// Opens a store. With `LOGSTEAD_BENCH_STD_CLOCK=1`, for valgrind, it uses [`StdClock`].
-fn open_store(dir: &Path, mut options: StoreOptions) -> Store {
-    if std::env::var_os("LOGSTEAD_BENCH_STD_CLOCK").is_some() {
-        options = options.clock(StdClock(Instant::now()));
-    }
-    options.open(dir).unwrap()
-}
-
 fn has_flag(flag: &str) -> bool {
     std::env::args().any(|arg| arg == flag)
 }
@@ -275,7 +250,7 @@ impl Bench {
 
     pub fn with(options: StoreOptions, config: TopicConfig) -> Self {
         let dir = temp_dir();
-        let store = open_store(&dir.path().join("store"), options);
+        let store = options.open(dir.path().join("store")).unwrap();
         // The generated timestamps can be old, and retention must not delete these records.
         let topic = store.create_topic(TOPIC, config.retention_ms(None)).unwrap();
         Bench { topic, store, dir }
@@ -293,7 +268,7 @@ impl Bench {
         let Bench { store, dir, topic } = self;
         drop(topic);
         store.close().unwrap();
-        let store = open_store(&dir.path().join("store"), Store::options());
+        let store = Store::open(dir.path().join("store")).unwrap();
         let topic = store.topic(TOPIC).unwrap();
         Bench { topic, store, dir }
     }

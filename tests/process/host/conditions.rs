@@ -93,6 +93,11 @@ fn refuse(calls: &[c_long], code: i32) {
     filter(calls, libc::SECCOMP_RET_ERRNO | code.cast_unsigned());
 }
 
+/// Refuses each change of an owner with `EACCES`, and not with the usual `EPERM`.
+pub(super) fn deny_chown() {
+    refuse(&[libc::SYS_fchown], libc::EACCES);
+}
+
 /// Has the effect of `RLIMIT_NPROC`, which does not apply to root.
 pub(super) fn refuse_threads() {
     refuse(&[libc::SYS_clone, libc::SYS_clone3], libc::EAGAIN);

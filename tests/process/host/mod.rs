@@ -91,6 +91,44 @@ fn four_million_records_are_compacted_within_64_mib() {
 }
 
 #[test]
+#[ignore = "it needs root; .ci/run runs it"]
+fn the_store_of_another_user_is_written_where_chown_is_denied() {
+    const USER: u32 = 65_534;
+    if ran_alone(the_store_of_another_user_is_written_where_chown_is_denied) {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    std::os::unix::fs::chown(dir.path(), Some(USER), None).unwrap();
+    Store::options().file_mode(0o660).open(dir.path()).unwrap().close().unwrap();
+    conditions::deny_chown();
+    write_and_read(dir.path());
+}
+
+#[test]
+#[ignore = "the child process of the test below"]
+fn small_program() {
+    write_and_read(tempfile::tempdir().unwrap().path());
+}
+
+#[test]
+#[ignore = "it needs valgrind; .ci/run runs it"]
+fn a_store_works_under_valgrind() {
+    let program = only(small_program);
+    let mut valgrind = std::process::Command::new("valgrind");
+    valgrind.args(["--quiet", "--tool=none"]).arg(program.get_program()).args(program.get_args());
+    let ended = valgrind.output().unwrap();
+    assert!(ended.status.success(), "{ended:?}");
+}
+
+fn write_and_read(dir: &std::path::Path) {
+    let store = Store::open(dir).unwrap();
+    store.create_topic("t", TopicConfig::default()).unwrap();
+    store.producer().unwrap().send_all([Record::to("t").value("v")]).unwrap();
+    assert_eq!(count(&store, "t").unwrap(), 1);
+    store.close().unwrap();
+}
+
+#[test]
 fn an_open_store_works_when_it_gets_no_further_thread() {
     if ran_alone(an_open_store_works_when_it_gets_no_further_thread) {
         return;

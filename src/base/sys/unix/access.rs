@@ -143,8 +143,8 @@ impl AccessRules {
         match chown_result {
             Ok(()) => Ok(None),
             // The process runs as that user and only cannot set the group.
-            Err(Errno::PERM) if rustix::process::geteuid().as_raw() == uid => Ok(None),
-            Err(Errno::PERM | Errno::INVAL) => Ok(Some((uid, gid))),
+            Err(Errno::PERM | Errno::ACCESS) if rustix::process::geteuid().as_raw() == uid => Ok(None),
+            Err(Errno::PERM | Errno::ACCESS | Errno::INVAL) => Ok(Some((uid, gid))),
             Err(errno) => Err(failed(errno.into())),
         }
     }
@@ -252,7 +252,8 @@ pub(crate) fn as_owner(file: &File, change: impl Fn() -> std::io::Result<()>) ->
 /// Sets the user or the group of a file. Returns false if the permission or the support for that is missing.
 fn chown_if_permitted(file: &File, uid: Option<Uid>, gid: Option<Gid>) -> std::result::Result<bool, Errno> {
     match rustix::fs::fchown(file, uid, gid) {
-        Err(Errno::PERM | Errno::INVAL | Errno::OPNOTSUPP) => Ok(false),
+        // Some file systems and security modules refuse with `EACCES`.
+        Err(Errno::PERM | Errno::ACCESS | Errno::INVAL | Errno::OPNOTSUPP) => Ok(false),
         result => result.map(|()| true),
     }
 }

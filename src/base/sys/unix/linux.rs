@@ -30,6 +30,23 @@ pub(super) const REALTIME: ClockId = ClockId::RealtimeCoarse;
 pub(super) const MONOTONIC: ClockId = ClockId::MonotonicCoarse;
 pub(super) const SINCE_BOOT: ClockId = ClockId::Boottime;
 
+/// Reads a clock through the C library. `rustix` asks the kernel for the address of the vDSO, which valgrind has
+/// unmapped, so the program would crash there. Its feature `use-libc-auxv` avoids that, but then a statically linked
+/// program finds no vDSO, and makes a system call for each record.
+#[cfg(target_pointer_width = "64")]
+#[inline]
+pub(super) fn clock_gettime(clock: ClockId) -> Timespec {
+    let mut now = libc::timespec { tv_sec: 0, tv_nsec: 0 };
+    // SAFETY: the call only writes to `now`.
+    let status = unsafe { libc::clock_gettime(clock as libc::clockid_t, &raw mut now) };
+    assert_eq!(status, 0, "each supported kernel has this clock");
+    Timespec { tv_sec: now.tv_sec, tv_nsec: now.tv_nsec }
+}
+
+// With 32 bits, the time of the C library can end in 2038.
+#[cfg(not(target_pointer_width = "64"))]
+pub(super) use rustix::time::clock_gettime;
+
 /// Whether `flock` and record locks ignore each other.
 pub(super) const HAS_SEPARATE_FLOCK: bool = true;
 

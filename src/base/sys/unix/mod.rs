@@ -22,7 +22,8 @@ pub(crate) use variant::{Notifier, Scatter, WipedPage};
 
 use std::time::Duration;
 
-use rustix::time::{ClockId, clock_gettime};
+use rustix::time::ClockId;
+use variant::clock_gettime;
 
 /// Error codes. The first one of a list is the one that the simulated disk returns.
 pub(crate) mod code {

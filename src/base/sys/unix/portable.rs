@@ -8,6 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use rustix::fs::{FlockOperation, flock};
 use rustix::io::Errno;
 use rustix::time::ClockId;
+pub(super) use rustix::time::clock_gettime;
 
 pub(crate) use crate::base::sys::missing::{Notifier, Scatter, WipedPage};
 use crate::base::sys::{DirInUse, DirUse, uninterrupted};
