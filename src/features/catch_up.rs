@@ -18,6 +18,9 @@ impl Group {
     /// If the handler returns an error or panics, the records before that one are committed, and the next call begins
     /// with it. Nothing is retried: a [worker pool](crate::guide::worker_pool) does that.
     ///
+    /// Each call joins and leaves the group, which costs two syncs even if no record waits. To wait for records, keep a
+    /// consumer of [`Group::consume`] and poll it.
+    ///
     /// ```
     /// use logstead::{Record, Store, TopicConfig};
     ///

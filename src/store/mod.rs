@@ -571,7 +571,10 @@ impl Store {
     }
 
     /// Makes all records durable that were appended to any topic before the call, also in
-    /// [`PageCache`](crate::Durability::PageCache) topics. Flush your producers first.
+    /// [`PageCache`](crate::Durability::PageCache) topics.
+    ///
+    /// **Call [`Producer::flush`](crate::Producer::flush) first.** A record that was sent can still wait in its
+    /// producer. This call does not cover it, so it is lost if the process exits.
     ///
     /// With the [journal](StoreOptions::journal), which a store makes after about ten such calls within five
     /// seconds, all partitions share one sync. So a program can append to many partitions with

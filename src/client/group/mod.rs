@@ -427,7 +427,8 @@ impl Groups {
                 &cell.commit_warning,
                 format_args!(
                     "group {:?} has read records and closes without a committed offset, so it reads them again at its \
-                     next start; call Consumer::commit when they are handled, or set enable.auto.commit",
+                     next start, unless it keeps its positions elsewhere; call Consumer::commit when they are handled, \
+                     or set enable.auto.commit",
                     cell.id
                 ),
             );

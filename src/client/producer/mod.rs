@@ -346,6 +346,9 @@ impl Producer {
     /// also in other partitions. The hook may call `send`, but `wait` and `flush` return
     /// [`ErrorKind::WouldWaitForItself`]. A panic in the hook is caught and ignored.
     ///
+    /// **The hook must take no lock that any sender holds during a call**, even a sender with another producer. That
+    /// thread may run the hook itself, and would wait for ever. Use an atomic or an unbounded channel instead.
+    ///
     /// The hook may own a clone of this producer. In that case the producer and the store stay
     /// open until [`Producer::close`] or [`Store::close`](crate::Store::close) is called.
     /// Dropping the last clone of the producer waits for its deliveries, and calls the hook for them.

@@ -325,7 +325,9 @@ fn a_group_that_closes_without_any_commit_is_logged() {
             polled(member(&logged.store, "g", "t")).close().unwrap();
             polled(assigned(&logged.store, "h")).close().unwrap();
         }
-        logged.expect(&["group \"g\" has read records and closes without a committed offset", "group \"h\""]);
+        let warning = "group \"g\" has read records and closes without a committed offset, so it reads them again at \
+                       its next start, unless it keeps its positions elsewhere";
+        logged.expect(&[warning, "group \"h\""]);
         logged.restart();
     }
 }
