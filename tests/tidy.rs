@@ -8,6 +8,7 @@
 //!   a doc comment.
 //! - Features reach the logs of a topic only through `topic/internal.rs`.
 //! - No two files import each other, and the features of a log do not add methods to `Log`.
+//! - Only a few files tell an unreadable block from other errors.
 //! - No test sleeps. It waits for an event or uses a manual clock.
 //!
 //! The rules for layers, systems and files do not apply to code under `#[cfg(test)]`; the others apply
@@ -127,6 +128,7 @@ fn check(path: &str, text: &str) -> Vec<String> {
         layers::check(path, &shipped, &mut say);
         internal_interface(path, &shipped, &mut say);
         file_system(path, &shipped, &mut say);
+        failed_reads(path, &shipped, &mut say);
         systems(path, &shipped, &mut say);
         unsafe_code(path, &code, &mut say);
         columns(text, &mut say);
@@ -172,6 +174,26 @@ fn internal_interface(path: &str, shipped: &str, say: &mut impl FnMut(usize, Str
     lines.dedup();
     for line in lines {
         say(line, "a feature reaches into the core: add a method to topic/internal.rs".into());
+    }
+}
+
+/// These files report an unreadable block, or return its error later. Others may pass over it only in a hint.
+fn failed_reads(path: &str, shipped: &str, say: &mut impl FnMut(usize, String)) {
+    const REPORTING: [&str; 6] = [
+        "src/base/error/failed_read.rs",
+        "src/disk/bad_blocks.rs",
+        "src/log/encrypted/topic_keys.rs",
+        "src/log/verify/mod.rs",
+        "src/store/checkpoint/partition/mod.rs",
+        "src/store/verify.rs",
+    ];
+    if REPORTING.contains(&path) {
+        return;
+    }
+    for call in [".is_unreadable()", "::is_unreadable", ".unreadable_file()"] {
+        for (at, _) in shipped.match_indices(call) {
+            say(line_of(shipped, at), "a failed read says nothing: see base/error/failed_read.rs".into());
+        }
     }
 }
 

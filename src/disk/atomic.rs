@@ -5,7 +5,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::{Buffer, File, Open, Storage, parent};
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, Result, unless_lost};
 use crate::base::limits::SMALL_FILE_BYTES_MAX;
 use crate::base::sys::MappedVec;
 
@@ -49,6 +49,11 @@ pub(crate) fn read_small(storage: &dyn Storage, path: &Path) -> Result<Option<Ve
         Err(error) if error.is_not_found() => Ok(None),
         Err(error) => Err(error),
     }
+}
+
+/// Like [`read_small`], but a file that is [lost](unless_lost) in any other way counts as missing too.
+pub(crate) fn read_unless_lost(storage: &dyn Storage, path: &Path) -> Result<Option<Vec<u8>>> {
+    Ok(unless_lost(read_small(storage, path))?.flatten())
 }
 
 /// Like [`read_small`], for a file that was opened at `path`.

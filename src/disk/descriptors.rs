@@ -122,6 +122,7 @@ pub(super) struct Pool {
     pub(super) writer: Writer,
     pub(super) access: AccessRules,
     pub(super) maps: Arc<AtomicUsize>,
+    pub(super) reads_through_maps: AtomicBool,
 }
 
 /// The slots of each path, and those whose descriptors are open.
@@ -159,7 +160,17 @@ impl Pool {
         let writer = Writer::new();
         let access = AccessRules::default();
         let maps = Arc::default();
-        let pool = Arc::new(Pool { cap: cap.max(1), shares, tick, descriptors, writer, access, maps });
+        let reads_through_maps = AtomicBool::new(true);
+        let pool = Arc::new(Pool {
+            cap: cap.max(1),
+            shares,
+            tick,
+            descriptors,
+            writer,
+            access,
+            maps,
+            reads_through_maps,
+        });
         let mut pools = POOLS.lock();
         pools.retain(|pool| pool.strong_count() > 0);
         pools.push(Arc::downgrade(&pool));

@@ -19,7 +19,7 @@ use std::path::Path;
 
 use super::atomic::read_whole;
 use super::{File, Open, Storage, replace, sync_or_evict};
-use crate::base::error::{Error, Result, unless_lost};
+use crate::base::error::{Error, Result};
 use crate::base::limits::SMALL_FILE_BYTES_MAX;
 
 /// Files up to this length are always replaced as a whole, because older versions can read only such files.
@@ -119,14 +119,16 @@ impl Ledger {
             return Ok(());
         }
         let mut ledger = Ledger::default();
-        // The next read reports a damaged file.
-        let is_read = unless_lost(ledger.read(storage, path))?.flatten().is_some();
-        if !is_read {
-            // The file is missing or damaged.
-            return Ok(());
-        }
-        let ends_in_interrupted_change = ledger.end.is_none();
-        if !ends_in_interrupted_change && !ledger.has_changes() {
+        let may_have_changes = match ledger.read(storage, path) {
+            Ok(Some(_)) => {
+                let ends_in_interrupted_change = ledger.end.is_none();
+                ends_in_interrupted_change || ledger.has_changes()
+            }
+            Err(error) if error.is_passing() => true,
+            // The next read reports a damaged file.
+            Ok(None) | Err(_) => false,
+        };
+        if !may_have_changes {
             return Ok(());
         }
         let file = storage.open(path, Open::Read)?;

@@ -17,6 +17,7 @@
 //!   another directory.
 
 mod atomic;
+mod bad_blocks;
 mod buffer;
 mod contents;
 mod descriptors;
@@ -52,9 +53,10 @@ use crate::base::sync::Arc;
 
 pub use crate::base::sys::transfer::SendTarget;
 pub(crate) use atomic::{
-    copy_range, detach, read_small, remove_if_exists, replace, replace_name, sum_of, sync_or_evict, truncate,
-    write_new,
+    copy_range, detach, read_small, read_unless_lost, remove_if_exists, replace, replace_name, sum_of,
+    sync_or_evict, truncate, write_new,
 };
+pub(crate) use bad_blocks::{BadBlocks, find_bad_blocks, read_around_bad_blocks};
 pub(crate) use buffer::Buffer;
 pub(crate) use contents::Contents;
 pub(crate) use dir_stamp::DirStamp;

@@ -17,7 +17,7 @@ pub(crate) fn is_of_ours(storage: &dyn Storage, root: &Path) -> Result<bool> {
     Ok(unless_lost(is_of_ours_for_certain(storage, root))? == Some(true))
 }
 
-/// Like [`is_of_ours`], but a file that cannot be read is an error, and does not count as that of a broker.
+/// Like [`is_of_ours`], but a file that this user may not read is an error, and does not count as that of a broker.
 pub(crate) fn is_of_ours_for_certain(storage: &dyn Storage, root: &Path) -> Result<bool> {
     let text = match read_small(storage, &root.join(FILE_NAME)) {
         Err(error) if !error.is_transient() => Vec::new(),

@@ -22,8 +22,9 @@ impl UnopenedStats {
     /// Reads the statistics from the directory listing and the saved bounds.
     pub(crate) fn read(env: &LogEnv, dir: &Path, hints: &OpenHints) -> Result<UnopenedStats> {
         let hints = hints.now(env)?;
-        // Unreadable files are not reported here, but when the partition is opened.
+        // Corrupt files are not reported here, but when the partition is opened.
         let bounds = SavedBounds::read(env.storage.as_ref(), dir, &hints, Listing::Once)?;
+        bounds.check_read()?;
         let log_files = bounds.live_logs();
         let log_start = bounds.log_start();
         // After a crash, the base of an empty last segment may be beyond the real end of the log, so it is ignored.

@@ -11,7 +11,7 @@ use super::open::{LOCK, check_ours};
 use super::stop_mark;
 use super::verify::verify_store;
 use super::{Maintenance, Store, StoreOptions};
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result, Unreadable, unless_lost};
 use crate::base::sorted::{SortedMap, SortedSet};
 use crate::base::sync::{Arc, OpenStore};
 use crate::base::types::{Offset, TopicName};
@@ -54,21 +54,22 @@ impl ClosedStore {
     }
 
     /// Returns the store as a replay of its journal would leave it, for a dry run. Changes stay in memory.
-    pub(crate) fn viewed(self) -> Result<ClosedStore> {
+    pub(crate) fn viewed(self, unreadable: Unreadable) -> Result<ClosedStore> {
         Ok(ClosedStore {
-            storage: Arc::new(DryRun::new(JournalView::open(self.storage, &self.root)?)),
+            storage: Arc::new(DryRun::new(JournalView::open(self.storage, &self.root, unreadable)?)),
             ..self
         })
     }
 
     /// Takes the lock of a store that exists, and replays its journal. Also returns the mark that warns readers of a
     /// recovery, which is set only if the store has crashed.
-    pub(crate) fn lock(&self) -> Result<(RecoveryMark<'_>, Box<dyn LockGuard>)> {
+    pub(crate) fn lock(&self, unreadable: Unreadable) -> Result<(RecoveryMark<'_>, Box<dyn LockGuard>)> {
         self.check_exists()?;
         let storage = self.storage.as_ref();
         let (lock, recovering) = super::open::lock_within(storage, &self.root, self.options.lock_timeout)?;
         if self.has(journal::DIR_NAME)? {
-            let failed = journal::replay_all(storage, &self.root, self.options.flush_threads)?.failed;
+            let failed =
+                journal::replay_all(storage, &self.root, self.options.flush_threads, unreadable)?.failed;
             // A missing partition directory is no error: its journal entries are kept until a repair has created it.
             if let Some((_, error)) = failed.into_iter().find(|(_, error)| !error.is_not_found()) {
                 return Err(error);
@@ -81,8 +82,8 @@ impl ClosedStore {
     /// partition. The store must be locked or [viewed](Self::viewed).
     pub(crate) fn complete_renames(&self) -> Result<Option<PathBuf>> {
         let storage = self.storage.as_ref();
-        // Verification reports a marker that cannot be read.
-        let Ok(Some(mut marker)) = Marker::read(storage, &self.root) else { return Ok(None) };
+        // Verification reports a corrupt marker.
+        let Some(mut marker) = self.marker()? else { return Ok(None) };
         let dir = marker.renamed_partition().map(|dir| self.root.join(dir));
         renames::complete(storage, &self.root, &mut marker).map(|()| dir)
     }
@@ -111,8 +112,12 @@ impl ClosedStore {
     }
 
     /// See [`Marker::is_mixed`]. Verification does not report this while the store is locked.
-    pub(crate) fn is_mixed(&self) -> bool {
-        matches!(Marker::read(self.storage.as_ref(), &self.root), Ok(Some(marker)) if marker.is_mixed)
+    pub(crate) fn is_mixed(&self) -> Result<bool> {
+        Ok(self.marker()?.is_some_and(|marker| marker.is_mixed))
+    }
+
+    fn marker(&self) -> Result<Option<Marker>> {
+        Ok(unless_lost(Marker::read(self.storage.as_ref(), &self.root))?.flatten())
     }
 
     fn has(&self, name: &str) -> Result<bool> {
@@ -178,7 +183,7 @@ impl ClosedStore {
         // belongs to a store, so it counts.
         entries.retain(|entry| !is_neutral(&entry.name) || entry.name == CLEAN_MARK);
         let Some(first) = entries.first() else { return Ok(entries) };
-        let stored_marker = Marker::read(storage, &self.root).ok().flatten();
+        let stored_marker = self.marker()?;
         if stored_marker.as_ref() != Some(restoring) {
             let why = format!("it contains {:?}, and a restore overwrites nothing", first.name);
             return Err(ErrorKind::RestoreRefused { path: self.root.clone(), why }.into());

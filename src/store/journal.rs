@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::{RecoveryReport, StoreInner};
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result, Unreadable};
 use crate::base::failures::Work;
 use crate::base::sync::{Mutex, Rank};
 use crate::disk::Entry;
@@ -40,7 +40,7 @@ pub(super) fn replay(env: &LogEnv, entries: &[Entry]) -> Result<Vec<PathBuf>> {
     if has(DIR_NAME) || is_named(storage, root)? {
         // Only crash tests turn the replay off.
         let replayed = if env.journal.replays() {
-            replay_all(storage, root, env.pool.threads_max())?
+            replay_all(storage, root, env.pool.threads_max(), Unreadable::Fail)?
         } else {
             Default::default()
         };

@@ -57,7 +57,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use crate::base::config::{ConsumerConfig, ProducerConfig};
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result, Unreadable};
 use crate::base::failures::{Failures, Work};
 use crate::base::metrics::span;
 use crate::base::sync::{Arc, AtomicBool, Mutex, OpenStore, Ordering, Rank, Weak, callback};
@@ -249,7 +249,7 @@ fn new_env(options: &StoreOptions, dir: &Path, read_only: bool) -> Result<Arc<Lo
     // A read-only store must not replay the journal, so it reads the files through a view that shows them as a replay
     // would leave them.
     let view = if read_only && options.replays_journal() {
-        Some(JournalView::open(Arc::clone(&disk), &root)?)
+        Some(JournalView::open(Arc::clone(&disk), &root, Unreadable::Fail)?)
     } else {
         None
     };
@@ -278,6 +278,7 @@ fn new_env(options: &StoreOptions, dir: &Path, read_only: bool) -> Result<Arc<Lo
         producer_id_expiration_ms: options.producer_id_expiration_ms,
         restart_interval_bytes: options.restart_interval_bytes,
         index_memory: Arc::new(IndexMemory::new(options.index_memory_bytes, options.index_run_entries)),
+        memory_maps: options.memory_maps,
     })))
 }
 

@@ -124,7 +124,8 @@ impl OffsetFiles {
             high_watermarks.extend(logs.iter().map(|(_, log)| (log.key(), log.high_watermark())));
             let is_current = || match read_offsets(storage, &root.join(HIGH_WATERMARKS)) {
                 Ok(stored) => stored == high_watermarks,
-                // `is_passing`: the error has nothing to do with the file, such as a lack of descriptors. The file then
+                Err(error) if error.discards_hint() => false,
+                // The error has nothing to do with the file, such as a lack of descriptors. The file then
                 // counts as current if the store is unchanged since its last clean close, which wrote it.
                 Err(error) => error.is_passing() && self.env.clean_mark.is_kept(),
             };

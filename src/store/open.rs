@@ -22,7 +22,7 @@ use crate::base::error::{ErrorKind, Result, unless_lost};
 use crate::base::failures::Work;
 use crate::base::sorted::{SortedMap, SortedSet};
 use crate::base::sync::{Arc, Mutex, in_parallel};
-use crate::base::types::TopicName;
+use crate::base::types::{Durability, TopicName};
 use crate::client::txn::STATE_TOPIC;
 use crate::disk::{Entry, EntryKind, Ledger, LockGuard, Storage};
 use crate::format::segment::name::SegmentFile;
@@ -499,13 +499,12 @@ fn leave_checkpoint(
 }
 
 /// Reads an offset file. If it is damaged, it counts as empty, so recovery checks everything. The file is
-/// written again later from the state of the logs.
-fn read_offset_file(env: &LogEnv, name: &str, report: &mut RecoveryReport) -> Result<Offsets> {
+/// written again later from the state of the logs. The same holds for an unreadable file that `is_hint`.
+fn read_offset_file(env: &LogEnv, name: &str, is_hint: bool, report: &mut RecoveryReport) -> Result<Offsets> {
     let storage = env.storage.as_ref();
     let path = env.root.join(name);
-    // A *passing* error, such as a lack of file descriptors, says nothing about the file, so it is returned.
     let error = match read_offsets(storage, &path) {
-        Err(error) if !error.is_passing() => error,
+        Err(error) if !error.is_passing() || is_hint && error.discards_hint() => error,
         offsets => return offsets,
     };
     if error.is_corrupt() && !env.is_read_only() {
@@ -525,10 +524,21 @@ impl OpenedStore {
         catalog: Catalog,
         mut report: RecoveryReport,
     ) -> Result<OpenedStore> {
+        // An offset file is a hint if each partition has a second copy of its line. Those of a broker have none, and
+        // only those of a `Disk` topic keep their end in `logstead-committed` while they are written. After a crash,
+        // only the log starts confirm that segments which still exist were deleted.
+        let mut has_own_starts = has(entries, CLEAN_MARK);
+        let mut has_own_ends = true;
+        for (topic, _) in entries.iter().filter_map(parse_dir) {
+            let own = catalog.topics.get(&topic).filter(|entry| entry.state != TopicState::Foreign);
+            has_own_starts &= own.is_some();
+            has_own_ends &= own.is_some_and(|entry| entry.config.durability == Durability::Disk);
+        }
+        let can_compact_again = true;
         let saved_offsets = SavedOffsets {
-            recovery_points: read_offset_file(env, RECOVERY_POINTS, &mut report)?,
-            log_starts: read_offset_file(env, LOG_STARTS, &mut report)?,
-            cleaned: read_offset_file(env, CLEANER_OFFSETS, &mut report)?,
+            recovery_points: read_offset_file(env, RECOVERY_POINTS, has_own_ends, &mut report)?,
+            log_starts: read_offset_file(env, LOG_STARTS, has_own_starts, &mut report)?,
+            cleaned: read_offset_file(env, CLEANER_OFFSETS, can_compact_again, &mut report)?,
             has_high_watermarks: has(entries, HIGH_WATERMARKS),
             is_uncertain: false,
         };

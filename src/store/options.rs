@@ -45,6 +45,7 @@ pub struct StoreOptions {
     max_open_files: Option<usize>,
     max_unpacked_bytes: usize,
     file_mode: Option<u32>,
+    pub(super) memory_maps: bool,
     pub(super) lock_timeout: Duration,
     pub(super) producer_id_expiration_ms: u64,
     pub(super) shows: ReadVisibility,
@@ -79,6 +80,7 @@ impl Default for StoreOptions {
             max_open_files: None,
             max_unpacked_bytes: 0,
             file_mode: None,
+            memory_maps: true,
             lock_timeout: Duration::ZERO,
             producer_id_expiration_ms: 86_400_000,
             shows: ReadVisibility::Committed,
@@ -224,6 +226,26 @@ impl StoreOptions {
     #[must_use]
     pub fn max_open_files(mut self, files: usize) -> Self {
         self.max_open_files = Some(files.max(MIN_OPEN_FILES));
+        self
+    }
+
+    /// Whether segments and indexes are read through memory maps. On by default.
+    ///
+    /// **Through a map, a block that the device cannot read kills the process** (SIGBUS). On Btrfs, one corrupt byte
+    /// makes a block unreadable. Without maps the call returns [`ErrorKind::Io`](crate::ErrorKind::Io), so turn them
+    /// off where the program must outlive its disk. Each read then copies its batches, and verifies them again.
+    /// `docs/limits.md` has the cost.
+    ///
+    /// ```
+    /// # use logstead::Store;
+    /// # let dir = tempfile::tempdir().unwrap();
+    /// let store = Store::options().memory_maps(false).open(dir.path())?;
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    #[doc(alias = "mmap", alias = "SIGBUS")]
+    #[must_use]
+    pub fn memory_maps(mut self, on: bool) -> Self {
+        self.memory_maps = on;
         self
     }
 
@@ -637,6 +659,7 @@ impl StoreOptions {
                     Some(files) => Disk::new(files),
                     None => Disk::sharing(self.open_files()),
                 };
+                let disk = disk.with_maps(self.memory_maps);
                 Arc::new(
                     disk.with_mode(self.file_mode).with_own_files(super::dirs::is_own_file).with_note(note),
                 )

@@ -11,7 +11,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 
 use super::dirs::{METADATA, holds_records, is_neutral, is_of_partition, is_of_user, list_root};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, unless_lost};
 use crate::base::sync::{OnceLock, in_parallel};
 use crate::base::types::TopicName;
 use crate::disk::{EntryKind, Open, is_device_name, read_small, write_new};
@@ -74,7 +74,7 @@ pub(super) fn check_name(env: &LogEnv, name: &TopicName) -> Result<()> {
 /// Returns an error if a directory with the name of a new partition contains unknown records.
 pub(super) fn check_free(env: &LogEnv, name: &TopicName, partitions: Range<u32>) -> Result<()> {
     for path in partitions.map(|partition| partition_dir(env, name, partition)) {
-        if env.storage.list(&path).is_ok_and(|files| holds_records(&files)) {
+        if unless_lost(env.storage.list(&path))?.is_some_and(|files| holds_records(&files)) {
             let why = "it contains records that belong to no partition; move it away".to_owned();
             return Err(ErrorKind::NotAStore { path, why }.into());
         }
@@ -85,7 +85,9 @@ pub(super) fn check_free(env: &LogEnv, name: &TopicName, partitions: Range<u32>)
 /// Returns an error if a directory with the name of a new partition contains anything.
 pub(super) fn check_empty(env: &LogEnv, name: &TopicName, partitions: Range<u32>) -> Result<()> {
     for path in partitions.map(|partition| partition_dir(env, name, partition)) {
-        if env.storage.list(&path).is_ok_and(|files| files.iter().any(|file| !is_neutral(&file.name))) {
+        if unless_lost(env.storage.list(&path))?
+            .is_some_and(|files| files.iter().any(|file| !is_neutral(&file.name)))
+        {
             return Err(name_taken_error(name));
         }
     }

@@ -9,7 +9,7 @@
 
 use std::path::Path;
 
-use crate::base::error::Result;
+use crate::base::error::{Result, as_hint};
 use crate::disk::{Storage, read_small};
 use crate::format::segment::name;
 use crate::log::producers::names::is_for_transactions;
@@ -56,11 +56,7 @@ pub(super) fn report_open_transactions(
     report: &mut VerifyReport,
 ) -> Result<()> {
     let Some(log_end) = hints.recovery_point else { return Ok(()) };
-    let bytes = match read_small(storage, &dir.join(name::snapshot(log_end))) {
-        // A snapshot is a hint, so damage to it is not reported.
-        Err(error) if error.is_corrupt() || error.is_unreadable() => None,
-        bytes => bytes?,
-    };
+    let bytes = as_hint(read_small(storage, &dir.join(name::snapshot(log_end))))?.flatten();
     let Some(Ok(producer_state)) = bytes.map(|bytes| snapshot::decode(&bytes, log_end)) else {
         return Ok(());
     };

@@ -626,7 +626,7 @@ impl StoreInner {
         if let Some(entry) = catalog.topics.get(&topic.name) {
             return Ok(entry.clone());
         }
-        let id = match topic.id() {
+        let id = match topic.try_id()? {
             Some(id) => id,
             None => TopicId::random()?,
         };

@@ -7,11 +7,12 @@ use super::dirs::{METADATA, PartitionDirs, list_root, parse_dir, partition_dirs}
 use super::open::{check_not_empty, lacks_catalog, list_existing_root};
 use super::stop_mark::{StopMark, report_open_transactions};
 use super::{SMALL_FILES, Store, StoreOptions, meta};
-use crate::base::error::Result;
+use crate::base::error::{Error, Result, Unreadable, unless_lost};
 use crate::base::sync::Arc;
 use crate::base::types::TopicName;
 use crate::client::txn::STATE_TOPIC;
 use crate::disk::{File, Open, Storage, read_small};
+use crate::format::segment::name::LOG_SUFFIX;
 use crate::log::journal::{self, JournalView};
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, read_offsets,
@@ -57,7 +58,8 @@ impl Store {
     ///
     /// # Errors
     /// Returns [`NotAStore`](crate::ErrorKind::NotAStore) if the directory is empty or contains something else, or an
-    /// error if it cannot be read. Corruption is not an error, but part of the report.
+    /// error if it cannot be read. Corruption is not an error, but part of the report. So is a block of a segment or of
+    /// the journal that the device cannot read. For any other file, that is an [`Io`](crate::ErrorKind::Io) error.
     #[doc(alias = "fsck", alias = "check_integrity", alias = "corruption")]
     pub fn verify(dir: impl AsRef<Path>) -> Result<VerifyReport> {
         StoreOptions::default().verify(dir)
@@ -72,9 +74,20 @@ impl StoreOptions {
     pub fn verify(self, dir: impl AsRef<Path>) -> Result<VerifyReport> {
         let disk = self.storage();
         let root = super::absolute(disk.as_ref(), dir.as_ref())?;
-        let view: Arc<dyn Storage> = JournalView::open(disk, &root)?;
-        verify_store(&view, &root, LockHolder::Writer, &|_| ())
+        let verify_view = |view: Arc<dyn Storage>| verify_store(&view, &root, LockHolder::Writer, &|_| ());
+        let error = match JournalView::open(Arc::clone(&disk), &root, Unreadable::Fail) {
+            Err(error) if is_of_unreadable_journal(&error, &root) => error,
+            view => return verify_view(view?),
+        };
+        // Verify the rest as a repair would leave it. If the device is back meanwhile, that report does not hold.
+        let report = verify_view(JournalView::open(disk, &root, Unreadable::AcceptLoss)?)?;
+        let names_journal = report.damaged.iter().any(|finding| finding.file.ends_with(journal::DIR_NAME));
+        if names_journal { Ok(report) } else { Err(error) }
     }
+}
+
+fn is_of_unreadable_journal(error: &Error, root: &Path) -> bool {
+    error.unreadable_file().is_some_and(|file| file.starts_with(root.join(journal::DIR_NAME)))
 }
 
 /// Verifies the store in `root`. Calls `progress` after each partition, with the number of bytes verified so far.
@@ -115,9 +128,10 @@ struct RootFiles {
 impl RootFiles {
     /// Returns true if the store has not changed since a clean stop. A writer removes the mark before its first change,
     /// and creates a new file when it closes. The new file has another id, because `clean_mark` keeps the old one open.
-    fn is_clean(&self, storage: &dyn Storage, root: &Path) -> bool {
-        let now = || storage.open(&root.join(CLEAN_MARK), Open::Read);
-        self.clean_mark.as_ref().is_some_and(|mark| now().is_ok_and(|now| now.id() == mark.id()))
+    fn is_clean(&self, storage: &dyn Storage, root: &Path) -> Result<bool> {
+        let Some(mark) = &self.clean_mark else { return Ok(false) };
+        let now = unless_lost(storage.open(&root.join(CLEAN_MARK), Open::Read))?;
+        Ok(now.is_some_and(|now| now.id() == mark.id()))
     }
 }
 
@@ -207,9 +221,7 @@ impl StoreVerifier<'_> {
         if let Some((file, why)) = catalog.as_ref().and_then(|catalog| catalog.damage.clone()) {
             self.report.damage(&root.join(file), 0, why);
         }
-        if !journal::damage(storage, root)?.is_empty() {
-            self.report.damage(&root.join(journal::DIR_NAME), 0, super::journal::DAMAGE);
-        }
+        self.verify_journal()?;
         let mut read_offset_file = |name: &str| -> Result<Offsets> {
             let path = root.join(name);
             Ok(readable(read_offsets(storage, &path), &path, self.report)?.unwrap_or_default())
@@ -234,8 +246,19 @@ impl StoreVerifier<'_> {
         // in its source.
         let may_have_transactions = has_state_topic
             && marker.is_none()
-            && matches!(StopMark::read(storage, root), Ok(Some(StopMark::Plain)));
+            && unless_lost(StopMark::read(storage, root))?.flatten() == Some(StopMark::Plain);
         Ok(RootFiles { clean_mark, may_have_transactions, marker, catalog, recovery_points, log_starts })
+    }
+
+    fn verify_journal(&mut self) -> Result<()> {
+        let why = match journal::damage(self.storage, self.root) {
+            Ok(files) if files.is_empty() => return Ok(()),
+            Ok(_) => super::journal::DAMAGE.to_owned(),
+            Err(error) if is_of_unreadable_journal(&error, self.root) => error.to_string(),
+            Err(error) => return Err(error),
+        };
+        self.report.damage(&self.root.join(journal::DIR_NAME), 0, why);
+        Ok(())
     }
 
     /// Verifies one partition, and starts over if a writer opens a cleanly closed store meanwhile. `entry` is set if
@@ -249,7 +272,7 @@ impl StoreVerifier<'_> {
     ) -> Result<()> {
         let dir = self.root.join(format!("{name}-{partition}"));
         let key = (name.to_string(), i32::try_from(partition).unwrap_or(i32::MAX));
-        let clean = root_files.is_clean(self.storage, self.root);
+        let clean = root_files.is_clean(self.storage, self.root)?;
         let report_before = if clean { Some(self.report.clone()) } else { None };
         let hints = OpenHints {
             recovery_point: root_files.recovery_points.get(&key).copied(),
@@ -277,7 +300,7 @@ impl StoreVerifier<'_> {
             .and_then(|()| self.verify_small_files(&dir))
             .and_then(|()| self.verify_metadata(&dir, entry));
         if let Some(report) = report_before
-            && !root_files.is_clean(self.storage, self.root)
+            && !root_files.is_clean(self.storage, self.root)?
         {
             // The partition was verified by the stricter rules for a closed store, but a writer has opened the store
             // meanwhile. Discard the findings and verify again.
@@ -286,7 +309,14 @@ impl StoreVerifier<'_> {
         }
         match verified {
             Err(error) if error.is_not_found() => self.report.damage(&dir, 0, "the directory is missing"),
-            other => other?,
+            Err(error) => match error.unreadable_file() {
+                // A repair needs the finding to replace the segment.
+                Some(file) if file.to_string_lossy().ends_with(LOG_SUFFIX) => {
+                    self.report.damage(file, 0, error.to_string());
+                }
+                _ => return Err(error),
+            },
+            Ok(()) => {}
         }
         // If the topic was deleted in the meantime, the findings may concern its removal, or a new topic with
         // the same name.

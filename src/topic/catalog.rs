@@ -232,7 +232,7 @@ impl Catalog {
         // the first file seem older.
         // Only the first file says whether the store has a journal, so the flag of the copy is discarded.
         let copy = match read_entries(&mut catalog.copy.file, storage, root, COPY_NAME, &mut false) {
-            Err(error) if error.is_corrupt() || error.is_unreadable() => {
+            Err(error) if error.discards_hint() => {
                 catalog.damage = Some((COPY_NAME, error.to_string()));
                 // `Some` records that the file exists, so that it is rewritten or removed later.
                 catalog.copy.ids = Some(SortedMap::new());
@@ -260,7 +260,7 @@ impl Catalog {
                 format!("it is older than {COPY_NAME}")
             }
             Ok(None) => "it is missing".to_owned(),
-            Err(error) if error.is_corrupt() || error.is_unreadable() => error.to_string(),
+            Err(error) if error.discards_hint() => error.to_string(),
             Err(error) => return Err(error),
         };
         catalog.topics = copy;

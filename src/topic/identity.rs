@@ -10,13 +10,14 @@
 //!   follower does so.
 
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 
 use super::TopicInner;
 use super::catalog::{CatalogEntry, TopicId, TopicState};
-use crate::base::error::{Error, ErrorKind, Result, unless_lost};
+use crate::base::error::{Error, ErrorKind, Result, as_hint};
 use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering};
-use crate::disk::{Storage, read_small};
+use crate::disk::{Storage, read_unless_lost};
 
 pub(crate) const METADATA: &str = "partition.metadata";
 
@@ -30,6 +31,8 @@ pub(super) struct Identity {
     broker_ids: Mutex<Arc<BrokerIds>>,
     /// Set when the open of a partition has found that the topic was deleted.
     is_found_deleted: AtomicBool,
+    /// In a writable store, whose lock keeps brokers away: the id of a broker's topic, once it has been read.
+    id_under_lock: OnceLock<Option<TopicId>>,
 }
 
 /// The state of the directory of a partition in a broker's topic.
@@ -41,18 +44,44 @@ enum BrokerDirectory {
     Missing,
 }
 
-/// Returns the id in the directory of a partition, or `None` if it has no readable one.
+/// Returns the id in the directory of a partition, or `None` if it has no valid one.
 pub(crate) fn read_id(storage: &dyn Storage, dir: &Path) -> Result<Option<TopicId>> {
-    let text = unless_lost(read_small(storage, &dir.join(METADATA)))?.flatten();
+    let text = read_unless_lost(storage, &dir.join(METADATA))?;
     Ok(text.and_then(|text| TopicId::of_metadata(&text)))
 }
 
 impl TopicInner {
     /// Returns the topic id. For a broker's topic it is that of the first partition that has one.
+    /// Until a partition of such a topic is open, a failed read gives `None`.
     pub(crate) fn id(&self) -> Option<TopicId> {
+        self.try_id().ok()?
+    }
+
+    pub(crate) fn try_id(&self) -> Result<Option<TopicId>> {
         let noted = || self.broker_ids().values().next().copied();
-        let on_disk = || (0..self.partitions()).find_map(|partition| self.id_on_disk(partition));
-        self.id.or_else(noted).or_else(on_disk)
+        if let Some(id) = self.id.or_else(noted) {
+            return Ok(Some(id));
+        }
+        if let Some(id) = self.identity.id_under_lock.get() {
+            return Ok(*id);
+        }
+        let mut id = Ok(None);
+        for partition in 0..self.partitions() {
+            match self.id_on_disk(partition) {
+                Ok(None) => {}
+                // A later partition can have a second copy.
+                Err(error) => id = Err(error),
+                found => {
+                    id = found;
+                    break;
+                }
+            }
+        }
+        let id = id?;
+        if !self.env.is_read_only() {
+            self.identity.id_under_lock.get_or_init(|| id);
+        }
+        Ok(id)
     }
 
     /// Returns `true` if this crate has created the topic, and not a broker.
@@ -80,7 +109,7 @@ impl TopicInner {
     /// Returns `true` if the topic has lost files, or a broker has created it again. A broker deletes all partitions
     /// of a topic, so the first one with an id decides.
     pub(crate) fn is_gone_or_replaced(&self) -> bool {
-        let differs = |(partition, id): (&u32, &TopicId)| Some(self.id_on_disk(*partition)? != *id);
+        let differs = |(partition, id): (&u32, &TopicId)| Some(self.id_on_disk(*partition).ok()?? != *id);
         self.has_gone_logs() || self.broker_ids().iter().find_map(differs) == Some(true)
     }
 
@@ -108,7 +137,10 @@ impl TopicInner {
     /// ignores case, the directory of `orders` is also found under the name `Orders`.
     pub(super) fn check_directory(&self, partition: i32) -> Result<()> {
         let Some(own) = self.id else { return self.check_directory_of_broker(partition.cast_unsigned()) };
-        match self.id_on_disk(partition.cast_unsigned()) {
+        let on_disk = self.id_on_disk(partition.cast_unsigned());
+        // The catalog of a writer is current, and has a second copy of the id.
+        let on_disk = if self.env.is_read_only() { on_disk? } else { as_hint(on_disk)?.flatten() };
+        match on_disk {
             Some(id) if id == own => Ok(()),
             _ if self.is_deleted_elsewhere() => Err(self.found_deleted()),
             Some(_) => {
@@ -123,7 +155,7 @@ impl TopicInner {
     /// Like [`TopicInner::check_directory`], for a backup, which drops a deleted topic. So a partition that a broker no
     /// longer has is no error: it may only have moved to another broker.
     pub(super) fn check_directory_of_copy(&self, partition: i32) -> Result<()> {
-        let may_have_moved = !self.is_created_here() && self.id_on_disk(partition.cast_unsigned()).is_none();
+        let may_have_moved = !self.is_created_here() && self.id_on_disk(partition.cast_unsigned())?.is_none();
         if may_have_moved { Ok(()) } else { self.check_directory(partition) }
     }
 
@@ -170,8 +202,8 @@ impl TopicInner {
         self.deleted()
     }
 
-    fn id_on_disk(&self, partition: u32) -> Option<TopicId> {
-        read_id(self.env.storage.as_ref(), &self.dir_of(partition)).ok()?
+    fn id_on_disk(&self, partition: u32) -> Result<Option<TopicId>> {
+        read_id(self.env.storage.as_ref(), &self.dir_of(partition))
     }
 
     fn dir_of(&self, partition: u32) -> PathBuf {

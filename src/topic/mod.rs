@@ -381,6 +381,10 @@ impl TopicInner {
             PartitionState::NotOpened(_) if self.is_found_deleted() => return Err(self.deleted()),
             PartitionState::NotOpened(hints) => (**hints).clone(),
         };
+        if !self.env.is_read_only() {
+            // Positions are stored with the id, so that of a broker's topic must be known before a record is read.
+            self.try_id()?;
+        }
         let waiters = Arc::clone(&slot.waiters);
         let opened = Log::open(&self.env, &self.name, partition, self.config(), hints.clone(), waiters);
         if self.env.is_read_only() {

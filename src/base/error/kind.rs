@@ -507,7 +507,7 @@ pub enum ErrorKind {
         work: &'static str,
     },
     /// The operating system returned an error.
-    #[error("could not {} {}: {kind}{}{}", in_words(op), path.display(), code.map(|c| format!(" (os error {c})")).unwrap_or_default(), limit_advice(op, *kind))]
+    #[error("could not {} {}: {kind}{}{}", in_words(op), path.display(), code.map(|c| format!(" (os error {c})")).unwrap_or_default(), io_advice(op, *kind, *code))]
     Io {
         /// The file or directory.
         path: PathBuf,
@@ -1073,9 +1073,13 @@ fn in_words(op: &'static str) -> &'static str {
     }
 }
 
-/// Returns advice on the resource limit of the process that can have caused an I/O error, or an empty text.
-fn limit_advice(op: &str, kind: std::io::ErrorKind) -> &'static str {
+/// Returns advice on the device or the resource limit that can have caused an I/O error, or an empty text.
+fn io_advice(op: &str, kind: std::io::ErrorKind, code: Option<i32>) -> &'static str {
+    let has_device_failed = code.is_some_and(|code| crate::base::sys::code::DEVICE_FAILED.contains(&code));
     match kind {
+        _ if op == "read" && has_device_failed => {
+            "; try again, and if it stays unreadable, see \"Unreadable blocks\" in the guide on backups"
+        }
         _ if op == "start thread" => "; raise the limit on threads (ulimit -u) or memory (ulimit -d, -v)",
         std::io::ErrorKind::FileTooLarge => "; raise the file size limit (ulimit -f), or lower segment.bytes",
         std::io::ErrorKind::OutOfMemory => "; raise the memory limit (ulimit -d, -v)",

@@ -1,6 +1,7 @@
 //! The error type of the crate: a pointer to an [`ErrorKind`] that is cheap to clone.
 
 mod cause;
+mod failed_read;
 mod io;
 mod kind;
 
@@ -13,6 +14,7 @@ use crate::base::sys::code;
 use crate::base::types::TopicPartition;
 use cause::Cause;
 
+pub(crate) use failed_read::{Unreadable, as_hint, unless_lost};
 pub use kind::{ErrorKind, HeldSpace, QueueHolder};
 
 /// The result type of this crate's calls.
@@ -196,12 +198,6 @@ impl Error {
         }
     }
 
-    /// Returns true if a file could not be read for a reason that has nothing to do with the file, such as a lack of
-    /// descriptors or memory. Nothing may be concluded about the file then.
-    pub(crate) fn is_passing(&self) -> bool {
-        self.is_transient() && !self.is_unreadable() && !self.is_not_permitted()
-    }
-
     /// Converts [`ErrorKind::Full`] into an I/O error, for a call whose records are written already. `Full` would imply
     /// that they are not.
     pub(crate) fn after_write(self) -> Self {
@@ -296,11 +292,6 @@ impl Error {
         matches!(self.kind(), ErrorKind::Io { kind: std::io::ErrorKind::AlreadyExists, .. })
     }
 
-    /// Returns true if the device could not read a file (EIO). That can be the result of a failed write.
-    pub(crate) fn is_unreadable(&self) -> bool {
-        matches!(self.kind(), ErrorKind::Io { op: "read", code: Some(code), .. } if code::DEVICE_FAILED.contains(code))
-    }
-
     fn is_failed_sync(&self) -> bool {
         matches!(self.kind(), ErrorKind::Io { op: "sync" | "sync directory", .. })
     }
@@ -330,15 +321,6 @@ impl Error {
     /// Returns true if a file is gone, or if another one has taken its name.
     pub(crate) fn is_moved(&self) -> bool {
         self.is_not_found() || matches!(self.kind(), ErrorKind::BadFile { .. })
-    }
-}
-
-/// Converts the result of reading a file: `None` if the file is missing, damaged or inaccessible. An error that has
-/// [nothing to do with the file](Error::is_passing) is returned.
-pub(crate) fn unless_lost<T>(read: Result<T>) -> Result<Option<T>> {
-    match read {
-        Err(error) if !error.is_passing() => Ok(None),
-        read => read.map(Some),
     }
 }
 

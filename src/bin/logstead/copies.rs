@@ -23,7 +23,7 @@ pub(crate) struct Verify {}
 
 impl Verify {
     pub(crate) fn run(&self, common: &Common) -> Done {
-        let report = Store::verify(&common.dir)?;
+        let report = crate::store_options().verify(&common.dir)?;
         if common.json {
             output::json(&json!({
                 "sound": report.is_sound(), "partitions": report.partitions, "segments": report.segments,
@@ -159,7 +159,8 @@ impl RestoreTopic {
 
 /// Opens another store or a broker's directory read-only, and checks that it has `topic`.
 fn open_with_topic(dir: &Path, topic: &str) -> Result<Store, Failure> {
-    let opened = Store::open_read_only(dir).and_then(|store| store.topic(topic).map(|_| store));
+    let opened =
+        crate::store_options().open_read_only(dir).and_then(|store| store.topic(topic).map(|_| store));
     opened.map_err(|error| match error.kind() {
         ErrorKind::NotAStore { path, why } => Failure::Usage(not_a_store(path, why)),
         ErrorKind::UnknownTopic { topic } => {

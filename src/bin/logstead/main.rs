@@ -102,9 +102,14 @@ struct Common {
     wait: Option<Duration>,
 }
 
+/// The options from which each command starts. People run it on bad disks, where a read through a map would kill it.
+fn store_options() -> StoreOptions {
+    Store::options().memory_maps(false)
+}
+
 impl Common {
     fn options(&self) -> Result<StoreOptions, Failure> {
-        let options = Store::options().for_command(false).lock_timeout(self.wait.unwrap_or_default());
+        let options = store_options().for_command(false).lock_timeout(self.wait.unwrap_or_default());
         Ok(match &self.key_file {
             Some(file) => options.keyring(keys::read(file)?),
             None => options,
@@ -155,7 +160,7 @@ impl Common {
             )),
             _ => error.into(),
         })?;
-        Ok(Store::options().keyring(keys).open_read_only(&self.dir)?)
+        Ok(store_options().keyring(keys).open_read_only(&self.dir)?)
     }
 
     /// Opens an existing store for writing. It never creates one, because a misspelt path would then create

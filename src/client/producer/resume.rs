@@ -6,7 +6,7 @@
 //! the number of partitions that the topic had.
 
 use super::{Producer, ProducerShared};
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result, unless_lost};
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, callback};
 use crate::base::types::Offset;
 use crate::client::group::OFFSETS_TOPIC;
@@ -213,8 +213,9 @@ pub(crate) fn named_producers_of(topic: &TopicInner, open: &[Arc<ProducerShared>
         }
     }
     for partition in 0..i32::try_from(partitions).unwrap_or(i32::MAX) {
-        // No producer can resume in a partition that cannot be read.
-        let Ok(producers) = topic.log(partition).and_then(|log| log.producers.describe()) else { continue };
+        // No producer can resume in a damaged partition.
+        let described = topic.log(partition).and_then(|log| log.producers.describe());
+        let Some(producers) = unless_lost(described)? else { continue };
         for (id, entry) in &producers {
             let has_stored = entry.last().is_some();
             if has_stored && env.producers.names.is_named(*id) {

@@ -54,6 +54,13 @@ impl Disk {
         self
     }
 
+    /// Sets whether [`File::map`] returns maps. The maps of hints stay: only the kernel accesses them, and it returns
+    /// an error where the process would get a signal.
+    pub(crate) fn with_maps(self, on: bool) -> Disk {
+        self.raw.pool.reads_through_maps.store(on, Ordering::Relaxed);
+        self
+    }
+
     /// Lets only the files whose names `is_own_file` accepts decide the owner and the mode of new files.
     pub(crate) fn with_own_files(self, is_own_file: fn(&str) -> bool) -> Disk {
         self.raw.pool.access.set_own_files(is_own_file);
@@ -560,6 +567,9 @@ impl File for DiskFile {
     }
 
     fn map(&self, min_file_len: u64, len: u64) -> Result<Option<Arc<Map>>> {
+        if !self.pool.reads_through_maps.load(Ordering::Relaxed) {
+            return Ok(None);
+        }
         // The number and the total size of maps are limited. After `None`, the caller reads the file without a map.
         let Some(permit) = MapPermit::take(&self.pool.maps, MAPS_MAX, self.slot.id(), len) else {
             return Ok(None);

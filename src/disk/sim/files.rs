@@ -260,7 +260,10 @@ impl File for SimFile {
     fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
         let mut inner = lock_for(&self.disk, FaultOp::Read);
         inner.begin_or_fail(FaultOp::Read, &self.path, "read")?;
-        if inner.state.files.get(&self.id).is_some_and(|file| file.unreadable) {
+        // A read of no bytes fails too.
+        let end = position.saturating_add(into.len().max(1) as u64);
+        let unreadable = inner.state.files.get(&self.id).map(|file| &file.unreadable);
+        if unreadable.is_some_and(|bad| position < bad.end && bad.start < end) {
             return Err(Error::io(&self.path, "read", &FaultKind::Io.error()));
         }
         let read = inner.image(self.id).map_or(0, |image| image.read(into, position));
@@ -386,7 +389,7 @@ impl File for SimFile {
             return Ok(None);
         }
         let file = inner.state.files.get(&self.id);
-        let whole = file.filter(|file| file.now.len() == len && !file.unreadable);
+        let whole = file.filter(|file| file.now.len() == len && file.unreadable.is_empty());
         let map = whole.and_then(|file| Map::with_copy(&file.now.to_vec())).map(Arc::new);
         if let Some(map) = &map {
             inner.uses.add_map(self.id, map);

@@ -239,10 +239,15 @@ impl SimDisk {
 
     /// Makes reads of a file fail with EIO until it is emptied, as on some versions of Linux after a failed write.
     pub fn make_unreadable(&self, path: impl AsRef<Path>) -> Result<()> {
+        self.make_bytes_unreadable(path.as_ref(), 0..u64::MAX)
+    }
+
+    /// Makes the reads that touch these bytes fail with EIO, until the file is truncated before them.
+    pub(crate) fn make_bytes_unreadable(&self, path: &Path, bytes: std::ops::Range<u64>) -> Result<()> {
         let mut inner = self.0.lock();
-        let id = inner.find_file(path.as_ref(), "make unreadable")?;
+        let id = inner.find_file(path, "make unreadable")?;
         let file = inner.state.file(id);
-        file.unreadable = file.now.len() > 0;
+        file.unreadable = if bytes.start < file.now.len() { bytes } else { 0..0 };
         Ok(())
     }
 

@@ -45,8 +45,8 @@ pub(super) struct FileNode {
     /// The pages that a failed sync has lost, each with its first lost byte. No later sync makes them durable, unless
     /// the cache is dropped or the file is truncated to that byte or below.
     pub(super) lost: SortedMap<u64, u64>,
-    /// Whether reads fail.
-    pub(super) unreadable: bool,
+    /// The bytes whose reads fail.
+    pub(super) unreadable: std::ops::Range<u64>,
     pub(super) links: u64,
     pub(super) handles: u32,
     pub(super) modified_ms: i64,
@@ -82,7 +82,9 @@ impl FileNode {
             FileOp::SetLen(len) => {
                 self.now.set_len(len);
                 // Truncating the file to 0 bytes ends a simulated read failure.
-                self.unreadable &= len > 0;
+                if len <= self.unreadable.start {
+                    self.unreadable = 0..0;
+                }
                 // Forget the lost pages whose lost bytes are cut off.
                 self.lost.retain(|page, first| page * PAGE as u64 + *first < len);
             }

@@ -51,6 +51,16 @@ pub(super) struct Database {
     lease: FileLease,
 }
 
+/// Returns true if the database must be built again after this error. A full disk is no reason, because a new file
+/// would need more space. Nor is a failure to reach the file, such as a lack of descriptors.
+fn discards_file(error: &Error) -> bool {
+    match error.kind() {
+        ErrorKind::TooManyOpenFiles { .. } => false,
+        ErrorKind::Io { op: "open" | "read" | "stat", .. } => error.discards_hint() || !error.is_passing(),
+        _ => !error.is_full(),
+    }
+}
+
 impl Database {
     /// Opens the database of a partition. Begins an empty one if the file is missing or damaged, or if its saved
     /// position does not match the topic. That says up to which offset the rows reflect the topic, and identifies the
@@ -78,8 +88,7 @@ impl Database {
                 database.position = position::check(partition, usage.generation.unwrap_or(0), saved)?;
                 database.saved_position = Some((saved.to_owned(), database.is_clean));
             }
-            // A full disk is no reason to discard the file: a new one would need more space.
-            Err(error) if error.is_full() => return Err(error),
+            Err(error) if !discards_file(&error) => return Err(error),
             Ok(None) | Err(_) => {}
         }
         // Without a valid position the rows cannot be used.
@@ -118,8 +127,8 @@ impl Database {
         self.rows.as_ref().ok_or(redb::Error::DatabaseClosed)
     }
 
-    /// Calls redb, and converts its errors and panics. It can panic if its file was damaged after it was opened. Any
-    /// failure but a full disk marks the database as damaged.
+    /// Calls redb, and converts its errors and panics. It can panic if its file was damaged after it was opened. Most
+    /// failures mark the database as damaged: see [`discards_file`].
     fn guarded<T>(&self, call: impl FnOnce() -> Result<T, redb::Error>) -> Result<T> {
         let why = match catch_unwind(AssertUnwindSafe(call)) {
             Ok(Ok(value)) => return Ok(value),
@@ -130,7 +139,7 @@ impl Database {
         let damaged = || Error::from(ErrorKind::BadFile { file: self.lease.path.clone(), why });
         // An I/O error of the file is preferred to the text of redb, which can lack the cause.
         let error = self.lease.failure().unwrap_or_else(damaged);
-        self.is_damaged.set(!error.is_full());
+        self.is_damaged.set(discards_file(&error));
         Err(error)
     }
 

@@ -13,7 +13,7 @@ use super::offset_index::{self, OffsetIndex};
 use super::scan::ScanStep;
 use super::time_index::{self, TimeIndex};
 use super::{Fault, Segment, SegmentConfig, UNKNOWN_TIME, name};
-use crate::base::error::Result;
+use crate::base::error::{Result, as_hint};
 use crate::base::sync::{Arc, Ordering};
 use crate::base::types::{NO_TIMESTAMP, Offset};
 use crate::disk::{self, File, Open, Region};
@@ -542,11 +542,11 @@ impl Segment {
         }
     }
 
-    /// Loads the index files of a sealed segment. If they are missing or fail the sanity checks, the index is rebuilt
-    /// in memory.
+    /// Loads the index files of a sealed segment. If they are missing or unreadable, or fail the sanity checks, the
+    /// index is rebuilt in memory.
     pub(super) fn load_index(&self) -> Result<(), Fault> {
-        let offsets = self.index_region(&name::offset_index(self.base))?;
-        let times = self.index_region(&name::time_index(self.base))?;
+        let offsets = as_hint(self.index_region(&name::offset_index(self.base)))?.flatten();
+        let times = as_hint(self.index_region(&name::time_index(self.base)))?.flatten();
         match (offsets, times) {
             (Some(offsets), Some(times)) if self.are_index_files_sane(offsets.bytes(), times.bytes())? => {
                 *self.index.entries.write() = Index::Sealed { offsets, times };
@@ -749,10 +749,7 @@ impl Segment {
 
     /// Reads the whole index file `name`. Returns `None` if it is missing or unreadable.
     fn read_index_file(&self, name: &str) -> Result<Option<Vec<u8>>> {
-        match disk::read_small(self.storage.as_ref(), &self.dir.join(name)) {
-            Err(error) if error.is_unreadable() => Ok(None),
-            bytes => bytes,
-        }
+        Ok(as_hint(disk::read_small(self.storage.as_ref(), &self.dir.join(name)))?.flatten())
     }
 
     /// Durably truncates the index file `name` from `len` to `to` bytes, if it is longer.

@@ -311,7 +311,9 @@ impl Segment {
         // Try the suffixes in the order in which the swap renames the file.
         let suffixes = self.temporary_path.iter().flat_map(|_| [".cleaned", ".swap"]);
         let mut paths = suffixes.map(|suffix| self.dir.join(format!("{name}{suffix}")));
-        paths.find(|path| self.storage.open(path, Open::Read).is_ok()).unwrap_or_else(|| self.dir.join(&name))
+        let may_exist =
+            |path: &PathBuf| self.storage.open(path, Open::Read).err().is_none_or(|error| error.is_passing());
+        paths.find(may_exist).unwrap_or_else(|| self.dir.join(&name))
     }
 
     /// Makes the segment read its `.log` from this temporary path, which the file has during a swap of segments.

@@ -133,10 +133,10 @@ const KEPT_BYTES_MAX: usize = 4_096;
 
 impl Segment {
     /// Returns the transactions that were aborted in this segment, in the order of their markers. The first implausible
-    /// entry ends the list, and an unreadable file gives an empty one.
+    /// entry ends the list, and a corrupt file gives an empty one.
     pub(crate) fn aborted(&self) -> Result<Vec<AbortedTxn>> {
         match self.with_aborted(|bytes| entries(sane_prefix(bytes, self.base)).collect()) {
-            Err(error) if error.is_corrupt() || error.is_unreadable() => Ok(Vec::new()),
+            Err(error) if error.is_corrupt() => Ok(Vec::new()),
             entries => entries,
         }
     }
@@ -293,7 +293,7 @@ impl Segment {
         let in_file = match read_small(self.storage.as_ref(), &self.dir.join(name::txn_index(self.base))) {
             Ok(None) if bytes.is_empty() => Some(0),
             Ok(Some(file_bytes)) if bytes.starts_with(&file_bytes) => Some(file_bytes.len()),
-            Err(error) if !error.is_unreadable() && !error.is_corrupt() => return Err(error),
+            Err(error) if !error.discards_hint() => return Err(error),
             _ => None,
         };
         self.aborted.is_due.store(in_file != Some(bytes.len()), Ordering::Release);

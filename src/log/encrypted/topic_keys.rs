@@ -13,7 +13,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{Encryption, TOPIC_KEYS};
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result, as_hint};
 use crate::base::sorted::{SortedSet, sort_by};
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering};
 use crate::base::types::TopicName;
@@ -125,7 +125,7 @@ fn dir(env: &LogEnv, topic: &TopicName) -> PathBuf {
 fn write(env: &LogEnv, topic: &TopicName, id: KeyId) -> Result<()> {
     // Two threads would use the same temporary file.
     let _one_at_a_time = env.keyring.key_files.lock();
-    if read(env, topic)? == Some(id) {
+    if as_hint(read(env, topic))?.flatten() == Some(id) {
         return Ok(());
     }
     FILE.write(env.storage.as_ref(), &dir(env, topic), &format!("{id}\n"))
@@ -136,7 +136,7 @@ fn read(env: &LogEnv, topic: &TopicName) -> Result<Option<KeyId>> {
     match FILE
         .read(env.storage.as_ref(), &dir(env, topic), |mut lines| u64::from_str_radix(lines.next()?, 16).ok())
     {
-        Err(error) if error.is_corrupt() || error.is_unreadable() => Ok(None),
+        Err(error) if error.is_corrupt() => Ok(None),
         id => Ok(id?.map(|id| KeyId::from_bytes(id.to_be_bytes()))),
     }
 }
@@ -160,25 +160,28 @@ impl KeySearch<'_> {
 
     /// Returns `true` if the keyring knows one of the topic's encryption keys: the one that the file [`TOPIC_KEYS`]
     /// names, or one that a partition uses. The files of the partitions are read directly, because the caller may not
-    /// open other logs.
+    /// open other logs. An unreadable file is an error unless another one has a known key.
     fn knows_key_of_topic(&mut self, env: &LogEnv, topic: &TopicName) -> Result<bool> {
-        if self.knows_any_of(read(env, topic)?)? {
-            return Ok(true);
-        }
+        let mut failed_read = match read(env, topic).and_then(|id| self.knows_any_of(id)) {
+            Err(error) if error.is_unreadable() => Some(error),
+            Ok(false) => None,
+            known_or_failed => return known_or_failed,
+        };
         let storage = env.storage.as_ref();
         for entry in storage.list(&env.root)? {
             let is_partition =
                 |(name, number): (&str, &str)| name == topic.as_str() && number.parse::<u32>().is_ok();
             if entry.name.rsplit_once('-').is_some_and(is_partition) {
                 match self.knows_key_of_partition(storage, &env.root.join(&entry.name)) {
-                    // Skip an unreadable partition: another one may have a known key.
-                    Err(error) if error.is_not_found() || error.is_corrupt() || error.is_unreadable() => {}
+                    Err(error) if error.is_unreadable() => failed_read = failed_read.or(Some(error)),
+                    // Skip a damaged partition: another one may have a known key.
+                    Err(error) if error.is_not_found() || error.is_corrupt() => {}
                     Ok(false) => {}
                     known_or_failed => return known_or_failed,
                 }
             }
         }
-        Ok(false)
+        failed_read.map_or(Ok(false), Err)
     }
 
     /// Returns `true` if the keyring knows one of the encryption keys that the partition in `dir` uses. Only a sample

@@ -73,6 +73,7 @@ pub(crate) struct LogEnv {
     /// writer's topics, so the registry cannot keep this count.
     pub(crate) indexed_topics: AtomicUsize,
     pub(super) index_memory: Arc<IndexMemory>,
+    pub(super) memory_maps: bool,
 }
 
 impl std::fmt::Debug for LogEnv {
@@ -116,6 +117,7 @@ pub(crate) struct EnvOptions {
     pub(crate) producer_id_expiration_ms: u64,
     pub(crate) restart_interval_bytes: u64,
     pub(crate) index_memory: Arc<IndexMemory>,
+    pub(crate) memory_maps: bool,
 }
 
 /// Tracks which logs and offset files must be synced, and when.
@@ -189,6 +191,7 @@ impl LogEnv {
             pins: AllPins::default(),
             indexed_topics: AtomicUsize::new(0),
             index_memory,
+            memory_maps: options.memory_maps,
         }
     }
 
@@ -208,6 +211,7 @@ impl LogEnv {
             producer_id_expiration_ms: self.producers.expiration_ms,
             restart_interval_bytes: self.producers.restart_interval_bytes,
             index_memory: Arc::clone(&self.index_memory),
+            memory_maps: self.memory_maps,
         })
     }
 

@@ -576,7 +576,7 @@ impl<'l> Follower<'l> {
         let mut stored_start = 0;
         if entries.iter().any(|entry| entry.name == start::FILE_NAME) {
             let read = start::read_start(self.log.env.storage.as_ref(), &self.log.dir);
-            stored_start = unreadable_is_none(read)?.unwrap_or(0);
+            stored_start = corrupt_is_none(read)?.unwrap_or(0);
             let new_start = stored_start.min(self.log.high_watermark());
             self.log.ends.log_start.fetch_max(new_start, Ordering::AcqRel);
         }
@@ -628,7 +628,7 @@ impl<'l> Follower<'l> {
     /// Adopts the log start from the writer's files. Returns false if they disagree, which they do while the writer is
     /// changing them.
     fn adopt_log_start(&self) -> Result<bool> {
-        let epochs = unreadable_is_none(
+        let epochs = corrupt_is_none(
             read_epochs(self.log.env.storage.as_ref(), &self.log.dir.join(LEADER_EPOCHS)).map(Some),
         )?;
         // The first leader epoch begins at the log start. Only if that has advanced are the other files read.
@@ -656,7 +656,7 @@ impl<'l> Follower<'l> {
     fn saved_offset(&self, file: &str) -> Result<Option<Offset>> {
         let offsets = read_offsets(self.log.env.storage.as_ref(), &self.log.env.root.join(file));
         let key = (self.log.topic.to_string(), self.log.partition);
-        unreadable_is_none(offsets.map(|offsets| offsets.get(&key).copied()))
+        corrupt_is_none(offsets.map(|offsets| offsets.get(&key).copied()))
     }
 
     fn identity(&self) -> Result<Option<Vec<u8>>> {
@@ -835,7 +835,8 @@ impl<'l> Follower<'l> {
     /// maps is held in memory. At most `INDEXES_MAX` such segments are listed in `recent`, and when there are more, the
     /// one that was added first drops its index.
     pub(super) fn record_read(&self, segment: &Arc<Segment>) {
-        if !segment.is_sealed() || segment.maps() {
+        let is_mapped = segment.maps() && self.log.env.memory_maps;
+        if !segment.is_sealed() || is_mapped {
             return;
         }
         let mut recent = self.follow.recent.lock();
@@ -893,7 +894,7 @@ fn has_batch_at(file: Result<Arc<dyn File>>, position: u64) -> Result<bool> {
 }
 
 /// A small file that is damaged counts as missing.
-fn unreadable_is_none<T>(result: Result<Option<T>>) -> Result<Option<T>> {
+fn corrupt_is_none<T>(result: Result<Option<T>>) -> Result<Option<T>> {
     match result {
         Err(error) if error.is_corrupt() => Ok(None),
         other => other,

@@ -7,11 +7,13 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::format::{self, ALIGNMENT, Entry, FIRST_FRAME, Frame, FrameBuilder, Header, Salt};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, Unreadable};
 use crate::base::limits::JOURNAL_FILE_BYTES_MAX;
 use crate::base::sync::Arc;
-use crate::disk::{Buffer, File, Open, Storage, detach, replace, truncate};
-use crate::log::store_status::is_in_use;
+use crate::disk::{
+    BadBlocks, Buffer, File, Open, Storage, detach, read_around_bad_blocks, replace, truncate,
+};
+use crate::log::store_status::{is_in_use, is_marked_clean};
 
 /// The directory in the root of a store. A broker does not start while it exists, because no partition has this name.
 pub(crate) const DIR_NAME: &str = "logstead-journal";
@@ -24,6 +26,9 @@ pub(crate) const CATALOG_LINE: &str = "logstead-topics 1, with logstead-journal"
 pub(crate) const NOTE_NAME: &str = "logstead-journal.damaged";
 
 const FILE_NAMES: [&str; 2] = ["frames-0", "frames-1"];
+
+const UNREADABLE_ADVICE: &str = "it may have the only copy of the last commits, so try again, and if it stays \
+                                 unreadable, run \"logstead repair --accept-loss --execute\"";
 
 /// The salt of files that get no frames.
 const NO_SALT: Salt = *b"inactive";
@@ -157,7 +162,8 @@ pub(crate) fn damage(storage: &dyn Storage, root: &Path) -> Result<Vec<PathBuf>>
     // The files cannot be checked while a writer changes them. So `can_be_checked` is asked before the read, and again
     // after it, because a writer may have started meanwhile.
     if can_be_checked(storage, root)? {
-        let damaged = Content::read(storage, root, |file| file.drop_cache())?.judge(storage, root)?;
+        let damaged =
+            Content::read(storage, root, Unreadable::Fail, |file| file.drop_cache())?.judge(storage, root)?;
         if !damaged.is_empty() && can_be_checked(storage, root)? {
             return Ok(damaged);
         }
@@ -204,8 +210,10 @@ pub(super) fn note_damage(storage: &dyn Storage, root: &Path, damaged: &[PathBuf
 pub(crate) fn is_named(storage: &dyn Storage, root: &Path) -> Result<bool> {
     let mut line = [0; CATALOG_LINE.len()];
     match storage.open(&root.join(CATALOG_NAME), Open::Read).and_then(|file| file.read_at(&mut line, 0)) {
-        // An unreadable catalog is reported when it is loaded.
-        Err(error) if error.is_moved() || error.is_unreadable() => Ok(false),
+        // A lost catalog is reported when it is loaded.
+        Err(error) if error.is_moved() => Ok(false),
+        // The copy of the catalog does not name the journal, but a closed store has none.
+        Err(error) if error.discards_hint() && is_marked_clean(storage, root)? => Ok(false),
         read => read.map(|_| line == CATALOG_LINE.as_bytes()),
     }
 }
@@ -215,7 +223,7 @@ fn has(storage: &dyn Storage, root: &Path, name: &str) -> Result<bool> {
 }
 
 pub(crate) fn has_entries(storage: &dyn Storage, root: &Path) -> Result<bool> {
-    Ok(!Content::read(storage, root, |_| Ok(()))?.entries().is_empty())
+    Ok(!Content::read(storage, root, Unreadable::Fail, |_| Ok(()))?.entries().is_empty())
 }
 
 /// The content of both files. A missing file is empty.
@@ -223,8 +231,10 @@ pub(crate) fn has_entries(storage: &dyn Storage, root: &Path) -> Result<bool> {
 pub(super) struct Content {
     files: [Vec<u8>; 2],
     salts: [Option<Salt>; 2],
-    /// The files that are missing or too short, or of which a part cannot be read.
+    /// The files that are missing or too short, or whose header is corrupt.
     incomplete: [bool; 2],
+    /// `files` has zeros in place of these blocks.
+    bad_blocks: [Vec<BadBlocks>; 2],
     /// The files that have a trailer.
     being_emptied: [bool; 2],
     /// When the journal was last written, in milliseconds since 1970.
@@ -232,8 +242,43 @@ pub(super) struct Content {
 }
 
 impl Content {
-    /// Reads both files. `prepare` is called with each of them first.
+    /// Reads both files. `prepare` is called with each of them first. `unreadable` applies to the blocks that can hide
+    /// a frame. Other unreadable blocks do no harm.
     pub(super) fn read(
+        storage: &dyn Storage,
+        root: &Path,
+        unreadable: Unreadable,
+        prepare: impl Fn(&dyn File) -> Result<()>,
+    ) -> Result<Content> {
+        let content = Content::read_unchecked(storage, root, prepare)?;
+        if unreadable == Unreadable::Fail {
+            content.check_no_frame_is_hidden()?;
+        }
+        Ok(content)
+    }
+
+    /// Reads the frames that this process has synced. `file_ends` has the number, the salt and the durable end of each
+    /// file. A frame after that end has failed, and must not be used.
+    pub(super) fn read_durable(
+        storage: &dyn Storage,
+        root: &Path,
+        file_ends: impl IntoIterator<Item = (usize, Salt, usize)>,
+    ) -> Result<Content> {
+        let mut content = Content::read_unchecked(storage, root, |_| Ok(()))?;
+        for (number, salt, end) in file_ends {
+            // The end does not apply if `keep_only` has replaced the file, which only the salt in its header shows.
+            if let Some(error) = content.header_error(number) {
+                return Err(error.clone());
+            }
+            if content.salts[number].is_none_or(|found| found == salt) {
+                content.files[number].truncate(end);
+            }
+        }
+        content.check_no_frame_is_hidden()?;
+        Ok(content)
+    }
+
+    fn read_unchecked(
         storage: &dyn Storage,
         root: &Path,
         prepare: impl Fn(&dyn File) -> Result<()>,
@@ -249,18 +294,21 @@ impl Content {
             };
             prepare(file.as_ref())?;
             content.modified_ms = content.modified_ms.max(file.modified_ms()?);
-            let (mut bytes, mut is_whole) = read_all(file.as_ref(), &path)?;
-            match Header::decode(&bytes) {
+            let mut bytes = vec![0; checked_len(file.as_ref(), &path)?];
+            content.bad_blocks[number] = read_around_bad_blocks(file.as_ref(), &mut bytes, 0)?;
+            let is_whole = match Header::decode(&bytes) {
                 Header::Valid { salt, len } => {
                     content.salts[number] = Some(salt);
-                    is_whole &= bytes.len() >= len.unwrap_or(FIRST_FRAME);
                     bytes.truncate(len.unwrap_or(usize::MAX));
+                    bytes.len() >= len.unwrap_or(FIRST_FRAME)
                 }
+                // `hiding_block` decides whether this header is needed.
+                Header::Damaged if content.header_error(number).is_some() => true,
                 // A file without a valid header is incomplete, with one exception: version 1 of the format truncates
                 // the second file to 0 bytes when it keeps entries in the first.
                 Header::Damaged => {
                     let first_header = Header::decode(&content.files[0]);
-                    is_whole &= bytes.is_empty() && matches!(first_header, Header::Valid { len: None, .. });
+                    bytes.is_empty() && matches!(first_header, Header::Valid { len: None, .. })
                 }
                 Header::Unknown => {
                     let why = format!(
@@ -269,7 +317,7 @@ impl Content {
                     );
                     return Err(ErrorKind::NotAStore { path: root.to_owned(), why }.into());
                 }
-            }
+            };
             content.incomplete[number] = !is_whole;
             content.files[number] = bytes;
         }
@@ -280,11 +328,35 @@ impl Content {
         Ok(content)
     }
 
-    /// Drops the content of a file after `end`, unless [`keep_only`] has replaced the file by one with another salt.
-    pub(super) fn truncate(&mut self, number: usize, salt: Salt, end: usize) {
-        if self.salts[number].is_none_or(|found| found == salt) {
-            self.files[number].truncate(end);
+    fn header_error(&self, number: usize) -> Option<&Error> {
+        let first = self.bad_blocks[number].first()?;
+        (first.bytes.start == 0).then_some(&first.error)
+    }
+
+    fn check_no_frame_is_hidden(&self) -> Result<()> {
+        match self.hiding_block(0).or_else(|| self.hiding_block(1)) {
+            Some(error) => Err(error.advising(UNREADABLE_ADVICE)),
+            None => Ok(()),
         }
+    }
+
+    /// Returns the error of the first unreadable block of a file that can hide a frame.
+    fn hiding_block(&self, number: usize) -> Option<&Error> {
+        let bad_blocks = &self.bad_blocks[number];
+        if bad_blocks.is_empty() || self.being_emptied[number] {
+            return None;
+        }
+        let file = &self.files[number];
+        // The header is needed if the file has bytes that the salt of the other file does not explain.
+        if let Some(error) = self.header_error(number)
+            && self.frames()[number].is_empty()
+            && file.iter().any(|byte| *byte != 0)
+        {
+            return Some(error);
+        }
+        let used = FIRST_FRAME as u64..format::used_end(file, self.salt(number)) as u64;
+        let overlaps_used = |bad: &&BadBlocks| bad.bytes.start.max(used.start) < bad.bytes.end.min(used.end);
+        bad_blocks.iter().find(overlaps_used).map(|bad| &bad.error)
     }
 
     /// Both files have the same salt, so one header is enough.
@@ -304,7 +376,8 @@ impl Content {
         let has_gap = |number: usize| {
             !self.being_emptied[number] && format::has_gap(&self.files[number], &frames[number])
         };
-        let is_damaged = |number: usize| self.incomplete[number] || has_gap(number);
+        let is_damaged =
+            |number: usize| self.incomplete[number] || has_gap(number) || self.hiding_block(number).is_some();
         let damaged = paths(root).into_iter().enumerate().filter(|(number, _)| is_damaged(*number));
         let damaged = Vec::from_iter(damaged.map(|(_, path)| path));
         if damaged.is_empty() {
@@ -339,26 +412,11 @@ impl Content {
     }
 }
 
-/// Returns the bytes of a file, with zeros for blocks that the device cannot read, and whether it has read all.
-fn read_all(file: &dyn File, path: &Path) -> Result<(Vec<u8>, bool)> {
+fn checked_len(file: &dyn File, path: &Path) -> Result<usize> {
     let len = file.len()?;
     let Some(len) = usize::try_from(len).ok().filter(|len| *len <= JOURNAL_FILE_BYTES_MAX) else {
         let why = format!("it has {len} bytes, but at most {JOURNAL_FILE_BYTES_MAX} are allowed");
         return Err(ErrorKind::BadFile { file: path.to_owned(), why }.into());
     };
-    // Returns false if the device cannot read these bytes.
-    let try_read = |into: &mut [u8], position: usize| match file.read_at(into, position as u64) {
-        Err(error) if error.is_unreadable() => Ok(false),
-        read => read.map(|_| true),
-    };
-    let mut bytes = vec![0; len];
-    let mut is_whole = true;
-    if !try_read(&mut bytes, 0)? {
-        // Read again block by block, to save all that is readable.
-        const BLOCK_BYTES: usize = FIRST_FRAME;
-        for (number, block) in bytes.chunks_mut(BLOCK_BYTES).enumerate() {
-            is_whole &= try_read(block, number * BLOCK_BYTES)?;
-        }
-    }
-    Ok((bytes, is_whole))
+    Ok(len)
 }

@@ -277,6 +277,20 @@ pub(super) fn has_gap(file: &[u8], frames: &[Frame<'_>]) -> bool {
     after_gap.iter().any(|frame| !earlier_headers.contains(&frame.header))
 }
 
+/// Returns the end of the bytes that decide which frames a file has. Frames follow each other without a gap, so zeros
+/// in place of the next header prove that there is no further one. After any other bytes, a frame can be anywhere.
+pub(super) fn used_end(file: &[u8], salt: Option<Salt>) -> usize {
+    let mut position = FIRST_FRAME;
+    while let Some(salt) = salt
+        && let Some((header, rest)) = file.get(position..).and_then(<[u8]>::split_first_chunk)
+        && let Some((entries, _)) = entries_after(header, rest, salt)
+    {
+        position = (position + FRAME_HEADER_BYTES + entries.len()).next_multiple_of(ALIGNMENT);
+    }
+    let is_rest_unused = file.iter().skip(position).all(|byte| *byte == 0);
+    if is_rest_unused { file.len().min(position + FRAME_HEADER_BYTES) } else { file.len() }
+}
+
 /// Returns the encoded entries after a valid frame header, and the checksum that they should have.
 fn entries_after<'b>(header: &FrameHeader, rest: &'b [u8], salt: Salt) -> Option<(&'b [u8], u32)> {
     let mut fields = Input(header.strip_prefix(&salt)?);

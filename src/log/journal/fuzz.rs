@@ -4,6 +4,7 @@ use std::path::Path;
 
 use super::format::{self, Entry, FIRST_FRAME, FrameBuilder, Header};
 use super::{JournalView, files, replay_all};
+use crate::base::error::Unreadable;
 use crate::base::sync::Arc;
 use crate::disk::{SimDisk, Storage, read_small};
 use crate::format::segment::name;
@@ -31,16 +32,17 @@ fn check(journal: &[u8]) {
     let segment = root.join("t-0").join(name::log(0));
     disk.write_file(&segment, b"what the segment has").expect("planted");
     disk.write_file(&files::paths(root)[0], journal).expect("planted");
-    let content = files::Content::read(&disk, root, |_| Ok(())).expect("read");
+    let content = files::Content::read(&disk, root, Unreadable::Fail, |_| Ok(())).expect("read");
     let entries = content.entries();
     if entries.iter().any(|entry| entry.end() > 1 << 20) {
         // The replay would write at a high position, and the simulated disk would need memory for all bytes before it.
         return;
     }
-    let view: Arc<dyn Storage> = JournalView::open(Arc::new(disk.clone()), root).expect("viewed");
+    let view: Arc<dyn Storage> =
+        JournalView::open(Arc::new(disk.clone()), root, Unreadable::Fail).expect("viewed");
     let viewed = read_small(view.as_ref(), &segment).expect("read");
     // Replay with one thread.
-    replay_all(&disk, root, 1).expect("replayed");
+    replay_all(&disk, root, 1, Unreadable::Fail).expect("replayed");
     let overlaps = |pair: &[Entry<'_>]| pair[0].end() > pair[1].position;
     if !entries.windows(2).any(overlaps) && entries.iter().all(|entry| !entry.bytes.is_empty()) {
         assert_eq!(viewed, disk.read_file(&segment).ok());

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::files::{self, Content, DIR_NAME};
 use super::format::{self, Entry, TopicTag};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, Unreadable};
 use crate::base::sync::{Mutex, in_parallel};
 use crate::disk::{self, File, Open, Storage, detach, read_small};
 use crate::format::segment::name::{self, SegmentFile};
@@ -22,9 +22,15 @@ pub(crate) struct Replayed {
 /// Replays the journal that an earlier process has left, and removes the replayed entries from it. The store must be
 /// locked. The journal keeps the entries of each partition that cannot be written. It keeps all entries if the disk is
 /// too full to rewrite it.
-pub(crate) fn replay_all(storage: &dyn Storage, root: &Path, threads: usize) -> Result<Replayed> {
+pub(crate) fn replay_all(
+    storage: &dyn Storage,
+    root: &Path,
+    threads: usize,
+    unreadable: Unreadable,
+) -> Result<Replayed> {
     // A frame must not be used before it is durable, because a later replay has to find it again.
-    let content = Content::read(storage, root, |file| file.sync_data().and_then(|()| file.drop_cache()))?;
+    let content =
+        Content::read(storage, root, unreadable, |file| file.sync_data().and_then(|()| file.drop_cache()))?;
     let damaged = content.judge(storage, root)?;
     let entries = content.entries();
     // Refuse the store if the directory of a partition now belongs to another topic than its entries do. If the topic
@@ -78,7 +84,7 @@ fn write_partitions<'e, 'b>(
 /// Returns the tag of the topic to which a directory belongs, or `None` if its id is missing or damaged.
 pub(super) fn read_tag(storage: &dyn Storage, dir: &Path) -> Result<Option<TopicTag>> {
     let text = match read_small(storage, &dir.join("partition.metadata")) {
-        Err(error) if error.is_corrupt() || error.is_unreadable() => return Ok(None),
+        Err(error) if error.is_corrupt() => return Ok(None),
         text => text?.unwrap_or_default(),
     };
     let tag = text.strip_prefix(b"version: 0\ntopic_id: ").and_then(|id| id.first_chunk().copied());
@@ -119,13 +125,17 @@ fn is_lost(listed: &[disk::Entry], entry: &Entry<'_>) -> bool {
     !files.any(|file| matches!(file, SegmentFile::Log(base) if base >= entry.base))
 }
 
-/// Returns the end of the last of a partition's sorted entries, if `logstead-committed` lags behind it.
-pub(super) fn later_end(storage: &dyn Storage, dir: &Path, entries: &[Entry<'_>]) -> Option<Committed> {
+/// Returns the end of the last of a partition's sorted entries.
+pub(super) fn end_of(entries: &[Entry<'_>]) -> Option<Committed> {
     let last = entries.last()?;
-    let stored = committed_file::read_consistent(storage, dir).ok()??;
     let position = u32::try_from(last.end()).ok()?;
-    let end = Committed { segment_base: last.base, position, end_offset: last.next_offset };
-    end.is_later_than(&stored).then_some(end)
+    Some(Committed { segment_base: last.base, position, end_offset: last.next_offset })
+}
+
+/// Returns true if the partition in `dir` has a `logstead-committed` that lags behind `end`.
+pub(super) fn lags_behind(storage: &dyn Storage, dir: &Path, end: Committed) -> Result<bool> {
+    let stored = committed_file::read_consistent(storage, dir)?;
+    Ok(stored.is_some_and(|stored| end.is_later_than(&stored)))
 }
 
 /// Writes the sorted entries of one partition, durably. `journal_ms` is when the journal was last written.
@@ -162,7 +172,9 @@ pub(super) fn write_partition(
     }
     // If `logstead-committed` is behind the last entry, advance it to that entry's end. Recovery then reports the
     // records of a damaged frame before it as lost. The end is only a hint, so errors are ignored.
-    if let Some(end) = later_end(storage, &dir, entries) {
+    if let Some(end) = end_of(entries)
+        && lags_behind(storage, &dir, end).unwrap_or(false)
+    {
         let _ = storage.open(&dir.join(committed_file::FILE_NAME), Open::Write).and_then(|file| {
             keeping_time(storage, file.as_ref(), journal_ms, || file.write_hint(&end.encode(), 0))
         });

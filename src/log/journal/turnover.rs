@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::files::{self, Content};
 use super::format::{Entry, FIRST_FRAME};
 use super::{IDLE_TIME, Journal, Journaled, JournaledLog, KeptPartition, Phase, replay};
-use crate::base::error::{ErrorKind, Result, each};
+use crate::base::error::{ErrorKind, Result, Unreadable, each};
 use crate::base::failures::Work;
 use crate::base::sync::{Arc, Mutex, MutexGuard, Ordering, in_parallel};
 use crate::base::types::Offset;
@@ -60,7 +60,7 @@ impl Journal {
             // may have been too full for the replay to record damage, so record it now, before the files are removed.
             let storage = env.storage.as_ref();
             let root = &env.root;
-            let damaged = Content::read(storage, root, |_| Ok(()))?.judge(storage, root)?;
+            let damaged = Content::read(storage, root, Unreadable::Fail, |_| Ok(()))?.judge(storage, root)?;
             files::note_damage(storage, root, &damaged)?;
         } else {
             // The journal has open files: sync the logs that have entries in them, and empty the files.
@@ -283,11 +283,7 @@ impl Turnover<'_> {
             let now = self.env.clock.monotonic();
             // After this failure, no new journal may be created for `IDLE_TIME`.
             self.journal.state.lock().not_before = now + IDLE_TIME;
-            let mut content = Content::read(self.env.storage.as_ref(), &self.env.root, |_| Ok(()))?;
-            // Truncate what follows the last durable frame, because a failed frame must not be used.
-            for (number, salt, end) in file_ends {
-                content.truncate(number, salt, end);
-            }
+            let content = Content::read_durable(self.env.storage.as_ref(), &self.env.root, file_ends)?;
             // The error is ignored: the users of these logs have got one already, and the write is retried later.
             let _ = self.write_again(&content, &mut kept, |_| true);
             self.remove_written(&content, &mut kept)?;
@@ -306,7 +302,7 @@ impl Turnover<'_> {
     /// and the inner one that of a partition.
     fn release_kept(&self, is_selected: impl Fn(&KeptPartition) -> bool) -> Result<Result<()>> {
         let mut kept = self.journal.state.lock().kept.clone();
-        let content = Content::read(self.env.storage.as_ref(), &self.env.root, |_| Ok(()))?;
+        let content = Content::read(self.env.storage.as_ref(), &self.env.root, Unreadable::Fail, |_| Ok(()))?;
         let written = self.write_again(&content, &mut kept, is_selected);
         let is_none_written = kept.iter().all(|kept| kept.written_to.is_none());
         let removed = if is_none_written { Ok(()) } else { self.remove_written(&content, &mut kept) };

@@ -13,8 +13,8 @@ use std::path::{Path, PathBuf};
 
 use super::files::{self, Content, DIR_NAME};
 use super::format::{self, Entry, FrameHeader};
-use super::replay::{is_of_other_topic, later_end, other_topic, target};
-use crate::base::error::Result;
+use super::replay::{end_of, is_of_other_topic, lags_behind, other_topic, target};
+use crate::base::error::{Result, Unreadable, as_hint, unless_lost};
 use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering};
 use crate::disk::{self, File, LockGuard, Map, Open, SendTarget, Storage, Watch, forward};
@@ -27,6 +27,7 @@ use crate::log::store_status::{is_being_recovered, is_in_use};
 pub(crate) struct JournalView {
     disk: Arc<dyn Storage>,
     root: PathBuf,
+    unreadable: Unreadable,
     patches: Arc<Patches>,
 }
 
@@ -65,8 +66,12 @@ struct Witness {
 }
 
 impl JournalView {
-    pub(crate) fn open(disk: Arc<dyn Storage>, root: &Path) -> Result<Arc<JournalView>> {
-        let view = JournalView { disk, root: root.to_owned(), patches: Arc::default() };
+    pub(crate) fn open(
+        disk: Arc<dyn Storage>,
+        root: &Path,
+        unreadable: Unreadable,
+    ) -> Result<Arc<JournalView>> {
+        let view = JournalView { disk, root: root.to_owned(), unreadable, patches: Arc::default() };
         view.load()?;
         Ok(Arc::new(view))
     }
@@ -76,8 +81,8 @@ impl JournalView {
     pub(crate) fn load(&self) -> Result<()> {
         let disk = self.disk.as_ref();
         let may_have_writer = || is_in_use(disk, &self.root);
-        // An error about the root is returned by the caller's next step.
-        let Ok(listed) = disk.list(&self.root) else { return Ok(()) };
+        // A lasting error about the root is returned by the caller's next step.
+        let Some(listed) = unless_lost(disk.list(&self.root))? else { return Ok(()) };
         if listed.iter().all(|entry| entry.name != DIR_NAME) {
             return Ok(());
         }
@@ -89,7 +94,7 @@ impl JournalView {
         }
         // Sync each file of the journal before it is read, because a writer that was killed may not have synced its
         // last frame.
-        let content = Content::read(disk, &self.root, |file| match file.sync_data() {
+        let content = Content::read(disk, &self.root, self.unreadable, |file| match file.sync_data() {
             // Any error is returned, except the refusal of a read-only disk, on which all frames are durable.
             Err(error) if !error.is_not_permitted() => Err(error),
             _ => file.drop_cache(),
@@ -154,11 +159,9 @@ impl JournalView {
             let mut missing = Vec::new();
             for entry in entries {
                 let mut on_disk = vec![0; entry.bytes.len()];
-                let is_in_file = match file.read_at(&mut on_disk, entry.position) {
-                    // A later read may succeed, and must not find the file without the entry.
-                    Err(error) if error.is_unreadable() => false,
-                    read => read? == on_disk.len() && on_disk == entry.bytes,
-                };
+                // A later read may succeed, and must not find the file without the entry.
+                let read_len = as_hint(file.read_at(&mut on_disk, entry.position))?;
+                let is_in_file = read_len == Some(on_disk.len()) && on_disk == entry.bytes;
                 if !is_in_file {
                     missing.push((entry.position, entry.bytes.to_vec()));
                 }
@@ -168,8 +171,10 @@ impl JournalView {
             }
         }
         let committed_file = listed.iter().find(|file| file.name == committed_file::FILE_NAME);
-        let later_end = later_end(self.disk.as_ref(), &dir, entries);
-        if let (Some(file), Some(end)) = (committed_file, later_end) {
+        // A patch applies only where it is later than the stored end, so a file that cannot be read now gets one.
+        if let (Some(file), Some(end)) = (committed_file, end_of(entries))
+            && lags_behind(self.disk.as_ref(), &dir, end).unwrap_or(true)
+        {
             add_patch(&file.name, file.file, &entries[entries.len() - 1], PatchContent::End(end));
         }
         Ok(())
@@ -192,7 +197,11 @@ impl JournalView {
                 // The frame is gone, but the file may still need a patch: if the writer could not write the entries to
                 // the partition, it has moved them to a new frame.
                 self.patches.by_path.lock().remove(path);
-                self.load()?;
+                if let Err(error) = self.load() {
+                    // Without the outdated patch, the next call would take the file for complete.
+                    self.patches.by_path.lock().insert(path.to_owned(), patch);
+                    return Err(error);
+                }
                 Ok(self.patches.of(path, file))
             }
         }

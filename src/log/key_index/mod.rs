@@ -30,7 +30,7 @@ use std::ops::{Deref, Range};
 
 use super::{Log, ReadCursor, RecordRef};
 use crate::base::config::IndexedBy;
-use crate::base::error::{ErrorKind, Result, unless_lost};
+use crate::base::error::{ErrorKind, Result, as_hint, unless_lost};
 use crate::base::sorted::sort_by_key;
 use crate::base::sync::{
     Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock, Ordering, Rank, RwLock, in_parallel,
@@ -576,7 +576,8 @@ fn open_usable_run(
     first_run: Option<&Arc<Run>>,
     unread: &UnreadRanges,
 ) -> Result<Option<Run>> {
-    let Some(run) = unless_lost(Run::open(log.env.storage.as_ref(), &log.dir, name))?.flatten() else {
+    let opened = as_hint(Run::open(log.env.storage.as_ref(), &log.dir, name)).map(Option::flatten);
+    let Some(run) = unless_lost(opened)?.flatten() else {
         return Ok(None);
     };
     let has_same_secret = first_run.is_none_or(|first_run| first_run.head.secret == run.head.secret);

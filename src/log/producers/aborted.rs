@@ -15,7 +15,7 @@ use std::ops::Range;
 use super::Producers;
 use super::names::is_for_transactions;
 use super::state::{ProducerEntry, ProducerState};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, as_hint};
 use crate::base::sorted::sort;
 use crate::base::types::Offset;
 use crate::disk::{Open, ReadOnce};
@@ -133,7 +133,7 @@ impl SegmentTransactions {
                     .next()
                     .map_or(marker_offset + 1, |(first, _)| first);
                 let first_remaining = index_entry.map_or(marker_offset, |entry| entry.first_offset);
-                let listed = self.listed(segment)?;
+                let listed = as_hint(self.listed(segment))?.unwrap_or_default();
                 if let Some(stored) =
                     listed.get(listed.partition_point(|entry| entry.last_offset < marker_offset))
                     && (stored.producer_id, stored.last_offset) == (producer_id, marker_offset)
@@ -301,7 +301,7 @@ impl Producers {
         }
         self.walk_batches(located, state, end, &mut transactions)?;
         if !begins_inside || !transactions.aborted.is_empty() {
-            let mut aborted = if begins_inside { segment.aborted()? } else { Vec::new() };
+            let mut aborted = if begins_inside { self.earlier_aborts(segment)? } else { Vec::new() };
             aborted.retain(|txn| txn.last_offset < from);
             aborted.extend(transactions.aborted);
             segment.set_aborted(&aborted)?;
@@ -315,6 +315,14 @@ impl Producers {
         };
         segment.set_compared(from, findings);
         Ok(())
+    }
+
+    /// Returns the entries of a segment's index to which a replay adds. A writer stores them again, so it needs them. A
+    /// reader finds them in the log before it uses them, unless it has compared them already.
+    fn earlier_aborts(&self, segment: &Segment) -> Result<Vec<AbortedTxn>> {
+        let aborted = segment.aborted();
+        let is_hint = self.env.is_read_only() && segment.compared_from() == Offset::MAX;
+        if is_hint { Ok(as_hint(aborted)?.unwrap_or_default()) } else { aborted }
     }
 
     /// Writes and syncs the transaction index of a closed segment, which no later sync covers. If this fails, the

@@ -28,7 +28,7 @@ use std::time::Duration;
 use super::LogEnv;
 use super::ends::Ends;
 use super::segments::{LocatedSegment, Segments};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, as_hint};
 use crate::base::sorted::{SortedSet, sort_by_key};
 use crate::base::sync::{Arc, AtomicBool, Mutex, MutexGuard, Ordering, Rank};
 use crate::base::types::Offset;
@@ -225,7 +225,15 @@ impl Producers {
     fn read(&self, cache: &mut ProducerCache, end: Offset) -> Result<ProducerState> {
         // From `cache.unproven` on, a crash may have lost entries of the transaction indexes. The replay finds them
         // again, so it must not start after that offset.
-        let newest_trusted = end.min(cache.unproven);
+        let mut newest_trusted = end.min(cache.unproven);
+        // Appends add to the index of the active segment, so the replay also rebuilds that one if it is unreadable.
+        if !self.env.is_read_only()
+            && let Some(active) = self.segments.last()
+            && active.base() < newest_trusted
+            && as_hint(active.aborted())?.is_none()
+        {
+            newest_trusted = active.base();
+        }
         if let Some(mut state) = self.resume(cache, newest_trusted, end)? {
             return self.replay(&mut state, end).map(|()| state);
         }
@@ -261,8 +269,8 @@ impl Producers {
         for offset in candidates {
             let path = self.dir.join(name::snapshot(offset));
             let bytes = match read_small(self.env.storage.as_ref(), &path) {
-                Err(error) if error.is_corrupt() || error.is_unreadable() => None,
-                bytes => bytes?,
+                Err(error) if error.is_passing() && self.may_be_only_copy(offset) => return Err(error),
+                read => as_hint(read)?.flatten(),
             };
             if let Some(Ok(state)) = bytes.map(|bytes| snapshot::decode(&bytes, offset)) {
                 return Ok((Some(state), invalid_offsets));
@@ -274,6 +282,11 @@ impl Producers {
             }
         }
         Ok((None, invalid_offsets))
+    }
+
+    /// Returns true if the snapshot at `offset` may have named producers whose batches the log no longer has.
+    fn may_be_only_copy(&self, offset: Offset) -> bool {
+        Some(offset) <= self.segments.first_base() && !self.env.producers.names.is_empty()
     }
 
     /// Returns true if the last segment with records has a batch with a producer id.

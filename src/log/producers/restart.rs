@@ -19,7 +19,7 @@
 
 use super::state::ProducerState;
 use super::{ProducerCache, Producers, snapshot};
-use crate::base::error::Result;
+use crate::base::error::{Result, as_hint};
 use crate::base::sync::Ordering;
 use crate::base::types::Offset;
 use crate::disk::{Open, read_small};
@@ -137,10 +137,7 @@ impl Producers {
         if !segment.is_contiguous() || segment.written() < self.interval_bytes() {
             return Ok(None);
         }
-        let bytes = match read_small(self.env.storage.as_ref(), &self.dir.join(FILE_NAME)) {
-            Err(error) if error.is_corrupt() || error.is_unreadable() => None,
-            bytes => bytes?,
-        };
+        let bytes = as_hint(read_small(self.env.storage.as_ref(), &self.dir.join(FILE_NAME)))?.flatten();
         let Some((state, compared_from, stored_sum)) = bytes.as_deref().and_then(decode) else {
             return Ok(None);
         };
@@ -184,7 +181,7 @@ struct Fingerprint {
 
 /// Computes the fingerprint by which a restart point is matched with its segment: a checksum over the segment's base,
 /// the position and the CRC of the batch that ends at `end`, and the transactions that were aborted before `end`.
-/// Returns `None` if no batch ends at this offset.
+/// Returns `None` if no batch ends at this offset, or if the aborted transactions must be rebuilt.
 fn fingerprint(segment: &Segment, end: Offset) -> Result<Option<Fingerprint>> {
     if end <= segment.base() {
         return Ok(None);
@@ -194,7 +191,7 @@ fn fingerprint(segment: &Segment, end: Offset) -> Result<Option<Fingerprint>> {
         Err(Fault::Disk(error)) => return Err(error),
         _ => return Ok(None),
     };
-    let mut aborted = segment.aborted()?;
+    let Some(mut aborted) = as_hint(segment.aborted())? else { return Ok(None) };
     aborted.retain(|txn| txn.last_offset < end);
     let last_batch =
         [segment.base().cast_unsigned(), last.position, last.header.crc.into()].map(u64::to_be_bytes);

@@ -6,13 +6,14 @@
 //! Invariants:
 //! - Nothing is changed, and no segment is scanned.
 //! - A file with a checksum is preferred to one of Kafka's files, and the file that differs is named.
-//! - A damaged file counts as missing. A transient error is returned, because it says nothing about the file.
+//! - A damaged file counts as missing. A failed read is returned, except that of the two files which recovery rebuilds
+//!   from the log. A caller that does not rebuild them calls [`SavedBounds::check_read`].
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::start::{self, StartSources, below, first_of};
-use crate::base::error::{Error, Result, unless_lost};
+use crate::base::error::{Error, Result, as_hint, unless_lost};
 use crate::base::sorted::{SortedSet, sort};
 use crate::base::types::Offset;
 use crate::disk::{Entry, EntryKind, Open, Storage};
@@ -207,6 +208,20 @@ impl SavedBounds {
         self.unreadable.iter().find(|(file, _)| *file == name).map(|(_, error)| error)
     }
 
+    /// Returns the error of a file that the device could not read.
+    pub(crate) fn check_read(&self) -> Result<()> {
+        match self.unreadable.iter().find(|(_, error)| error.is_passing()) {
+            Some((_, error)) => Err(error.clone()),
+            None => Ok(()),
+        }
+    }
+
+    /// Returns the error of `logstead-committed` if the device could not read it. More may be committed than
+    /// `proven_end` says then.
+    pub(super) fn unread_end(&self) -> Option<&Error> {
+        self.error_of(committed_file::FILE_NAME).filter(|error| error.is_passing())
+    }
+
     fn has(&self, name: &str) -> bool {
         self.entries.iter().any(|entry| entry.name == name)
     }
@@ -226,10 +241,11 @@ impl SavedBounds {
     }
 
     /// Returns the content of a file. If it cannot be used, records the error in `unreadable` and returns `None`. A
-    /// transient error is returned.
+    /// passing error is returned, unless the file is a hint that the device cannot read.
     fn keep_error<T>(&mut self, name: &'static str, read: Result<T>) -> Result<Option<T>> {
+        let is_hint = [LEADER_EPOCHS, committed_file::FILE_NAME].contains(&name);
         match read {
-            Err(error) if !error.is_passing() => {
+            Err(error) if !error.is_passing() || is_hint && error.discards_hint() => {
                 self.unreadable.push((name, error));
                 Ok(None)
             }
@@ -391,7 +407,9 @@ impl SavedBounds {
         }
         let file = storage.open(&self.dir.join(name::log(base)), Open::Read);
         let step = file.and_then(|file| Scan::new(file.as_ref(), position, len).next_header());
-        Ok(matches!(unless_lost(step)?, Some(ScanStep::End)))
+        // Without an answer the higher end stays proven, and the scan of the segment reads these bytes again.
+        let step = unless_lost(as_hint(step))?.flatten();
+        Ok(matches!(step, Some(ScanStep::End)))
     }
 
     /// Sets `proven_end` to an end that has a checksum and matches the last segment. A higher recovery point is

@@ -142,16 +142,11 @@ fn read_bounds(
     if env.is_read_only() {
         // A read-only store holds no lock, so `hints.now` checks again whether the store has the mark of a clean stop.
         let bounds = SavedBounds::read(storage, dir, &hints.now(env)?, Listing::BesideWriter)?;
-        check_readable(&bounds)?;
+        check_readable(env, &bounds)?;
         return Ok(bounds);
     }
     let mut bounds = SavedBounds::read(storage, dir, hints, Listing::Once)?;
-    if bounds.error_of(committed_file::FILE_NAME).is_some_and(Error::is_unreadable) {
-        // A block that cannot be read cannot be changed in place either.
-        storage.open(&dir.join(committed_file::FILE_NAME), Open::Truncate)?;
-        bounds = SavedBounds::read(storage, dir, hints, Listing::Once)?;
-    }
-    check_readable(&bounds)?;
+    check_readable(env, &bounds)?;
     if bounds.has_exchange() || bounds.deleted_logs() > 0 {
         // Files are about to be removed because a small file records an exchange or a later log start. A killed writer
         // may not have synced the directory entry of that file, so sync the directory first.
@@ -167,10 +162,14 @@ fn read_bounds(
 
 /// Returns an error if a small file that recovery needs could not be read. Recovery can do without the file of leader
 /// epochs, whatever its error. It can also do without any file whose content is corrupt, except `logstead-committed`.
-fn check_readable(bounds: &SavedBounds) -> Result<()> {
+/// A writer rebuilds that one if the device cannot read it.
+fn check_readable(env: &LogEnv, bounds: &SavedBounds) -> Result<()> {
     for (name, error) in &bounds.unreadable {
-        let is_dispensable =
-            *name == LEADER_EPOCHS || error.is_corrupt() && *name != committed_file::FILE_NAME;
+        let is_dispensable = match *name {
+            LEADER_EPOCHS => true,
+            committed_file::FILE_NAME => !env.is_read_only() && bounds.unread_end().is_some(),
+            _ => error.is_corrupt(),
+        };
         if !is_dispensable {
             return Err(error.clone());
         }
@@ -256,6 +255,10 @@ impl<'c> Opening<'c> {
     pub(in crate::log) fn segments(&mut self) -> Result<(Vec<Arc<Segment>>, Offset)> {
         let (segments, next_offset) = self.find_segments()?;
         self.record_losses(&segments)?;
+        if self.bounds.unread_end().is_some() {
+            // The log has replaced this hint. A block that cannot be read cannot be changed in place either.
+            self.env.storage.open(&self.dir.join(committed_file::FILE_NAME), Open::Truncate)?;
+        }
         // If `logstead-committed` was stale, the scan may have read beyond the committed end. So those records are
         // synced before a power cut can remove them.
         if self.may_be_stale {

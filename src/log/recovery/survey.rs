@@ -176,6 +176,7 @@ impl Opening<'_> {
         if self.env.is_read_only() {
             return Ok(());
         }
+        self.check_may_cut()?;
         let quarantine = if quarantines {
             Some(set_aside(self.env.storage.as_ref(), &self.dir, segment, position, len)?)
         } else {
@@ -198,6 +199,7 @@ impl Opening<'_> {
         if later.is_empty() || self.env.is_read_only() {
             return Ok(());
         }
+        self.check_may_cut()?;
         let storage = &self.env.storage;
         for &(base, len) in later {
             let file = self.dir.join(name::log(base));
@@ -214,6 +216,11 @@ impl Opening<'_> {
         // Before the log is used, `finish` or `new_empty_segment` syncs the directory again. If a power cut brings one
         // of these segments back before that, it follows a gap, and the next recovery sets it aside again.
         storage.sync_dir(&self.dir)
+    }
+
+    /// Returns an error if the committed end could not be read, because the cut could lie below it.
+    fn check_may_cut(&self) -> Result<()> {
+        self.bounds.unread_end().cloned().map_or(Ok(()), Err)
     }
 
     fn remove_indexes(&self, base: Offset) -> Result<()> {

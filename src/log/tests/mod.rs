@@ -59,6 +59,7 @@ impl Bench {
             producer_id_expiration_ms: 86_400_000,
             restart_interval_bytes: 4 << 20,
             index_memory: Arc::new(IndexMemory::new(0, 100)),
+            memory_maps: true,
         }))
     }
 

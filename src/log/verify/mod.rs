@@ -25,10 +25,10 @@ use super::recovery::classify::{
 use super::store_status::is_in_use;
 use super::verify::findings::VerifyReport;
 use super::verify::transactions::Transactions;
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result, unless_lost};
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
-use crate::disk::{DryRun, EntryKind, File, Open, ReadOnce, Storage};
+use crate::disk::{DryRun, EntryKind, File, Open, ReadOnce, Storage, find_bad_blocks};
 use crate::format::record::{BatchHeader, Compression, Invalid, check_records, decompress, unpack};
 use crate::format::segment::name::{self, SegmentFile};
 use crate::format::segment::{
@@ -58,6 +58,13 @@ pub(crate) enum LockHolder {
     Writer,
     /// The repair changes no file while verification runs.
     Repair,
+}
+
+impl LockHolder {
+    /// Returns true if a writer may be changing the partition in `dir`.
+    fn is_writing(self, storage: &dyn Storage, dir: &Path) -> bool {
+        self == LockHolder::Writer && is_in_use(storage, dir.parent().unwrap_or(dir))
+    }
 }
 
 struct Verifying<'v> {
@@ -115,8 +122,7 @@ pub(crate) fn verify(
         claims.hints.clean = false;
         bounds = SavedBounds::read(storage, dir, &claims.hints, Listing::BesideWriter)?;
     }
-    let root = dir.parent().unwrap_or(dir);
-    let has_writer = || claims.lock_holder == LockHolder::Writer && is_in_use(storage, root);
+    let has_writer = || claims.lock_holder.is_writing(storage, dir);
     if bounds.has_exchange() && !has_writer() {
         let mut dry_run_report = report.clone();
         let outcome = verify_after_swap_recovery(disk, dir, claims.clone(), &mut dry_run_report);
@@ -193,6 +199,7 @@ fn verify_files(
         verifying.report.damage(&dir.join(name::log(base)), position, why);
     }
     verifying.verify_segments(logs)?;
+    verifying.report_unreadable_tail()?;
     verifying.report_contradictions()
 }
 
@@ -237,6 +244,23 @@ impl Verifying<'_> {
         }
         if let Some((path, why)) = missing {
             self.report.damage(&path, 0, why);
+        }
+        Ok(())
+    }
+
+    /// Reports unreadable blocks after the committed end. A crash can leave any bytes there, but recovery must read
+    /// them, because that end may be outdated.
+    fn report_unreadable_tail(&mut self) -> Result<()> {
+        let Some(end) = self.committed_end else { return Ok(()) };
+        if self.claims.hints.clean || self.claims.lock_holder.is_writing(self.storage, self.dir) {
+            return Ok(());
+        }
+        for &(base, len) in self.bounds.logs.iter().filter(|(base, _)| *base >= end.segment_base) {
+            let start = if base == end.segment_base { end.position.into() } else { 0 };
+            let Some(file) = unless_lost(self.open(base))? else { continue };
+            if let Some(bad) = find_bad_blocks(file.as_ref(), start..len)?.first() {
+                self.report.damage(&self.dir.join(name::log(base)), bad.bytes.start, bad.error.to_string());
+            }
         }
         Ok(())
     }

@@ -11,7 +11,7 @@ use super::state::Version;
 use crate::base::config::TopicConfig;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::types::Offset;
-use crate::disk::{Open, Storage, read_small, remove_if_exists, write_new};
+use crate::disk::{Open, Storage, read_small, read_unless_lost, remove_if_exists, write_new};
 use crate::format::record::{BatchHeader, EndMarker};
 use crate::format::segment::{
     DigestDraft, Digested, IndexDraft, Origin, Scan, ScanStep, SegmentConfig, digest_reader, name, txn_index,
@@ -39,8 +39,13 @@ pub(super) struct Indexer<'i> {
 }
 
 /// Returns the producer state at `offset`, if a valid snapshot exists there.
-pub(super) fn read_snapshot(storage: &dyn Storage, dir: &Path, offset: Offset) -> Option<ProducerState> {
-    snapshot::decode(&read_small(storage, &dir.join(name::snapshot(offset))).ok()??, offset).ok()
+pub(super) fn read_snapshot(
+    storage: &dyn Storage,
+    dir: &Path,
+    offset: Offset,
+) -> Result<Option<ProducerState>> {
+    let bytes = read_unless_lost(storage, &dir.join(name::snapshot(offset)))?;
+    Ok(bytes.and_then(|bytes| snapshot::decode(&bytes, offset).ok()))
 }
 
 /// Returns the marker in a batch, if it ends a transaction.
@@ -59,7 +64,7 @@ impl Indexer<'_> {
         for (index, log) in logs.iter().enumerate() {
             // Continue with the producer snapshot at the segment's base. If it is missing, write it from the computed
             // state; the first segment has none to write.
-            if let Some(from_snapshot) = read_snapshot(self.storage, self.dir, log.base) {
+            if let Some(from_snapshot) = read_snapshot(self.storage, self.dir, log.base)? {
                 producers = Some(from_snapshot);
             } else if index > 0 {
                 self.put_snapshot(log.base, producers.as_ref())?;
@@ -76,7 +81,7 @@ impl Indexer<'_> {
         }
         // A producer snapshot at the end of the log, unless the last segment begins there.
         if logs.last().is_some_and(|last| last.base < end)
-            && read_snapshot(self.storage, self.dir, end).is_none()
+            && read_snapshot(self.storage, self.dir, end)?.is_none()
         {
             self.put_snapshot(end, producers.as_ref())?;
         }

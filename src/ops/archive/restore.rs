@@ -20,7 +20,7 @@ use super::reader::{Archive, Round, catch_damage};
 use super::repair::{Loss, Repair};
 use super::state::{Extent, Files, ObjectKind, ObjectName, Partition, PartitionId, RoundState, Version};
 use crate::base::config::TopicConfig;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, as_hint};
 use crate::base::sorted::{SortedMap, SortedSet};
 use crate::base::sync::{Mutex, in_parallel};
 use crate::client::txn::STATE_TOPIC;
@@ -606,12 +606,9 @@ impl Restorer<'_> {
             return Ok(None);
         }
         let mut bytes = vec![0; extent.len as usize];
-        match self.target.storage.open(log, Open::Read)?.read_at(&mut bytes, position) {
-            Err(error) if error.is_unreadable() => Ok(None),
-            Err(error) => Err(error),
-            Ok(_) if crc32fast::hash(&bytes) == extent.sum => Ok(Some(bytes)),
-            Ok(_) => Ok(None),
-        }
+        let read = as_hint(self.target.storage.open(log, Open::Read)?.read_at(&mut bytes, position))?;
+        let is_written = read.is_some() && crc32fast::hash(&bytes) == extent.sum;
+        Ok(is_written.then_some(bytes))
     }
 
     fn write(&self, destination: &Destination<'_>, bytes: &[u8]) -> Result<()> {

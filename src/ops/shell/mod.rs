@@ -44,6 +44,8 @@ pub fn run_archive_command(
     let matches = Arguments::command().about(about).get_matches();
     let Arguments { dir, json, command } =
         Arguments::from_arg_matches(&matches).unwrap_or_else(|error| error.exit());
-    let done = command.run(&Context { dir: &dir, json, options: StoreOptions::default(), remote });
+    // On a bad disk, a read through a map would kill the command.
+    let options = StoreOptions::default().memory_maps(false);
+    let done = command.run(&Context { dir: &dir, json, options, remote });
     done.map_or_else(|failure| failure.tell(), |()| ExitCode::SUCCESS)
 }

@@ -19,7 +19,7 @@ use self::cluster::InCluster;
 use super::dirs::{METADATA, list_root, partition_dirs};
 use super::meta;
 use super::open::LOCK;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, unless_lost};
 use crate::base::sorted::sort_by_key;
 use crate::base::types::{Offset, TopicName};
 use crate::disk::{Entry, File, LockGuard, Open, Storage, read_small};
@@ -211,7 +211,7 @@ impl<'s> Broker<'s> {
     fn check_no_higher_partition(&self, partitions: u32) -> Result<()> {
         for name in [RECOVERY_POINTS, HIGH_WATERMARKS] {
             // These files are only hints, so a damaged one is no reason to refuse the copy.
-            let offsets = read_offsets(self.storage, &self.root.join(name)).unwrap_or_default();
+            let offsets = unless_lost(read_offsets(self.storage, &self.root.join(name)))?.unwrap_or_default();
             let is_beyond = |(topic, number): &(String, i32)| {
                 topic == self.topic.as_str() && *number >= partitions as i32
             };

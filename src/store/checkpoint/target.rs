@@ -3,7 +3,7 @@
 use std::path::{Component, Path, PathBuf};
 
 use super::marker::Marker;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, unless_lost};
 use crate::base::sorted::{SortedMap, SortedSet};
 use crate::base::types::TopicName;
 use crate::disk::{Storage, read_small, remove_if_exists, replace};
@@ -38,9 +38,9 @@ pub(super) struct Ends {
 
 impl Ends {
     /// Reads the offset files of a copy. A damaged file counts as empty.
-    fn read(storage: &dyn Storage, root: &Path) -> Ends {
-        let read = |name| read_offsets(storage, &root.join(name)).unwrap_or_default();
-        Ends { ends: read(RECOVERY_POINTS), log_starts: read(LOG_STARTS) }
+    fn read(storage: &dyn Storage, root: &Path) -> Result<Ends> {
+        let read = |name| unless_lost(read_offsets(storage, &root.join(name))).map(Option::unwrap_or_default);
+        Ok(Ends { ends: read(RECOVERY_POINTS)?, log_starts: read(LOG_STARTS)? })
     }
 
     /// Takes over the entries of a partition from the previous copy.
@@ -90,7 +90,7 @@ impl<'s> Target<'s> {
             _ => return refuse("it is a checkpoint of another store".to_owned()),
         }
         let catalog = Catalog::read(storage, &root).map_err(as_not_a_checkpoint)?;
-        let ends = Ends::read(storage, &root);
+        let ends = Ends::read(storage, &root)?;
         Ok(Target { storage, root, marker, catalog, ends })
     }
 

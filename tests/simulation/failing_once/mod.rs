@@ -8,13 +8,14 @@
 //! - A failed change or sync is returned or listed, even if later steps hide the loss. Each test says how many of these
 //!   operations are optional.
 //!
-//! `refusals` has the errors that do not come from the disk.
+//! `outages` fails several operations in a row. `refusals` has the errors that do not come from the disk.
 
 mod cleaning;
 mod copying;
 mod events;
 mod groups;
 mod opening;
+mod outages;
 mod refusals;
 mod site;
 mod writing;

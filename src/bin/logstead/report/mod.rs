@@ -176,7 +176,7 @@ impl Report {
         }
         facts.transactions = facts.ok(store.transactions()).unwrap_or_default();
         if self.verify {
-            let report = Store::verify(&common.dir)?;
+            let report = crate::store_options().verify(&common.dir)?;
             facts.problems.extend(report.damaged.iter().map(|finding| finding.to_string()));
             if report.damaged_more > 0 {
                 facts.problems.push(format!("and {} more places", report.damaged_more));

@@ -2,11 +2,11 @@
 
 use std::path::{Path, PathBuf};
 
-use crate::base::error::Result;
+use crate::base::error::{Result, unless_lost};
 use crate::base::sorted::SortedMap;
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
-use crate::disk::{Open, read_small};
+use crate::disk::{Open, read_unless_lost};
 use crate::format::segment::Segment;
 use crate::log::origin;
 use crate::ops::archive::capture::{Capture, store_id};
@@ -81,25 +81,30 @@ impl Backup {
     }
 
     /// Returns whether the backup has the id of `store`, or shares a topic id with it.
-    pub(super) fn is_of(&self, store: &ClosedStore) -> bool {
+    pub(super) fn is_of(&self, store: &ClosedStore) -> Result<bool> {
         let storage = store.storage.as_ref();
         let root = &store.root;
-        let read = |path: PathBuf| read_small(storage, &path).ok().flatten();
-        let own_meta = read(root.join(origin::FILE_NAME));
+        let read = |path: PathBuf| read_unless_lost(storage, &path);
+        let own_meta = read(root.join(origin::FILE_NAME))?;
         let has_same_store_id = match (own_meta, self.files.get(origin::FILE_NAME)) {
             (Some(own), Some(in_backup)) => store_id(&own) == store_id(in_backup),
             _ => false,
         };
-        let catalog = Catalog::read(storage, root).unwrap_or_else(|_| Catalog::empty(root));
+        if has_same_store_id {
+            return Ok(true);
+        }
+        let catalog = unless_lost(Catalog::read(storage, root))?.unwrap_or_else(|| Catalog::empty(root));
         // The store's topic id is taken from its catalog and from the partition's own `partition.metadata`, both as the
         // text of that file. `self.partition` finds the backup's partition only if its `partition.metadata` has the
         // same text.
-        let has_same_topic_id = |id: &PartitionId| {
+        for id in self.partitions.keys() {
             let listed = catalog.topics.get(&id.topic).map(|entry| entry.id.metadata().into_bytes());
-            let mut own_metadata = listed.into_iter().chain(read(root.join(id.to_string()).join(METADATA)));
-            own_metadata.any(|metadata| self.partition(id, Some(&metadata)).is_some())
-        };
-        has_same_store_id || self.partitions.keys().any(has_same_topic_id)
+            let mut own_metadata = listed.into_iter().chain(read(root.join(id.to_string()).join(METADATA))?);
+            if own_metadata.any(|metadata| self.partition(id, Some(&metadata)).is_some()) {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Returns the backup of a partition if its `partition.metadata`, and so its topic id, equals `metadata`.

@@ -10,7 +10,7 @@ use super::survey::{ScanItem, Survey};
 use crate::base::error::Result;
 use crate::base::sorted::SortedMap;
 use crate::base::types::Offset;
-use crate::disk::read_small;
+use crate::disk::read_unless_lost;
 use crate::format::record::{ControlType, Sealed};
 use crate::format::segment::name::SegmentFile;
 use crate::format::segment::{AbortedTxn, txn_index};
@@ -55,7 +55,7 @@ pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
     let mut outcomes = Outcomes::default();
     let storage = survey.facts.storage;
     let dir = survey.facts.dir;
-    let aborted = indexed_aborts(survey);
+    let aborted = indexed_aborts(survey)?;
     let snapshots = snapshot_offsets(survey);
     // The markers whose original offset is unknown.
     let mut unplaced = Vec::new();
@@ -66,8 +66,8 @@ pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
         let next_abort = later.min_by_key(|abort| abort.last_offset);
         let holes_end = txn.holes.last().map_or(first, |hole| hole.end);
         // The producer's state in the first valid snapshot after the holes.
-        let snapshot =
-            snapshots.iter().filter(|at| **at >= holes_end).find_map(|at| read_snapshot(storage, dir, *at));
+        let mut after_holes = snapshots.iter().filter(|at| **at >= holes_end);
+        let snapshot = after_holes.find_map(|at| read_snapshot(storage, dir, *at).transpose()).transpose()?;
         let later_entry = snapshot.as_ref().and_then(|snapshot| snapshot.get(txn.id));
         let is_still_open =
             later_entry.is_some_and(|entry| entry.txn_first.is_some_and(|begin| begin <= first));
@@ -106,17 +106,17 @@ pub(super) fn outcomes(survey: &mut Survey<'_>) -> Result<Outcomes> {
     Ok(outcomes)
 }
 
-/// Returns the aborts in the transaction indexes of a partition, as far as these can be read.
-fn indexed_aborts(survey: &Survey<'_>) -> Vec<AbortedTxn> {
+/// Returns the aborts in the transaction indexes of a partition, as far as these are intact.
+fn indexed_aborts(survey: &Survey<'_>) -> Result<Vec<AbortedTxn>> {
     let mut aborted = Vec::new();
     for entry in &survey.entries {
         if let Some(SegmentFile::TransactionIndex(base)) = SegmentFile::parse(&entry.name) {
             let path = survey.facts.dir.join(&entry.name);
-            let bytes = read_small(survey.facts.storage, &path).ok().flatten().unwrap_or_default();
+            let bytes = read_unless_lost(survey.facts.storage, &path)?.unwrap_or_default();
             aborted.extend(txn_index::entries(txn_index::sane_prefix(&bytes, base)));
         }
     }
-    aborted
+    Ok(aborted)
 }
 
 /// Returns the offsets of the producer snapshots of a partition, in ascending order.
@@ -162,7 +162,7 @@ fn open_at_holes(survey: &mut Survey<'_>) -> Result<Vec<OpenTransaction>> {
     let mut open = Vec::<OpenTransaction>::new();
     let mut producers = ProducerState::default();
     for segment in &mut survey.segments {
-        producers = read_snapshot(facts.storage, facts.dir, segment.base).unwrap_or(producers);
+        producers = read_snapshot(facts.storage, facts.dir, segment.base)?.unwrap_or(producers);
         segment.scan(&facts, |item| {
             match item {
                 ScanItem::Batch(_, header, batch) => {

@@ -16,6 +16,8 @@ mod markers;
 mod partition;
 mod patched;
 mod survey;
+#[cfg(all(test, feature = "testing"))]
+mod tests;
 
 use std::fmt;
 use std::ops::Range;
@@ -26,10 +28,10 @@ use super::progress::Progress;
 use super::reader::Archive;
 use super::state::PartitionId;
 use crate::base::config::TopicConfig;
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result, Unreadable, unless_lost};
 use crate::base::sorted::SortedSet;
 use crate::base::types::Offset;
-use crate::disk::{read_small, replace};
+use crate::disk::{read_unless_lost, replace};
 use crate::log::offset_files::{LOG_STARTS, RECOVERY_POINTS, read_offsets};
 use crate::log::producers::names::{self, ProducerNames};
 use crate::log::{Finding, VerifyReport, compact, journal, origin};
@@ -159,6 +161,10 @@ impl Repair {
     /// A lost marker of a transaction is written again if its outcome can be proven. Otherwise the transaction counts
     /// as aborted in this partition, and is listed as lost. This also accepts the loss of records that were only in a
     /// corrupt journal. These cannot be listed.
+    ///
+    /// Blocks of segments and of the journal that the device cannot read count as corrupt, and no copy of them is kept.
+    /// **So make sure that the device is not merely away.** Without this setting, such a journal is an error, and such
+    /// a partition stays unchanged unless the backup has all that cannot be read.
     #[must_use]
     pub fn accept_loss(mut self, accept: bool) -> Repair {
         self.accept_loss = accept;
@@ -189,7 +195,7 @@ impl Repair {
         let store = ClosedStore::new(&self.options, dir.as_ref())?;
         store.check_exists()?;
         let writes = false;
-        self.run(&store.viewed()?, writes)
+        self.run(&store.viewed(self.unreadable())?, writes)
     }
 
     /// Repairs the store. Try each backup that you have before you [accept a loss](Repair::accept_loss).
@@ -199,13 +205,13 @@ impl Repair {
     /// needs free space for one segment.
     pub fn execute(&self, dir: impl AsRef<Path>) -> Result<RepairReport> {
         let store = ClosedStore::new(&self.options, dir.as_ref())?;
-        let lock = store.lock()?;
+        let lock = store.lock(self.unreadable())?;
         let writes = true;
         let mut report = self.run(&store, writes)?;
         drop(lock);
         // Stop if nothing was found, unless the directory is a mixed checkpoint: one in which some partitions may have
         // a transaction that others lack. A verification reports that only while the store is not locked.
-        if report == RepairReport::default() && !store.is_mixed() {
+        if report == RepairReport::default() && !store.is_mixed()? {
             return Ok(report);
         }
         // Open the store once to recover it, unless it is a checkpoint. Opening a checkpoint for writing would make it
@@ -213,9 +219,11 @@ impl Repair {
         if !store.is_checkpoint()? {
             self.open_and_recover(&store)?;
         }
-        // Replace the predicted damage by what a verification finds now. Only the finding that the backup has another
-        // history stays, because a verification of the store cannot repeat it.
-        report.remaining.retain(|finding| finding.why == survey::OTHER_HISTORY);
+        // Replace the predicted damage by what a verification finds now. Only the reasons for which a partition was
+        // not repaired stay, because a verification of the store cannot repeat them.
+        report
+            .remaining
+            .retain(|finding| [survey::OTHER_HISTORY, survey::UNREADABLE].contains(&finding.why.as_str()));
         report.remaining.extend(self.verify(&store)?.damaged);
         // A place that is still damaged does not count as repaired.
         report.repaired.retain(|repaired| {
@@ -225,6 +233,10 @@ impl Repair {
                 .any(|finding| finding.file == repaired.file && finding.position == repaired.position)
         });
         Ok(report)
+    }
+
+    fn unreadable(&self) -> Unreadable {
+        if self.accept_loss { Unreadable::AcceptLoss } else { Unreadable::Fail }
     }
 
     /// Opens the repaired store once, so that each partition is recovered, and closes it.
@@ -275,10 +287,10 @@ impl Repair {
         let is_same_store = root.repair_meta_properties()?;
         let storage = store.storage.as_ref();
         let mut report = root.finish(self.accept_loss);
-        // Then the partitions. An unreadable offset checkpoint counts as empty.
-        let offsets = |name| read_offsets(storage, &store.root.join(name)).unwrap_or_default();
-        let starts = offsets(LOG_STARTS);
-        let ends = offsets(RECOVERY_POINTS);
+        // Then the partitions. A corrupt offset checkpoint counts as empty.
+        let offsets = |name| unless_lost(read_offsets(storage, &store.root.join(name)));
+        let starts = offsets(LOG_STARTS)?.unwrap_or_default();
+        let ends = offsets(RECOVERY_POINTS)?.unwrap_or_default();
         let is_clean = store.is_clean()?;
         if end_compactions(store, &catalog, &verified, &mut report)? {
             verified = self.verify(store)?;
@@ -294,7 +306,7 @@ impl Repair {
             let topic_id = entry.filter(|entry| entry.state == TopicState::Ready).map(|entry| entry.id);
             let metadata = match topic_id {
                 Some(topic_id) => Some(topic_id.metadata().into_bytes()),
-                None => read_small(storage, &dir.join(METADATA)).ok().flatten(),
+                None => read_unless_lost(storage, &dir.join(METADATA))?,
             };
             let facts = PartitionFacts {
                 storage,
@@ -329,7 +341,7 @@ impl Repair {
             Source::Archive(archive) => Backup::of_archive(archive)?,
             Source::Checkpoint(dir) => Backup::of_checkpoint(&self.options, dir)?,
         };
-        if backup.is_of(store) {
+        if backup.is_of(store)? {
             return Ok(backup);
         }
         let archive = match source {
@@ -357,7 +369,7 @@ fn end_compactions(
         let is_damaged = verified.damaged.iter().any(|finding| finding.file.starts_with(&dir));
         // If `recover_swaps` fails, the damage is later reported as remaining.
         if is_damaged
-            && is_exchanging(storage, &dir)
+            && is_exchanging(storage, &dir)?
             && compact::recover_swaps(storage, &dir, is_ours, &mut Vec::new()).is_ok()
         {
             report.note(dir, 0, "its interrupted compaction is completed or reverted");
@@ -419,7 +431,7 @@ impl RootRepair<'_> {
         let storage = self.store.storage.as_ref();
         let root = &self.store.root;
         let mut catalog = match Catalog::read(storage, root) {
-            Err(error) if error.is_corrupt() || error.is_unreadable() => Catalog::empty(root),
+            Err(error) if error.is_corrupt() => Catalog::empty(root),
             catalog => catalog?,
         };
         let partition_dirs = self.store.partitions(&catalog)?;
@@ -429,7 +441,7 @@ impl RootRepair<'_> {
         {
             // Take a topic's settings from the backup if the catalog lacks the topic or takes it for a broker's, and if
             // its directory has the topic id of the backup.
-            let metadata = read_small(storage, &root.join(format!("{name}-0")).join(METADATA)).ok().flatten();
+            let metadata = read_unless_lost(storage, &root.join(format!("{name}-0")).join(METADATA))?;
             let has_same_id = metadata.and_then(|metadata| TopicId::of_metadata(&metadata)) == Some(entry.id);
             let has_lost_settings = match catalog.topics.get(&name) {
                 Some(own) => own.state == TopicState::Foreign && entry.state == TopicState::Ready,
@@ -473,16 +485,15 @@ impl RootRepair<'_> {
     fn repair_names(&mut self) -> Result<ProducerNames> {
         let storage = self.store.storage.as_ref();
         let names = ProducerNames::default();
-        let is_read = names.read(storage, &self.store.root).is_ok();
-        let exists =
-            read_small(storage, &self.store.root.join(names::FILE_NAME)).is_ok_and(|file| file.is_some());
-        // Restore only if no names were found, and the main file is missing or unreadable.
+        let is_read = unless_lost(names.read(storage, &self.store.root))?.is_some();
+        let exists = read_unless_lost(storage, &self.store.root.join(names::FILE_NAME))?.is_some();
+        // Restore only if no names were found, and the main file is missing or corrupt.
         if names.text().is_none()
             && !(is_read && exists)
             && self.restore_file(names::FILE_NAME, names::SPARE_NAME)?.is_some()
         {
-            // Ignore the error, which only says that the main file is lost.
-            let _ = names.read(storage, &self.store.root);
+            // The main file is still lost, and the names come from the spare file.
+            unless_lost(names.read(storage, &self.store.root))?;
         }
         Ok(names)
     }
@@ -492,7 +503,7 @@ impl RootRepair<'_> {
     /// merely shares topics with this one.
     fn repair_meta_properties(&mut self) -> Result<bool> {
         let path = self.store.root.join(origin::FILE_NAME);
-        let own = read_small(self.store.storage.as_ref(), &path).ok().flatten();
+        let own = read_unless_lost(self.store.storage.as_ref(), &path)?;
         if let Some(own) = own
             && !self.is_damaged(origin::FILE_NAME)
         {

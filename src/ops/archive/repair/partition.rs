@@ -4,14 +4,15 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::markers::{Outcomes, outcomes};
-use super::survey::{OTHER_HISTORY, PartitionFacts, PlannedSegment, ScanItem, Survey};
+use super::survey::{OTHER_HISTORY, PartitionFacts, PlannedSegment, ScanItem, Survey, UNREADABLE};
 use super::{Loss, RepairReport, earlier};
 use crate::base::config::TopicConfig;
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::{ErrorKind, Result, unless_lost};
 use crate::base::sorted::SortedMap;
 use crate::base::types::Offset;
 use crate::disk::{
-    File, Open, Storage, check_sum, copy_range, read_small, remove_if_exists, replace, sum_of, write_new,
+    File, Open, Storage, check_sum, copy_range, read_unless_lost, remove_if_exists, replace, sum_of,
+    write_new,
 };
 use crate::format::key_runs::range_of;
 use crate::format::record::Sealed;
@@ -29,6 +30,9 @@ use crate::store::{METADATA, Scope, SmallFile};
 
 /// How many bytes of batches are collected before they are written.
 const WRITE_BYTES: usize = 256 * 1024;
+
+/// The name of a small file, and its right content, or `None` if it must not exist.
+type WantedFile = (&'static str, Option<Vec<u8>>);
 
 pub(super) struct PartitionRepair<'r> {
     pub(super) id: &'r PartitionId,
@@ -54,6 +58,13 @@ impl PartitionRepair<'_> {
         // A hole can have had the markers of transactions, whose outcomes must then be inferred.
         let outcomes = if has_losses { outcomes(&mut survey)? } else { Outcomes::default() };
         self.report_losses(&survey, &outcomes);
+        if !self.accept_loss
+            && let Some(finding) = first_unsaved_block(&survey)
+        {
+            self.report.remaining.push(finding);
+            self.report.remaining.extend(self.findings.into_iter().cloned());
+            return Ok(());
+        }
         if !survey.is_end_known && !self.accept_loss {
             // Leave the partition damaged, because a new record could reuse the offset of a lost one.
             self.report.remaining.extend(self.findings.into_iter().cloned());
@@ -85,7 +96,7 @@ impl PartitionRepair<'_> {
         // Complete an interrupted exchange first.
         let is_created_here = facts.topic_id.is_some();
         let mut ignored_events = Vec::new();
-        if is_exchanging(storage, dir)
+        if is_exchanging(storage, dir)?
             && compact::recover_swaps(storage, dir, is_created_here, &mut ignored_events).is_err()
         {
             return Ok(None);
@@ -138,9 +149,9 @@ impl PartitionRepair<'_> {
     /// right content.
     fn repair_small_files(&mut self, survey: &Survey<'_>) -> Result<()> {
         let PartitionFacts { storage, dir, .. } = survey.facts;
-        for (name, bytes) in self.wanted_small_files(survey) {
+        for (name, bytes) in self.wanted_small_files(survey)? {
             let path = dir.join(name);
-            if read_small(storage, &path).ok().flatten() == bytes {
+            if read_unless_lost(storage, &path)? == bytes {
                 continue;
             }
             // The repair concerns the whole file, so it is reported at position 0.
@@ -157,11 +168,10 @@ impl PartitionRepair<'_> {
         Ok(())
     }
 
-    /// Returns the names of the partition's small files, each with its right content, or with `None` if it must not
-    /// exist. A file that is not listed stays as it is.
-    fn wanted_small_files(&self, survey: &Survey<'_>) -> Vec<(&'static str, Option<Vec<u8>>)> {
+    /// Returns the partition's small files as they should be. A file that is not listed stays as it is.
+    fn wanted_small_files(&self, survey: &Survey<'_>) -> Result<Vec<WantedFile>> {
         let PartitionFacts { storage, dir, topic_id, backup, .. } = survey.facts;
-        let read_own = |name: &str| read_small(storage, &dir.join(name)).ok().flatten();
+        let read_own = |name: &str| read_unless_lost(storage, &dir.join(name));
         let mut wanted = Vec::new();
         if let Some(id) = topic_id {
             wanted.push((METADATA, Some(id.metadata().into_bytes())));
@@ -173,7 +183,7 @@ impl PartitionRepair<'_> {
         // file and the backup's file differ, the longer range is used.
         let backup_start =
             survey.facts.backup_of_store().and_then(|backup| backup.summary.files.get(start::FILE_NAME));
-        let own_start = read_own(start::FILE_NAME);
+        let own_start = read_own(start::FILE_NAME)?;
         let start_files =
             own_start.as_deref().into_iter().chain(backup_start.map(|from_backup| &**from_backup));
         let records_end = start_files.map(|file| start::records_end_in(file, survey.start)).min();
@@ -195,11 +205,11 @@ impl PartitionRepair<'_> {
         for file @ &SmallFile { name, scope, .. } in SmallFile::of_topic() {
             let from_backup = backup.and_then(|backup| backup.summary.files.get(name));
             let is_repairable = from_backup.is_some() || scope == Scope::Topic { is_replaceable: true };
-            if is_repairable && read_own(name).is_none_or(|own| check_sum(&own).is_err()) {
+            if is_repairable && read_own(name)?.is_none_or(|own| check_sum(&own).is_err()) {
                 wanted.push((name, from_backup.map(|from_backup| file.of_stale_copy(from_backup))));
             }
         }
-        wanted
+        Ok(wanted)
     }
 
     /// Repairs the `.log` files, and returns them as they are afterwards. A hole is a damaged or missing range that the
@@ -261,7 +271,8 @@ impl PartitionRepair<'_> {
         let is_patched = !segment.file.patches.is_empty() || !segment.file.fields.is_empty();
         let is_missing = segment.file.own.is_none();
         let has_trailing_garbage = len < segment.own_len && self.is_damaged(&path);
-        if is_patched || (is_intact && (is_missing || has_trailing_garbage)) {
+        if is_patched || segment.file.has_bad_blocks() || (is_intact && (is_missing || has_trailing_garbage))
+        {
             self.replace_log(facts, segment, len)?;
         }
         self.report.remaining.extend(segment.holes.iter().map(|hole| Finding {
@@ -310,6 +321,8 @@ impl PartitionRepair<'_> {
         if segment.file.patches.is_empty() && segment.file.fields.is_empty() {
             let how = if len < segment.own_len {
                 "what follows its last batch is cut off"
+            } else if segment.file.has_bad_blocks() {
+                "it is written again without its unreadable blocks"
             } else {
                 "it is created"
             };
@@ -400,11 +413,23 @@ impl PartitionRepair<'_> {
     }
 }
 
+/// Returns the first unreadable block that may have records which the backup lacks. A later read of it may succeed.
+fn first_unsaved_block(survey: &Survey<'_>) -> Option<Finding> {
+    survey.segments.iter().find_map(|segment| {
+        let position = segment.first_unsaved_block()?;
+        let file = survey.facts.dir.join(name::log(segment.base));
+        Some(Finding { file, position, why: UNREADABLE.to_owned() })
+    })
+}
+
 /// Returns true if a compaction was replacing segments when the store stopped.
-pub(super) fn is_exchanging(storage: &dyn Storage, dir: &Path) -> bool {
+pub(super) fn is_exchanging(storage: &dyn Storage, dir: &Path) -> Result<bool> {
     let is_swap = |name: &str| SegmentFile::parse(name) == Some(SegmentFile::Swap);
-    Cleaned::read(storage, dir).is_ok_and(|cleaned| cleaned.swap.is_some())
-        || storage.list(dir).is_ok_and(|files| files.iter().any(|file| is_swap(&file.name)))
+    if unless_lost(Cleaned::read(storage, dir))?.is_some_and(|cleaned| cleaned.swap.is_some()) {
+        return Ok(true);
+    }
+    let files = unless_lost(storage.list(dir))?.unwrap_or_default();
+    Ok(files.iter().any(|file| is_swap(&file.name)))
 }
 
 /// Returns the temporary name under which a file is written. If a crash leaves it behind, the next open removes it.
@@ -417,7 +442,7 @@ fn draft_of(path: &Path) -> PathBuf {
 /// Gives the draft the modification time of the original, syncs it, and drops it from the page cache.
 fn finish_draft(segment: &PlannedSegment<'_>, draft: &dyn File) -> Result<()> {
     // Retention uses this time if records have no timestamps.
-    if let Ok(ms) = segment.file.modified_ms() {
+    if let Some(ms) = unless_lost(segment.file.modified_ms())? {
         draft.set_modified_ms(ms)?;
     }
     draft.sync_data()?;

@@ -6,15 +6,15 @@ use std::ops::Range;
 use super::backup::{BackupSegment, Fetched};
 use crate::base::error::Result;
 use crate::base::sync::{Arc, Mutex};
-use crate::disk::{Contents, File};
-
-/// The unit in which a device reads. An unreadable block loses only this many bytes.
-const BLOCK_BYTES: u64 = 4096;
+use crate::disk::{BadBlocks, Contents, File, find_bad_blocks};
 
 #[derive(Debug)]
 pub(super) struct PatchedSegment<'p> {
     /// `None` if the file is missing.
     pub(super) own: Option<Arc<dyn File>>,
+    /// The blocks of `own` that were unreadable when it was opened. They count as zeros and are not read again, so that
+    /// the plan and its execution see the same bytes. Any later failure is an error.
+    bad_blocks: Vec<BadBlocks>,
     pub(super) len: u64,
     /// The backup's segment, if it is the same version.
     pub(super) backup: Option<&'p BackupSegment>,
@@ -29,9 +29,25 @@ pub(super) struct PatchedSegment<'p> {
 }
 
 impl PatchedSegment<'_> {
-    pub(super) fn new(own: Option<Arc<dyn File>>, len: u64) -> Self {
-        let (patches, rebuilt, fields) = Default::default();
-        PatchedSegment { own, len, backup: None, patches, rebuilt, fields, fetched: Mutex::default() }
+    pub(super) fn without_file(len: u64) -> Self {
+        let (bad_blocks, patches, rebuilt, fields, fetched) = Default::default();
+        PatchedSegment { own: None, bad_blocks, len, backup: None, patches, rebuilt, fields, fetched }
+    }
+
+    pub(super) fn open(own: Arc<dyn File>, len: u64) -> Result<Self> {
+        let bad_blocks = find_bad_blocks(own.as_ref(), 0..len)?;
+        Ok(PatchedSegment { own: Some(own), bad_blocks, ..PatchedSegment::without_file(len) })
+    }
+
+    pub(super) fn has_bad_blocks(&self) -> bool {
+        !self.bad_blocks.is_empty()
+    }
+
+    /// Returns the parts of `bytes` that the device could not read, in order.
+    pub(super) fn bad_blocks_in(&self, bytes: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+        let first = self.bad_blocks.partition_point(|bad| bad.bytes.end <= bytes.start);
+        let overlap = move |bad: &BadBlocks| bad.bytes.start.max(bytes.start)..bad.bytes.end.min(bytes.end);
+        self.bad_blocks[first..].iter().map(overlap).take_while(|part| !part.is_empty())
     }
 
     /// Adds a patch with a batch that was made from another version of the segment.
@@ -62,27 +78,20 @@ impl PatchedSegment<'_> {
         self.forget_fetched();
     }
 
-    /// Reads from the store's file. After a read error it retries block by block, and fills the unreadable blocks with
-    /// zeros.
+    /// Reads from the store's file, around its unreadable blocks.
     fn read_own(&self, into: &mut [u8], position: u64) -> Result<()> {
         let Some(file) = &self.own else { return Ok(()) };
-        match file.read_at(into, position) {
-            Err(error) if error.is_unreadable() => into.fill(0),
-            read => return read.map(drop),
+        let end = position + into.len() as u64;
+        let mut read = |bytes: Range<u64>| match overlap(into, position, bytes) {
+            Some((part, at)) => file.read_at(part, at).map(drop),
+            None => Ok(()),
+        };
+        let mut readable_from = position;
+        for bad in self.bad_blocks_in(position..end) {
+            read(readable_from..bad.start)?;
+            readable_from = bad.end;
         }
-        // The first part ends at a block boundary, so that the other reads are aligned.
-        let (first, rest) =
-            into.split_at_mut(into.len().min((BLOCK_BYTES - position % BLOCK_BYTES) as usize));
-        let mut at = position;
-        for block in std::iter::once(first).chain(rest.chunks_mut(BLOCK_BYTES as usize)) {
-            match file.read_at(block, at) {
-                Err(error) if error.is_unreadable() => block.fill(0),
-                Err(error) => return Err(error),
-                Ok(_) => {}
-            }
-            at += block.len() as u64;
-        }
-        Ok(())
+        read(readable_from..end)
     }
 }
 

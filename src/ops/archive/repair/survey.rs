@@ -9,7 +9,7 @@ use std::path::Path;
 
 use super::backup::{BackupPartition, BackupSegment, Fetched};
 use super::patched::PatchedSegment;
-use crate::base::error::Result;
+use crate::base::error::{Result, unless_lost};
 use crate::base::sorted::{SortedMap, SortedSet, sort_by_key};
 use crate::base::types::Offset;
 use crate::disk::{Entry, File, Open, Storage};
@@ -28,6 +28,9 @@ use crate::topic::catalog::TopicId;
 
 pub(super) const OTHER_HISTORY: &str =
     "the backup has other records in this partition, so it was not used for it";
+
+pub(super) const UNREADABLE: &str = "the device could not read this block, and no source has it, so the partition is \
+                                     unchanged; try again, name another backup, or accept the loss";
 
 /// The position of the leader epoch in a batch. The format follows it.
 const EPOCH_POSITION: u64 = 12;
@@ -141,6 +144,7 @@ impl<'f> Survey<'f> {
     /// store at the same places, so that it must not be used.
     pub(super) fn take(facts: PartitionFacts<'f>) -> Result<Option<Survey<'f>>> {
         let bounds = facts.bounds()?;
+        bounds.check_read()?;
         let logs: SortedMap<Offset, u64> = bounds.logs.iter().copied().collect();
         // The end of the log counts as recorded if `logstead-committed` has an end, or if there is a proven end and the
         // store was closed cleanly. After a crash, the proven end is only a lower bound.
@@ -157,18 +161,22 @@ impl<'f> Survey<'f> {
             segments: Vec::new(),
         };
         survey.find_start(&bounds);
-        survey.find_compactions(&bounds, &logs);
+        survey.find_compactions(&bounds, &logs)?;
         // Segments before the one that contains the log start are left out.
         let first_base = logs.range(..=survey.start).next_back().map_or(0, |(base, _)| *base);
         for (&base, &len) in logs.range(first_base..) {
             let file = facts.storage.open(&facts.dir.join(name::log(base)), Open::Read)?;
-            survey.segments.push(survey.plan_segment(base, PatchedSegment::new(Some(file), len))?);
+            survey.segments.push(survey.plan_segment(base, PatchedSegment::open(file, len)?)?);
         }
         // Find the holes in the store's own files, add the segments whose files are missing, and plan how the backup
         // fills the gaps.
         survey.scan_own()?;
         survey.add_missing(&bounds, &logs)?;
         let has_same_history = survey.patch()?;
+        // After a crash, committed batches can follow the proven end.
+        if survey.segments.last().is_some_and(|last| last.unreadable_tail().is_some()) {
+            survey.is_end_known = facts.is_clean && is_end_recorded;
+        }
         Ok(has_same_history.then_some(survey))
     }
 
@@ -199,7 +207,7 @@ impl<'f> Survey<'f> {
     /// Determines how far the log is compacted (`self.cleaned`), and whether the backup was made in that same state of
     /// compaction (`self.is_same_compaction`). The sources are `logstead-cleaned` of the store or of the backup, and
     /// the digests.
-    fn find_compactions(&mut self, bounds: &SavedBounds, logs: &SortedMap<Offset, u64>) {
+    fn find_compactions(&mut self, bounds: &SavedBounds, logs: &SortedMap<Offset, u64>) -> Result<()> {
         let in_backup = self.facts.backup_of_store().map(|backup| {
             let file = backup.summary.files.get(compact::FILE_NAME);
             file.and_then(|bytes| Cleaned::parse(bytes).ok()).unwrap_or_default()
@@ -215,26 +223,27 @@ impl<'f> Survey<'f> {
         // `logstead-cleaned` says.
         for ((&base, &len), &next) in logs.iter().zip(logs.keys().skip(1)) {
             if base >= self.cleaned.sparse_below
-                && matches!(self.digest(base, len), Some(Digested::Compacted(_)))
+                && matches!(self.digest(base, len)?, Some(Digested::Compacted(_)))
             {
                 self.cleaned.sparse_below = next;
                 self.is_same_compaction = false;
             }
         }
+        Ok(())
     }
 
-    fn digest(&self, base: Offset, len: u64) -> Option<Digested> {
-        Digested::read(self.facts.storage, self.facts.dir, base, len).unwrap_or_default()
+    fn digest(&self, base: Offset, len: u64) -> Result<Option<Digested>> {
+        Ok(unless_lost(Digested::read(self.facts.storage, self.facts.dir, base, len))?.flatten())
     }
 
     /// Returns the version of a segment according to its digest. For a compacted segment, also returns the length that
     /// the compaction has written. Returns `None` without a valid digest.
     fn digested(&self, base: Offset, len: u64) -> Result<Option<(Version, Option<u64>)>> {
         let PartitionFacts { storage, dir, .. } = self.facts;
-        Ok(match self.digest(base, len) {
+        Ok(match self.digest(base, len)? {
             Some(Digested::WithoutGaps) if self.is_ours() => Some((Version::Contiguous, None)),
             Some(Digested::Compacted(len))
-                if digest_reader(storage, dir, base, len).is_ok_and(|reader| reader.is_some()) =>
+                if unless_lost(digest_reader(storage, dir, base, len))?.flatten().is_some() =>
             {
                 // The last four bytes of the digest, its checksum, identify the version.
                 let file = storage.open(&dir.join(name::digest(base)), Open::Read)?;
@@ -350,7 +359,7 @@ impl<'f> Survey<'f> {
         missing.extend(Some(sparse_below).filter(|base| *base > self.start));
         missing.extend(bounds.committed.map(|committed| committed.segment_base));
         missing.retain(|base| *base >= self.start);
-        missing.extend(self.bases_from_backup());
+        missing.extend(self.bases_from_backup()?);
         // Drop the candidates that an existing segment covers: it begins at that offset, or begins earlier and has
         // batches beyond it.
         let is_covered = |base: &Offset| {
@@ -363,15 +372,15 @@ impl<'f> Survey<'f> {
             missing.insert(self.start);
         }
         for base in missing {
-            self.segments.push(self.plan_segment(base, PatchedSegment::new(None, 0))?);
+            self.segments.push(self.plan_segment(base, PatchedSegment::without_file(0))?);
         }
         sort_by_key(&mut self.segments, |segment| segment.base);
         Ok(())
     }
 
     /// Returns the base offsets of the backup's segments that the store should have too.
-    fn bases_from_backup(&self) -> Vec<Offset> {
-        let Some(backup) = self.facts.backup else { return Vec::new() };
+    fn bases_from_backup(&self) -> Result<Vec<Offset>> {
+        let Some(backup) = self.facts.backup else { return Ok(Vec::new()) };
         let lacks_log_start = self.segments.first().is_none_or(|first| first.base > self.start);
         // Each segment ends at the base of the next one, and the last one at the end of the backup.
         let ends = backup.segments.keys().skip(1).chain([&backup.summary.end]);
@@ -383,14 +392,14 @@ impl<'f> Survey<'f> {
             let missing_log_len = 0;
             let is_same_version = base >= self.cleaned.sparse_below
                 || self.is_same_compaction
-                || self.digest(base, missing_log_len).is_some();
+                || self.digest(base, missing_log_len)?.is_some();
             let has_store_reached_it = self.facts.is_same_store || base < self.end;
             let supplies_log_start = lacks_log_start && end > self.start;
             if is_same_version && has_store_reached_it && (base >= self.start || supplies_log_start) {
                 bases.push(base);
             }
         }
-        bases
+        Ok(bases)
     }
 
     /// Plans the repair of the holes. Each patch is a range of bytes that will be taken from the backup. Also plans the
@@ -534,8 +543,7 @@ impl<'f> PlannedSegment<'f> {
     /// Wraps a segment of the backup, so that it can be scanned like a segment under repair.
     pub(super) fn of_backup(offsets: Range<Offset>, in_backup: &'f BackupSegment) -> Self {
         // One patch from the backup covers the whole segment.
-        let own_file = None;
-        let mut file = PatchedSegment::new(own_file, in_backup.len);
+        let mut file = PatchedSegment::without_file(in_backup.len);
         file.backup = Some(in_backup);
         file.patches.push(0..in_backup.len);
         PlannedSegment {
@@ -551,6 +559,21 @@ impl<'f> PlannedSegment<'f> {
             data_len: 0,
             next: offsets.start,
         }
+    }
+
+    /// Returns the position of the first unreadable block that may have records which the plan does not restore.
+    pub(super) fn first_unsaved_block(&self) -> Option<u64> {
+        let mut in_holes = self.holes.iter().flat_map(|hole| self.file.bad_blocks_in(hole.bytes.clone()));
+        in_holes.next().map(|bad| bad.start).or_else(|| self.unreadable_tail())
+    }
+
+    /// Returns the position of the first unreadable block after the last batch of the log.
+    fn unreadable_tail(&self) -> Option<u64> {
+        if self.is_last { self.first_bad_block_from(self.data_len) } else { None }
+    }
+
+    fn first_bad_block_from(&self, position: u64) -> Option<u64> {
+        self.file.bad_blocks_in(position..SEGMENT_END).next().map(|bad| bad.start)
     }
 
     fn header(&self, position: u64) -> Result<[u8; LastBatch::SUMMED_BYTES]> {
@@ -597,8 +620,15 @@ impl<'f> PlannedSegment<'f> {
         let mut is_damaged = false;
         loop {
             match batches.next()? {
-                // Invalid bytes after the known end are a torn write, which recovery handles.
-                BatchOrDamage::Damage { .. } if self.is_last && next_offset >= end => break,
+                // Invalid bytes after the known end are a torn write, which recovery handles. Unreadable ones are not,
+                // and committed batches can follow them.
+                BatchOrDamage::Damage { .. }
+                    if self.is_last
+                        && next_offset >= end
+                        && self.first_bad_block_from(data_len).is_none() =>
+                {
+                    break;
+                }
                 BatchOrDamage::Damage { .. } => is_damaged = true,
                 BatchOrDamage::Batch { position, header } => {
                     // A valid batch after damage ends a hole.
@@ -623,7 +653,8 @@ impl<'f> PlannedSegment<'f> {
         drop(batches);
         // Decide whether something is missing after the last batch. A compacted segment must have its recorded length.
         // A contiguous segment and the last segment must reach `end`. Any other segment can end with a gap, so an early
-        // end is a hole only if damaged bytes follow or the file is missing.
+        // end is a hole only if damaged or unreadable bytes follow, or if the file is missing.
+        is_damaged |= self.first_bad_block_from(data_len).is_some();
         let has_trailing_hole = match self.compacted_len {
             Some(len) => data_len != len,
             None if contiguous || self.is_last => next_offset < end,

@@ -22,7 +22,7 @@ mod plan;
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, as_hint};
 use crate::base::sorted::SortedSet;
 use crate::base::types::Offset;
 use crate::disk::{
@@ -419,14 +419,15 @@ impl PartitionCopy<'_, '_> {
             let aborted = self.snapshot.aborted(part.segment)?;
             Ok(if aborted.is_empty() { None } else { Some(txn_index::encoded(&aborted)) })
         };
-        let listed = encode_index()?;
-        let name = name::txn_index(part.segment.base());
-        let is_up_to_date = match &listed {
-            Some(listed) => has_content(self.storage(), &self.to.join(name), listed)?,
-            None => !self.in_copy.contains_key(&name),
-        };
-        if is_up_to_date && !part.has_markers {
-            return Ok(listed);
+        if let Some(listed) = as_hint(encode_index())? {
+            let name = name::txn_index(part.segment.base());
+            let is_up_to_date = match &listed {
+                Some(listed) => has_content(self.storage(), &self.to.join(name), listed)?,
+                None => !self.in_copy.contains_key(&name),
+            };
+            if is_up_to_date && !part.has_markers {
+                return Ok(listed);
+            }
         }
         self.snapshot.correct_aborted(part.segment)?;
         encode_index()

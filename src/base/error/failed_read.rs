@@ -1,0 +1,76 @@
+//! What may be concluded from a read that has failed.
+//!
+//! A device that is away for a moment returns the same error as a bad block. So **a failed read is never taken for an
+//! empty, absent or corrupt file**: the call returns the error, and changes nothing. There are two exceptions:
+//! - [`as_hint`], for content that is rebuilt from the log or from a second copy.
+//! - [`Unreadable::AcceptLoss`], in a repair that was told to accept the loss.
+//!
+//! `tests/tidy.rs` lists the files that may look at such an error themselves, to report it or to return it later.
+
+use std::path::Path;
+
+use super::{Error, ErrorKind, Result};
+use crate::base::sys::code;
+
+/// What to do about unreadable blocks that can have the only copy of records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Unreadable {
+    Fail,
+    /// They count as corrupt, and the caller reports the loss.
+    AcceptLoss,
+}
+
+impl Error {
+    /// Returns true if a later attempt may read the file: the device has failed, or descriptors or memory were lacking.
+    /// Nothing may be concluded about the file then.
+    pub(crate) fn is_passing(&self) -> bool {
+        self.is_transient() && !self.is_not_permitted()
+    }
+
+    /// Returns the file that the device could not read (EIO). That can be the result of a failed write.
+    pub(crate) fn unreadable_file(&self) -> Option<&Path> {
+        match self.kind() {
+            ErrorKind::Io { path, op: "read", code: Some(code), .. }
+                if code::DEVICE_FAILED.contains(code) =>
+            {
+                Some(path)
+            }
+            _ => None,
+        }
+    }
+
+    pub(crate) fn is_unreadable(&self) -> bool {
+        self.unreadable_file().is_some()
+    }
+
+    /// Returns true if a hint or one of two copies is of no use, so that it must be rebuilt. See [`as_hint`].
+    pub(crate) fn discards_hint(&self) -> bool {
+        self.is_corrupt() || self.is_unreadable()
+    }
+
+    /// Replaces the advice of an I/O error. Other errors are returned unchanged.
+    pub(crate) fn advising(&self, advice: &'static str) -> Error {
+        let ErrorKind::Io { path, op, kind, code } = self.kind() else { return self.clone() };
+        let kind = ErrorKind::Io { path: path.clone(), op, kind: *kind, code: *code };
+        let cause = std::error::Error::source(self).unwrap_or(self);
+        Error::with_cause_and_advice(kind, cause, Some(advice))
+    }
+}
+
+/// Converts the result of reading a file: `None` if the file is missing, corrupt, or not permitted to this user. A
+/// [passing](Error::is_passing) error is returned.
+pub(crate) fn unless_lost<T>(read: Result<T>) -> Result<Option<T>> {
+    match read {
+        Err(error) if !error.is_passing() => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+/// Converts the result of reading a hint: `None` if it is corrupt, or if the device cannot read it. The caller must
+/// then get the same answer from the log or from a second copy.
+pub(crate) fn as_hint<T>(read: Result<T>) -> Result<Option<T>> {
+    match read {
+        Err(error) if error.discards_hint() => Ok(None),
+        read => read.map(Some),
+    }
+}

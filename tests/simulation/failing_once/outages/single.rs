@@ -1,0 +1,141 @@
+//! Failed reads in states that the store of the sweep does not have.
+
+use logstead::codec::Plain;
+use logstead::encryption::Key;
+use logstead::events::{Event, Events, Expected, Query, ViewConfig};
+use logstead::state::StateStorage;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Acks, Durability, ErrorKind, Result, TopicConfig};
+
+use super::{Failing, Outage};
+use crate::common::{after_power_cut, telling};
+use crate::failing_once::site::{DIR, Site, record, small};
+
+/// Fails two reads of `call`, from each of its reads on, and then runs `check`.
+fn at_each_read(disk: &SimDisk, call: impl Fn(&mut Site) -> Result<()>, check: impl Fn(&mut Site)) {
+    for after in 0.. {
+        let mut site = Site::on(disk.kill());
+        let outage = Outage { failing: Failing::Reads, after, length: 2 };
+        let (_result, reads) = outage.during(&site.disk.clone(), || call(&mut site));
+        telling(|| format!("{outage:?}"), || check(&mut site));
+        if reads <= after {
+            return;
+        }
+    }
+}
+
+fn open_and_append(site: &mut Site) -> Result<()> {
+    site.open()?;
+    site.partition()?.append([record("next")], None, Acks::All).map(drop)
+}
+
+#[test]
+fn a_wrong_key_stays_refused() {
+    let append = |site: &mut Site| {
+        if site.store.is_none() {
+            site.store = Some(site.options().keyring(Key::from_bytes([1; 32])).open(DIR)?);
+        }
+        site.partition()?.append([record("b")], None, Acks::All).map(drop)
+    };
+    for records in [&[][..], &["a"]] {
+        at_each_read(&Site::with(small().encrypted(), records).closed(), append, |site| {
+            assert!(matches!(append(site).unwrap_err().kind(), ErrorKind::WrongKey { .. }));
+        });
+    }
+}
+
+#[test]
+fn the_index_of_aborts_keeps_its_entries() {
+    at_each_read(&Site::with(TopicConfig::keep_all(), &["abort a"]).closed(), open_and_append, |site| {
+        site.store = None;
+        let report = site.options().verify(DIR).unwrap();
+        assert!(report.is_sound(), "{report}");
+    });
+}
+
+#[test]
+fn a_corrupt_committed_batch_is_not_taken_for_a_torn_one() {
+    const LOG: &str = "/s/t-0/00000000000000000000.log";
+    const IN_THE_BATCH: u64 = 100;
+    for durability in [Durability::Disk, Durability::PageCache] {
+        let mut site = Site::with(small().durability(durability), &["a"]);
+        if durability == Durability::PageCache {
+            // Only the recovery point proves this batch.
+            site.open().unwrap();
+            site.store().create_topic("other", small()).unwrap();
+        }
+        let disk = site.killed();
+        disk.rot(LOG, IN_THE_BATCH, 1).unwrap();
+        at_each_read(&disk, Site::open, |site| {
+            site.open().unwrap();
+            assert!(site.partition().unwrap().get(0).unwrap_err().is_corrupt());
+        });
+    }
+}
+
+#[test]
+fn deleted_segments_that_a_power_cut_has_left_stay_deleted() {
+    let site = Site::with(small(), &["a", "b", "c"]);
+    site.disk.record_states(true);
+    site.store().delete_records("t", 0, 2).unwrap();
+    let start = |site: &mut Site| {
+        site.open().unwrap();
+        site.partition().unwrap().try_log_start_offset().unwrap()
+    };
+    let mut disks = site.disk.crash_points().into_iter().map(|point| after_power_cut(&point.killed(1)));
+    let first_with_deletion = disks.find(|disk| start(&mut Site::on(disk.kill())) == 2).unwrap();
+    at_each_read(&first_with_deletion, Site::open, |site| assert_eq!(start(site), 2));
+}
+
+#[test]
+fn a_topic_of_a_broker_keeps_its_start_and_its_id() {
+    let site = Site::with(small(), &["a", "b"]);
+    site.store().delete_records("t", 0, 1).unwrap();
+    let id = site.store().topic("t").unwrap().id();
+    let disk = site.closed();
+    for file in ["/s/logstead-topics", "/s/meta.properties", "/s/t-0/logstead-start"] {
+        disk.delete_file(file).unwrap();
+    }
+    let read = |site: &mut Site| {
+        site.open()?;
+        let partition = site.partition()?;
+        assert_eq!(partition.try_log_start_offset()?, 1);
+        assert_eq!(partition.topic().id(), id);
+        Ok(())
+    };
+    at_each_read(&disk, read, |site| read(site).unwrap());
+}
+
+#[test]
+fn a_database_is_discarded_only_if_it_cannot_be_read() {
+    let update_view = |site: &Site| -> Result<()> {
+        let config = ViewConfig::<i64, i64>::new(Plain).storage(StateStorage::database(1 << 20));
+        let events = Events::open(site.store(), "bank")?;
+        let view =
+            events.view_with("v", Query::all(), config, |event, rows| Ok(rows.put(event.position(), &1)?))?;
+        view.update()?;
+        assert_eq!(view.get(&0)?, Some(1));
+        Ok(())
+    };
+    let site = Site::with(small(), &[]);
+    let events = Events::open(site.store(), "bank").unwrap();
+    events.append("ada", Expected::Any, [Event::new("opened", "")]).unwrap();
+    update_view(&site).unwrap();
+    let disk = site.closed();
+    let counts_after = |fail: &dyn Fn(&SimDisk)| {
+        let mut site = Site::on(disk.kill());
+        site.open().unwrap();
+        fail(&site.disk);
+        let first_attempt = update_view(&site);
+        site.disk.clear_faults();
+        first_attempt.or_else(|_| update_view(&site)).unwrap();
+        site.disk.counts()
+    };
+    let usual = counts_after(&|_| ());
+    for nth in 1..=usual.opens {
+        let counts = counts_after(&|disk| disk.fail_nth(FaultOp::Open, nth, FaultKind::TooManyFiles, false));
+        assert_eq!(counts.removes, usual.removes, "open {nth}");
+    }
+    let file = disk.files().into_iter().find(|file| file.ends_with("logstead-state")).unwrap();
+    assert!(counts_after(&|disk| disk.make_unreadable(&file).unwrap()).removes > usual.removes);
+}
