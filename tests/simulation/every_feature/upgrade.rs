@@ -27,6 +27,7 @@ const OF_8BF55798: &[u8] = include_bytes!("../../fixtures/every-feature-8bf55798
 const OF_4A8E9C34: &[u8] = include_bytes!("../../fixtures/every-feature-4a8e9c34.tar.zst");
 /// The store in `failing` has a service with the history of a failing job, and a repeating timer.
 const OF_746D01F7: &[u8] = include_bytes!("../../fixtures/every-feature-746d01f7.tar.zst");
+const OF_43FBD3D9: &[u8] = include_bytes!("../../fixtures/every-feature-43fbd3d9.tar.zst");
 
 /// Returns the files below a folder of an archive.
 fn unpacked(archive: &[u8], folder: &str) -> Files {
@@ -85,6 +86,11 @@ fn stores_of_4a8e9c34_give_the_same_answers() {
 #[test]
 fn stores_of_746d01f7_give_the_same_answers() {
     check_answers(OF_746D01F7);
+}
+
+#[test]
+fn stores_of_43fbd3d9_give_the_same_answers() {
+    check_answers(OF_43FBD3D9);
 }
 
 /// The only job has failed for 30 hours, and the timer has fired in each of them. Then the program was killed.
