@@ -34,6 +34,7 @@ pub(crate) struct LogCore {
     pub(super) segments: Arc<Segments>,
     pub(super) ends: Arc<Ends>,
     pub(super) source: Arc<Source>,
+    pub(super) instance: AtomicU64,
     pub(super) counters: Counters,
     pub(super) health: Health,
     /// Whether `leader-epoch-checkpoint` still has an earlier log start than `logstead-start`, and must be rewritten.
@@ -160,7 +161,23 @@ impl LogCore {
 
     /// Identifies this log among all that the store has opened. It changes when the log is recovered.
     pub(crate) fn instance(&self) -> u64 {
-        self.source.instance
+        self.instance.load(Ordering::Acquire)
+    }
+
+    /// Makes the caches of a read-only store start over, after the writer has truncated the log.
+    pub(super) fn renew_instance(&self) {
+        let (_, instance) = self.env.pins.add();
+        self.instance.store(instance, Ordering::Release);
+    }
+
+    /// Returns the lowest offset from which recoveries have dropped records since the partition had this instance of
+    /// its log. `self` can be that log or a later one.
+    #[inline]
+    pub(crate) fn truncated_since(&self, instance: u64) -> Option<Offset> {
+        if instance == self.instance() && !self.is_closed() {
+            return None;
+        }
+        self.env.truncations.since_instance(instance, self.topic(), self.partition)
     }
 
     /// Returns true if this crate has created the log.

@@ -79,6 +79,7 @@ pub(crate) use append::placement::PlacementWatch;
 pub(crate) use checkpoint::{LogSnapshot, PendingSnapshot};
 pub use compact::CompactionReport;
 pub(crate) use env::opened::OpenedLog;
+pub(crate) use env::truncations::TruncationCount;
 pub(crate) use env::{EnvOptions, FEW_COMMITS_INTERVAL, LogEnv, Mode, OFFSET_FILES_INTERVAL};
 pub(crate) use flush::completions::{Completion, wait_for_due_completions};
 pub(crate) use flush::multi_log::SyncRequest;

@@ -22,7 +22,7 @@ use crate::base::config::TopicConfig;
 use crate::base::error::Result;
 use crate::base::failures::{FailureSite, Work};
 use crate::base::metrics::TrafficCounter;
-use crate::base::sync::{Arc, Mutex, Rank, Waiters};
+use crate::base::sync::{Arc, AtomicU64, Mutex, Rank, Waiters};
 use crate::base::time::CheckedTime;
 use crate::base::types::{Durability, Offset, TopicName};
 use crate::format::segment::Segment;
@@ -116,6 +116,7 @@ impl Log {
                 segments,
                 ends,
                 source: Arc::new(source),
+                instance: AtomicU64::new(instance),
                 counters: Default::default(),
                 expired_batch_warning: Default::default(),
                 health: Default::default(),

@@ -10,6 +10,7 @@ use super::{FailedPool, Maintenance, MaintenanceReport, Store, StoreOptions};
 use crate::base::error::{Error, Result};
 use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, Mutex, Weak};
+use crate::log::TruncationCount;
 
 /// A value that all handles of a store share.
 pub(crate) trait Attachment: Any + Send + Sync {
@@ -57,6 +58,11 @@ impl Attachments {
 }
 
 impl Store {
+    /// Returns how many recoveries have dropped records since the store was opened.
+    pub(crate) fn truncation_count(&self) -> TruncationCount {
+        self.shared().env.truncations.count()
+    }
+
     /// Returns the value with this type and key. If there is none, `make` creates it while no lock is held.
     pub(crate) fn attached<T: Attachment>(
         &self,

@@ -22,7 +22,7 @@ use crate::{
 };
 
 pub(crate) use crate::log::compact::Removal;
-pub(crate) use crate::log::{Cursor, CursorItem, Handling, JobSource, Purpose};
+pub(crate) use crate::log::{Cursor, CursorItem, Handling, JobSource, Purpose, TruncationCount};
 #[cfg(feature = "events")]
 pub(crate) use crate::log::{ReadAhead, SearchTerm, record_sum};
 
@@ -151,6 +151,19 @@ impl Partition {
     /// reading records that are kept for later.
     pub(crate) fn origin(&self) -> Result<ReadOrigin> {
         Ok(ReadOrigin::new(&self.topic().inner, LogVersion::of(&*self.log()?)))
+    }
+
+    /// Returns the argument for a later [`Partition::truncated_since`].
+    #[inline]
+    pub(crate) fn truncation_count(&self) -> TruncationCount {
+        self.topic().inner.env.truncations.count()
+    }
+
+    /// Returns the lowest offset from which recoveries have dropped records since `count` was taken.
+    #[inline]
+    pub(crate) fn truncated_since(&self, count: TruncationCount) -> Option<Offset> {
+        let topic = &self.topic().inner;
+        topic.env.truncations.since(count, topic.name.as_str(), self.number())
     }
 
     /// Returns the log as it is open now. Opens it if necessary.

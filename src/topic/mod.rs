@@ -397,6 +397,7 @@ impl TopicInner {
                     // Record the log end, with which the committed offsets of groups are compared before anything is
                     // appended.
                     self.env.opened.note(self.name.shared(), partition, log.log_end());
+                    self.env.truncations.note_opened(self.name.as_str(), partition, log.log_end());
                 }
                 // If the topic has grown, an append can break the promise that the hash places all keys.
                 self.watch_placement(&log);

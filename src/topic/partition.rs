@@ -11,7 +11,9 @@ use crate::base::limits::BATCH_HEADER_BYTES;
 use crate::base::sync::{Arc, callback};
 use crate::base::types::{Acks, Durability, Offset};
 use crate::format::record::{BatchBuilder, Compression};
-use crate::log::{Cursor, CursorItem, Log, Purpose, ReadOptions, Records, SharedRecord, StoredBatches};
+use crate::log::{
+    Cursor, CursorItem, Log, Purpose, ReadOptions, Records, SharedRecord, StoredBatches, TruncationCount,
+};
 
 /// The result of appending a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -343,11 +345,19 @@ impl Partition {
     /// # Ok::<(), logstead::Error>(())
     /// ```
     pub fn scan(&self, from: Offset) -> Scan {
+        let truncations = self.truncation_count();
         let (end, failure) = match self.read_end() {
             Ok(end) => (end, None),
             Err(error) => (from, Some(error)),
         };
-        Scan { partition: self.clone(), cursor: Cursor::at(from), end, failure, skips_deleted: false }
+        Scan {
+            partition: self.clone(),
+            cursor: Cursor::at(from),
+            end,
+            failure,
+            skips_deleted: false,
+            truncations,
+        }
     }
 
     /// Returns an iterator over all remaining records. It skips those that are deleted meanwhile, instead of failing.
@@ -556,14 +566,24 @@ pub struct Scan {
     /// The error with which the scan ends.
     failure: Option<Error>,
     skips_deleted: bool,
+    /// The count for which `cursor` is valid.
+    truncations: TruncationCount,
 }
 
 impl Scan {
     /// Reads the next records, gap or damage. Returns an error if the scan's position is outside of the log, unless
     /// `skips_deleted` is set.
     fn step(&mut self) -> Result<Option<CursorItem>> {
+        let truncations = self.partition.truncation_count();
         let log = self.partition.log()?;
         let from = self.cursor.next;
+        // Going on would skip the records that have got the offsets of dropped ones.
+        if let Some(end) = self.partition.truncated_since(self.truncations)
+            && end < from
+        {
+            return Err(log.out_of_range(from, log.log_start()..end));
+        }
+        self.truncations = truncations;
         // Decrypted records are copies. In small steps, each step reuses the memory of the one before.
         let records_at_once = if log.is_encrypted() { 1 } else { usize::MAX };
         let options = ReadOptions { records_at_once, ..self.partition.read_options(SCAN_BYTES) };

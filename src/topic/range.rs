@@ -362,9 +362,7 @@ impl RecordRange {
         }
         let log = self.partition.log()?;
         // A log that was opened again may have lost records, whose offsets then go to newer ones.
-        if log.instance() != self.log.instance()
-            && let Some(end) = topic.env.opened.end_of(topic.name.as_str(), self.partition.number())
-        {
+        if let Some(end) = log.truncated_since(self.log.instance()) {
             self.remaining.end = self.remaining.end.min(end);
             self.earlier_reads.clear();
         }

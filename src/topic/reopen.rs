@@ -5,7 +5,7 @@ use super::{PartitionState, TopicInner};
 use crate::base::error::{ErrorKind, Result};
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
-use crate::log::{Log, OpenHints, PartitionReport, Skip};
+use crate::log::{Log, LogEnv, OpenHints, PartitionReport, Skip};
 
 impl TopicInner {
     /// Closes the log of a partition and opens it again from what the device holds. Returns what recovery
@@ -28,7 +28,7 @@ impl TopicInner {
             PartitionState::Open(log)
                 if old_log.as_ref().is_some_and(|old_log| Arc::ptr_eq(old_log, log)) =>
             {
-                *state = to_be_recovered(log);
+                *state = to_be_recovered(&self.env, log);
             }
             PartitionState::Damaged(_, hints) => {
                 // A damaged partition gets another try, unless its directory belongs to another topic.
@@ -63,7 +63,7 @@ impl TopicInner {
                 continue;
             }
             let written = skip.write(prepared);
-            *state = to_be_recovered(&log);
+            *state = to_be_recovered(&self.env, &log);
             let opened = self.open_in(slot, &mut state, partition);
             written?;
             return opened.map(|(_, report)| report);
@@ -80,8 +80,9 @@ fn stop_using(log: &Arc<Log>) {
     log.run_completions();
 }
 
-/// Returns the state in which the next open of a retired log runs a recovery.
-fn to_be_recovered(log: &Log) -> PartitionState {
+/// Notes the end of a retired log, and returns the state in which its next open runs a recovery.
+fn to_be_recovered(env: &LogEnv, log: &Log) -> PartitionState {
+    env.truncations.note_retired(log.topic(), log.partition(), log.instance(), log.log_end());
     let hints = OpenHints {
         recovery_point: Some(log.recovery_point_to_remember()),
         log_start: log.log_start_to_remember(),

@@ -18,6 +18,7 @@ mod encryption;
 mod events;
 mod guides;
 mod jobs;
+mod recovery;
 mod stream;
 mod typed;
 mod values;

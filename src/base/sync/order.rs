@@ -116,6 +116,8 @@ pub(crate) enum Rank {
     KeyEntries,
     /// Every lock that is created without a rank.
     Other,
+    /// The truncations of a store: `log::env::truncations`. Caches look them up under their own locks.
+    Truncations,
     /// The files that the process has mapped: `disk::mmap`. Records keep maps, and may be dropped while
     /// any other lock is held.
     Mapped,

@@ -100,7 +100,7 @@ impl CatchUp {
         }
         for assigned in self.consumer.assigned.all_mut() {
             if let Some(offset) = unhandled.get(&assigned.name()) {
-                assigned.seek(*offset);
+                assigned.rewind(*offset);
             }
         }
         let committed = self.consumer.commit();

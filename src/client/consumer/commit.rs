@@ -123,13 +123,19 @@ impl Consumer {
         if self.topics.env.check_process().is_err() {
             return Vec::new();
         }
+        let truncations = self.topics.env.truncations.count();
         let mut positions = Vec::with_capacity(self.assigned.len());
         for of_topic in self.assigned.chunk_by(|a, b| Arc::ptr_eq(&a.topic, &b.topic)) {
             let topic_exists = of_topic.first().is_some_and(|first| first.is_in(&self.topics));
             if topic_exists {
                 for assigned in of_topic {
                     if let Some(position) = assigned.valid_position() {
-                        positions.push(NewOffset::position(&assigned.topic, assigned.partition, position));
+                        positions.push(NewOffset::position(
+                            &assigned.topic,
+                            assigned.partition,
+                            position,
+                            truncations,
+                        ));
                     }
                 }
             }
@@ -162,6 +168,7 @@ impl Consumer {
             by: member.committer(),
             read,
             taken,
+            known_truncations: self.known_truncations,
             losses: Arc::clone(&member.signal.losses),
         })
     }
@@ -246,7 +253,8 @@ impl Consumer {
     ) -> Result<()> {
         self.topics.env.check_process()?;
         let member = self.member.as_ref().ok_or(ErrorKind::NoGroup)?;
-        self.commit_all(&member.groups.named(offsets, &self.assigned_by_hand()), wait)
+        let offsets = member.groups.named_at(offsets, &self.assigned_by_hand(), self.known_truncations);
+        self.commit_all(&offsets, wait)
     }
 
     /// Returns an error unless this consumer has subscribed as a member of `group` and does not commit

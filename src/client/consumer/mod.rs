@@ -15,6 +15,7 @@ mod membership;
 mod position;
 mod positions;
 mod start;
+mod truncations;
 mod watching;
 mod whole_topics;
 
@@ -31,7 +32,7 @@ use crate::base::sync::{Arc, AtomicBool, Notify, Ordering};
 use crate::base::time::sleep_for;
 use crate::base::types::{Offset, TopicPartition};
 use crate::client::group::{Assignor, Groups, PollEnd};
-use crate::log::{Log, LogEnv, Records, stable_ends_of};
+use crate::log::{Log, LogEnv, Records, TruncationCount, stable_ends_of};
 use crate::topic::internal::ReadOrigin;
 use crate::topic::{TopicInner, Topics};
 use assignment::Assignment;
@@ -96,6 +97,8 @@ pub struct Consumer {
     /// without records.
     is_driven: bool,
     wants_sync: Option<Box<WantsSync>>,
+    /// See [`Consumer::watch_truncations`].
+    known_truncations: Option<TruncationCount>,
     poll_limit: PollLimit,
     /// In a read-only store, when [`Consumer::watch_if_due`] is due. `None` before the first poll.
     next_quiet_check: Option<Instant>,
@@ -174,6 +177,7 @@ impl Consumer {
             gaps: Gaps::default(),
             is_driven: false,
             wants_sync: None,
+            known_truncations: None,
             poll_limit: PollLimit::NONE,
             next_quiet_check: None,
             _store: store,

@@ -10,7 +10,7 @@ use crate::base::sync::{Arc, AtomicI64, ChangeFlags, Ordering};
 use crate::base::types::{Offset, TopicPartition};
 use crate::client::group::LostPartition;
 use crate::log::compact::LogVersion;
-use crate::log::{Log, ReadCursor, ReadOptions, Records, deleted_records_end, read_up_to};
+use crate::log::{Log, ReadCursor, ReadOptions, Records, TruncationCount, deleted_records_end, read_up_to};
 use crate::topic::internal::ReadOrigin;
 use crate::topic::{TopicInner, Topics};
 
@@ -49,11 +49,14 @@ pub(super) struct Assigned {
     pub(super) committed: Option<Offset>,
     /// Where the current poll stops, so that it reads all partitions up to one moment.
     pub(super) up_to: Option<Offset>,
+    /// The count when the partition was assigned.
+    pub(super) truncations: TruncationCount,
 }
 
 impl Assigned {
     pub(super) fn new(topic: Arc<TopicInner>, partition: i32) -> Self {
         Assigned {
+            truncations: topic.env.truncations.count(),
             topic,
             partition,
             paused: false,
@@ -181,9 +184,14 @@ impl Assigned {
 
     /// Sets the position and discards what was fetched.
     pub(super) fn seek(&mut self, offset: Offset) {
+        self.rewind(offset);
+        self.read_from = if self.is_written_here() { self.topic.opened_log(self.partition) } else { None };
+    }
+
+    /// Goes back to a record of the last poll. Unlike after a seek, a recovery since then still moves the position.
+    pub(super) fn rewind(&mut self, offset: Offset) {
         self.position = Some(offset);
         self.fetched = Records::default();
-        self.read_from = if self.is_written_here() { self.topic.opened_log(self.partition) } else { None };
     }
 
     /// Discards the position. Nothing is read or committed until the committed offset is known.
@@ -253,9 +261,8 @@ impl Assigned {
 
     /// If `log` was reopened since the last read and then ended below the position, returns that end. The records after
     /// it are new ones that reuse the offsets.
-    fn moved_back_in(&self, log: &Arc<Log>) -> Option<Offset> {
-        self.read_from.as_ref().filter(|previous_log| !Arc::ptr_eq(previous_log, log))?;
-        let end = self.topic.env.opened.end_of(self.topic.name.as_str(), self.partition)?;
+    fn moved_back_in(&self, log: &Log) -> Option<Offset> {
+        let end = log.truncated_since(self.read_from.as_ref()?.instance())?;
         (self.position? > end).then_some(end)
     }
 
@@ -323,8 +330,9 @@ impl Assigned {
     }
 
     fn is_behind_in(&self, log: &Log, config: &ConsumerConfig) -> bool {
+        let position = self.moved_back_in(log).or(self.position);
         let end = log.read_end(config.get_isolation_level());
-        end.is_ok_and(|end| self.position.is_some_and(|position| end > position))
+        end.is_ok_and(|end| position.is_some_and(|position| end > position))
     }
 
     /// Returns up to `records_max` records. Fetches more if nothing is left of the last fetch.
@@ -354,6 +362,8 @@ impl Assigned {
         }
         if !records.is_empty() {
             self.returned_to = self.position;
+            // By the version of an earlier log, these records could count as dropped by its recovery.
+            self.returned_since.take_if(|earliest| !earliest.has_same_log(self.version));
             // Keep the version of the earliest returned records, until `take_origin` collects it.
             self.returned_since.get_or_insert(self.version);
         }

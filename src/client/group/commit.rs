@@ -13,6 +13,7 @@
 //! - After a forced reset, the commits of a partition's owner are skipped until it has given the partition back. They
 //!   count as made before the reset.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::limits::OFFSET_METADATA_BYTES_MAX;
 use crate::base::sync::{Arc, callback};
 use crate::base::types::{Offset, TopicPartition};
-use crate::log::{Identity, Log};
+use crate::log::{Identity, Log, TruncationCount};
 use crate::topic::TopicInner;
 
 /// What a commit of offsets waits for.
@@ -79,6 +80,8 @@ pub struct GroupMetadata {
     pub(crate) taken: Moment,
     /// When the consumer has lost each partition.
     pub(crate) losses: Arc<Losses>,
+    /// See [`Groups::named_at`].
+    pub(crate) known_truncations: Option<TruncationCount>,
 }
 
 impl GroupMetadata {
@@ -97,7 +100,7 @@ impl GroupMetadata {
         &self,
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
     ) -> Vec<NewOffset> {
-        self.groups.named(offsets, &self.read)
+        self.groups.named_at(offsets, &self.read, self.known_truncations)
     }
 }
 
@@ -117,13 +120,27 @@ pub(crate) struct NewOffset {
     is_position: bool,
     /// When it was added to a transaction.
     pub(super) added: Option<Moment>,
+    /// The count for which the offset is valid.
+    truncations: TruncationCount,
 }
 
 impl NewOffset {
     /// The position of a consumer.
-    pub(crate) fn position(topic: &TopicInner, partition: i32, offset: Offset) -> Self {
+    pub(crate) fn position(
+        topic: &TopicInner,
+        partition: i32,
+        offset: Offset,
+        truncations: TruncationCount,
+    ) -> Self {
         let at = TopicPartition { topic: topic.name.shared(), partition };
-        NewOffset { at, instance: Some(topic.index), offset: offset.into(), is_position: true, added: None }
+        NewOffset {
+            at,
+            instance: Some(topic.index),
+            offset: offset.into(),
+            is_position: true,
+            added: None,
+            truncations,
+        }
     }
 }
 
@@ -137,6 +154,8 @@ pub(crate) struct InTransaction<'t> {
 /// A valid offset, with its topic and the log of its partition when it was checked.
 struct Accepted<'o> {
     new: &'o NewOffset,
+    /// The offset of `new`, or less after a truncation.
+    offset: Cow<'o, OffsetAndMetadata>,
     topic: Arc<TopicInner>,
     log: Arc<Log>,
 }
@@ -144,8 +163,8 @@ struct Accepted<'o> {
 impl Accepted<'_> {
     /// Returns the record that commits this offset for the group of `cell`.
     fn to_change(&self, cell: &GroupCell, commit_ms: i64) -> Change {
-        let NewOffset { at, offset, .. } = self.new;
-        let value = Some(cell.value(offset, commit_ms));
+        let at = &self.new.at;
+        let value = Some(cell.value(&self.offset, commit_ms));
         Change::Offset { topic: Arc::clone(&at.topic), partition: at.partition, value }
     }
 }
@@ -167,6 +186,17 @@ impl Groups {
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
         read_topics: &[Arc<TopicInner>],
     ) -> Vec<NewOffset> {
+        self.named_at(offsets, read_topics, None)
+    }
+
+    /// Like [`Groups::named`]. If the offsets were taken earlier, `truncations` is the count of that time.
+    pub(crate) fn named_at<'t, O: Into<OffsetAndMetadata>>(
+        &self,
+        offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
+        read_topics: &[Arc<TopicInner>],
+        truncations: Option<TruncationCount>,
+    ) -> Vec<NewOffset> {
+        let truncations = truncations.unwrap_or_else(|| self.env.truncations.count());
         let to_new_offset = |(name, partition, offset): (&str, i32, O)| {
             let read_topic = read_topics.iter().find(|topic| topic.name.as_str() == name).cloned();
             let resolved = read_topic.or_else(|| self.topics.known(name).ok());
@@ -175,7 +205,7 @@ impl Groups {
             let instance = resolved.map(|topic| topic.index);
             // The offset is named by the program and is not a consumer's position, so it is written even if it is
             // unchanged. It has not been `added` to a transaction.
-            NewOffset { at, instance, offset: offset.into(), is_position: false, added: None }
+            NewOffset { at, instance, offset: offset.into(), is_position: false, added: None, truncations }
         };
         offsets.into_iter().map(to_new_offset).collect()
     }
@@ -312,8 +342,8 @@ impl Groups {
                 match txn {
                     Some(_) => written.undecided += 1,
                     None => {
-                        for Accepted { new, topic, .. } in &accepted {
-                            written.remember(&new.at, topic.index, &new.offset, end);
+                        for Accepted { new, offset, topic, .. } in &accepted {
+                            written.remember(&new.at, topic.index, offset, end);
                         }
                     }
                 }
@@ -371,7 +401,7 @@ impl Groups {
     fn check_offset<'o>(&self, group: &str, new: &'o NewOffset) -> Result<Accepted<'o>> {
         let name = &*new.at.topic;
         let partition = new.at.partition;
-        let requested = &new.offset;
+        let mut requested = Cow::Borrowed(&new.offset);
         let topic = self.topics.get(name)?;
         if new.instance.is_some_and(|instance| instance != topic.index) {
             return Err(ErrorKind::TopicDeleted { topic: name.to_owned() }.into());
@@ -383,17 +413,21 @@ impl Groups {
             return Err(ErrorKind::OffsetMetadataTooLarge { group, topic, partition, bytes }.into());
         }
         let log = topic.log(partition)?;
+        // The recovery would have moved the offset back if it had been committed before.
+        if let Some(end) = self.env.truncations.since(new.truncations, name, partition) {
+            requested.to_mut().offset = end.min(new.offset.offset);
+        }
         if !(0..=log.log_end()).contains(&requested.offset) {
             return Err(log.out_of_range(requested.offset, log.log_start()..log.log_end()));
         }
         // A crash must not remove records that a group has read.
         log.wait_committed(requested.offset, None)?;
-        Ok(Accepted { new, topic, log })
+        Ok(Accepted { new, offset: requested, topic, log })
     }
 
     /// Returns `true` if the topic still has its name and the partition still has the same log. Does not
     /// block.
-    fn is_still_current(&self, Accepted { new, topic, log }: &Accepted<'_>) -> bool {
+    fn is_still_current(&self, Accepted { new, topic, log, .. }: &Accepted<'_>) -> bool {
         // A log is closed before it is replaced. `opened_log` returns nothing while the partition is locked.
         let is_same = || {
             log.is_in_use() || topic.opened_log(new.at.partition).is_some_and(|now| Arc::ptr_eq(&now, log))

@@ -299,6 +299,7 @@ impl Groups {
         // Drop the pending work for the topic: comparisons of its log ends with committed offsets, and reports of
         // offsets that were moved back.
         self.env.opened.forget(topic);
+        self.env.truncations.forget(topic);
         self.maintenance.lock().uncompared.forget(topic);
         self.maintenance.lock().unreported.retain(|report| report.topic != topic);
         if topic == OFFSETS_TOPIC || !self.has_offsets() {

@@ -57,6 +57,10 @@ impl TopicQueues {
         })
     }
 
+    pub(super) fn existing_queue(&self, partition: u32) -> Option<&Arc<PartitionQueue>> {
+        self.queues.get(partition as usize)
+    }
+
     /// The fast path of a send: adds a record to the open batch of `partition`, or of the sticky partition if none is
     /// given. Returns `None`, and adds nothing, unless there is an open batch with space for the record and nothing
     /// else is due. The caller then takes the slow path.

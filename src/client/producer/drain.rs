@@ -21,7 +21,7 @@ use std::collections::VecDeque;
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
-use super::appended::Appended;
+use super::appended::{Appended, KnownEnd};
 use super::delivery::{BatchCell, BatchQueue, Refused};
 use super::queue::{BatchOwner, Drained, OpenBatch, PartitionQueue, QueueState};
 use crate::base::error::{Error, ErrorKind, Result};
@@ -70,6 +70,8 @@ struct DrainState {
     sealed_error: Option<Error>,
     /// The end of the last batch that was appended before this pass. Set only for a producer with a name.
     appended_before: Option<Appended>,
+    /// Set only for a producer with a name, outside of a transaction.
+    known_end: Option<KnownEnd>,
     /// The log that took the last batch of this pass, and the end of that batch.
     end: Option<(Arc<Log>, Offset)>,
     failed: Vec<Refused>,
@@ -265,6 +267,7 @@ impl PartitionQueue {
                 stopped: state.stopped.clone().or_else(|| self.shared.aborted()),
                 sealed_error,
                 appended_before: if self.is_named() { Some(state.appended.clone()) } else { None },
+                known_end: state.known_end.filter(|_| self.is_named() && !self.shared.is_transactional()),
                 end: None,
                 failed: Vec::new(),
             };
@@ -410,7 +413,7 @@ impl PartitionQueue {
     fn fail(&self, cell: &Arc<BatchCell>, error: &Error, work: &mut DrainState) {
         let error = work.stopped.clone().unwrap_or_else(|| self.reason_for(error));
         if self.is_named() && work.stopped.is_none() {
-            work.stopped = Some(self.stopped_error(&error));
+            work.stopped = Some(Error::caused_by(self.stopped_error(error.to_string()), &error));
         }
         // Report the error only for a producer outside of a transaction, which has no `slot`. In a transaction, the
         // commit returns the error.
@@ -431,17 +434,16 @@ impl PartitionQueue {
     }
 
     /// Returns the error for everything that a producer with a name sends after a record that was not stored.
-    fn stopped_error(&self, why: &Error) -> Error {
+    fn stopped_error(&self, why: String) -> ErrorKind {
         let config = &self.shared.config;
         let ids = self.shared.identity.as_ref().map(|identity| identity.ids()).unwrap_or_default();
-        let kind = ErrorKind::ProducerStopped {
+        ErrorKind::ProducerStopped {
             producer: config.name.as_deref().unwrap_or_default().to_owned(),
             topic: self.topic_name().to_string(),
             partition: self.partition(),
             last_offset: self.log().and_then(|log| log.producers.last_offset_of(&ids)).ok().flatten(),
-            why: why.to_string(),
-        };
-        Error::caused_by(kind, why)
+            why,
+        }
     }
 
     /// Releases the memory of a batch that was appended or has failed.
@@ -463,6 +465,11 @@ impl PartitionQueue {
             // Fails if the partition was reopened since, and the old log has failed before it committed that batch. The
             // batch may be lost then, and the new ones would follow a gap.
             appended_before.forget_if_reopened(&log)?;
+        }
+        // The recovery of a `PageCache` topic can drop committed batches too.
+        if work.known_end.is_some_and(|end| end.is_dropped(&log)) {
+            let stopped = self.stopped_error("a recovery has dropped it".to_owned());
+            return Err(work.stopped.insert(stopped.into()).clone());
         }
         if let Some(slot) = &self.shared.slot {
             slot.enlist(std::slice::from_ref(&log))?;
@@ -560,6 +567,7 @@ impl QueueState {
             if let Err(lost) = self.appended.forget_if_reopened(&log) {
                 self.failure.note(Refused::new(lost));
             }
+            self.known_end = Some(KnownEnd::new(&log, end));
             self.appended.note(log, end);
             // If the topic has been deleted, drop the reference to its log again, so that the files can be closed.
             self.leave_deleted();

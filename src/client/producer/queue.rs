@@ -10,7 +10,7 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
 use super::ProducerShared;
-use super::appended::Appended;
+use super::appended::{Appended, KnownEnd};
 use super::delivery::{BatchCell, BatchQueue, Delivery, Refused};
 use super::memory::MemoryWait;
 use super::senders::Senders;
@@ -79,6 +79,7 @@ pub(super) struct QueueState {
     /// The queue is among the unflushed ones of its producer.
     is_unflushed: bool,
     pub(super) appended: Appended,
+    pub(super) known_end: Option<KnownEnd>,
     pub(super) failure: Failure,
     /// The threads that are registered for the errors of the queue.
     senders: Senders,
@@ -492,6 +493,15 @@ impl PartitionQueue {
     pub(super) fn leave_deleted(&self, topic: &TopicInner) {
         if std::ptr::eq(Arc::as_ptr(&self.topic), topic) {
             self.state.lock().leave_deleted();
+        }
+    }
+
+    /// Notes that the program has learned where its records end. Records that still wait here were sent without that
+    /// knowledge, so nothing changes then.
+    pub(super) fn resume_at(&self, end: KnownEnd) {
+        let mut state = self.state.lock();
+        if state.finished_end == state.opened_end {
+            state.known_end = state.known_end.max(Some(end));
         }
     }
 

@@ -5,6 +5,7 @@
 //! records the named producers that have stored something in the topic, or may be about to (`topic::growth`). They keep
 //! the number of partitions that the topic had.
 
+use super::appended::KnownEnd;
 use super::{Producer, ProducerShared};
 use crate::base::error::{ErrorKind, Result, unless_lost};
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, callback};
@@ -121,12 +122,24 @@ impl Producer {
         let log = topic.log(partition)?;
         // Note that the program resumes in this topic. If the topic has grown since this name first wrote to it, `send`
         // then returns `KeysMoved` for records that name no partition.
-        if shared.config.name.is_some() && topic.name.as_str() != OFFSETS_TOPIC {
-            self.0.by_topic.get_or_make(shared, &topic)?.partition_counts.record_resumes();
+        let resumes = shared.config.name.is_some() && topic.name.as_str() != OFFSETS_TOPIC;
+        let queues = if resumes { Some(self.0.by_topic.get_or_make(shared, &topic)?) } else { None };
+        if let Some(queues) = &queues {
+            queues.partition_counts.record_resumes();
         }
         let last_offset = log.producers.last_offset_of(&identity.ids())?;
         if let Some(last_offset) = last_offset {
             log.wait_committed(last_offset + 1, None)?;
+        }
+        // A producer that has stored nothing gets no queue here, because a growth would take it for a writer.
+        let number = partition.cast_unsigned();
+        let queue = queues.as_ref().and_then(|queues| match last_offset {
+            Some(_) => queues.queue(number),
+            None => queues.existing_queue(number),
+        });
+        if let Some(queue) = queue {
+            let end = last_offset.map_or(0, |last_offset| last_offset + 1);
+            queue.resume_at(KnownEnd::new(&log, end));
         }
         Ok(last_offset)
     }

@@ -999,6 +999,7 @@ impl<A: Aggregate> Aggregates<A> {
             }
         };
         let Some(writing) = snapshots.begin_writing() else { return };
+        let truncations = self.events.inner.partition.truncation_count();
         // The epoch changes whenever events may have been removed, so write the snapshot only if the state is from the
         // current epoch. No erasure can begin while `writing` is held, so this check stays valid until the snapshot is
         // written.
@@ -1007,7 +1008,7 @@ impl<A: Aggregate> Aggregates<A> {
             return;
         }
         let snapshot = Snapshot { version: cached.state.version, next: cached.next, state, omitted };
-        let written = snapshots.write(&writing, &key, &snapshot, None);
+        let written = snapshots.write(&writing, &key, &snapshot, None, truncations);
         drop(writing);
         snapshots.report("writing", &written);
         // Also after a failed write, so the next attempt comes only after `every` further events.

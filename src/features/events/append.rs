@@ -4,6 +4,7 @@ use std::collections::HashMap;
 
 use super::{Event, Query};
 use crate::base::sync::Arc;
+use crate::topic::internal::TruncationCount;
 use crate::{ErrorKind, Offset, Result};
 
 /// The expected version, which a stream must have for an append. This is optimistic concurrency: if another writer was
@@ -51,7 +52,7 @@ pub struct Append {
     pub(super) types: usize,
     /// For the events of a command: the value of `Events::removals` before its state was loaded. The append fails if an
     /// erasure has changed it since.
-    pub(super) removals: Option<u64>,
+    pub(super) removals: Option<(u64, TruncationCount)>,
 }
 
 /// The events for one stream.

@@ -13,7 +13,7 @@ use super::{Events, RecordedEvent};
 use crate::base::sorted::SortedSet;
 use crate::base::sync::{Arc, AtomicU64, Ordering, callback};
 use crate::store::Attachment;
-use crate::topic::internal::{Generation, Purpose};
+use crate::topic::internal::{Generation, Purpose, TruncationCount};
 use crate::{Acks, ErrorKind, Offset, Partition, Record, RecordRef, Result, Store};
 
 /// Counts the erasures in one event store, for all its handles.
@@ -48,6 +48,7 @@ pub(super) struct ErasureWatch {
     partition: Partition,
     erasures: Arc<Erasures>,
     calls: u64,
+    truncations: TruncationCount,
     /// `None` unless the store is read-only.
     generation: Option<Generation>,
 }
@@ -57,7 +58,8 @@ impl ErasureWatch {
     pub(super) fn new(events: &Events) -> Result<ErasureWatch> {
         let partition = events.inner.partition.clone();
         let erasures = Arc::clone(&events.inner.erasures);
-        let mut watch = ErasureWatch { partition, erasures, calls: 0, generation: None };
+        let truncations = partition.truncation_count();
+        let mut watch = ErasureWatch { partition, erasures, calls: 0, truncations, generation: None };
         watch.has_erased()?;
         Ok(watch)
     }
@@ -76,6 +78,13 @@ impl ErasureWatch {
         Ok(has_erased)
     }
 
+    /// Returns the lowest position from which recoveries have dropped events since the last call.
+    #[inline]
+    pub(super) fn take_truncation(&mut self) -> Option<Offset> {
+        let known = std::mem::replace(&mut self.truncations, self.partition.truncation_count());
+        if known == self.truncations { None } else { self.partition.truncated_since(known) }
+    }
+
     /// Makes the next call of [`ErasureWatch::has_erased`] return `true`.
     pub(super) fn rewind(&mut self) {
         self.calls = self.calls.wrapping_sub(1);
@@ -87,10 +96,10 @@ impl ErasureWatch {
 }
 
 impl Events {
-    /// Returns the number of erasures that have found events. A decision is not stored if this has changed since its
-    /// state was loaded.
-    pub(super) fn removals(&self) -> u64 {
-        self.inner.erasures.removals.load(Ordering::SeqCst)
+    /// Returns the number of erasures that have found events, and that of truncations. A decision is not stored if
+    /// these have changed since its state was loaded.
+    pub(super) fn removals(&self) -> (u64, TruncationCount) {
+        (self.inner.erasures.removals.load(Ordering::SeqCst), self.inner.partition.truncation_count())
     }
 
     pub(super) fn epoch(&self) -> Result<Epoch> {

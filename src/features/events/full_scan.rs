@@ -48,6 +48,12 @@ impl FullScan {
         *self = FullScan::new(&self.partition, self.remaining.clone());
     }
 
+    /// Gives up the positions from `end` on.
+    pub(super) fn end_at(&mut self, end: Offset) {
+        self.remaining.end = self.remaining.end.min(end);
+        self.discard_read_ahead();
+    }
+
     #[inline(always)]
     pub(super) fn next(&mut self) -> Result<Option<SharedRecord>> {
         loop {

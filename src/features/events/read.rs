@@ -346,6 +346,17 @@ impl MergeInput {
         Ok(())
     }
 
+    /// Gives up the positions from `end` on, whose events a recovery has dropped. An index search does that itself.
+    #[cold]
+    fn end_at(&mut self, end: Offset) {
+        for slot in [&mut self.front, &mut self.back] {
+            slot.take_if(|event| event.position() >= end);
+        }
+        if let RecordSource::FullScan(scan) = &mut self.source {
+            scan.end_at(end);
+        }
+    }
+
     fn slot(&mut self, end: End) -> &mut Option<RecordedEvent> {
         if end == End::Front { &mut self.front } else { &mut self.back }
     }
@@ -377,6 +388,11 @@ impl EventIter {
     /// erased, or whose encryption key was deleted, are skipped.
     #[inline(always)]
     fn take(&mut self, end: End) -> Result<Option<RecordedEvent>> {
+        if let Some(end) = self.watch.take_truncation() {
+            for input in &mut self.inputs {
+                input.end_at(end);
+            }
+        }
         if self.watch.has_erased()? {
             for input in &mut self.inputs {
                 input.drop_erased(&self.watch)?;

@@ -24,7 +24,7 @@ use crate::base::sorted::SortedSet;
 use crate::base::sync::{Arc, Mutex};
 use crate::base::types::TopicRole;
 use crate::store::Attachment;
-use crate::topic::internal::Generation;
+use crate::topic::internal::{Generation, TruncationCount};
 use crate::{
     Acks, CleanupPolicy, Durability, ErrorKind, Offset, Partition, Record, RecordRef, Result, Topic,
     TopicConfig, header,
@@ -239,7 +239,8 @@ impl Snapshots {
             if self.load(key).is_some_and(|stored| stored.version >= version) {
                 return Ok(false);
             }
-            match self.write(&writing, key, &snapshot, Some(end)) {
+            let truncations = self.partition.truncation_count();
+            match self.write(&writing, key, &snapshot, Some(end), truncations) {
                 Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => {}
                 written => return written,
             }
@@ -248,19 +249,25 @@ impl Snapshots {
 
     /// Appends a snapshot record, provided that the topic of the snapshots ends at `expected_end`, if that is given.
     /// Returns `false` if the last event that the snapshot can include was erased meanwhile, or if its encryption key
-    /// was deleted. The `Writing` guard proves that no erasure is running.
+    /// was deleted. The `Writing` guard proves that no erasure is running. `truncations` is a count from a time at
+    /// which the state was valid.
     pub(super) fn write(
         &self,
         _: &Writing<'_>,
         key: &str,
         saved: &Snapshot,
         expected_end: Option<Offset>,
+        truncations: TruncationCount,
     ) -> Result<bool> {
         let key = self.key(key);
         let version = saved.version.to_string();
         let next = saved.next.to_string();
         // The last event that the snapshot can include may be gone.
         let Some(sum) = sum_before(&self.events, saved.next)? else { return Ok(false) };
+        // After a recovery, the checksum can be that of another event than the state includes.
+        if self.events.inner.partition.truncated_since(truncations).is_some() {
+            return Ok(false);
+        }
         let sum = sum.to_string();
         // A checksum of the encryption keys that are lost now, if any. The snapshot is valid only while that set stays
         // the same.

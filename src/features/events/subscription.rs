@@ -222,7 +222,13 @@ impl Events {
 }
 
 impl Subscription {
-    fn new(events: &Events, query: Query, consumer: Consumer, name: Option<String>) -> Result<Subscription> {
+    fn new(
+        events: &Events,
+        query: Query,
+        mut consumer: Consumer,
+        name: Option<String>,
+    ) -> Result<Subscription> {
+        consumer.watch_truncations();
         Ok(Subscription {
             events: events.clone(),
             selector: Selector::new(events, query),
@@ -420,10 +426,29 @@ impl Subscription {
             self.read_to = None;
             self.must_seek = false;
         }
+        if self.forget_dropped()
+            && let Some(read_to) = self.read_to
+        {
+            // A search in the index may have moved the consumer during the recovery.
+            self.consumer.seek(self.events.name(), 0, read_to)?;
+        }
         self.discard_outdated()?;
         self.mark_handled();
         let is_due = self.name.is_some() && self.events.now() >= self.committed_at + STORE_INTERVAL;
         if is_due { self.store_position() } else { Ok(()) }
+    }
+
+    /// Forgets the events and positions that a recovery has dropped. Returns whether the event store was truncated.
+    fn forget_dropped(&mut self) -> bool {
+        let Some(truncations) = self.consumer.new_truncations() else { return false };
+        self.consumer.acknowledge(&truncations);
+        let Some(&(_, end)) = truncations.ends.first() else { return false };
+        self.ready.retain(|event| event.position() < end);
+        for position in [&mut self.read_to, &mut self.handled, &mut self.committed] {
+            *position = position.map(|position| position.min(end));
+        }
+        self.progress.0.move_back_to(end);
+        true
     }
 
     /// Discards the events that were read ahead, if some of them may since have been erased or have lost their
@@ -455,6 +480,7 @@ impl Subscription {
         // Fail if the topic was deleted. The group would continue with a new topic of the same name, whose positions
         // restart.
         self.events.inner.topic.check_not_deleted()?;
+        self.forget_dropped();
         // An event store has only partition 0.
         let read_to = self.consumer.position(self.events.name(), 0).ok();
         // The selector picks up newly registered event types. It fails if one of them matches an event that was already
@@ -469,6 +495,8 @@ impl Subscription {
         self.read_to = read_to;
         let polled = records.len();
         let events = records.into_shared().filter_map(RecordedEvent::new);
+        // If a recovery has followed the poll, the consumer has moved back to the first dropped record.
+        let events = events.filter(|event| read_to.is_none_or(|read_to| event.position() < read_to));
         self.ready.extend(events.filter_map(|event| event.chosen(&self.selector)));
         let are_matches_sparse = self.ready.len() * SPARSE_RATIO < polled;
         if let Some(from) = read_to
@@ -872,6 +900,11 @@ impl Progress {
             state.handled = handled;
             self.0.moved.notify_all();
         }
+    }
+
+    fn move_back_to(&self, end: Offset) {
+        let mut state = self.0.state.lock();
+        state.handled = state.handled.min(end);
     }
 }
 

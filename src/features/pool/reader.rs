@@ -23,8 +23,8 @@ use super::done_topic;
 use super::schedule::{Commit, Schedule};
 use crate::features::handlers::{Stoppable, commit_pause, lacks_space};
 use crate::{
-    Consumer, Error, ErrorKind, Gap, OffsetAndMetadata, RebalanceListener, Records, RecordsIter, Result,
-    TopicPartition,
+    Consumer, Error, ErrorKind, Gap, Offset, OffsetAndMetadata, RebalanceListener, Records, RecordsIter,
+    Result, TopicPartition,
 };
 
 /// The shortest pause after a commit that has failed.
@@ -50,6 +50,8 @@ pub(super) struct Reader {
 
 impl Reader {
     pub(super) fn new(context: &Arc<PoolContext>, mut consumer: Consumer) -> Self {
+        consumer.watch_truncations();
+        context.schedule(|schedule| schedule.known_truncations = consumer.known_truncations());
         consumer.on_rebalance(Listener(Arc::clone(context)));
         // A poll syncs uncommitted records only if the pool has a use for them: they could be handled now, or would
         // complete a batch.
@@ -115,11 +117,13 @@ impl Reader {
             limit_polls(&self.context, &mut self.consumer);
             let timeout = self.commit_if_due()?.min(check_in);
             let polled = self.consumer.poll(if read_request.is_some() { Duration::ZERO } else { timeout });
+            let is_undone = self.follow_truncations(&polled)?;
             // Gaps are offsets that were deleted before the consumer could read them.
             for gap in &self.consumer.take_gaps() {
                 self.context.count_gap(gap, GapCause::Deleted);
             }
             match polled {
+                Ok(_) if is_undone => {}
                 Ok(records) => {
                     self.context.report(Activity::Read, &Ok(()));
                     self.enqueue(&records)?;
@@ -140,6 +144,52 @@ impl Reader {
                 },
             }
         }
+        Ok(())
+    }
+
+    /// Adapts the schedule to the recoveries that have dropped records. Returns `true` if that has undone the last
+    /// poll, whose records can be from before or after them.
+    fn follow_truncations(&mut self, polled: &Result<Records>) -> Result<bool> {
+        let Some(truncations) = self.consumer.new_truncations() else { return Ok(false) };
+        let is_affected = !truncations.ends.is_empty();
+        if is_affected && let Ok(records) = polled {
+            self.consumer.put_back(records);
+        }
+        for (name, end) in &truncations.ends {
+            if self.context.schedule(|schedule| schedule.has_reached(name, *end)) {
+                self.restart_partition(name, *end)?;
+            }
+        }
+        // A pool that stops may still have the old offsets.
+        if is_affected && self.context.is_stopping() {
+            return Ok(true);
+        }
+        self.consumer.acknowledge(&truncations);
+        let known = self.consumer.known_truncations();
+        self.context.change(|schedule| schedule.known_truncations = known);
+        Ok(is_affected)
+    }
+
+    /// Gives up a partition that was truncated at `end`, and takes it again, as a rebalance would. The schedule
+    /// identifies records by their offsets, so it would take the new ones for those that were dropped.
+    fn restart_partition(&mut self, name: &TopicPartition, end: Offset) -> Result<()> {
+        let context = &self.context;
+        let names = std::slice::from_ref(name);
+        // The group would not refuse a late transaction, because the partition keeps its owner.
+        let timeout =
+            context.exactly_once.is_none().then(|| Duration::from_millis(context.config.revoke_timeout_ms));
+        context.drain(names, timeout);
+        if context.is_stopping() {
+            return Ok(());
+        }
+        let done = context.schedule(|schedule| schedule.first_undone(name));
+        let committed = commit(context, &mut self.consumer, Some(names));
+        ignore_recoverable(committed.map(drop))?;
+        context.change(|schedule| schedule.forget(name));
+        assign(context, &mut self.consumer, names, ReadingStarts::AtCommitted);
+        self.consumer.seek(&name.topic, name.partition, done.map_or(end, |done| done.min(end)))?;
+        self.consumer.resume(&name.topic, name.partition)?;
+        self.update_positions(names.to_vec());
         Ok(())
     }
 

@@ -17,7 +17,7 @@ pub(crate) struct LogVersion {
 pub(crate) enum Removal {
     /// The log begins after it.
     Deleted,
-    /// A compaction or an erasure has removed it.
+    /// A compaction, an erasure or a recovery has removed it.
     Rewritten,
 }
 
@@ -31,10 +31,23 @@ impl LogVersion {
         log.log_start() <= offset && LogVersion::of(log) == self
     }
 
+    pub(crate) fn has_same_log(self, other: LogVersion) -> bool {
+        self.instance == other.instance
+    }
+
+    /// Returns true if a recovery has dropped the record that had this offset. Another one may have it now.
+    #[inline]
+    pub(crate) fn is_dropped(self, log: &Log, offset: Offset) -> bool {
+        log.truncated_since(self.instance).is_some_and(|end| end <= offset)
+    }
+
     /// Returns why the record that was read at this offset is gone, or `None` if it still exists. `self` is the state
     /// of the log before that read. Returns an error if the topic was deleted.
     pub(crate) fn removal(self, log: &Log, offset: Offset) -> Result<Option<Removal>> {
         log.check_not_deleted()?;
+        if self.is_dropped(log, offset) {
+            return Ok(Some(Removal::Rewritten));
+        }
         // If the log was neither reopened nor rewritten since, and its start has not passed the offset, the record
         // exists, and the log need not be read.
         if self.holds_from(log, offset) {

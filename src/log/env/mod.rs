@@ -7,6 +7,7 @@ pub(crate) mod hooks;
 pub(super) mod opened;
 mod reopening;
 mod skips;
+pub(super) mod truncations;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -68,6 +69,7 @@ pub(crate) struct LogEnv {
     pub(crate) space: StoreSpace,
     pub(crate) producers: ProducerRegistry,
     pub(crate) opened: OpenedLogs,
+    pub(crate) truncations: truncations::Truncations,
     pub(crate) pins: AllPins,
     /// The number of topics that were given an index. A read-only store builds a new registry each time it reads the
     /// writer's topics, so the registry cannot keep this count.
@@ -188,6 +190,7 @@ impl LogEnv {
                 ..Default::default()
             },
             opened: OpenedLogs::default(),
+            truncations: Default::default(),
             pins: AllPins::default(),
             indexed_topics: AtomicUsize::new(0),
             index_memory,

@@ -1,7 +1,7 @@
 //! Records where each log ended when it was opened, so that stored offsets can be checked against that end.
 //!
 //! A log may contain less than was read from it before, because a crash has lost records or its files were
-//! restored from an older copy. Consumers and groups with an offset beyond the end would skip what is written
+//! restored from an older copy. Groups with an offset beyond the end would skip what is written
 //! there next.
 //!
 //! Invariants:
@@ -71,6 +71,7 @@ impl OpenedLogs {
     }
 
     /// Returns where a partition ended when its log was last opened.
+    #[cfg(test)]
     pub(crate) fn end_of(&self, topic: &str, partition: i32) -> Option<Offset> {
         self.ends.lock().get(topic)?.get(&partition).copied()
     }

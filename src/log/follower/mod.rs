@@ -771,7 +771,8 @@ impl<'l> Follower<'l> {
             let log_start = opening.log_start(&segments);
             // The old state of the producers refers to segments that may be gone.
             self.log.producers.replace(opening.producers(&segments, log_start, log_end)?);
-            if why == Reload::Truncated || has_lost {
+            let is_truncated = why == Reload::Truncated || has_lost;
+            if is_truncated {
                 self.log.key_index.distrust();
             }
             // After a swap no segment is reused, because a new one may have the same base and length as the one that it
@@ -782,6 +783,9 @@ impl<'l> Follower<'l> {
             self.log.compaction.set_cleaned(opening.bounds.cleaned);
             self.log.ends.log_start.fetch_max(log_start, Ordering::AcqRel);
             self.publish(log_end);
+            if is_truncated {
+                self.log.renew_instance();
+            }
             state.reloads += 1;
             state.committed_file = None;
             // Read the log start again: the hints are older than the listing, which may have caught a deletion halfway.

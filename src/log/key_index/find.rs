@@ -500,6 +500,10 @@ impl Search {
     /// matches of the batch are collected with one read.
     fn read(&mut self, location: RecordLocation) -> Result<Option<SharedRecord>> {
         let (offset, position) = location;
+        // The file has other bytes at the position of a dropped record, which would look like corruption.
+        if self.version.is_dropped(&self.log, offset) {
+            return Ok(None);
+        }
         let level = self.visible.level();
         if let Some(batch) = &mut self.batch
             && batch.offsets.contains(&offset)

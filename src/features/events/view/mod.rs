@@ -10,6 +10,7 @@
 //!   in it.
 //! - A view never has events that the event store does not have. See [`Position::is_in_event_store`].
 //! - Changes are calculated again if a key was deleted meanwhile, so a forgotten subject gets no row.
+//! - After a recovery has truncated the events or the rows, the view goes back to its stored position.
 //! - Changes for which there is no space stay in memory, and readers get them from there.
 //!
 //! Single keys are found by the index of the topic. Ranges are read from a sorted copy of it (`replica`).
@@ -39,7 +40,7 @@ use crate::base::types::TopicRole;
 use crate::features::codec::{self, Ordered, Plain};
 use crate::features::state::{KeyRange, Overlay, StateStorage};
 use crate::store::Attachment;
-use crate::topic::internal::Generation;
+use crate::topic::internal::{Generation, TruncationCount};
 use crate::{
     Acks, CleanupPolicy, Durability, Error, ErrorKind, Offset, Partition, Record, Result, Topic, TopicConfig,
     header,
@@ -61,6 +62,9 @@ const STORE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A read stores the position after this many events, even if they have changed no row.
 const POSITIONS: Offset = 10_000;
+
+/// The value of `ViewState::seen` with which a call reads the stored position, even if there is no event.
+const UNKNOWN: Offset = -1;
 
 type Failure = Box<dyn StdError + Send + Sync>;
 type Apply = dyn FnMut(&RecordedEvent, &mut Rows) -> Result<(), Failure> + Send;
@@ -84,6 +88,8 @@ struct ViewInner {
     progressed: Condvar,
     settings: Settings,
     replica: Arc<SharedReplica>,
+    /// The count before the open compared the stored position with the events.
+    truncations_at_open: TruncationCount,
     _version: Arc<OpenVersion>,
 }
 
@@ -105,6 +111,8 @@ struct Settings {
 }
 
 struct ViewState {
+    /// The count for which the other fields are valid.
+    truncations: TruncationCount,
     /// All events before this position are applied.
     seen: Offset,
     /// The changes of applied events that are not in the topic yet, because there was no free space.
@@ -139,6 +147,8 @@ struct Projector {
     no_space: Option<Error>,
     /// [`Events::key_deletions`] before the events and the rows were read.
     deletions: Option<u64>,
+    /// The count at the start of the current call.
+    truncations: TruncationCount,
     /// The current call stores the position after this many events, even if they have changed no row.
     position_interval: Offset,
     /// How many bytes of rows the current call may cache.
@@ -230,6 +240,7 @@ impl Events {
         // its replacement.
         let opening = store.attached(self.inner.topic.identity(), || Ok(Turn::default()))?;
         let turn = opening.take();
+        let truncations = self.inner.partition.truncation_count();
         let mut topic = self.view_topic(name)?;
         // The version that the open handles of this topic use. If there are none, it becomes this handle's version.
         let open_version = |topic: &Topic| {
@@ -274,6 +285,7 @@ impl Events {
             rows,
             no_space: None,
             deletions: None,
+            truncations,
             position_interval: POSITIONS,
             cache_bytes: CACHE_BYTES,
         };
@@ -281,12 +293,21 @@ impl Events {
         // All events before `seen` count as applied. A read-only store applies none itself, so there all events count
         // as applied.
         let seen = if is_read_only { Offset::MAX } else { 0 };
-        let state = Mutex::new(ViewState { seen, unstored: None, projector });
+        let state = Mutex::new(ViewState { truncations, seen, unstored: None, projector });
         let events = self.clone();
         let progressed = Condvar::new();
         let replica = SharedReplica::of(self, &topic, &settings.storage)?;
-        let inner =
-            ViewInner { events, topic, partition, state, progressed, settings, replica, _version: version };
+        let inner = ViewInner {
+            events,
+            topic,
+            partition,
+            state,
+            progressed,
+            settings,
+            replica,
+            truncations_at_open: truncations,
+            _version: version,
+        };
         Ok(View { inner: Arc::new(inner) })
     }
 
@@ -327,10 +348,12 @@ impl View {
     }
 
     fn value(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
-        match self.prepare_read()?.as_ref().and_then(|unstored| unstored.changes.0.get(key)) {
-            Some(value) => Ok(value.clone()),
-            None => value_of(&self.inner.partition, key),
-        }
+        self.inner.retry_if_truncated(|_| {
+            match self.prepare_read()?.as_ref().and_then(|unstored| unstored.changes.0.get(key)) {
+                Some(value) => Ok(value.clone()),
+                None => value_of(&self.inner.partition, key),
+            }
+        })
     }
 
     /// Returns all keys and values, after all events that were committed before this call. They must fit into memory.
@@ -380,9 +403,10 @@ impl View {
     /// only in memory. Retries until the two are consistent.
     fn page(&self, range: KeyRange<'_>, limit: PageLimit) -> Result<Page> {
         loop {
-            let unstored = self.prepare_read()?;
-            let page =
-                self.inner.with_replica(|replica| read_page(replica, unstored.as_deref(), range, limit))?;
+            let page = self.inner.retry_if_truncated(|_| {
+                let unstored = self.prepare_read()?;
+                self.inner.with_replica(|replica| read_page(replica, unstored.as_deref(), range, limit))
+            })?;
             if let Some(page) = page {
                 return Ok(page);
             }
@@ -441,11 +465,16 @@ impl View {
     /// space, returns that error as `Ok(Some(_))`.
     fn catch_up(&self, storing: Storing) -> Result<Option<Error>> {
         callback::check_outside("View::update")?;
+        self.inner.retry_if_truncated(|truncations| self.catch_up_once(storing, truncations))
+    }
+
+    fn catch_up_once(&self, storing: Storing, truncations: TruncationCount) -> Result<Option<Error>> {
         let view = &*self.inner;
         let end = view.events.inner.partition.opened()?.high_watermark();
         let Some(mut projector) = view.take_projector(end, storing) else { return Ok(None) };
         // Another thread may already have published progress beyond the high watermark that was read above.
         let end = end.max(view.state.lock().seen);
+        projector.truncations = truncations;
         projector.position_interval = if storing == Storing::Position { 1 } else { POSITIONS };
         projector.cache_bytes = view.cache_bytes(storing);
         // User code, such as a clock or an error's `Display`, can panic. The projector must be put back even then,
@@ -520,12 +549,39 @@ impl fmt::Debug for View {
 }
 
 impl ViewInner {
+    /// Returns whether a recovery has dropped events or rows since `count` was taken.
+    fn is_truncated_since(&self, count: TruncationCount) -> bool {
+        [&self.events.inner.partition, &self.partition].iter().any(|log| log.truncated_since(count).is_some())
+    }
+
+    /// Calls `work` with the current count of truncations, and again if events or rows were dropped meanwhile.
+    fn retry_if_truncated<T>(&self, work: impl Fn(TruncationCount) -> Result<T>) -> Result<T> {
+        loop {
+            let count = self.partition.truncation_count();
+            let result = work(count);
+            if !self.is_truncated_since(count) {
+                return result;
+            }
+        }
+    }
+
     /// Takes the projector, which has the user's function and its state, and waits while another thread has it. Returns
     /// `None` if there is nothing left to do: the events before `end` are applied, and what `storing` asks for is
     /// stored.
     fn take_projector(&self, end: Offset, storing: Storing) -> Option<Box<Projector>> {
         let mut state = self.state.lock();
         loop {
+            let truncations = self.partition.truncation_count();
+            if self.is_truncated_since(state.truncations) {
+                let Some(projector) = &mut state.projector else {
+                    self.progressed.wait(&mut state);
+                    continue;
+                };
+                projector.reset();
+                state.seen = UNKNOWN;
+                state.unstored = None;
+            }
+            state.truncations = truncations;
             let cursor = state.projector.as_ref().and_then(|projector| projector.cursor);
             let has_position = cursor.is_some_and(|cursor| cursor.stored >= end);
             // `NewChanges` asks only for the changes of the events that this call applies, so nothing earlier must be
@@ -608,7 +664,8 @@ impl ViewInner {
 enum StoreOutcome {
     /// The changes are valid. They are stored, or stay in memory for lack of space.
     Continue,
-    /// Another handle has written to the view, or an encryption key was deleted. The changes must be computed again.
+    /// Another handle has written to the view, an encryption key was deleted, or a recovery has dropped events or rows.
+    /// The changes must be computed again.
     Conflict,
 }
 
@@ -641,6 +698,8 @@ impl Projector {
                 self.reset();
             }
             match result {
+                // `end` is outdated too, so the whole call is repeated.
+                Ok(StoreOutcome::Conflict) if view.is_truncated_since(self.truncations) => return Ok(()),
                 // Restart with batches of one event, so that the view advances even while keys are deleted frequently.
                 Ok(StoreOutcome::Conflict) if view.events.key_deletions()? != self.deletions => {
                     batch_events = 1
@@ -753,14 +812,19 @@ impl Projector {
         let needs_write = !self.rows.changed.is_empty() || seen - cursor.stored >= self.position_interval;
         let has_progress = cursor.seen < seen;
         let is_due = has_progress || needs_write;
+        // The checksum of the event before `seen` detects that a power cut or a recovery has replaced that event. It is
+        // read before the check below, so that it belongs to the event that was applied.
+        let last = if needs_write && self.no_space.is_none() { view.events.sum_before(seen)? } else { None };
+        if view.is_truncated_since(self.truncations) {
+            return Ok(StoreOutcome::Conflict);
+        }
         if !is_due || self.no_space.is_some() {
             return Ok(StoreOutcome::Continue);
         }
         if needs_write {
             self.rows.changed.consolidate();
             let version = view.settings.version;
-            // The checksum of the event before `seen` detects that a power cut has replaced that event.
-            let position = Position { seen, last: view.events.sum_before(seen)?, version }.to_string();
+            let position = Position { seen, last, version }.to_string();
             // All tombstones must lie below `deletions_end`. So if this batch has one, move it to the end of the
             // batch's rows.
             if cursor.deletions_end.is_some() && self.rows.changed.iter().any(|(_, value)| value.is_none()) {
@@ -820,6 +884,11 @@ impl Cursor {
         let end = view.partition.opened()?.log_end();
         view.partition.wait_committed(end, None)?;
         let seen = stored_position(&view.partition, view.settings.version)?;
+        let has_lost_events = view.events.inner.partition.truncated_since(view.truncations_at_open).is_some();
+        if has_lost_events && !Position::read(&view.partition)?.is_in_event_store(&view.events)? {
+            let why = "it has events that a recovery has dropped; open the view again, which builds it again";
+            return Err(ErrorKind::InvalidTopic { topic: view.topic.name().to_owned(), why }.into());
+        }
         // Only a view with a database tracks the offset below which all tombstones of its topic lie. If the topic does
         // not record that offset, the end of the topic is a safe bound.
         let deletions_end = if view.settings.storage.is_database() {

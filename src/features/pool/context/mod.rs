@@ -543,18 +543,28 @@ impl PoolContext {
     pub(super) fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
         let deadline = Instant::now().checked_add(timeout);
         let mut ends: SortedMap<TopicPartition, Offset> = Default::default();
+        let mut truncations_of_ends = None;
         loop {
             // The changes are counted, so that one between this snapshot and the wait is not missed.
-            let (views, changes_before) = {
+            let (views, known_truncations, changes_before) = {
                 let state = self.state.lock();
                 if self.is_stopping() {
                     // The error that has ended the pool is preferred to `Closed`.
                     return self.signal.result().and(Err(ErrorKind::Closed.into()));
                 }
-                (state.scheduler.schedule.view(), state.changes)
+                let schedule = &state.scheduler.schedule;
+                (schedule.view(), schedule.known_truncations, state.changes)
             };
+            // After a recovery that has dropped records, neither the ends nor what is done hold until the reader knows.
+            let is_current = known_truncations == self.group.store().truncation_count();
+            if !is_current {
+                self.waker.wake();
+            }
+            if truncations_of_ends.replace(known_truncations) != Some(known_truncations) {
+                ends = SortedMap::default();
+            }
             // The pool has caught up only if it has at least one partition, and all are done.
-            let mut caught_up = !views.is_empty();
+            let mut caught_up = is_current && !views.is_empty();
             let mut lagging = None;
             for view in &views {
                 let end = match ends.get(&view.name) {

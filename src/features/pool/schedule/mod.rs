@@ -31,7 +31,7 @@ use super::history::Histories;
 use super::partition::{PartitionSnapshot, PartitionState};
 use super::task::{Item, NO_PART, QueueId, Task};
 use crate::client::consumer::PollLimit;
-use crate::topic::internal::ReadOrigin;
+use crate::topic::internal::{ReadOrigin, TruncationCount};
 use crate::{GroupMetadata, Offset, SharedRecord, TopicPartition};
 use moved::MovedKeys;
 pub(super) use offsets::Commit;
@@ -60,6 +60,8 @@ pub(super) struct Schedule {
     share: Share,
     /// The membership of the pool's consumer, with which other threads commit.
     pub(super) member: Option<GroupMetadata>,
+    /// The count for which the offsets are valid.
+    pub(super) known_truncations: TruncationCount,
     /// The number of each partition's current assignment. A partition that is assigned again gets a new one.
     assigned: BTreeMap<TopicPartition, u64>,
     partitions: HashMap<u64, PartitionState>,

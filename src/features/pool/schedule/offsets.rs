@@ -35,6 +35,17 @@ impl Schedule {
         }
     }
 
+    /// Returns `true` if reading has reached `offset`, or a record from there on was done by an earlier pool.
+    pub(in crate::features::pool) fn has_reached(&mut self, name: &TopicPartition, offset: Offset) -> bool {
+        self.progress(name)
+            .is_some_and(|progress| progress.position >= Some(offset) || progress.ahead.has_any_from(offset))
+    }
+
+    /// Returns the lowest offset of a partition that is not done.
+    pub(in crate::features::pool) fn first_undone(&mut self, name: &TopicPartition) -> Option<Offset> {
+        self.progress(name)?.done()
+    }
+
     /// Returns how many of these offsets an earlier pool has done.
     pub(in crate::features::pool) fn done_earlier(
         &mut self,

@@ -298,8 +298,10 @@ impl AppContext {
         // The timeout is measured in real time, and timers are due by the store's clock.
         let deadline = Instant::now().checked_add(timeout);
         let called_ms = self.clock.now_ms();
-        let reach =
-            |topics: &[TopicId]| self.wait_for(Goal { ends: self.ends(topics)?, called_ms }, deadline);
+        let truncations = self.store.truncation_count();
+        let reach = |topics: &[TopicId]| {
+            self.wait_for(Goal { ends: self.ends(topics)?, called_ms, truncations }, deadline)
+        };
         let mut inputs = self.stored_inputs();
         let Some(mut looped_records) = reach(&inputs)? else { return Ok(false) };
         // Results can be further input. Each pass takes them through one more of the topics that the application both

@@ -101,7 +101,7 @@ pub(super) struct InputRecord<'a> {
 enum PollOutcome {
     /// The consumer has returned records.
     Records,
-    /// The consumer has returned no records, or a topic has grown.
+    /// The consumer has returned no records, or the inputs are outdated.
     Empty,
     /// The waker of the consumer has interrupted the poll.
     Woken,
@@ -121,8 +121,9 @@ pub(super) struct Inputs<'a> {
     heads: BinaryHeap<Reverse<Head>>,
     /// The input of the record that was taken last.
     last: Option<usize>,
-    /// Whether a topic has more partitions than the plan. Once it is set, no further record is returned.
-    pub(super) have_grown: bool,
+    /// Whether a topic has more partitions than the plan, or a recovery has truncated one. Once it is set, no further
+    /// record is returned, and the application commits and begins a new run.
+    pub(super) are_outdated: bool,
 }
 
 /// Gives all partitions to the one member. Consumers with another assignor cannot join the group.
@@ -164,6 +165,7 @@ pub(super) fn subscribe(context: &AppContext, plan: &Plan, resume: &Resume) -> R
     let partitions = topics(plan, resume).map(|(.., partitions)| partitions as usize).sum();
     let group = context.store.group(plan.name()).from_beginning().driven().assignor(AllToOne);
     let mut consumer = group.consumer_with(config(context, partitions))?;
+    consumer.watch_truncations();
     consumer.subscribe(topics(plan, resume).map(|(_, topic, _)| topic.name()))?;
     Ok(consumer)
 }
@@ -213,7 +215,7 @@ impl<'a> Inputs<'a> {
             growths: Vec::new(),
             heads: BinaryHeap::new(),
             last: None,
-            have_grown: false,
+            are_outdated: false,
         }
     }
 
@@ -343,7 +345,7 @@ impl<'a> Inputs<'a> {
                 None => break (topic, offset, index),
                 // Retention or a deletion of records has removed the record, so it is missing in the results.
                 Some(Removal::Deleted) => self.context.count(|dropped| dropped.missed += 1),
-                // A compaction or an erasure has removed it. That is not counted.
+                // A compaction, an erasure or a recovery has removed it. That is not counted.
                 Some(Removal::Rewritten) => {}
             }
         };
@@ -358,13 +360,13 @@ impl<'a> Inputs<'a> {
 
     /// Removes the oldest record from the merge of all inputs. `self.last` is the input whose record was taken last,
     /// and the heap `heads` has the next record of each other input. The fast path applies if `self.last` has a further
-    /// record buffered, and no topic has got more partitions (`have_grown`).
+    /// record buffered, and the inputs are not outdated.
     #[inline(always)]
     fn take_oldest(&mut self) -> Result<Option<Head>> {
         match self.last.and_then(|index| self.inputs[index].head(index)) {
             // If the top of the heap is older than `head`, take it, and put `head` in its place. If not, take `head`
             // without changing the heap.
-            Some(head) if !self.have_grown => match self.heads.peek_mut() {
+            Some(head) if !self.are_outdated => match self.heads.peek_mut() {
                 Some(mut heap_top) if heap_top.0 < head => Ok(Some(std::mem::replace(&mut heap_top.0, head))),
                 _ => Ok(Some(head)),
             },
@@ -374,7 +376,7 @@ impl<'a> Inputs<'a> {
 
     /// Pops the oldest record from the merge heap, after it has pushed the next record of `self.last`, the input whose
     /// record was taken last. It polls first if that input has no record ready, or if there is no such input and the
-    /// heap is empty. Returns `None` if no record is left, or if a topic has got more partitions (`have_grown`).
+    /// heap is empty. Returns `None` if no record is left, or if the inputs are outdated.
     #[inline(never)]
     fn read_and_take_oldest(&mut self) -> Result<Option<Head>> {
         let ran_out = match self.last.take() {
@@ -384,7 +386,7 @@ impl<'a> Inputs<'a> {
         if ran_out {
             self.fill()?;
         }
-        Ok(if self.have_grown { None } else { self.heads.pop().map(|Reverse(head)| head) })
+        Ok(if self.are_outdated { None } else { self.heads.pop().map(|Reverse(head)| head) })
     }
 
     /// Puts the next buffered record of an input, its head, on the merge heap, and returns whether it did. A record
@@ -418,7 +420,7 @@ impl<'a> Inputs<'a> {
     /// the partition has no unread record that was committed before one of them.
     fn fill(&mut self) -> Result<()> {
         let mut has_waited = false;
-        while !self.have_grown && self.heads.len() < self.inputs.len() {
+        while !self.are_outdated && self.heads.len() < self.inputs.len() {
             // Go on as long as records arrive, or `pass_growth` releases records that have waited for those before a
             // growth.
             if self.poll(Duration::ZERO)? != PollOutcome::Empty || self.pass_growth()? {
@@ -458,8 +460,7 @@ impl<'a> Inputs<'a> {
     }
 
     /// Polls the consumer once, and buffers the records in their inputs. Each input that got records is paused, and its
-    /// first record goes on the merge heap. Sets `have_grown`, and buffers nothing, if a topic has more partitions than
-    /// the plan.
+    /// first record goes on the merge heap. Buffers nothing if it finds that the inputs are outdated.
     fn poll(&mut self, timeout: Duration) -> Result<PollOutcome> {
         let polled = match self.consumer.poll(timeout) {
             Err(error) if matches!(error.kind(), ErrorKind::Woken) => return Ok(PollOutcome::Woken),
@@ -468,9 +469,14 @@ impl<'a> Inputs<'a> {
         for (id, topic) in self.plan.inputs() {
             // The call only checks that the topic has not been deleted.
             topic.partition(0)?;
-            self.have_grown |= topic.partitions() != self.plan.topics[id.0].partitions;
+            self.are_outdated |= topic.partitions() != self.plan.topics[id.0].partitions;
         }
-        if self.have_grown {
+        match self.consumer.new_truncations() {
+            Some(of_others) if of_others.ends.is_empty() => self.consumer.acknowledge(&of_others),
+            Some(_) => self.are_outdated = true,
+            None => {}
+        }
+        if self.are_outdated {
             return Ok(PollOutcome::Empty);
         }
         // Gaps are offsets that were deleted before the consumer could read them.
@@ -545,9 +551,9 @@ impl<'a> Inputs<'a> {
     /// Sets `read_to` of each input without a buffered record to the consumer's position. That moves the input past
     /// offsets without a record, such as those of the markers of transactions.
     pub(super) fn update_positions(&mut self) -> Result<()> {
-        // When `poll` finds that a topic has got more partitions, it sets `have_grown` and discards the records that it
-        // has just read. The consumer's position can then be beyond records that were never processed.
-        if self.have_grown {
+        // When `poll` finds that the inputs are outdated, it discards the records that it has just read. The consumer's
+        // position can then be beyond records that were never processed.
+        if self.are_outdated {
             return Ok(());
         }
         let has_no_buffered_record = |input: &&mut Input| input.taken == input.offsets.len();

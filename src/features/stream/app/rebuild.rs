@@ -123,5 +123,5 @@ fn fill_all(
     // For each part of the topology, record whether it has stray keys, whose rows are in another task than that of
     // their hash.
     states.has_strays = (0..plan.parts.len()).map(|part| engine.router.has_strays(part)).collect();
-    Ok(!context.is_stopping() && !inputs.have_grown)
+    Ok(!context.is_stopping() && !inputs.are_outdated)
 }

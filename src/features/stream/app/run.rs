@@ -104,7 +104,7 @@ pub(super) fn run(context: &AppContext, first_run: PreparedRun) {
             context.withdraw_tables();
             run_once(context, prepared, &mut carried)
         });
-        // A run ends without an error if the application is stopped, or if a topic has grown and needs a new plan.
+        // A run ends without an error if the application is stopped, or if an input has grown or was truncated.
         let Err(fault) = outcome else { continue };
         context.withdraw_tables();
         if matches!(*fault, Fault::KeyDeleted) {
@@ -272,14 +272,14 @@ struct Run<'a> {
 
 impl Run<'_> {
     /// The main loop: fires timers, processes records, commits when that is due, and sleeps while there is no input.
-    /// Ends with a commit when the application is stopped or an input has grown.
+    /// Ends with a commit when the application is stopped or its inputs are outdated.
     fn work(&mut self) -> StepResult {
         let context = self.context;
         let has_timers = context.topology.timers.iter().any(|timer| timer.clock == TimerClock::Wall);
         // New states and timers, and the positions of new inputs, are stored before anything depends on them.
         self.commit()?;
         let mut released_at = self.committed_at;
-        while !context.is_stopping() && !self.inputs.have_grown {
+        while !context.is_stopping() && !self.inputs.are_outdated {
             self.check_keys()?;
             let now = context.clock.now_ms();
             let is_timer_due = has_timers && self.next_due().is_some_and(|due| due <= now);
@@ -311,7 +311,7 @@ impl Run<'_> {
                 self.engine.release()?;
                 self.publish_progress()?;
             }
-            if !is_busy && !self.inputs.have_grown {
+            if !is_busy && !self.inputs.are_outdated {
                 self.wait_for_records()?;
             }
         }
@@ -327,7 +327,8 @@ impl Run<'_> {
     /// Returns how far the inputs are processed.
     fn current_point(&mut self) -> Result<Point> {
         self.inputs.update_positions()?;
-        Ok(Point::new(self.inputs.positions(), self.next_due(), self.context.looped_records()))
+        let truncations = self.inputs.consumer.known_truncations();
+        Ok(Point::new(self.inputs.positions(), self.next_due(), self.context.looped_records(), truncations))
     }
 
     /// Returns true if the records for which a call of `wait_caught_up` waits are processed.
