@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
 use logstead::reading::SharedRecord;
-use logstead::{Acks, Partition, Record, TopicConfig};
+use logstead::{Acks, Partition, Record, Store, TopicConfig};
 use support::{Bench, MIB, Payload, Random, Side, limits, page_cache, plain, rate, scan};
 
 /// The approximate size of a batch in the file, with the default `batch.size`.
@@ -221,6 +221,23 @@ fn random_reads(criterion: &mut Criterion) {
     group.finish();
 }
 
+/// The cost of `StoreOptions::memory_maps(false)`, in stores whose batches were read before.
+fn without_maps() {
+    const READS: u64 = 50_000;
+    let filled = |on| filled(sealed(), &payload(100)).reopen_with(Store::options().memory_maps(on));
+    let stores = LazyCell::new(|| [false, true].map(filled));
+    let compare = |name: &str, speed: &dyn Fn(&Bench) -> f64| {
+        let sides =
+            vec![Side::new("ours", || speed(&stores[0])), Side::new("with maps", || speed(&stores[1]))];
+        support::print_ratios(&format!("read/without-maps/{name}"), "k/s", 1e3, sides);
+    };
+    compare("scan", &|bench| {
+        let (records, _, time) = scan(&bench.store);
+        rate(records, time)
+    });
+    compare("get", &|bench| rate(READS, get_random(&bench.topic.partition(0).unwrap(), READS)));
+}
+
 /// The keys `0..keys` take turns, so the records of each are spread over the whole log.
 fn filled_by_key(keys: u64) -> Bench {
     let bench = Bench::new(page_cache().index_keys(true));
@@ -351,6 +368,7 @@ fn main() {
     scans(&mut criterion);
     ranges(&mut criterion);
     random_reads(&mut criterion);
+    without_maps();
     keys(&mut criterion);
     tails(&mut criterion);
     support::finish(criterion);

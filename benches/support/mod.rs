@@ -265,10 +265,14 @@ impl Bench {
 
     /// Closes the store, and opens it with the default options.
     pub fn reopen(self) -> Self {
+        self.reopen_with(Store::options())
+    }
+
+    pub fn reopen_with(self, options: StoreOptions) -> Self {
         let Bench { store, dir, topic } = self;
         drop(topic);
         store.close().unwrap();
-        let store = Store::open(dir.path().join("store")).unwrap();
+        let store = options.open(dir.path().join("store")).unwrap();
         let topic = store.topic(TOPIC).unwrap();
         Bench { topic, store, dir }
     }

@@ -638,7 +638,8 @@ impl Topic {
     }
 
     /// Returns the id of the topic, in the format of Kafka's tools. If a topic is deleted and created again,
-    /// it gets a new id. Returns `None` if a broker created the topic and left no id.
+    /// it gets a new id. Returns `None` if a broker created the topic and left no id. Until one of its partitions is
+    /// open, that is also the answer while the device cannot read the id.
     pub fn id(&self) -> Option<String> {
         self.inner.id().map(|id| id.to_string())
     }

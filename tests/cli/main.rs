@@ -19,6 +19,8 @@ mod export;
 mod features;
 mod follow;
 mod inbox;
+#[cfg(target_os = "linux")]
+mod memory_maps;
 mod queues;
 mod read;
 mod shell;

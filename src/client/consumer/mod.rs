@@ -279,6 +279,9 @@ impl Consumer {
 
     /// Sets the position to the first record, in every assigned partition.
     ///
+    /// **It moves only the partitions that this consumer has now.** With several members, [reset the
+    /// group](crate::guide::groups#inspecting-and-resetting-groups) before they start.
+    ///
     /// # Errors
     /// Returns an error if a partition cannot be opened.
     pub fn seek_to_beginning(&mut self) -> Result<()> {
@@ -286,6 +289,9 @@ impl Consumer {
     }
 
     /// Sets the position to the end in every assigned partition: see [`Consumer::end_offsets`].
+    ///
+    /// **It moves only the partitions that this consumer has now.** With several members, [reset the
+    /// group](crate::guide::groups#inspecting-and-resetting-groups) before they start.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -309,6 +315,11 @@ impl Consumer {
 
     /// Sets the position to the first record whose timestamp is at least `timestamp_ms`, in every assigned
     /// partition: see [`Consumer::offsets_for_times`]. If there is no such record, the position is set to the end.
+    ///
+    /// **It moves only the partitions that this consumer has now.** With several members, [reset the
+    /// group](crate::guide::groups#inspecting-and-resetting-groups) before they start.
+    ///
+    /// The store's timestamps can be a few milliseconds behind `SystemTime::now`, so subtract a margin from that.
     ///
     /// # Errors
     /// Returns an error if a partition cannot be opened or searched.

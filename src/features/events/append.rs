@@ -51,7 +51,7 @@ pub struct Append {
     /// The number of known event types with which `later_kinds` was computed.
     pub(super) types: usize,
     /// For the events of a command: the value of `Events::removals` before its state was loaded. The append fails if an
-    /// erasure has changed it since.
+    /// erasure or a recovery has changed it since.
     pub(super) removals: Option<(u64, TruncationCount)>,
 }
 

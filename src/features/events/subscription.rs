@@ -96,6 +96,9 @@ impl Events {
     /// Asking for the next event marks the previous one as handled, even if its handler has failed. So after a failure,
     /// drop the subscription and subscribe anew.
     ///
+    /// Each subscription costs two syncs, even if no event waits. To wait for events, keep it and call
+    /// [`Subscription::next_within`].
+    ///
     /// ```
     /// use std::time::Duration;
     /// use logstead::Store;

@@ -11,7 +11,7 @@
 use std::ops::Range;
 
 use crate::base::config::{IsolationLevel, TopicConfig};
-use crate::base::error::Result;
+use crate::base::error::{Result, unless_lost};
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
 use crate::format::segment::Segment;
@@ -135,10 +135,10 @@ impl Log {
         }
         let first_since = |timestamp_ms: i64| {
             let found = self.find_time(timestamp_ms, IsolationLevel::ReadUncommitted);
-            found.ok().map(|found| found.map_or(view.end, |(offset, _)| offset))
+            found.map(|found| found.map_or(view.end, |(offset, _)| offset))
         };
         // Returns the offset of the first record that is at most `ms` old.
-        let first_within = |ms: u64| first_since(rules.now_ms.saturating_sub_unsigned(ms));
+        let first_within = |ms: u64| first_since(rules.now_ms.saturating_sub_unsigned(ms)).ok();
         let mut new_start = first_within(retention_ms)?;
         if let Some(held) = &rules.held {
             // A hold keeps the records from its group's position on, but only within its own age limit.
@@ -151,8 +151,9 @@ impl Log {
         // An offset outside of this segment is left to the retention of whole segments.
         let is_inside = (view.base + 1..view.end).contains(&new_start);
         // If only markers and compacted offsets precede it, nothing has expired, and readers there keep their position.
-        // A batch that cannot be read counts as a record, or else it would stay at the log start and stop retention.
-        let passes_record = is_inside && first_since(0).is_none_or(|first| first < new_start);
+        // A corrupt batch counts as a record, or else it would stay at the log start and stop retention.
+        let passes_record =
+            is_inside && unless_lost(first_since(0)).ok()?.is_none_or(|first| first < new_start);
         let new_start = if passes_record { new_start } else { NOT_INSIDE };
         let next_check_ms = rules.now_ms.saturating_add_unsigned(slack_ms);
         Some((new_start, next_check_ms))

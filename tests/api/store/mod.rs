@@ -2,6 +2,8 @@
 
 mod idle_costs;
 mod last_handle;
+#[cfg(target_os = "linux")]
+mod memory_maps;
 mod own_clock;
 mod ownership;
 mod threads;

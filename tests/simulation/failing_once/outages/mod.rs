@@ -17,7 +17,7 @@ use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use self::stores::{Ending, answers, restarted};
 use super::assert_same;
 use super::site::{DIR, Facts, Site};
-use crate::common::{after_power_cut, fixed_sample, plain_or, telling};
+use crate::common::{Random, after_power_cut, cases, plain_or, seed, soak, telling};
 
 /// The operations that fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -75,6 +75,16 @@ impl Outage {
     }
 }
 
+/// Returns a sample. All outages of all calls take most of an hour, so only the longest size has them.
+fn drawn(outages: Vec<Outage>) -> Vec<Outage> {
+    if soak() || outages.is_empty() {
+        return outages;
+    }
+    let mut random = Random(seed());
+    let count = plain_or(3, cases(15, 200));
+    (0..count).map(|_| outages[random.below(outages.len() as u64) as usize]).collect()
+}
+
 /// A call that meets outages, in a store of each [`Ending`].
 struct Outages {
     prepare: fn(&mut Site),
@@ -127,9 +137,7 @@ impl Outages {
             }
             let (mut chosen, others): (Vec<_>, Vec<_>) =
                 outages.into_iter().partition(|outage| (self.always)(ending, outage));
-            let sample_size = plain_or(2, 25);
-            let one_in = (others.len() / sample_size).max(1);
-            chosen.extend(fixed_sample(others, one_in as u64));
+            chosen.extend(drawn(others));
             for outage in chosen {
                 let check = || self.run(ending, outage).assert_is(&expected);
                 telling(|| format!("{ending:?}, {outage:?}"), check);
