@@ -26,8 +26,19 @@ pub enum FaultOp {
     Read,
     /// Opening a file that exists.
     Open,
-    /// Any of these operations.
+    /// Any of the operations above.
     Any,
+    /// Listing a directory. `Any` does not include it.
+    List,
+    /// Asking for the length, the modification time or the links of a file, or resolving a path. `Any` does not
+    /// include it.
+    Metadata,
+}
+
+impl FaultOp {
+    fn includes(self, op: FaultOp) -> bool {
+        self == op || self == FaultOp::Any && !matches!(op, FaultOp::List | FaultOp::Metadata)
+    }
 }
 
 /// The error that the operation returns.
@@ -97,7 +108,8 @@ impl OpCounts {
             FaultOp::Remove => self.removes += 1,
             FaultOp::Read => self.reads += 1,
             FaultOp::Open => self.opens += 1,
-            FaultOp::Any => {}
+            FaultOp::List => self.lists += 1,
+            FaultOp::Any | FaultOp::Metadata => {}
         }
     }
 }
@@ -138,7 +150,7 @@ impl Faults {
         let mut due = None;
         // The closure returns whether the fault stays planned.
         self.0.retain_mut(|fault| {
-            if fault.op != op && fault.op != FaultOp::Any {
+            if !fault.op.includes(op) {
                 return true;
             }
             if fault.after > 1 {

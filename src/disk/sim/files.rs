@@ -11,7 +11,7 @@ use super::image::Image;
 use super::inner::{SimInner, lock_for};
 use super::state::{Child, FileOp, fail, parts};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::sync::{Arc, Mutex};
+use crate::base::sync::{Arc, AtomicUsize, Mutex, MutexGuard, Ordering};
 use crate::disk::tolerant::RawStorage;
 use crate::disk::{Entry, EntryKind, File, LockGuard, Map, Open, Storage, name_lost, sync_error};
 
@@ -22,7 +22,8 @@ const FILE_BYTES_MAX: u64 = 1 << 36;
 
 impl RawStorage for SimDisk {
     fn look_up(&self, path: &Path) -> Result<Option<(EntryKind, u64)>> {
-        let inner = self.0.lock();
+        let mut inner = self.0.lock();
+        inner.begin_or_fail(FaultOp::Metadata, path, "stat")?;
         Ok(inner.state.find(path, "stat")?.map(|child| match child {
             Child::File(id) => (EntryKind::File, inner.image(id).map_or(0, Image::len)),
             Child::Dir(_) => (EntryKind::Directory, 0),
@@ -36,7 +37,7 @@ impl RawStorage for SimDisk {
 impl Storage for SimDisk {
     fn list(&self, dir: &Path) -> Result<Vec<Entry>> {
         let mut inner = lock_for(&self.0, FaultOp::Read);
-        inner.counts.lists += 1;
+        inner.begin_or_fail(FaultOp::List, dir, "list")?;
         let id = inner.state.find_dir(dir, "list")?;
         let names = inner.state.dirs.get(&id).map(|dir| &dir.now);
         let entry = |(name, child): (&Arc<str>, &Child)| {
@@ -84,7 +85,14 @@ impl Storage for SimDisk {
         };
         inner.state.file(id).handles += 1;
         let writable = how != Open::Read;
-        Ok(Arc::new(SimFile { disk: Arc::clone(&self.0), id, path: path.to_owned(), writable }))
+        let known_failures = AtomicUsize::new(inner.failed_syncs.len());
+        Ok(Arc::new(SimFile {
+            disk: Arc::clone(&self.0),
+            id,
+            path: path.to_owned(),
+            writable,
+            known_failures,
+        }))
     }
 
     fn may_be_locked(&self, path: &Path) -> bool {
@@ -132,7 +140,9 @@ impl Storage for SimDisk {
 
     fn canonical(&self, path: &Path) -> Result<PathBuf> {
         const OP: &str = "resolve";
-        match self.0.lock().state.find(path, OP)? {
+        let mut inner = self.0.lock();
+        inner.begin_or_fail(FaultOp::Metadata, path, OP)?;
+        match inner.state.find(path, OP)? {
             Some(_) => Ok(format!("/{}", parts(path, OP)?.join("/")).into()),
             None => Err(fail(path, OP, io::ErrorKind::NotFound)),
         }
@@ -214,6 +224,8 @@ struct SimFile {
     id: u64,
     path: PathBuf,
     writable: bool,
+    /// The length of `SimInner::failed_syncs` when this descriptor was opened or last synced.
+    known_failures: AtomicUsize,
 }
 
 impl fmt::Debug for SimFile {
@@ -229,6 +241,20 @@ impl Drop for SimFile {
 }
 
 impl SimFile {
+    /// Locks the disk to read the metadata of this file.
+    fn stat(&self) -> Result<MutexGuard<'_, SimInner>> {
+        let mut inner = self.disk.lock();
+        inner.begin_or_fail(FaultOp::Metadata, &self.path, "stat")?;
+        Ok(inner)
+    }
+
+    /// Returns the last failed sync of this file that this descriptor has yet to report.
+    fn take_sync_failure(&self, inner: &SimInner) -> Option<FaultKind> {
+        let known = self.known_failures.swap(inner.failed_syncs.len(), Ordering::Relaxed);
+        let last = inner.failed_syncs[known..].iter().rfind(|(id, _)| *id == self.id);
+        last.map(|(_, kind)| *kind)
+    }
+
     /// Returns `end` if this handle may make the file that long. `None` stands for an overflow.
     fn check(&self, op: &'static str, end: Option<u64>) -> Result<u64> {
         match end {
@@ -241,7 +267,7 @@ impl SimFile {
 
 impl File for SimFile {
     fn len(&self) -> Result<u64> {
-        Ok(self.disk.lock().image(self.id).map_or(0, Image::len))
+        Ok(self.stat()?.image(self.id).map_or(0, Image::len))
     }
 
     fn id(&self) -> (u64, u64) {
@@ -254,7 +280,7 @@ impl File for SimFile {
     }
 
     fn is_unlinked(&self) -> Result<bool> {
-        Ok(self.disk.lock().state.file(self.id).links == 0)
+        Ok(self.stat()?.state.file(self.id).links == 0)
     }
 
     fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
@@ -342,20 +368,26 @@ impl File for SimFile {
             let file = inner.state.file(self.id);
             match &fault {
                 None => file.sync(),
-                Some(_) => {
+                Some(fault) => {
+                    let has_unsynced_changes = !file.pending.is_empty();
                     file.fail_sync(seq);
+                    if has_unsynced_changes {
+                        inner.failed_syncs.push((self.id, fault.kind));
+                    }
                     // Record that the disk may have lost data that the program wrote.
                     inner.state.lossy = true;
                 }
             }
         }
+        let failure = self.take_sync_failure(&inner).or(fault.map(|fault| fault.kind));
+        let is_unlinked = inner.state.file(self.id).links == 0;
         drop(inner);
-        match fault {
+        match failure {
             // The sync has succeeded, but the file has no name any more. `check_name` returns an error if another
             // program has deleted it, and `Ok` if the store itself has.
-            None if self.is_unlinked()? => self.check_name(),
+            None if is_unlinked => self.check_name(),
             None => Ok(()),
-            Some(fault) => Err(sync_error(&self.path, "sync", &fault.kind.error())),
+            Some(kind) => Err(sync_error(&self.path, "sync", &kind.error())),
         }
     }
 
@@ -373,7 +405,7 @@ impl File for SimFile {
     }
 
     fn modified_ms(&self) -> Result<i64> {
-        Ok(self.disk.lock().state.files.get(&self.id).map_or(0, |file| file.modified_ms))
+        Ok(self.stat()?.state.files.get(&self.id).map_or(0, |file| file.modified_ms))
     }
 
     fn set_modified_ms(&self, ms: i64) -> Result<()> {

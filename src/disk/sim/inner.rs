@@ -24,6 +24,8 @@ pub(super) struct SimInner {
     pub(super) ops: u64,
     pub(super) counts: OpCounts,
     pub(super) faults: Faults,
+    /// The failed syncs that have lost data, oldest first, each with the id of its file.
+    pub(super) failed_syncs: Vec<(u64, FaultKind)>,
     /// The states before each operation, if they are recorded.
     pub(super) points: Option<Vec<CrashPoint>>,
     /// The files that another program has deleted.
@@ -56,7 +58,7 @@ impl SimInner {
     /// Starts an operation, and returns the injected fault if one is due. An operation that changes or syncs something
     /// gets a number, and the state before it is recorded as a crash point if recording is on.
     pub(super) fn begin(&mut self, op: FaultOp) -> Option<DueFault> {
-        if !matches!(op, FaultOp::Read | FaultOp::Open) {
+        if !matches!(op, FaultOp::Read | FaultOp::Open | FaultOp::List | FaultOp::Metadata) {
             if let Some(points) = &mut self.points {
                 points.push(CrashPoint { op: self.ops, state: self.state.clone() });
             }

@@ -58,6 +58,7 @@ impl SimDisk {
             ops: 0,
             counts: OpCounts::default(),
             faults: Faults::default(),
+            failed_syncs: Vec::new(),
             points: None,
             lost_files: Vec::new(),
             limits: limits::Limits::default(),
@@ -142,7 +143,8 @@ impl SimDisk {
     ///
     /// A failed write writes nothing; for partial writes see [`fail_write_short`](Self::fail_write_short). A
     /// failed sync of a file loses the data that it should have saved, as on Linux: reads still return the
-    /// data, and later syncs succeed without saving it.
+    /// data, and later syncs succeed without saving it. If there was such data, each other descriptor of the file
+    /// that was open at that time gets the error once, from its next sync.
     pub fn fail_nth(&self, op: FaultOp, nth: u64, kind: FaultKind, sticky: bool) {
         self.0.lock().faults.add(op, nth, kind, sticky, 0);
     }

@@ -387,3 +387,36 @@ fn positions_beyond_the_largest_file_are_refused() {
     assert!(file.set_len(u64::MAX).is_err());
     assert_eq!(file.read_at(&mut [0], u64::MAX).unwrap(), 0);
 }
+
+#[test]
+fn a_failed_sync_is_reported_once_to_each_descriptor_that_was_open() {
+    let disk = disk();
+    let writer = new_file(&disk, b"one");
+    let reader = disk.open(Path::new(A), Open::Read).unwrap();
+    let of_other_file = disk.open(Path::new("/d/b"), Open::New).unwrap();
+    disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+    reader.sync_data().unwrap_err();
+    disk.open(Path::new(A), Open::Read).unwrap().sync_data().unwrap();
+    writer.sync_data().unwrap_err();
+    for file in [writer, reader, of_other_file] {
+        file.sync_data().unwrap();
+    }
+}
+
+#[test]
+fn listings_and_metadata_fail_only_when_they_are_named() {
+    let disk = disk();
+    let file = new_file(&disk, b"one");
+    let op_count = disk.op_count();
+    for op in [FaultOp::Any, FaultOp::Read, FaultOp::List, FaultOp::Metadata] {
+        disk.fail_nth(op, 1, FaultKind::Io, true);
+        assert_eq!(disk.list(Path::new("/d")).is_err(), op == FaultOp::List);
+        assert_eq!(disk.canonical(Path::new(A)).is_err(), op == FaultOp::Metadata);
+        assert_eq!(file.len().is_err(), op == FaultOp::Metadata);
+        assert_eq!(file.modified_ms().is_err(), op == FaultOp::Metadata);
+        assert_eq!(file.is_unlinked().is_err(), op == FaultOp::Metadata);
+        disk.clear_faults();
+    }
+    assert_eq!(disk.op_count(), op_count);
+    assert_eq!(disk.counts().lists, 4);
+}
