@@ -1,10 +1,11 @@
 //! Remembers which log took the last batch of a producer. After a recovery the partition has a new log, whose
 //! offsets do not tell whether that batch was stored.
 
-use crate::base::error::{ErrorKind, Result};
+use crate::base::error::Result;
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
 use crate::log::Log;
+use crate::topic::TopicInner;
 
 /// Where the records of a named producer end in a partition, as far as the program knows. Its next record continues
 /// there. A later one compares greater.
@@ -46,10 +47,9 @@ impl Appended {
 
     /// Forgets the last batch if its topic was deleted, so that the topic's files are closed. Returns the log's error
     /// if the batch was not committed.
-    pub(super) fn leave_deleted(&mut self) -> Result<()> {
-        self.forget_if(|log| {
-            log.failure().is_some_and(|why| matches!(why.kind(), ErrorKind::TopicDeleted { .. }))
-        })
+    pub(super) fn leave_deleted(&mut self, topic: &TopicInner) -> Result<()> {
+        // The deletion fails each log, but one that had failed before keeps its first error.
+        self.forget_if(|log| log.failure().is_some() && topic.is_deleted())
     }
 
     /// Forgets the last batch if `is_gone` is true for its log. Returns that log's error if it failed before it

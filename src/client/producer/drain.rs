@@ -285,6 +285,8 @@ impl PartitionQueue {
                 state.full = batches;
             }
             state.store_drain_results(work);
+            // If the topic has been deleted, drop the reference to its log again, so that the files can be closed.
+            state.leave_deleted(&self.topic);
             let goes_on = matches!(goal.drainer, Drainer::Pool)
                 && matches!(outcome, Ok(Drained::Done))
                 && !state.full.is_empty()
@@ -569,8 +571,6 @@ impl QueueState {
             }
             self.known_end = Some(KnownEnd::new(&log, end));
             self.appended.note(log, end);
-            // If the topic has been deleted, drop the reference to its log again, so that the files can be closed.
-            self.leave_deleted();
         }
         for refused in work.failed {
             self.failure.note(refused);

@@ -492,7 +492,7 @@ impl PartitionQueue {
     /// closed. The next flush returns an error if uncommitted records were lost.
     pub(super) fn leave_deleted(&self, topic: &TopicInner) {
         if std::ptr::eq(Arc::as_ptr(&self.topic), topic) {
-            self.state.lock().leave_deleted();
+            self.state.lock().leave_deleted(topic);
         }
     }
 
@@ -655,8 +655,8 @@ impl Failure {
 }
 
 impl QueueState {
-    pub(super) fn leave_deleted(&mut self) {
-        if let Err(lost) = self.appended.leave_deleted() {
+    pub(super) fn leave_deleted(&mut self, topic: &TopicInner) {
+        if let Err(lost) = self.appended.leave_deleted(topic) {
             self.failure.note(Refused::new(lost));
         }
     }
