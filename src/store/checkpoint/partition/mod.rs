@@ -333,6 +333,10 @@ impl PartitionCopy<'_, '_> {
             Some(copied_bytes) => (self.storage().open(&self.to.join(&log), Open::Write)?, copied_bytes),
             None => (self.storage().open(&tmp, Open::New)?, 0),
         };
+        if part.copied.is_some() && file.len()? > start {
+            // If the sync of an interrupted checkpoint has failed, no later one saves the pages that are cached.
+            file.drop_cache()?;
+        }
         let write = || {
             if part.len > 0 {
                 let source = part.segment.file(Open::Read)?;
