@@ -225,6 +225,7 @@ impl Events {
     fn erase_at(&self, mut positions: Vec<Offset>, streams: &[&str]) -> Result<()> {
         positions.sort_unstable();
         positions.dedup();
+        self.delete_views_of_lost_events(&positions)?;
         // No snapshot is written while this guard is held.
         let erasing = self.inner.erasures.gate.begin_erasing();
         snapshot_erasure::erase(self, streams, &positions)?;

@@ -2,6 +2,7 @@
 
 use super::position::Position;
 use crate::base::sorted::sort;
+use crate::base::sync::Turn;
 use crate::features::events::Events;
 use crate::{CleanupPolicy, Offset, Result};
 
@@ -29,6 +30,28 @@ impl Events {
             Vec::from_iter(views.filter_map(|topic| Some(topic.name().strip_prefix(&prefix)?.to_owned())));
         sort(&mut names);
         names
+    }
+
+    /// Deletes each view whose last event was lost, if one of `erased`, which is sorted, has its position now. After
+    /// the erasure, the next open could not tell that it must build the view again.
+    pub(in crate::features::events) fn delete_views_of_lost_events(&self, erased: &[Offset]) -> Result<()> {
+        let store = &self.inner.store;
+        let has_lost_event = |topic: &str| -> Result<bool> {
+            let position = Position::read(&store.topic(topic)?.partition(0)?)?;
+            let last_applied = position.seen - 1;
+            Ok(erased.binary_search(&last_applied).is_ok() && !position.is_in_event_store(self)?)
+        };
+        // An open in another thread must not replace the topic between the check and the deletion.
+        let opening = store.attached(self.inner.topic.identity(), || Ok(Turn::default()))?;
+        let _turn = opening.take();
+        for name in self.view_names() {
+            let topic = self.view_topic_name(&name);
+            // A view that cannot be read stays, and must not hold up the erasure.
+            if matches!(has_lost_event(&topic), Ok(true)) {
+                store.delete_topic(&topic)?;
+            }
+        }
+        Ok(())
     }
 
     /// Removes files of views that can still contain deleted rows: the files that are never read, and the databases
