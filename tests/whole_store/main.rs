@@ -9,6 +9,8 @@
 //! | `reference.rs`, `log.rs` | what the manual allows as an answer |
 //! | `run.rs` | runs a plan, shrinks one that fails, and counts |
 //! | `calls.rs` | compares the steps with the public API |
+//! | `ledger/` | a second model, for crashes and disk errors inside calls, which leave no exact answer |
+//! | `found.rs` | short cases that the random runs meet too rarely |
 //!
 //! To add a step, write a function like its neighbours in `steps/`, and add it to the table of that file.
 
@@ -26,6 +28,8 @@ mod settings;
 mod tasks;
 
 mod calls;
+mod found;
+mod ledger;
 mod log;
 mod outcome;
 mod plan;
@@ -34,24 +38,14 @@ mod run;
 mod steps;
 mod world;
 
-use std::sync::Mutex;
-
-use common::{Random, cases, in_parallel, plain_or, seed};
-use plan::Plan;
-use run::Tally;
+use common::{cases, plain_or};
 
 #[test]
 fn each_answer_is_that_of_the_reference() {
-    let runs = plain_or(40, cases(1_000, 3_000));
-    let first_seed = Random(seed()).next();
-    let tally = Mutex::new(Tally::default());
-    in_parallel(runs, |number| {
-        let plan = Plan::draw(first_seed.wrapping_add(number as u64));
-        let run = run::execute(&plan);
-        tally.lock().unwrap().add(number, plan, run);
-    });
-    let tally = tally.into_inner().unwrap();
-    println!("{}", tally.statistics());
-    let failures = tally.shrunk_failures();
-    assert!(failures.is_empty(), "{}", failures.join("\n\n"));
+    run::check::<world::World>(plain_or(20, cases(500, 3_000)));
+}
+
+#[test]
+fn no_crash_or_disk_error_takes_what_the_ledger_is_certain_of() {
+    run::check::<ledger::World>(plain_or(14, cases(350, 3_000)));
 }

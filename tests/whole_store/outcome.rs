@@ -13,6 +13,8 @@ pub(crate) enum Stop {
     Impossible,
     /// The call has returned the error that the manual names for this state.
     Refused,
+    /// The process has died inside a call, so nobody has seen its answer.
+    Crashed,
     /// The call has returned an error that the step does not expect.
     Failed(Error),
     /// The answer breaks a rule. Failures are counted by their rule.

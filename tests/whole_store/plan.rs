@@ -1,8 +1,10 @@
 //! Draws the small world of a run: its settings, the kinds of steps that it has and prefers, and the steps.
 
 use crate::common::Random;
+use crate::run::Model;
 use crate::settings::{Setting, pick};
 use crate::steps::{self, Step};
+use crate::world::World;
 
 pub(crate) const TOPICS: [&str; 3] = ["m", "a", "z"];
 pub(crate) const KEYS: [&str; 4] = ["ada", "bob", "cyd", "dan"];
@@ -60,20 +62,18 @@ pub(crate) struct Settings {
 }
 
 /// One step with the seed of its arguments, so that leaving out another step does not change them.
-#[derive(Clone, Copy)]
-pub(crate) struct Planned {
-    pub(crate) step: &'static Step,
+pub(crate) struct Planned<M: Model> {
+    pub(crate) step: &'static Step<M>,
     pub(crate) seed: u64,
 }
 
-#[derive(Clone)]
-pub(crate) struct Plan {
-    pub(crate) settings: Settings,
-    pub(crate) steps: Vec<Planned>,
+pub(crate) struct Plan<M: Model> {
+    pub(crate) settings: M::Settings,
+    pub(crate) steps: Vec<Planned<M>>,
 }
 
-impl Plan {
-    pub(crate) fn draw(seed: u64) -> Plan {
+impl Plan<World> {
+    pub(crate) fn draw(seed: u64) -> Plan<World> {
         let dice = &mut Dice::new(Random(seed).next());
         let settings = Settings {
             seed,

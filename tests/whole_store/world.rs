@@ -10,9 +10,10 @@ use logstead::{IsolationLevel, Partition, Producer, Store, StoreOptions, Topic};
 use crate::common::manual;
 use crate::log::{Content, Log};
 use crate::outcome::{Outcome, Stop, refused_if};
-use crate::plan::{Dice, KEYS, Settings, TOPICS};
+use crate::plan::{Dice, KEYS, Plan, Settings, TOPICS};
 use crate::reference::{self, Reference, TopicNumber};
-use crate::steps::{KeptConsumer, KeptEvents, KeptTransaction, KeptWriter};
+use crate::run::Model;
+use crate::steps::{self, KeptConsumer, KeptEvents, KeptTransaction, KeptWriter, Step};
 use crate::tasks::Task;
 
 pub(crate) const DIR: &str = "/data";
@@ -290,6 +291,42 @@ impl World {
     pub(crate) fn log_of(&self, kept: &Kept<Partition>) -> Option<&Log> {
         let topic = self.reference(kept.side).by_number(kept.number)?;
         topic.logs.get(kept.handle.number() as usize)
+    }
+}
+
+impl Model for World {
+    type Settings = Settings;
+
+    const LAST: &Step = steps::LAST;
+
+    fn steps() -> impl Iterator<Item = &'static Step> {
+        steps::all()
+    }
+
+    fn draw(seed: u64) -> Plan<World> {
+        Plan::draw(seed)
+    }
+
+    fn begin(settings: &Settings) -> World {
+        World::new(settings)
+    }
+
+    fn take(&mut self, step: &Step, dice: &mut Dice) -> Outcome {
+        let outcome = self.writer().map(drop).and_then(|()| (step.run)(self, dice));
+        self.live.allow_cleaning(self.now_ms());
+        let has_size_limit = self.settings.max_store_bytes.is_some();
+        match outcome {
+            Err(Stop::Failed(error)) if error.is_full() && has_size_limit => Err(Stop::Refused),
+            outcome => outcome,
+        }
+    }
+
+    fn trace(&mut self) -> &mut Vec<String> {
+        &mut self.trace
+    }
+
+    fn end(&mut self) {
+        self.drop_stores();
     }
 }
 

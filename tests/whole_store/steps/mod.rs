@@ -23,22 +23,25 @@ use crate::outcome::Outcome;
 use crate::plan::Dice;
 use crate::world::World;
 
-pub(crate) struct Step {
+pub(crate) struct Step<W = World> {
     pub(crate) name: &'static str,
     /// How often it is drawn, relative to the others.
     pub(crate) weight: u64,
     /// The public calls whose answers it checks, separated by spaces.
     pub(crate) calls: &'static str,
-    pub(crate) run: fn(&mut World, &mut Dice) -> Outcome,
+    pub(crate) run: fn(&mut W, &mut Dice) -> Outcome,
 }
 
 /// Makes the [`Step`] of a function, with its weight and its calls.
 macro_rules! step {
+    ($run:ident, $weight:literal) => {
+        step!($run, $weight, "")
+    };
     ($run:ident, $weight:literal, $calls:literal) => {
         super::Step { name: stringify!($run), weight: $weight, calls: $calls, run: $run }
     };
 }
-use step;
+pub(crate) use step;
 
 /// Each run begins with this step, for some of its topics.
 pub(crate) const FIRST: &Step = &topics::CREATE;

@@ -1,0 +1,64 @@
+//! Checkpoints and archives. Each copy is audited after a power cut.
+
+use logstead::Store;
+use logstead::archive::{Archive, ArchiveConfig, Directory, Restore};
+use logstead::testing::{FaultOp, SimDisk};
+
+use super::{Step, faults, reading, step};
+use crate::ledger::audit::Audit;
+use crate::ledger::world::World;
+use crate::outcome::{Outcome, Stop};
+use crate::plan::Dice;
+use crate::world::COPY_DIR;
+
+pub(super) const STEPS: &[Step] = &[step!(checkpoint, 1), step!(checkpoint_of_reader, 1), step!(archive, 1)];
+
+fn audit_copy(world: &mut World, dice: &mut Dice, disk: &SimDisk, dir: &str) -> Outcome {
+    let disk = disk.crash(dice.next());
+    world.verify(&disk, dir)?;
+    let copy = world.options_on(&disk).open(dir)?;
+    copy.sync()?;
+    world.audit(dice, &copy, Audit::Copy).map(drop)
+}
+
+fn checkpoint(world: &mut World, dice: &mut Dice) -> Outcome {
+    world.call("checkpoint", world.store().checkpoint(COPY_DIR))?;
+    audit_copy(world, dice, &world.disk.clone(), COPY_DIR)
+}
+
+pub(super) fn checkpoint_of_reader(world: &mut World, dice: &mut Dice) -> Outcome {
+    let reader = reading::reader(world, dice)?;
+    let may_have_failed_before = world.may_have_lost_pages;
+    // The reader syncs files of the writer, which must learn of a failure.
+    if dice.one_in(3) {
+        faults::plan_outage(world, dice, FaultOp::SyncData, 8);
+    }
+    let mut dir = COPY_DIR.to_owned();
+    // The limits state that the checkpoint can then link to lost bytes, or have records that a recovery drops.
+    if may_have_failed_before {
+        world.disk.set_hard_links(false);
+        dir = format!("{COPY_DIR}-{}", world.next_number());
+    }
+    let made = reader.checkpoint(&dir);
+    world.configure_disk();
+    if reading::drops_outdated_reader(world, &made) {
+        return checkpoint_of_reader(world, dice);
+    }
+    world.call("checkpoint", made)?;
+    audit_copy(world, dice, &world.disk.clone(), &dir)
+}
+
+fn archive(world: &mut World, dice: &mut Dice) -> Outcome {
+    // An archiver repeats a failed round on its own thread, so a seed would not decide the run.
+    if !world.is_reliable() {
+        return Err(Stop::Impossible);
+    }
+    let objects = Directory::with_options("/archive", Store::options().disk(&world.archive_disk));
+    let config = ArchiveConfig::default().interval(None).take_over(true);
+    let round = world.store().archive_to(objects.clone(), config).and_then(|archiver| archiver.wait());
+    let round = world.call("round", round)?;
+    let disk = SimDisk::new(dice.next());
+    Archive::new(objects)
+        .restore(COPY_DIR, Restore::round(round.number).options(Store::options().disk(&disk)))?;
+    audit_copy(world, dice, &disk, COPY_DIR)
+}
