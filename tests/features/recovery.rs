@@ -686,6 +686,22 @@ fn a_pool_that_has_read_no_dropped_record_goes_on() {
 }
 
 #[test]
+fn a_pool_that_has_read_up_to_the_first_dropped_record_keeps_the_wait_of_a_retry() {
+    let site = Site::empty(page_cache());
+    site.append("ab");
+    site.store.sync().unwrap();
+    let (jobs, first) = busy_pool(&site);
+    first.retry_after(HOUR, "not ready");
+    // After this call the partition is paused, so the pool reads no further record.
+    assert!(!matches!(jobs.try_recv().unwrap(), Received::Job(_)));
+    site.append("cde");
+    site.replace_unsynced();
+    assert!(!matches!(jobs.try_recv().unwrap(), Received::Job(_)));
+    site.clock.advance(HOUR);
+    assert_eq!(work_off(&jobs), "abWXYZ");
+}
+
+#[test]
 fn an_idle_transactional_pool_catches_up_with_each_new_record_once() {
     let site = Site::with_records();
     let copies = site.store.create_topic("copies", TopicConfig::default()).unwrap();

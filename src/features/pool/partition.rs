@@ -31,6 +31,8 @@ pub(super) struct PartitionState {
     added: VecDeque<Added>,
     /// The offset where reading continues after the added records, or where it begins.
     pub(super) position: Option<Offset>,
+    /// The greatest earlier `position`. A recovery can move the position back before the reader learns of it.
+    pub(super) earlier_position_max: Option<Offset>,
     pub(super) committed: Option<Offset>,
     /// The number of records that were added and are not done.
     pub(super) open: usize,
@@ -88,6 +90,7 @@ impl PartitionState {
             assignment,
             added: VecDeque::new(),
             position: committed,
+            earlier_position_max: None,
             committed,
             open: 0,
             buffered: Amount::default(),

@@ -156,7 +156,7 @@ impl Reader {
             self.consumer.put_back(records);
         }
         for (name, end) in &truncations.ends {
-            if self.context.schedule(|schedule| schedule.has_reached(name, *end)) {
+            if self.context.schedule(|schedule| schedule.has_passed(name, *end)) {
                 self.restart_partition(name, *end)?;
             }
         }

@@ -23,7 +23,10 @@ pub(in crate::features::pool) enum Commit {
 impl Schedule {
     /// Sets the offset of the next record that will be read from a partition.
     pub(in crate::features::pool) fn read_up_to(&mut self, name: &TopicPartition, position: Offset) {
-        if self.progress(name).is_some_and(|progress| progress.position.replace(position) != Some(position)) {
+        let Some(progress) = self.progress(name) else { return };
+        let earlier = progress.position.replace(position);
+        progress.earlier_position_max = progress.earlier_position_max.max(earlier);
+        if earlier != Some(position) {
             self.needs_commit = true;
         }
     }
@@ -35,10 +38,11 @@ impl Schedule {
         }
     }
 
-    /// Returns `true` if reading has reached `offset`, or a record from there on was done by an earlier pool.
-    pub(in crate::features::pool) fn has_reached(&mut self, name: &TopicPartition, offset: Offset) -> bool {
-        self.progress(name)
-            .is_some_and(|progress| progress.position >= Some(offset) || progress.ahead.has_any_from(offset))
+    /// Returns `true` if reading has passed `offset`, or a record from there on was done by an earlier pool.
+    pub(in crate::features::pool) fn has_passed(&mut self, name: &TopicPartition, offset: Offset) -> bool {
+        let Some(progress) = self.progress(name) else { return false };
+        let read_end = progress.position.max(progress.earlier_position_max);
+        read_end > Some(offset) || progress.ahead.has_any_from(offset)
     }
 
     /// Returns the lowest offset of a partition that is not done.
