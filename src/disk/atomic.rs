@@ -4,7 +4,7 @@ use std::ffi::OsString;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use super::{Buffer, File, Open, Storage, parent};
+use super::{BadBlocks, Buffer, File, Open, Storage, parent};
 use crate::base::error::{Error, Result, unless_lost};
 use crate::base::limits::SMALL_FILE_BYTES_MAX;
 use crate::base::sys::MappedVec;
@@ -132,11 +132,27 @@ pub(crate) fn sum_of(file: &dyn File, len: u64) -> Result<Option<u32>> {
 
 /// Durably replaces `path` by a copy of its first `len` bytes. Other hard links and maps keep the old file.
 pub(crate) fn detach(storage: &dyn Storage, path: &Path, len: u64) -> Result<()> {
+    detach_without(storage, path, len, &[])
+}
+
+/// Like [`detach`], with zeros in place of `bad_blocks`, which are in order.
+pub(crate) fn detach_without(
+    storage: &dyn Storage,
+    path: &Path,
+    len: u64,
+    bad_blocks: &[BadBlocks],
+) -> Result<()> {
     // If a crash leaves this copy behind, the next start removes it because of this suffix.
     let copy = with_suffix(path, ".cleaned");
     let from = storage.open(path, Open::Read)?;
     let to = storage.open(&copy, Open::Truncate)?;
-    copy_range(from.as_ref(), to.as_ref(), 0..len, path)?;
+    let mut readable_from = 0;
+    for bad in bad_blocks {
+        copy_range(from.as_ref(), to.as_ref(), readable_from..bad.bytes.start, path)?;
+        to.set_len(bad.bytes.end)?;
+        readable_from = bad.bytes.end;
+    }
+    copy_range(from.as_ref(), to.as_ref(), readable_from..len, path)?;
     // Keep the modification time: recovery uses it to decide whether the machine has restarted since the file was
     // written.
     to.set_modified_ms(from.modified_ms()?)?;

@@ -53,8 +53,8 @@ use crate::base::sync::Arc;
 
 pub use crate::base::sys::transfer::SendTarget;
 pub(crate) use atomic::{
-    copy_range, detach, read_small, read_unless_lost, remove_if_exists, replace, replace_name, sum_of,
-    sync_or_evict, truncate, write_new,
+    copy_range, detach, detach_without, read_small, read_unless_lost, remove_if_exists, replace,
+    replace_name, sum_of, sync_or_evict, truncate, write_new,
 };
 pub(crate) use bad_blocks::{BadBlocks, find_bad_blocks, read_around_bad_blocks};
 pub(crate) use buffer::Buffer;

@@ -6,9 +6,13 @@ use super::files::{self, Content, DIR_NAME};
 use super::format::{self, Entry, TopicTag};
 use crate::base::error::{Error, ErrorKind, Result, Unreadable};
 use crate::base::sync::{Mutex, in_parallel};
-use crate::disk::{self, File, Open, Storage, detach, read_small};
+use crate::base::sys::code::DEVICE_FAILED;
+use crate::disk::{self, File, Open, Storage, detach, detach_without, find_bad_blocks, read_small};
 use crate::format::segment::name::{self, SegmentFile};
 use crate::log::flush::committed_file::{self, Committed};
+
+const BAD_BLOCK_ADVICE: &str = "the journal keeps its records for this file, so try again, and if a block of it \
+     stays unreadable, run \"logstead repair --from BACKUP --accept-loss --execute\"";
 
 /// The result of [`replay_all`].
 #[derive(Debug, Default)]
@@ -43,7 +47,7 @@ pub(crate) fn replay_all(
     // error is handled below.
     let damage_recorded = files::note_damage(storage, root, &damaged);
     let partitions: Vec<_> = format::by_partition(&entries).collect();
-    let write_all = || write_partitions(storage, root, threads, &partitions, content.modified_ms);
+    let write_all = || write_partitions(storage, root, threads, &partitions, content.modified_ms, unreadable);
     let mut failed = write_all();
     if damage_recorded.is_ok() && failed.iter().any(|(_, error)| error.is_full()) {
         // Free the unused space of the journal's own files, and try again.
@@ -71,14 +75,53 @@ fn write_partitions<'e, 'b>(
     threads: usize,
     partitions: &[&'e [Entry<'b>]],
     journal_ms: i64,
+    unreadable: Unreadable,
 ) -> Vec<(&'e [Entry<'b>], Error)> {
     let failed = Mutex::new(Vec::new());
     // The result is not needed, because `failed` collects each error.
     let _ = in_parallel(threads, partitions, |entries| {
-        let written = write_partition(storage, root, entries, journal_ms);
+        let written = write_despite_bad_blocks(storage, root, entries, journal_ms, unreadable);
         written.inspect_err(|error| failed.lock().push((*entries, error.clone())))
     });
     std::mem::take(&mut *failed.lock())
+}
+
+/// Like [`write_partition`]. A write to a part of a block must read the rest, so it fails if the block is unreadable.
+/// If the loss is accepted, such blocks become zeros, which the repair then treats as corruption.
+fn write_despite_bad_blocks(
+    storage: &dyn Storage,
+    root: &Path,
+    entries: &[Entry<'_>],
+    journal_ms: i64,
+    unreadable: Unreadable,
+) -> Result<()> {
+    let error = match write_partition(storage, root, entries, journal_ms) {
+        Err(error) if has_device_failed_in_segment(&error) => error,
+        written => return written,
+    };
+    if unreadable == Unreadable::Fail {
+        return Err(error.advising(BAD_BLOCK_ADVICE));
+    }
+    let dir = root.join(entries[0].dir_name());
+    let listed = storage.list(&dir)?;
+    let mut has_replaced = false;
+    for log in format::by_segment(entries).filter_map(|entries| target(&listed, &entries[0])) {
+        let path = dir.join(&log.name);
+        let bad_blocks = find_bad_blocks(storage.open(&path, Open::Read)?.as_ref(), 0..log.len)?;
+        if bad_blocks.is_empty() {
+            continue;
+        }
+        detach_without(storage, &path, log.len, &bad_blocks)?;
+        has_replaced = true;
+    }
+    if has_replaced { write_partition(storage, root, entries, journal_ms) } else { Err(error) }
+}
+
+fn has_device_failed_in_segment(error: &Error) -> bool {
+    let ErrorKind::Io { path, op: "read" | "write", code: Some(code), .. } = error.kind() else {
+        return false;
+    };
+    DEVICE_FAILED.contains(code) && path.to_string_lossy().ends_with(name::LOG_SUFFIX)
 }
 
 /// Returns the tag of the topic to which a directory belongs, or `None` if its id is missing or damaged.

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::Repair;
-use crate::disk::SimDisk;
+use crate::disk::{FaultKind, FaultOp, SimDisk};
 use crate::store::Maintenance;
 use crate::{Record, Result, Store, StoreOptions, TopicConfig};
 
@@ -119,6 +119,25 @@ fn a_block_of_a_segment_comes_from_a_backup_or_is_given_up_only_on_request() {
             );
             assert_eq!(offsets(options(&disk).open(DIR)).unwrap(), Vec::from_iter(0..COMMITS));
         }
+    }
+}
+
+#[test]
+fn a_block_that_fails_the_replay_of_the_journal_does_not_prevent_the_repair() {
+    let sound = SimDisk::new(1);
+    let _store = filled(options(&sound).eager_journal((JOURNAL_BLOCKS * BLOCK) as usize, true), 2, 900);
+    for block in 0..3 {
+        let disk = with_bad_block(&sound, LOG, block);
+        let repair = |accepts_loss| {
+            // A real device fails a write to a part of such a block.
+            disk.fail_nth(FaultOp::Write, 1, FaultKind::Io, false);
+            Repair::default().options(options(&disk).flush_threads(1)).accept_loss(accepts_loss).execute(DIR)
+        };
+        let error = repair(false).unwrap_err();
+        assert!(error.to_string().contains("--accept-loss"), "{error}");
+        assert_eq!(disk.read_file(LOG).unwrap(), sound.read_file(LOG).unwrap());
+        assert!(repair(true).unwrap().is_complete());
+        assert_eq!(offsets(options(&disk).open(DIR)).unwrap(), Vec::from_iter(0..COMMITS));
     }
 }
 
