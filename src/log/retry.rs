@@ -4,6 +4,7 @@
 //! |---|---|
 //! | a deletion or a compaction has removed or replaced a file | is repeated with the current segments |
 //! | the topic was deleted | returns `TopicDeleted`, and not the error of a file |
+//! | a recovery has truncated its files | returns `Closed`, and not corruption that a reader would step over |
 //! | a skip has replaced the log | is repeated once with the new log, while further skips wait |
 //!
 //! Maintenance does not retry: it drops its work on a log that was replaced or deleted. An error that persists after
@@ -46,6 +47,7 @@ fn may_succeed_after(log: &Log, error: &Error, is_last_attempt: bool) -> Result<
     // for a retry if they have changed. A writable store retries only after a file has moved.
     match log.follower() {
         Some(follower) => follower.reload_after(error, is_last_attempt),
+        None if error.is_corrupt() && log.is_abandoned() => Err(ErrorKind::Closed.into()),
         None => Ok(error.is_moved()),
     }
 }
@@ -57,6 +59,11 @@ impl LogCore {
             Some(failure) if matches!(failure.kind(), ErrorKind::TopicDeleted { .. }) => Err(failure.clone()),
             _ => Ok(()),
         }
+    }
+
+    /// Returns true if another log may have changed the files of this one.
+    fn is_abandoned(&self) -> bool {
+        self.is_closed() && self.failure().is_some()
     }
 
     /// Returns true if the log was abandoned without a fault: another log has replaced it, or its topic was deleted.

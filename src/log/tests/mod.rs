@@ -1193,6 +1193,23 @@ fn records_of_a_reader_stay_readable_after_a_recovery_that_cuts_them_off() {
     assert_eq!(values.map(sevens).collect::<Vec<_>>(), [20_000, damaged, damaged]);
 }
 
+/// A reader that stepped over such corruption would skip the records that get these offsets.
+#[test]
+fn a_read_that_a_recovery_overtakes_reports_no_corruption() {
+    let disk = SimDisk::new(1);
+    let bench = Bench::new(Arc::new(disk.clone()), None);
+    let (old_log, _) = bench.open(&page_cache());
+    append(&old_log, 1);
+    disk.fail_nth(crate::disk::FaultOp::SyncData, 1, crate::disk::FaultKind::Io, false);
+    old_log.sync_all().unwrap_err();
+    old_log.abandon(ErrorKind::Closed);
+    // The recovery drops the cached pages, and the device has never got the batch.
+    bench.damage(&log_name(0), 0, &[0; 16]);
+
+    let error = old_log.read(0, ReadOptions::max_bytes(1 << 20)).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
+}
+
 #[test]
 fn an_abandoned_log_is_not_kept_by_the_list_of_unsynced_logs() {
     let bench = Bench::new(Arc::new(SimDisk::in_memory()), None);
