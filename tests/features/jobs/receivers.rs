@@ -6,7 +6,7 @@ use std::time::Duration;
 use logstead::{Clock, ErrorKind, Job, OnError, OrderBy, PoolConfig, ProducerConfig, Record, TopicConfig};
 
 use super::{PATIENCE, SECOND, World, next, number, ready, until, until_buffered};
-use crate::common::{Random, cases, seed, telling};
+use crate::common::{Caller, Random, cases, seed, telling};
 use crate::tasks::{Task, block_on};
 
 fn by_key() -> PoolConfig {
@@ -212,4 +212,26 @@ fn a_job_that_awaits_room_for_its_result_is_woken_by_the_reader_of_that_queue() 
     world.store.group("reader").commit_offsets([("results", 0, 1)]).unwrap();
     world.store.maintain().unwrap();
     assert_eq!(send.run().unwrap().unwrap().wait().unwrap().offset, 1);
+}
+
+#[test]
+fn a_wait_to_catch_up_ends_when_its_topic_is_replaced_by_a_shorter_one() {
+    let world = World::new();
+    world.send("t", 0..3);
+    let jobs = world.jobs(by_key());
+    until_buffered(&jobs, 3);
+    let waiting_jobs = jobs.clone();
+    let waiter = Caller::start(move || waiting_jobs.wait_caught_up(PATIENCE));
+
+    world.store.delete_topic("t").unwrap();
+    world.store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    match waiter.finish() {
+        Ok(has_caught_up) => assert!(has_caught_up),
+        // Not every system shows that the call waits, so it may have begun between the two topics.
+        Err(error) => {
+            let is_gone =
+                matches!(error.kind(), ErrorKind::UnknownTopic { .. } | ErrorKind::TopicDeleted { .. });
+            assert!(is_gone, "{error}");
+        }
+    }
 }

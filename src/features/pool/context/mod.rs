@@ -542,7 +542,8 @@ impl PoolContext {
     /// Returns `false` after `timeout`.
     pub(super) fn wait_caught_up(&self, timeout: Duration) -> Result<bool> {
         let deadline = Instant::now().checked_add(timeout);
-        let mut ends: SortedMap<TopicPartition, Offset> = Default::default();
+        // Each end has the checksum of its topic, because it does not hold for a later topic with the same name.
+        let mut ends: SortedMap<TopicPartition, (Offset, Option<u32>)> = Default::default();
         let mut truncations_of_ends = None;
         loop {
             // The changes are counted, so that one between this snapshot and the wait is not missed.
@@ -567,9 +568,14 @@ impl PoolContext {
             let mut caught_up = is_current && !views.is_empty();
             let mut lagging = None;
             for view in &views {
+                let topic = self.topic_checksum(&view.name);
                 let end = match ends.get(&view.name) {
-                    Some(end) => *end,
-                    None => *ends.entry(view.name.clone()).or_insert(self.end_of(&view.name)?),
+                    Some(&(end, topic_of_end)) if topic.is_none() || topic == topic_of_end => end,
+                    _ => {
+                        let end = self.end_of(&view.name)?;
+                        ends.insert(view.name.clone(), (end, topic));
+                        end
+                    }
                 };
                 let is_done = view.done.is_some_and(|done| done >= end);
                 if !is_done {
