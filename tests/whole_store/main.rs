@@ -36,6 +36,7 @@ mod plan;
 mod reference;
 mod run;
 mod steps;
+mod threads;
 mod world;
 
 use common::{cases, plain_or};
