@@ -71,10 +71,13 @@ impl World {
         // A skip needs an empty partition, and a plain timer a plain topic.
         let can_refuse_topic = matches!(call, "skip_to" | "send_at");
 
-        // The manual states that these two are reported as damage.
+        // The manual states that these are reported as damage.
         let has_failed_at_open = self.may_have_lost_pages && is_failed_sync_at_open(error);
         let lacks_note = self.ledger.has_failed_deletion && is_damage_with(error, "no note of its deletion");
+        let is_unreadable =
+            call == "checkpoint" && self.health == Health::Failing && is_damage_with(error, "could not read");
         is_one_of(error, USUAL)
+            || is_unreadable
             || has_failed_at_open
             || lacks_note
             || self.health != Health::Sound && is_one_of(error, OF_FAILED_DISK)

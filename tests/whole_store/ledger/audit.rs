@@ -154,8 +154,7 @@ impl World {
                 self.check_no_gap(id, contents)?;
             }
             let may_be_undecided = audit == Audit::CorruptCopy && self.ledger.fate_of(entry).is_some();
-            let may_be_uncommitted = audit != Audit::Calm && entry.may_be_ahead_of_writer;
-            if entry.stored < least_required || may_be_undecided || may_be_uncommitted {
+            if entry.stored < least_required || may_be_undecided {
                 continue;
             }
             let may_be_removed = self.ledger.may_be_removed(id, contents, self.now_ms());

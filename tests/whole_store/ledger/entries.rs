@@ -131,8 +131,6 @@ pub(super) struct Entry {
     pub(super) timer: Option<Timer>,
     pub(super) stored: Certainty,
     pub(super) place: Option<Place>,
-    /// A read-only store has synced and returned it, but the writer may not have committed it yet.
-    pub(super) may_be_ahead_of_writer: bool,
     /// Whether [`Group::Committing`] has committed a later position.
     pub(super) consumed: Certainty,
     /// A call was made to delete or erase it.

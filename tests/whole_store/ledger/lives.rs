@@ -131,6 +131,7 @@ impl World {
             self.may_have_lost_pages = false;
         }
         self.disk = remains;
+        self.may_have_unpublished_end = false;
         self.health = Health::Sound;
         self.configure_disk();
     }

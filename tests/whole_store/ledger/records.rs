@@ -49,7 +49,6 @@ impl World {
             timer: None,
             stored: Certainty::Maybe,
             place: None,
-            may_be_ahead_of_writer: false,
             consumed: Certainty::Never,
             may_be_deleted: false,
             is_gone: false,

@@ -68,6 +68,8 @@ pub(crate) struct World {
     pub(super) health: Health,
     /// A sync may have failed since the last power cut, so the cache can have bytes that no sync will save.
     pub(super) may_have_lost_pages: bool,
+    /// A write of `logstead-committed` may have failed since the last crash.
+    pub(super) may_have_unpublished_end: bool,
     /// `Store::recover` was called on the open store.
     pub(super) has_recovered: bool,
     /// The indexes with a flipped bit, by their path in the store.
@@ -98,6 +100,7 @@ impl World {
             space: settings.space,
             health: Health::Sound,
             may_have_lost_pages: false,
+            may_have_unpublished_end: false,
             has_recovered: false,
             corrupt_hints: Vec::new(),
             trace: Vec::new(),

@@ -6,7 +6,7 @@ use logstead::testing::{FaultOp, SimDisk};
 
 use super::{Step, faults, reading, step};
 use crate::ledger::audit::Audit;
-use crate::ledger::world::World;
+use crate::ledger::world::{Health, World};
 use crate::outcome::{Outcome, Stop};
 use crate::plan::Dice;
 use crate::world::COPY_DIR;
@@ -27,6 +27,10 @@ fn checkpoint(world: &mut World, dice: &mut Dice) -> Outcome {
 }
 
 pub(super) fn checkpoint_of_reader(world: &mut World, dice: &mut Dice) -> Outcome {
+    // The limits state that a reader lags behind the writer then.
+    if world.may_have_unpublished_end && world.health != Health::Sound {
+        return Err(Stop::Impossible);
+    }
     let reader = reading::reader(world, dice)?;
     let may_have_failed_before = world.may_have_lost_pages;
     // The reader syncs files of the writer, which must learn of a failure.

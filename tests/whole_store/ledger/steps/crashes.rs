@@ -40,7 +40,7 @@ pub(super) fn close(world: &mut World) -> Outcome<bool> {
     Ok(is_clean)
 }
 
-fn restart(world: &mut World, dice: &mut Dice) -> Outcome {
+pub(super) fn restart(world: &mut World, dice: &mut Dice) -> Outcome {
     if dice.one_in(2) {
         world.handles.writers.clear();
     }

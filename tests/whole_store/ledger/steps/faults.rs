@@ -62,6 +62,7 @@ pub(super) fn plan_outage(world: &mut World, dice: &mut Dice, op: FaultOp, withi
         Outage::UntilHealed => world.disk.fail_nth(op, first, kind, is_sticky),
     }
     world.may_have_lost_pages |= matches!(op, FaultOp::SyncData | FaultOp::SyncDir | FaultOp::Any);
+    world.may_have_unpublished_end |= matches!(op, FaultOp::Write | FaultOp::Open | FaultOp::Any);
     world.health = Health::Failing;
     if let Some(reader) = &mut world.reader {
         reader.has_met_faults = true;

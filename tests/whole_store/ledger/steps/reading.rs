@@ -5,11 +5,10 @@ use std::time::Duration;
 use logstead::testing::FaultOp;
 use logstead::{Acks, Consumer, IsolationLevel, Store};
 
-use super::{Step, copies, faults, groups, step, writing};
+use super::{Step, copies, crashes, faults, groups, step, writing};
 use crate::ledger::answers::{is_failed_sync_at_open, is_one_of, optional};
 use crate::ledger::audit::{Audit, right_or_error};
-use crate::ledger::entries::{Certainty, Fate, Group};
-use crate::ledger::records::id_of;
+use crate::ledger::entries::{Fate, Group};
 use crate::ledger::trap::Crash;
 use crate::ledger::world::{Health, World, add};
 use crate::outcome::{Outcome, Stop};
@@ -23,7 +22,7 @@ pub(super) const STEPS: &[Step] = &[
     step!(audit, 3),
     step!(read_figures, 3),
     step!(read_some, 2),
-    step!(read_beside_burst, 1),
+    step!(read_beside_burst, 2),
 ];
 
 pub(crate) struct KeptReader {
@@ -50,9 +49,9 @@ pub(super) fn reader(world: &mut World, dice: &mut Dice) -> Outcome<Store> {
 pub(super) fn drops_outdated_reader<T>(world: &mut World, result: &logstead::Result<T>) -> bool {
     let may_be_outdated = world.may_have_lost_pages && world.reader.as_ref().unwrap().has_met_faults;
     let is_outdated = may_be_outdated
-        && result
-            .as_ref()
-            .is_err_and(|error| is_one_of(error, "Corrupt Damaged") && !is_failed_sync_at_open(error));
+        && result.as_ref().is_err_and(|error| {
+            is_one_of(error, "Corrupt Damaged NotAStore") && !is_failed_sync_at_open(error)
+        });
     if is_outdated {
         add!(world, "the reader reports damage");
         world.end_faults();
@@ -75,12 +74,11 @@ fn follow(world: &mut World, dice: &mut Dice) -> Outcome {
     if drops_outdated_reader(world, &polled) {
         return follow(world, dice);
     }
+    // Unlike Linux, the simulated disk claims a reboot after a failed sync. A reader then ignores the committed end of
+    // a running writer, so what it returns proves no commit.
+    let may_pass_writer = world.may_have_lost_pages && world.writer.is_some();
     for record in &world.call("poll", polled)? {
-        // After a failed sync the simulated disk claims a reboot, so a reader syncs and returns all that is written.
-        if let Some(entry) = id_of(record).and_then(|id| world.ledger.entries.get_mut(id)) {
-            entry.may_be_ahead_of_writer |= world.may_have_lost_pages && entry.stored < Certainty::Durable;
-        }
-        let id = world.adopt_read(record)?;
+        let id = if may_pass_writer { world.check_read(record)? } else { world.adopt_read(record)? };
         add!(world, "{id:?}");
     }
     world.reader.as_mut().unwrap().consumer = Some(consumer);
@@ -122,13 +120,20 @@ fn read_beside_burst(world: &mut World, dice: &mut Dice) -> Outcome {
     let (topic, number) = world.topic(dice)?;
     let partition = world.call("partition", topic.partition(world.any_partition(dice, number)))?;
     writing::append_to(world, dice, &partition, number, Acks::All)?;
-    for _ in 0..dice.between(2, 6) {
+    let began_ms = world.now_ms();
+    for _ in 0..dice.between(2, 12) {
         world.advance(1);
         writing::append_to(world, dice, &partition, number, Acks::Leader)?;
     }
-    let time_ms = world.now_ms() - dice.between(0, 6);
-    world.call("offset_for_time", partition.offset_for_time(time_ms))?;
-    read_figures(world, dice)
+    for time_ms in began_ms..=world.now_ms() {
+        world.call("offset_for_time", partition.offset_for_time(time_ms))?;
+    }
+    read_figures(world, dice)?;
+    // At the end of the run, retention and compaction have replaced most of these segments.
+    if dice.one_in(2) && world.is_reliable() && world.trap.is_idle() {
+        crashes::restart(world, dice)?;
+    }
+    Ok(())
 }
 
 fn read_figures(world: &mut World, dice: &mut Dice) -> Outcome {
