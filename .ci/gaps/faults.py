@@ -7,16 +7,23 @@ import re
 import syntax
 from syntax import text
 
-CORE = """
+LOGS = """
     client disk/atomic.rs format/segment
     log/append log/compact log/flush log/journal log/producers log/read log/recovery log/retention
     features/events/aggregate.rs features/events/append.rs features/events/commit.rs features/events/heads.rs
     features/events/subscription.rs features/events/view
 """.split()
+STORE = """
+    store/open.rs store/journal.rs store/dirs.rs store/meta.rs store/stop_mark.rs store/topics.rs store/partitions.rs topic
+    store/checkpoint store/closed.rs store/archivers ops/archive features/timers
+    features/encryption format/cipher log/encrypted store/key_rotation.rs
+""".split()
+PARTS = {"logs": LOGS, "store": STORE}
 # The functions that sync and return `Result<()>`.
 SYNCS = """
-    sync sync_aborted sync_all sync_below sync_data sync_dir sync_for_reuse sync_index sync_journaled sync_logs sync_name
-    sync_offset_index sync_or_evict sync_to sync_truncation sync_truncations sync_unproven
+    sync sync_aborted sync_above sync_all sync_below sync_changes sync_data sync_dir sync_for_reuse sync_index
+    sync_journaled sync_logs sync_name sync_offset_index sync_or_evict sync_root
+    sync_to sync_truncation sync_truncations sync_unproven
 """.split()
 WAKE = re.compile(r"(notify|wake|unpark)(_\w+)?")
 OFFSET = re.compile(r"offset|end|base|last|start|next|position|version|first", re.IGNORECASE)
@@ -124,18 +131,18 @@ FINDERS = {
 }
 
 
-def core_files():
-    for name in CORE:
+def files_of(part):
+    for name in part:
         path = pathlib.Path("src", name)
         if not path.exists():
-            raise SystemExit(f"{path} does not exist: update CORE in {__file__}")
+            raise SystemExit(f"{path} does not exist: update PARTS in {__file__}")
         files = sorted(path.rglob("*.rs")) if path.is_dir() else [path]
         yield from (str(file) for file in files if not syntax.is_test_file(str(file)))
 
 
 def find_all():
     faults = []
-    for file in core_files():
+    for file in files_of(LOGS + STORE):
         for node in syntax.product_nodes(file):
             if node.type in FINDERS and syntax.function_around(node) is not None:
                 faults += [Fault(file, node, *found) for found in FINDERS[node.type](node)]

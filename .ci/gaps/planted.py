@@ -27,6 +27,7 @@ def parse_options():
     parser.add_argument("--seed", type=int, help=f"draw {sum(DRAW.values())} faults")
     parser.add_argument("--syncs", action="store_true", help="skip each sync")
     parser.add_argument("--diff", metavar="COMMIT", help="plant all faults in the lines that differ from this commit")
+    parser.add_argument("--part", choices=faults.PARTS, help="plant only in this part of the core")
     options = parser.parse_args()
     if options.seed is None and not options.syncs and options.diff is None:
         parser.error("give --seed, --syncs or --diff")
@@ -121,6 +122,9 @@ def main():
     os.chdir(options.copy)
     sources = {str(file): file.read_bytes() for file in pathlib.Path("src").rglob("*.rs")}
     places = faults.find_all()
+    if options.part is not None:
+        files = set(faults.files_of(faults.PARTS[options.part]))
+        places = [fault for fault in places if fault.file in files]
     unusable = set()
     while True:
         choices = choose(options, places, changed, unusable)

@@ -994,7 +994,8 @@ mod tests {
         append(100);
         store.group("g").commit_offsets([("t", 0, 100)]).unwrap();
         let opened = &store.shared().env.opened;
-        assert_eq!((topic.inner.recover(0).unwrap(), opened.end_of("t", 0)), (None, Some(100)));
+        assert_eq!(topic.inner.recover(0).unwrap(), None);
+        assert_eq!(opened.unchecked().0.last().map(|log| log.end), Some(100));
         // Other records are appended before the groups are compared.
         append(20);
         let groups = &store.shared().groups;

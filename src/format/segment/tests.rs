@@ -411,3 +411,28 @@ fn the_search_for_the_next_batch_reads_every_byte_about_once() {
         assert_eq!(scan.resync().unwrap(), None);
     }
 }
+
+#[test]
+fn an_abort_whose_marker_the_log_has_lost_leaves_the_index() {
+    let bench = Bench::new(Arc::new(SimDisk::new(1)), None, 0, 1);
+    let ending_at = |marker| AbortedTxn {
+        producer_id: marker,
+        first_offset: 0,
+        last_offset: marker,
+        last_stable_offset: 0,
+    };
+    let log_end = 5;
+    bench.segment.set_aborted(&[ending_at(log_end - 1), ending_at(log_end)]).unwrap();
+    bench.segment.load_aborted(log_end).unwrap();
+    assert_eq!(bench.segment.aborted().unwrap(), [ending_at(log_end - 1)]);
+}
+
+#[test]
+fn a_scan_of_headers_stops_at_a_batch_that_lacks_its_last_byte() {
+    let bench = Bench::new(Arc::new(SimDisk::new(1)), None, 0, 1);
+    bench.append(&run(0..2));
+    let file = bench.segment.file(Open::Read).unwrap();
+    let mut scan = Scan::new(file.as_ref(), 0, bench.segment.written() - 1);
+    assert!(matches!(scan.next_header().unwrap(), ScanStep::Bad { why: Invalid::Short { .. }, .. }));
+    assert_eq!(scan.position(), 0);
+}

@@ -10,7 +10,7 @@
 
 use std::collections::HashMap;
 
-use crate::base::sorted::SortedMap;
+use crate::base::sorted::SortedSet;
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering};
 use crate::base::types::Offset;
 
@@ -36,16 +36,16 @@ struct UncheckedLogs {
 /// The logs that a store has opened, and those of them that were not handled yet.
 #[derive(Debug, Default)]
 pub(crate) struct OpenedLogs {
-    ends: Mutex<HashMap<Arc<str>, SortedMap<i32, Offset>>>,
+    partitions: Mutex<HashMap<Arc<str>, SortedSet<i32>>>,
     fresh: Mutex<UncheckedLogs>,
     pending: AtomicBool,
 }
 
 impl OpenedLogs {
     pub(crate) fn note(&self, topic: Arc<str>, partition: i32, end: Offset) {
-        let before = self.ends.lock().entry(Arc::clone(&topic)).or_default().insert(partition, end);
+        let is_first = self.partitions.lock().entry(Arc::clone(&topic)).or_default().insert(partition);
         let mut fresh = self.fresh.lock();
-        fresh.logs.push(OpenedLog { topic, partition, end, again: before.is_some() });
+        fresh.logs.push(OpenedLog { topic, partition, end, again: !is_first });
         self.pending.store(true, Ordering::Release);
     }
 
@@ -70,15 +70,9 @@ impl OpenedLogs {
         self.pending.store(!fresh.logs.is_empty(), Ordering::Release);
     }
 
-    /// Returns where a partition ended when its log was last opened.
-    #[cfg(test)]
-    pub(crate) fn end_of(&self, topic: &str, partition: i32) -> Option<Offset> {
-        self.ends.lock().get(topic)?.get(&partition).copied()
-    }
-
     /// Forgets a topic that was deleted or is about to be created.
     pub(crate) fn forget(&self, topic: &str) {
-        self.ends.lock().remove(topic);
+        self.partitions.lock().remove(topic);
         // Its unchecked entries stay in the list. They have no effect, because the topic's group offsets are removed
         // too.
     }
@@ -101,8 +95,8 @@ mod tests {
             opened.unchecked().0,
             [OpenedLog { topic: "t".into(), partition: 0, end: 3, again: true }]
         );
-        assert_eq!((opened.end_of("t", 0), opened.end_of("t", 1)), (Some(3), None));
         opened.forget("t");
-        assert_eq!(opened.end_of("t", 0), None);
+        opened.note("t".into(), 0, 0);
+        assert!(!opened.unchecked().0.last().unwrap().again);
     }
 }

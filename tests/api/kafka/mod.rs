@@ -19,6 +19,7 @@ mod consumer_scripts;
 // These tests copy sparse files with GNU `cp`.
 #[cfg(target_os = "linux")]
 mod golden;
+mod leftovers;
 mod legacy;
 mod open_transactions;
 mod store_behaviour;

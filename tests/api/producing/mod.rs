@@ -2,6 +2,7 @@
 
 mod awaited;
 mod codecs;
+mod delays;
 mod page_cache;
 mod producer;
 mod stored_batches;

@@ -135,6 +135,23 @@ fn a_producer_has_a_limited_number_of_ids_even_if_nothing_else_syncs_its_markers
 }
 
 #[test]
+fn a_begin_that_must_sync_for_its_id_returns_the_error_of_that_sync() {
+    const IDS_MAX: i32 = 256;
+    let disk = SimDisk::new(1);
+    let store = manual(&ManualClock::new(NOW_MS)).disk(&disk).open(DIR).unwrap();
+    store.create_topic("t", TopicConfig::default().partitions(IDS_MAX as u32)).unwrap();
+    let producer = store.producer().unwrap();
+    for partition in 0..IDS_MAX {
+        let txn = producer.begin().unwrap();
+        send(&txn, "t", partition, "v");
+        txn.commit().unwrap();
+    }
+    disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+    let error = producer.begin().unwrap_err();
+    assert!(error.to_string().contains("could not sync"), "{error}");
+}
+
+#[test]
 fn offsets_count_if_and_only_if_the_transaction_is_committed() {
     let store = Store::in_memory().unwrap();
     for topic in ["in", "out"] {

@@ -15,7 +15,10 @@ fn compacting() {
     let config = small().cleanup_policy(CleanupPolicy::COMPACT);
     let site = Site::with(config, &["a-replaced", "b", "abort c", "a", "d"]);
     site.store().update_topic("t", TopicConfig::default().segment_bytes(2_000)).unwrap();
-    Sweep::on(site.closed()).with_optional(17).run(|site| site.store().compact_now("t").map(drop));
+    Sweep::on(site.closed())
+        .unsampled()
+        .with_optional(17)
+        .run(|site| site.store().compact_now("t").map(drop));
 }
 
 #[test]

@@ -55,6 +55,7 @@ struct Sweep {
     erased: Option<&'static str>,
     optional: usize,
     only: Option<FaultOp>,
+    plain_step: usize,
 }
 
 /// The result of the call on a disk without faults.
@@ -76,7 +77,7 @@ type WithSite<'w> = &'w dyn Fn(&mut dyn FnMut(&mut Site, Call<'_>));
 
 impl Sweep {
     fn on(start: SimDisk) -> Sweep {
-        Sweep { start, dir: DIR, erased: None, optional: 0, only: None }
+        Sweep { start, dir: DIR, erased: None, optional: 0, only: None, plain_step: PLAIN_STEP }
     }
 
     /// The result of the call is the store in `dir`.
@@ -98,6 +99,11 @@ impl Sweep {
     /// Only the operations of this kind fail.
     fn only(self, op: FaultOp) -> Sweep {
         Sweep { only: Some(op), ..self }
+    }
+
+    /// A plain `cargo test` fails each operation too. Only then does the limit on silent failures apply to all.
+    fn unsampled(self) -> Sweep {
+        Sweep { plain_step: 1, ..self }
     }
 
     /// Fails each operation of `call` in the open store.
@@ -130,7 +136,7 @@ impl Sweep {
         // Tests with different numbers of operations begin their samples at different ones.
         let shift = operations.len();
         let mut unreported = Vec::new();
-        for (op, nth) in every_nth(operations, PLAIN_STEP, shift) {
+        for (op, nth) in every_nth(operations, self.plain_step, shift) {
             with_site(&mut |site, call| {
                 let run = || self.run_with_fault(site, call, op, nth, &mut expected);
                 let is_reported = telling(|| format!("{op:?} {nth}"), run);

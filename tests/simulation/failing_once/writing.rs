@@ -157,7 +157,7 @@ fn aborting_a_transaction_whose_decision_may_be_lost() {
         site.store = Some(site.options().open(DIR).unwrap());
         (site.store().transactions().unwrap().remove(0).transactional_id, states_end(site).unwrap())
     };
-    Sweep::on(disk).with_optional(5).run_after(prepare, |site, (id, end_before)| {
+    Sweep::on(disk).unsampled().with_optional(5).run_after(prepare, |site, (id, end_before)| {
         let is_aborted = site.store().abort_transaction(id)?;
         // The abort has one record for its decision, and one for its end.
         assert!(site.is_retry || (is_aborted && states_end(site)? == *end_before + 2));

@@ -339,3 +339,32 @@ impl WaitingSenders {
         }
     }
 }
+
+#[cfg(all(test, feature = "testing"))]
+mod tests {
+    use super::*;
+    use crate::disk::SimDisk;
+    use crate::store::Maintenance;
+    use crate::{Acks, Record, Store, TopicConfig};
+
+    #[test]
+    fn a_deletion_wakes_the_senders_that_wait_for_space() {
+        let store =
+            Store::options().maintenance(Maintenance::Manual).disk(&SimDisk::new(1)).open("/s").unwrap();
+        let queue = TopicConfig::queue_for("workers", 100_000).file_delete_delay(Duration::ZERO);
+        let topic = store.create_topic("t", queue).unwrap();
+        for _ in 0..3 {
+            topic
+                .partition(0)
+                .unwrap()
+                .append([Record::to("t").value(&[1; 20_000])], None, Acks::All)
+                .unwrap();
+        }
+        let log = topic.inner.log(0).unwrap();
+        let wait = CapacityWait::of_task(Duration::MAX);
+        assert!(wait.join(&log, 50_000));
+        assert_eq!(log.env.space.senders.due_in(), None);
+        store.delete_records("t", 0, 2).unwrap();
+        assert_eq!(log.env.space.senders.due_in(), Some(Duration::ZERO));
+    }
+}

@@ -114,7 +114,7 @@ fn a_database_is_discarded_only_if_it_cannot_be_read() {
         let view =
             events.view_with("v", Query::all(), config, |event, rows| Ok(rows.put(event.position(), &1)?))?;
         view.update()?;
-        assert_eq!(view.get(&0)?, Some(1));
+        assert_eq!(view.get(0)?, Some(1));
         Ok(())
     };
     let site = Site::with(small(), &[]);
