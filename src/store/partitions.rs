@@ -10,7 +10,7 @@ use std::collections::HashSet;
 use std::ops::Range;
 use std::path::PathBuf;
 
-use super::dirs::{METADATA, holds_records, is_neutral, is_of_partition, is_of_user, list_root};
+use super::dirs::{METADATA, holds_records, is_neutral, is_of_partition, is_of_user, is_own_file, list_root};
 use crate::base::error::{Error, ErrorKind, Result, unless_lost};
 use crate::base::sync::{OnceLock, in_parallel};
 use crate::base::types::TopicName;
@@ -135,7 +135,7 @@ pub(super) fn unmake_partitions(
     storage.sync_dir(&env.root)
 }
 
-/// Returns `true` if a directory has files that [`make_partitions`] has created for this topic, and no records.
+/// Returns `true` if a directory has only files that [`make_partitions`] has created for this topic, and no records.
 pub(super) fn is_unused_partition(
     env: &LogEnv,
     name: &TopicName,
@@ -147,7 +147,8 @@ pub(super) fn is_unused_partition(
         Err(error) if error.is_not_found() || error.is_not_permitted() => return Ok(false),
         files => files?,
     };
-    if holds_records(&files) || !files.iter().any(is_of_partition) {
+    let has_foreign_file = files.iter().any(|file| !is_own_file(&file.name));
+    if has_foreign_file || holds_records(&files) || !files.iter().any(is_of_partition) {
         return Ok(false);
     }
     Ok(!TopicDirs::new(env, name, id).belongs_to_other_topic(partition)?)

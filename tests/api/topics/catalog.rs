@@ -871,10 +871,12 @@ fn a_deletion_leaves_other_directories_that_are_named_like_further_partitions() 
         ("t-2/00000000000000000000.log", "records"),
         ("t-3/partition.metadata", "version: 0\ntopic_id: MkU3OEVBNTcwNTJENDM2Qg"),
         ("t-4/.gitkeep", ""),
+        ("t-5/leader-epoch-checkpoint", "a copy"),
+        ("t-5/notes.txt", "of a user"),
     ];
     for (name, content) in files {
         let path = dir.path().join(name);
-        std::fs::create_dir(path.parent().unwrap()).unwrap();
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(path, content).unwrap();
     }
     store.delete_topic("t").unwrap();
