@@ -196,6 +196,8 @@ impl ClosedStore {
     pub(crate) fn finish_restore(&self, tails: SortedMap<String, (Offset, u64)>) -> Result<()> {
         let storage = self.storage.as_ref();
         write_new(storage, &self.root.join(CLEAN_MARK), stop_mark::PLAIN)?;
+        // Writing the offset files has made all other names durable, and writing the marker syncs the root again. So
+        // this sync only saves a recovery if the power fails in between.
         storage.sync_dir(&self.root)?;
         Marker { complete: true, tails, ..Marker::default() }.write(storage, &self.root)
     }

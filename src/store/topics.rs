@@ -524,6 +524,7 @@ impl StoreInner {
         let lowers_unsynced_limit = !covers(config.unsynced_window(), before.unsynced_window());
         if lowers_unsynced_limit {
             // Syncing all logs together first leaves little to sync for each log when its settings change.
+            // Durability does not depend on this, because the sync below covers the same records.
             topic.sync_all()?;
             topic.set_config(config.clone());
         }

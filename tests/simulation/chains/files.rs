@@ -58,6 +58,20 @@ pub(super) fn check_durable(disk: &SimDisk, is_promised: impl Fn(&str) -> bool) 
     }
 }
 
+/// Like [`check_durable`], for all files whose paths begin with `prefix`. These can be hints, or outside the store.
+pub(super) fn check_all_durable(disk: &SimDisk, prefix: &str) {
+    let synced = only_synced(&now(disk));
+    for path in [paths_of(disk, prefix), paths_of(&synced, prefix)].concat() {
+        assert!(disk.read_file(&path).ok() == synced.read_file(&path).ok(), "{path} is not synced");
+    }
+}
+
+/// Returns the paths of the files that begin with `prefix`.
+pub(super) fn paths_of(disk: &SimDisk, prefix: &str) -> Vec<String> {
+    let paths = disk.files().into_iter().map(|path| with_slashes(path.display()));
+    paths.filter(|path| path.starts_with(prefix)).collect()
+}
+
 /// A close syncs all files but the hints, because the next open trusts them, and so does a broker.
 pub(super) fn check_close_is_durable(disk: &SimDisk) {
     check_durable(disk, |_| true);

@@ -6,12 +6,16 @@
 //! - `sweep` walks the chains of a workload, and `workloads` has those with several steps
 //! - `files` says which files a power cut must leave as they are
 //! - `exchange`, `order` and `recovery` aim at moments that a sample of the sweep would rarely meet
+//! - `archives`, `checkpoints` and `topics` do the same for backups and for changes of topics
 
+mod archives;
+mod checkpoints;
 mod exchange;
 mod files;
 mod order;
 mod recovery;
 mod sweep;
+mod topics;
 mod workloads;
 
 use std::collections::{BTreeMap, BTreeSet};

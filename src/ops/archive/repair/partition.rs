@@ -345,6 +345,7 @@ impl PartitionRepair<'_> {
         }
         segment.file.close();
         storage.rename(&draft, &path)?;
+        // `Indexer::write` syncs the directory too, before the committed end is written and the repair returns.
         storage.sync_dir(facts.dir)
     }
 
