@@ -1,6 +1,7 @@
 //! Copies, dry runs and second processes see the store that the program sees.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use logstead::archive::{Repair, RepairReport, Restore};
@@ -397,5 +398,44 @@ mod moved {
             append_numbered(&store, 1..2);
             assert_eq!(values(&store, "t"), numbered(0..2));
         }
+    }
+}
+
+#[test]
+fn a_copy_by_a_second_process_has_all_or_nothing_of_the_first_transaction() {
+    const TOPICS: [&str; 3] = ["t", "u", "v"];
+    // The cut needs more operations than this to get from the first topic to the last.
+    const STEP: usize = 8;
+    for nth in (0..).step_by(STEP) {
+        let site = Site::new();
+        let store = site.open();
+        for topic in TOPICS {
+            store.open_topic(topic, TopicConfig::keep_all()).unwrap();
+            append(&store, topic, "before");
+        }
+        let reader = site.options().open_read_only(DATA).unwrap();
+        let writer = store.clone();
+        let operations = AtomicU64::new(0);
+        site.disk.observe(move |_| {
+            if operations.fetch_add(1, Ordering::SeqCst) == nth {
+                on_other_thread(|| {
+                    let txn = writer.producer().unwrap().begin().unwrap();
+                    for topic in TOPICS {
+                        txn.send(Record::to(topic).value("together")).unwrap();
+                    }
+                    txn.commit().unwrap();
+                    writer.sync().unwrap();
+                });
+            }
+        });
+        reader.checkpoint("/copy").unwrap();
+        site.disk.observe(|_| {});
+        let copy = site.with(site.disk.kill()).options().open("/copy").unwrap();
+        let counts = TOPICS.map(|topic| values(&copy, topic).len());
+        if counts == [1; 3] {
+            assert!(nth > 0, "the transaction never came before the cut");
+            break;
+        }
+        assert_eq!(counts, [2; 3], "at operation {nth}");
     }
 }

@@ -450,3 +450,15 @@ fn a_release_ends_when_its_topic_becomes_append_only() -> Result<()> {
     assert_eq!(shard.live_bytes()?, shard.try_size_bytes().unwrap());
     Ok(())
 }
+
+#[test]
+fn a_skip_to_the_end_of_the_log_changes_no_file() {
+    let disk = SimDisk::new(1);
+    let store = options(&disk).open(DIR).unwrap();
+    let shard = store.create_topic(TOPIC, TopicConfig::keep_all()).unwrap().partition(0).unwrap();
+    shard.skip_to(50).unwrap();
+    let before = disk.op_count();
+    shard.skip_to(50).unwrap();
+    assert_eq!(disk.op_count(), before);
+    assert_eq!(append(&shard, 1).unwrap(), 50);
+}

@@ -1,6 +1,7 @@
 //! The catalog of topics, their settings, and their indexes by keys and headers.
 
 mod catalog;
+mod changes;
 mod keys;
 mod refusals;
 mod settings;

@@ -296,3 +296,64 @@ fn each_event_sets_its_timer_once_whichever_sync_fails() {
         assert_eq!(world.numbers("t"), [1, 2], "sync {nth}");
     }
 }
+
+#[test]
+fn a_timer_whose_commit_has_failed_is_not_counted_and_fires_later() {
+    for nth in 1..6 {
+        let world = World::new();
+        let timers = world.store.timers("d").unwrap();
+        set(&timers, 1, 0);
+        timers.fire_due().unwrap();
+        set(&timers, 2, 0);
+        world.disk.fail_nth(FaultOp::Write, nth, FaultKind::NoSpace, true);
+        let _ = timers.fire_due();
+        world.disk.clear_faults();
+        world.run_until(|| world.store.maintain().is_ok() && timers.status().unwrap().waiting == 0);
+        world.store.sync().unwrap();
+        assert_eq!((world.numbers("t"), timers.status().unwrap().fired), (vec![1, 2], 2), "write {nth}");
+    }
+}
+
+#[test]
+fn maintenance_reports_that_it_cannot_read_new_timers() {
+    let world = World::new();
+    let timers = world.store.timers("d").unwrap();
+    set(&timers, 1, world.at(1_000));
+    world.store.recover("d.timers", 0).unwrap();
+    world.disk.fail_nth(FaultOp::Read, 1, FaultKind::Io, true);
+    let outcome = world.store.maintain();
+    world.disk.clear_faults();
+    assert!(outcome.is_err() && timers.status().unwrap().last_error.is_some(), "{outcome:?}");
+}
+
+#[test]
+fn a_failed_sync_of_a_repeating_timer_that_is_set_again_is_reported() {
+    let world = World::new();
+    let timers = world.store.timers("d").unwrap();
+    timers.repeat("r", SECOND, Record::to("t").value("1")).unwrap();
+    // The next run is now more than a period away.
+    world.clock.jump(-60_000);
+    world.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, true);
+    timers.fire_due().unwrap_err();
+}
+
+#[test]
+fn a_timer_is_found_although_a_failed_transaction_cannot_be_ended_in_another_topic() {
+    for nth in 1..8 {
+        let world = World::new();
+        let timers = world.store.timers("d").unwrap();
+        let txn = world.store.producer().unwrap().begin().unwrap();
+        for topic in ["d.timers", "t"] {
+            txn.send(Record::to(topic).key("other")).unwrap().wait().unwrap();
+        }
+        set(&timers, 7, world.at(1_000));
+        world.disk.fail_nth(FaultOp::Write, 1, FaultKind::NoSpace, true);
+        txn.abort().unwrap_err();
+        world.disk.clear_faults();
+        world.disk.fail_nth(FaultOp::Write, nth, FaultKind::NoSpace, true);
+        let found = timers.get("7");
+        let partition = world.store.topic("d.timers").unwrap().partition(0).unwrap();
+        let is_readable = partition.last_stable_offset().unwrap() > 0;
+        assert_eq!(found.is_ok(), is_readable, "write {nth}: {found:?}");
+    }
+}

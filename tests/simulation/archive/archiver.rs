@@ -260,3 +260,25 @@ fn large_segments_become_pieces_and_no_object_is_much_larger_than_8_mib() {
         site.files("/archive/extra", "").is_empty() && site.archive().verify(|_, _| ()).unwrap().is_empty()
     );
 }
+
+#[test]
+fn the_time_of_the_oldest_round_is_known_after_a_pruning_that_deletes_nothing() {
+    let (_store, archiver) = Site::new().archived(on_request());
+    let first = archiver.wait().unwrap();
+    archiver.prune().unwrap();
+    let stats = archiver.stats();
+    assert_eq!((stats.rounds_removed, stats.oldest_ms), (0, Some(first.time_ms)));
+}
+
+#[test]
+fn a_delivery_hook_cannot_start_an_archiver() {
+    let site = Site::new();
+    let store = site.open();
+    let producer = store.producer().unwrap();
+    let (tell, outcomes) = std::sync::mpsc::channel();
+    let start = move || store.archive_to(directory(&site.disk), on_request());
+    producer.on_delivery(move |_| tell.send(start()).unwrap()).unwrap();
+    producer.send_all([Record::to("t").value("v")]).unwrap();
+    let error = outcomes.recv().unwrap().unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::WouldWaitForItself { call: "Store::archive_to" }), "{error}");
+}

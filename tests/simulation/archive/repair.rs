@@ -274,3 +274,49 @@ fn a_backup_from_before_an_erasure_brings_back_only_what_was_not_erased() {
     assert_eq!(damaged.find(DATA, "the secret"), None);
     assert_same(&damaged.contents(), &site.contents());
 }
+
+#[test]
+fn settings_from_a_backup_keep_the_partitions_that_were_added_since() {
+    let sound = partly_saved();
+    let store = sound.open();
+    store.update_topic("t", TopicConfig::default().partitions(3)).unwrap();
+    store.close().unwrap();
+    let site = sound.without(|path| path.ends_with("data/logstead-topics"));
+    assert!(site.repair().execute(DATA).unwrap().is_complete());
+    assert_same(&site.contents(), &sound.contents());
+}
+
+#[test]
+fn no_record_is_given_up_before_its_damaged_file_is_kept() {
+    let damaged = Site::new();
+    append_numbered(&damaged.open(), 0..3);
+    damaged.rot("record number 001");
+    for nth in 1..=8 {
+        let site = damaged.with(damaged.disk.kill());
+        site.disk.fail_nth(FaultOp::Write, nth, FaultKind::Io, false);
+        let outcome = Repair::default().options(site.options()).accept_loss(true).execute(DATA);
+        assert!(site.find(DATA, "number 001").is_some(), "write {nth}: {outcome:?}");
+    }
+}
+
+#[test]
+fn a_marker_replaces_no_record_with_the_same_key_when_a_compaction_is_repeated() {
+    const KEY_OF_COMMIT_MARKER: [u8; 4] = 1_u32.to_be_bytes();
+    let site = Site::new();
+    let (store, archiver) = site.archived(on_request());
+    store.update_topic("t", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+    let kept = Record::to("t").key(&KEY_OF_COMMIT_MARKER).value("to keep");
+    let other = Record::to("t").key("other").value("to replace");
+    store.topic("t").unwrap().partition(0).unwrap().append([kept, other], None, Acks::All).unwrap();
+    let txn = store.producer().unwrap().begin().unwrap();
+    txn.send(other).unwrap();
+    txn.commit().unwrap();
+    store.sync().unwrap();
+    archiver.stop().unwrap();
+    store.compact_now("t").unwrap();
+    store.close().unwrap();
+    site.rot("to keep");
+    let report = site.repair().execute(DATA).unwrap();
+    assert!(report.is_complete(), "{report:?}");
+    assert_eq!(site.values(), ["to keep", "to replace"]);
+}

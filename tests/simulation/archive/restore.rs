@@ -2,7 +2,7 @@
 
 use logstead::archive::Restore;
 use logstead::encryption::Key;
-use logstead::{CleanupPolicy, ErrorKind, ProducerConfig, Record, SimDisk, TopicConfig};
+use logstead::{CleanupPolicy, ErrorKind, FaultKind, FaultOp, ProducerConfig, Record, SimDisk, TopicConfig};
 
 use super::support::{
     DATA, Site, append, append_numbered, assert_same, directory, numbered, on_request, values,
@@ -268,5 +268,18 @@ fn after_a_crash_a_topic_that_was_brought_back_is_there_as_it_was_or_not_at_all(
         assert_eq!(values(&opened, "t"), numbered(14..25));
         opened.close().unwrap();
         assert!(crashed.options().verify(DATA).unwrap().is_sound());
+    }
+}
+
+#[test]
+fn a_restore_that_accepts_a_loss_reports_a_failed_write() {
+    let saved = three_rounds();
+    let damaged = saved.without(|path| path.starts_with("/archive/pieces"));
+    for nth in 1..=8 {
+        let target = damaged.with(SimDisk::new(1));
+        target.disk.fail_nth(FaultOp::Write, nth, FaultKind::Io, false);
+        let what = Restore::latest().accept_loss(true).options(target.options());
+        let outcome = damaged.archive().restore(DATA, what);
+        assert!(outcome.is_err(), "write {nth}: {outcome:?}");
     }
 }
