@@ -29,11 +29,11 @@ enum Failing {
 
 impl Failing {
     fn operations(self) -> &'static [FaultOp] {
-        use FaultOp::{Create, Open, Read, Remove, Rename, SetLen, Write};
+        use FaultOp::{Create, List, Metadata, Open, Read, Remove, Rename, SetLen, Write};
         match self {
             Failing::Reads => &[Read],
             Failing::Opens => &[Open],
-            Failing::AllButSyncs => &[Create, Open, Read, Remove, Rename, SetLen, Write],
+            Failing::AllButSyncs => &[Create, List, Metadata, Open, Read, Remove, Rename, SetLen, Write],
         }
     }
 }
