@@ -241,6 +241,7 @@ impl Log {
         let _lead = synced?;
         self.flush.finish();
         active.check_name()?;
+        self.flush.committed_file.catch_up(self);
         // If the stop or, below, the files that speed up the next open cannot be written, the close still succeeds. The
         // first of these two errors is only reported.
         let stop_recorded = self.flush.committed_file.write_stop(self, &active);

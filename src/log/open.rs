@@ -180,7 +180,7 @@ impl Log {
         if config.durability == Durability::Disk {
             self.flush.committed_file.open(self);
             // Written at once, for readers in other processes.
-            self.flush.committed_file.write(active, active.written(), self.log_end());
+            self.flush.committed_file.write(self, active, active.written(), self.log_end());
         } else if has_committed_end {
             // The store is a checkpoint, or the topic was a `Disk` one and a crash came before `logstead-committed` was
             // cleared.

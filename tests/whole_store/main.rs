@@ -10,6 +10,7 @@
 //! | `run.rs` | runs a plan, shrinks one that fails, and counts |
 //! | `calls.rs` | compares the steps with the public API |
 //! | `ledger/` | a second model, for crashes and disk errors inside calls, which leave no exact answer |
+//! | `threads/` | a third model, with services on real threads |
 //! | `found.rs` | short cases that the random runs meet too rarely |
 //!
 //! To add a step, write a function like its neighbours in `steps/`, and add it to the table of that file.

@@ -1,4 +1,5 @@
 //! The partitions that maintenance opens again, because a transient error has interrupted a change of their files.
+//! A partition that has only failed to publish its committed end stays open, and repeats that.
 
 use std::time::Duration;
 

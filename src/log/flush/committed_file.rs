@@ -2,7 +2,7 @@
 //!
 //! It is written in place after each group sync, but synced only when the log is closed. If its checksum is valid,
 //! everything below its end is durable; otherwise nothing is assumed. Readers in other processes use it as the high
-//! watermark.
+//! watermark, so maintenance repeats a write that has failed.
 //!
 //! A clean shutdown adds a [`Stop`] of 36 bytes, whatever the topic's durability: where the log ended, and a checksum
 //! of the header of its last batch. It counts only while the store has the mark of a clean stop.
@@ -10,6 +10,7 @@
 //! A checkpoint has the 24 bytes for topics of every durability. In a `PageCache` topic, the first open for
 //! writing clears them.
 
+use std::fmt::Display;
 use std::path::Path;
 
 use crate::base::error::Result;
@@ -317,6 +318,10 @@ pub(in crate::log) struct CommittedFile {
     is_untouched: AtomicBool,
     /// The committed end in the file while `is_untouched` is set.
     stored_end: Mutex<Option<Committed>>,
+    /// Whether the last write has failed. Only the leader of the log's syncs changes this and `unwritten`.
+    is_behind: AtomicBool,
+    /// The committed end that the file lacks then, or `None` if it was to be cleared.
+    unwritten: Mutex<Option<Committed>>,
 }
 
 impl CommittedFile {
@@ -336,14 +341,17 @@ impl CommittedFile {
     pub(in crate::log) fn touch(&self) {
         // Exempt from the lock order: only the storage layer's locks are taken under this one.
         let mut stored_end = self.stored_end.lock_unordered();
-        if let Some(committed_end) = stored_end.take() {
-            self.write_committed_end(committed_end);
+        if let Some(committed_end) = stored_end.take()
+            && let Some(file) = self.file.get()
+        {
+            // If this fails, the file still has the same end.
+            let _ = file.write_hint(&committed_end.encode(), 0);
         }
         self.is_untouched.store(false, Ordering::Release);
     }
 
-    /// Opens the file. Errors are ignored: without it recovery only reads more, and a full disk must not keep
-    /// a log from opening.
+    /// Opens the file. Errors are ignored, because a full disk must not keep a log from opening. The next write
+    /// then counts as failed.
     pub(in crate::log) fn open(&self, log: &LogCore) {
         let path = log.dir.join(FILE_NAME);
         let file = match log.env.storage.open(&path, Open::Write) {
@@ -357,7 +365,7 @@ impl CommittedFile {
     }
 
     /// Writes the committed end.
-    pub(in crate::log) fn write(&self, active: &Segment, position: u64, end_offset: Offset) {
+    pub(in crate::log) fn write(&self, log: &LogCore, active: &Segment, position: u64, end_offset: Offset) {
         let committed_end = Committed::at(active, position, end_offset);
         // The file is untouched if neither it nor the log was written since the last clean close. If it then has this
         // end already, it is not written, so that a run that only reads changes nothing. For any other end, `touch`
@@ -368,32 +376,68 @@ impl CommittedFile {
             }
             self.touch();
         }
-        self.write_committed_end(committed_end);
+        self.publish(log, Some(committed_end));
     }
 
     /// Returns a memory map of the committed end, for a commit that writes the ends of many logs at once.
     pub(in crate::log) fn map(&self) -> Option<&HintMap> {
         let file = self.file.get()?;
-        if self.is_untouched() {
+        // A write through the map would leave an outdated end in `unwritten`.
+        if self.is_untouched() || self.is_behind() {
             return None;
         }
         self.map.get_or_init(|| file.map_hint(Committed::BYTES)).as_ref()
     }
 
-    fn write_committed_end(&self, committed_end: Committed) {
-        let Some(file) = self.file.get() else { return };
-        // If this fails, recovery reads more but loses nothing.
-        let _ = file.write_hint(&committed_end.encode(), 0);
+    /// Writes or clears the committed end. A failure loses no record, so it fails no commit.
+    fn publish(&self, log: &LogCore, end: Option<Committed>) {
+        let bytes = end.map_or([0; Committed::BYTES], |end| end.encode());
+        match self.file.get().map(|file| file.write_hint(&bytes, 0)) {
+            Some(Ok(())) => self.is_behind.store(false, Ordering::Release),
+            Some(Err(error)) => self.schedule_retry(log, end, &error),
+            None => self.schedule_retry(log, end, &format_args!("could not open {FILE_NAME}")),
+        }
+    }
+
+    #[cold]
+    fn schedule_retry(&self, log: &LogCore, end: Option<Committed>, why: &dyn Display) {
+        *self.unwritten.lock() = end;
+        if !self.is_behind.swap(true, Ordering::AcqRel) {
+            let (topic, partition) = log.key();
+            log.env.failures.warn(format_args!(
+                "read-only stores and their backups can lack the last records of {topic}-{partition}, until maintenance \
+                 has published its end: {why}"
+            ));
+        }
+        log.env.reopening.add(log.key());
+        log.env.flush.timer.wake();
+    }
+
+    pub(super) fn is_behind(&self) -> bool {
+        self.is_behind.load(Ordering::Acquire)
+    }
+
+    /// Repeats the last write if it has failed. The caller leads the log's syncs.
+    pub(in crate::log) fn catch_up(&self, log: &LogCore) {
+        if !self.is_behind() {
+            return;
+        }
+        if self.file.get().is_none() {
+            self.open(log);
+        }
+        let unwritten = *self.unwritten.lock();
+        match unwritten {
+            Some(_) => self.publish(log, unwritten),
+            None => self.clear(log),
+        }
     }
 
     /// Removes the committed end, so that readers in other processes return everything that is written.
-    pub(super) fn clear(&self) {
-        let Some(file) = self.file.get() else { return };
+    pub(super) fn clear(&self, log: &LogCore) {
         self.touch();
-        // If this fails, these readers see no new records until the next open.
-        let _ = file.write_hint(&[0; Committed::BYTES], 0);
+        self.publish(log, None);
         // Synced, because old content that a power cut brought back after the next clean shutdown would be trusted.
-        let _ = file.sync_data();
+        let _ = self.sync();
     }
 
     pub(in crate::log) fn sync(&self) -> Result<()> {

@@ -366,7 +366,7 @@ impl Log {
             for segment in &covered.sealed {
                 segment.publish_to_readers(segment.written());
             }
-            self.flush.committed_file.write(&active, position, end);
+            self.flush.committed_file.write(self, &active, position, end);
         }
         let committed = commits.then_some((active.as_ref(), position));
         let (old_recovery_point, synced_bytes) =
@@ -477,7 +477,7 @@ impl Log {
         let _lead = self.lead();
         // If the sync fails, the next append returns the error.
         if let Ok((active, position, end)) = self.sync(SyncScope::All) {
-            self.flush.committed_file.write(&active, position, end);
+            self.flush.committed_file.write(self, &active, position, end);
         }
     }
 
@@ -485,6 +485,17 @@ impl Log {
     pub(in crate::log) fn clear_committed_file(self: &Arc<Self>) {
         // Waits for the current leader, because it may be about to write the file.
         let _lead = self.lead();
-        self.flush.committed_file.clear();
+        self.flush.committed_file.clear(self);
+    }
+
+    /// Repeats a write of `logstead-committed` that has failed.
+    pub(crate) fn catch_up_committed_file(self: &Arc<Self>) {
+        if !self.flush.committed_file.is_behind() {
+            return;
+        }
+        let _lead = self.lead();
+        if self.is_in_use() {
+            self.flush.committed_file.catch_up(self);
+        }
     }
 }

@@ -67,7 +67,7 @@ impl FrameLog<'_> {
         segment.set_journaled(*position);
         let is_end_written = has_written_maps && self.map.is_some();
         if self.commits && !is_end_written {
-            log.flush.committed_file.write(segment, *position, *offset);
+            log.flush.committed_file.write(log, segment, *position, *offset);
         }
         let committed = self.commits.then_some((segment.as_ref(), *position));
         let publish = || log.publish_durable(&log.ends.journaled, *offset, committed);

@@ -21,13 +21,16 @@ impl StoreInner {
         }
     }
 
-    /// Reopens a partition that waits for it, or lets the coordinator resume in one that is usable again. A log that
-    /// cannot be opened reports that itself, and schedules another attempt.
+    /// Reopens a partition that waits for it, or publishes the end of one that is usable and lets the coordinator
+    /// resume in it. A log that fails again reports that itself, and schedules another attempt.
     fn reopen(&self, topic: &str, partition: i32) -> Result<()> {
         let Ok(known) = self.topics.known(topic) else { return Ok(()) };
         match known.log(partition)? {
             log if log.waits_for_reopening() => self.recover(topic, partition).map(drop),
-            log if log.is_in_use() => self.coordinator.reopened(&log),
+            log if log.is_in_use() => {
+                log.catch_up_committed_file();
+                self.coordinator.reopened(&log)
+            }
             _ => Ok(()),
         }
     }

@@ -154,3 +154,17 @@ fn a_commit_makes_the_tasks_that_wait_for_room_due_at_once() {
     store.group("g").commit_offsets([("queue", 0, 1)]).unwrap();
     assert_eq!(senders.due_in(), Some(Duration::ZERO));
 }
+
+#[test]
+#[cfg(feature = "testing")]
+fn the_end_of_work_on_the_journal_wakes_the_timer() {
+    let options = Store::options().maintenance(Maintenance::Manual).clock(ManualClock::new(NOW_MS));
+    let store = options.disk(&SimDisk::new(1)).eager_journal(1 << 16, true).open("/s").unwrap();
+    // A timer that goes to sleep during this work gets no deadline for the journal.
+    wakes_timer(&store, || {
+        let timer = &store.shared().env.flush.timer;
+        assert!(!timer.is_awake());
+        store.shared().maintain_journal().unwrap();
+        assert!(timer.is_awake());
+    });
+}

@@ -165,11 +165,16 @@ pub(super) fn begin(producer: &Producer, name: &str) -> Result<Transaction> {
 
 /// Returns what the readers of a store see. The records have no offsets here, because a failed attempt can use some.
 pub(super) fn facts(store: &Store) -> Result<Facts> {
+    facts_without(store, &[])
+}
+
+/// Like [`facts`], without the records that have one of these values.
+pub(super) fn facts_without(store: &Store, values: &[&str]) -> Result<Facts> {
     let mut facts = Facts::new();
     for topic in store.topics().iter().filter(|topic| !topic.name().starts_with("__")) {
         facts.insert(format!("{} has {} partitions", topic.name(), topic.partitions()));
         for partition in topic.iter_partitions() {
-            add_records(&mut facts, partition)?;
+            add_records(&mut facts, partition, values)?;
         }
     }
     for group in store.group_names()? {
@@ -181,7 +186,7 @@ pub(super) fn facts(store: &Store) -> Result<Facts> {
     Ok(facts)
 }
 
-fn add_records(facts: &mut Facts, partition: Partition) -> Result<()> {
+fn add_records(facts: &mut Facts, partition: Partition, skipped_values: &[&str]) -> Result<()> {
     let name = format!("{}-{}", partition.topic().name(), partition.number());
     let start = partition.try_log_start_offset()?;
     facts.insert(format!("{name} starts at {start}"));
@@ -191,6 +196,9 @@ fn add_records(facts: &mut Facts, partition: Partition) -> Result<()> {
         for record in &records? {
             let [key, value] =
                 [record.key(), record.value()].map(|bytes| String::from_utf8_lossy(bytes.unwrap_or(b"none")));
+            if skipped_values.contains(&&*value) {
+                continue;
+            }
             let fact = format!("{name} has {key} = {value}");
             // Each attempt of an erasure appends a record without a key.
             if !facts.insert(fact.clone()) && record.key().is_some() {

@@ -7,7 +7,7 @@ use logstead::{Acks, ErrorKind, Record, Result};
 use super::stores::{COPY, Ending, LATE, NEW, RETENTION, answers, archive, objects, restarted};
 use super::{Failing, Outage, Outages};
 use crate::common::plain_or;
-use crate::failing_once::site::{DIR, Facts, Site};
+use crate::failing_once::site::{DIR, Facts, Site, facts_without};
 
 const TARGET: &str = "/target";
 
@@ -53,13 +53,8 @@ fn the_first_reads() {
 
 #[test]
 fn the_first_reads_of_a_read_only_store() {
-    let read = |site: &mut Site| {
-        let mut answers = answers(site.store())?;
-        // A reader waits at a transaction without a marker, for as long as it cannot read the decision.
-        answers.retain(|fact| !fact.ends_with(LATE));
-        Ok(answers)
-    };
-    in_reader(read).sweep();
+    // The limits state that a reader waits at a transaction without a marker, while it cannot read the decision.
+    in_reader(|site| facts_without(site.store(), &[LATE])).sweep();
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Failed reads in states that the store of the sweep does not have.
 
+use std::time::Duration;
+
 use logstead::codec::Plain;
 use logstead::encryption::Key;
 use logstead::events::{Event, Events, Expected, Query, ViewConfig};
@@ -9,7 +11,7 @@ use logstead::{Acks, Durability, ErrorKind, Result, TopicConfig};
 
 use super::{Failing, Outage};
 use crate::common::{after_power_cut, telling};
-use crate::failing_once::site::{DIR, Site, record, small};
+use crate::failing_once::site::{DIR, Site, facts, record, small};
 
 /// Fails two reads of `call`, from each of its reads on, and then runs `check`.
 fn at_each_read(disk: &SimDisk, call: impl Fn(&mut Site) -> Result<()>, check: impl Fn(&mut Site)) {
@@ -138,4 +140,31 @@ fn a_database_is_discarded_only_if_it_cannot_be_read() {
     }
     let file = disk.files().into_iter().find(|file| file.ends_with("logstead-state")).unwrap();
     assert!(counts_after(&|disk| disk.make_unreadable(&file).unwrap()).removes > usual.removes);
+}
+
+#[test]
+fn readers_get_the_records_whose_end_the_writer_has_failed_to_publish() {
+    const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+    let closed = Site::with(TopicConfig::keep_all(), &["a"]).closed();
+    for durability in [Durability::Disk, Durability::PageCache] {
+        let append = |site: &Site| {
+            let partition = site.partition()?;
+            site.store().update_topic("t", TopicConfig::default().durability(durability))?;
+            partition.append([record("b")], None, Acks::All)
+        };
+        for after in 0.. {
+            let mut site = Site::on(closed.kill());
+            site.open().unwrap();
+            let outage = Outage { failing: Failing::AllButSyncs, after, length: 1 };
+            let (appended, operations) = outage.during(&site.disk, || append(&site));
+            if appended.is_ok() {
+                site.maintain_after(LONGEST_PAUSE).unwrap();
+                let reader = site.options().open_read_only(DIR).unwrap();
+                assert!(facts(&reader).unwrap().contains("t-0 has b = b"), "{durability:?}, {outage:?}");
+            }
+            if operations <= after {
+                break;
+            }
+        }
+    }
 }

@@ -10,7 +10,7 @@ use logstead::{
 };
 
 use crate::common::after_power_cut;
-use crate::failing_once::site::{Facts, Site, begin, facts, record, small};
+use crate::failing_once::site::{Facts, Site, begin, facts_without, record, small};
 
 /// An earlier checkpoint and an earlier archive of the store.
 pub(super) const COPY: &str = "/copy";
@@ -94,8 +94,7 @@ fn write_store() -> Result<[SimDisk; 3]> {
 }
 
 pub(super) fn answers(store: &Store) -> Result<Facts> {
-    let mut answers = facts(store)?;
-    answers.retain(|fact| !fact.contains(NEW));
+    let mut answers = facts_without(store, &[NEW])?;
     let importer = match importer(store) {
         Err(error) if matches!(error.kind(), ErrorKind::ReadOnly { .. }) => return Ok(answers),
         importer => importer?,
