@@ -133,7 +133,11 @@ impl Life {
         let says = |words: &str| error.to_string().contains(words);
         match error.kind() {
             _ if self.phase() == Phase::Calm => false,
-            TopicDeleted { .. } | UnknownTopic { .. } => says(SCRATCH),
+            // Another handle has rebuilt a view that had dropped events.
+            TopicDeleted { .. } if says(".view.") => {
+                self.had_failed_sync.load(SeqCst) && self.plan.has_rivals
+            }
+            TopicDeleted { .. } | UnknownTopic { .. } | UnknownPartition { .. } => says(SCRATCH),
             // The last commit of a pool fails if one of its topics was replaced during its stop.
             NotOwner { .. } => says(SCRATCH),
             TransactionAborted { .. } if says(SCRATCH) => true,

@@ -137,7 +137,13 @@ fn send_through_inbox(life: &Arc<Life>) -> Result<()> {
 }
 
 fn check_input(life: &Arc<Life>) -> Result<()> {
-    let stored = life.read(INPUT)?;
+    let stored = match life.read(INPUT) {
+        // A queue has deleted handled records ahead of the read.
+        Err(error) if life.plan.is_queue && matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }) => {
+            return check_input(life);
+        }
+        stored => stored?,
+    };
     stored.iter().for_each(|id| life.check_offered("a range", *id));
     life.records.confirm(&stored);
     if life.plan.is_queue {
