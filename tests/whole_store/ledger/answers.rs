@@ -1,6 +1,8 @@
 //! Which errors a call may return. The other model checks when exactly the usual ones are due.
 
-use logstead::Error;
+use std::path::Path;
+
+use logstead::{Durability, Error, ErrorKind};
 
 use super::plan::Space;
 use super::world::{Health, World, add};
@@ -76,7 +78,10 @@ impl World {
         let lacks_note = self.ledger.has_failed_deletion && is_damage_with(error, "no note of its deletion");
         let is_unreadable =
             call == "checkpoint" && self.health == Health::Failing && is_damage_with(error, "could not read");
+        let reads_lost_pages =
+            matches!(error.kind(), ErrorKind::Corrupt { file, .. } if self.shows_lost_pages(file));
         is_one_of(error, USUAL)
+            || reads_lost_pages
             || is_unreadable
             || has_failed_at_open
             || lacks_note
@@ -85,6 +90,23 @@ impl World {
             || self.has_recovered && is_one_of(error, "Closed")
             || can_refuse_topic && is_one_of(error, "InvalidTopic")
             || is_one_of(error, "InvalidRecord") && error.to_string().contains("too large for the queue")
+    }
+
+    /// Until its recovery, a poisoned partition lets readers reach what it has published without a sync.
+    fn shows_lost_pages(&self, segment: &Path) -> bool {
+        if !self.may_have_lost_pages || self.writer.is_none() {
+            return false;
+        }
+        let directory = segment.parent().and_then(Path::file_name).unwrap_or_default().to_string_lossy();
+        let Some((name, partition)) = directory.rsplit_once('-') else { return false };
+        let topic = self.ledger.live.get(name).map(|number| &self.ledger.topics[*number]);
+        if topic.is_some_and(|topic| topic.durability == Durability::Disk && !topic.is_durability_in_doubt) {
+            return false;
+        }
+        let stats = self.store().stats();
+        let figures =
+            stats.topic(name).and_then(|topic| topic.partitions.get(partition.parse::<usize>().ok()?));
+        figures.is_some_and(|figures| figures.failure.is_some())
     }
 
     /// Returns true if the error promises that nothing of the batch is stored. A sync can lack space too.

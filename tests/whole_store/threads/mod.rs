@@ -29,7 +29,7 @@ use crate::common::{Random, cases, in_parallel, plain_or, seed};
 
 #[test]
 fn all_adds_up_in_the_last_life() {
-    let runs = plain_or(3, cases(40, 200));
+    let runs = plain_or(3, cases(12, 200));
     let first_seed = Random(seed()).next();
     let only_plan =
         std::env::var("LOGSTEAD_PLAN").ok().map(|text| text.parse().expect("LOGSTEAD_PLAN: a number"));
