@@ -5,7 +5,7 @@ mod clean_mark;
 pub(crate) mod cleaner;
 pub(crate) mod hooks;
 pub(super) mod opened;
-mod reopening;
+mod retries;
 mod skips;
 pub(super) mod truncations;
 
@@ -64,7 +64,10 @@ pub(crate) struct LogEnv {
     pub(crate) flush: FlushScheduler,
     pub(crate) journal: Journal,
     pub(crate) cleaner: CleanerQueue,
-    pub(crate) reopening: reopening::Reopening,
+    /// The partitions in which a transient error has interrupted a change of files.
+    pub(crate) reopening: retries::RetryQueue,
+    /// The partitions that have failed to write `logstead-committed`.
+    pub(crate) unpublished_ends: retries::RetryQueue,
     pub(crate) skips: skips::Skips,
     pub(crate) space: StoreSpace,
     pub(crate) producers: ProducerRegistry,
@@ -182,6 +185,7 @@ impl LogEnv {
             flush: FlushScheduler { max_open_files, ..Default::default() },
             cleaner: CleanerQueue::default(),
             reopening: Default::default(),
+            unpublished_ends: Default::default(),
             skips: Default::default(),
             producers: ProducerRegistry {
                 names,

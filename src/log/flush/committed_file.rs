@@ -409,7 +409,7 @@ impl CommittedFile {
                  has published its end: {why}"
             ));
         }
-        log.env.reopening.add(log.key());
+        log.env.unpublished_ends.add(log.key());
         log.env.flush.timer.wake();
     }
 

@@ -61,6 +61,7 @@ enum Job {
     SyncTogether(Vec<Arc<Log>>),
     Journal,
     Reopen,
+    PublishEnds,
     /// Frees space in full queues for async senders.
     ServeAsyncSenders,
     OffsetFiles,
@@ -86,6 +87,7 @@ impl Job {
             Job::Journal => 6,
             Job::Reopen => 7,
             Job::ServeAsyncSenders => 8,
+            Job::PublishEnds => 9,
             #[cfg(feature = "metrics")]
             Job::Export => 3,
         }
@@ -115,6 +117,7 @@ impl Job {
                 done?;
             }
             Job::Reopen => store.reopen_partitions()?,
+            Job::PublishEnds => store.publish_ends(),
             Job::ServeAsyncSenders => store.env.space.senders.serve_tasks(),
             Job::Transactions => store.coordinator.tick()?,
             #[cfg(feature = "metrics")]
@@ -255,6 +258,7 @@ impl Scheduler {
             add(Job::Drain(producer), Some(due_at));
         }
         add(Job::Reopen, store.env.reopening.due());
+        add(Job::PublishEnds, store.env.unpublished_ends.due());
         add(Job::ServeAsyncSenders, store.env.space.senders.due_in().map(|due_in| now + due_in));
         add(Job::OffsetFiles, store.offset_files.due());
         add(Job::Groups, to_due_at(store.groups.due(now)));

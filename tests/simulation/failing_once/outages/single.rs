@@ -13,6 +13,8 @@ use super::{Failing, Outage};
 use crate::common::{after_power_cut, telling};
 use crate::failing_once::site::{DIR, Site, facts, record, small};
 
+const LONGEST_PAUSE: Duration = Duration::from_secs(30);
+
 /// Fails two reads of `call`, from each of its reads on, and then runs `check`.
 fn at_each_read(disk: &SimDisk, call: impl Fn(&mut Site) -> Result<()>, check: impl Fn(&mut Site)) {
     for after in 0.. {
@@ -144,7 +146,6 @@ fn a_database_is_discarded_only_if_it_cannot_be_read() {
 
 #[test]
 fn readers_get_the_records_whose_end_the_writer_has_failed_to_publish() {
-    const LONGEST_PAUSE: Duration = Duration::from_secs(30);
     let closed = Site::with(TopicConfig::keep_all(), &["a"]).closed();
     for durability in [Durability::Disk, Durability::PageCache] {
         let append = |site: &Site| {
@@ -167,4 +168,25 @@ fn readers_get_the_records_whose_end_the_writer_has_failed_to_publish() {
             }
         }
     }
+}
+
+#[test]
+fn the_retries_to_publish_an_end_read_no_transactions() {
+    let mut site =
+        Site::on(Site::with(TopicConfig::keep_all().durability(Durability::PageCache), &["a"]).closed());
+    site.open().unwrap();
+    let producer = site.store().producer().unwrap();
+    let mut transaction = producer.begin().unwrap();
+    transaction.send(record("b")).unwrap();
+    transaction.commit().unwrap();
+    site.store().create_topic("u", TopicConfig::keep_all().durability(Durability::PageCache)).unwrap();
+    site.store().topic("u").unwrap().partition(0).unwrap().try_log_start_offset().unwrap();
+    // A directory in its place keeps the file from being opened.
+    site.disk.write_file(format!("{DIR}/u-0/logstead-committed/other"), "").unwrap();
+    site.store().update_topic("u", TopicConfig::default().durability(Durability::Disk)).unwrap();
+    site.maintain_after(LONGEST_PAUSE).unwrap();
+
+    let reads = site.disk.counts().reads;
+    site.maintain_after(LONGEST_PAUSE).unwrap();
+    assert_eq!(site.disk.counts().reads, reads);
 }

@@ -1,5 +1,5 @@
-//! The partitions that maintenance opens again, because a transient error has interrupted a change of their files.
-//! A partition that has only failed to publish its committed end stays open, and repeats that.
+//! A queue of partitions for which maintenance repeats a step that has failed. Each kind of step has its own queue, so
+//! that a lasting failure of one does not lengthen the backoff of another.
 
 use std::time::Duration;
 
@@ -11,17 +11,17 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-pub(crate) struct Reopening(Mutex<ReopeningState>);
+pub(crate) struct RetryQueue(Mutex<RetryState>);
 
 #[derive(Debug, Default)]
-struct ReopeningState {
+struct RetryState {
     partitions: SortedSet<(String, i32)>,
     /// When the last attempt began, on the monotonic clock.
     tried_at: Duration,
     pause: Duration,
 }
 
-impl Reopening {
+impl RetryQueue {
     pub(crate) fn add(&self, partition: (String, i32)) {
         self.0.lock().partitions.insert(partition);
     }
@@ -32,7 +32,7 @@ impl Reopening {
         if state.partitions.is_empty() { None } else { Some(state.tried_at + state.pause) }
     }
 
-    /// Takes the partitions to reopen now, and doubles the backoff, or resets it after a long time without attempts.
+    /// Takes the partitions to retry now, and doubles the backoff, or resets it after a long time without attempts.
     pub(crate) fn take(&self, now: Duration) -> SortedSet<(String, i32)> {
         let mut state = self.0.lock();
         let is_repeat = now < state.tried_at + 2 * PAUSE_MAX;
