@@ -4,7 +4,7 @@
 //! |---|---|
 //! | a deletion or a compaction has removed or replaced a file | is repeated with the current segments |
 //! | the topic was deleted | returns `TopicDeleted`, and not the error of a file |
-//! | a recovery has truncated its files | returns `Closed`, and not corruption that a reader would step over |
+//! | a recovery has truncated its files | returns `Poisoned`, and not corruption that a reader would step over |
 //! | a skip has replaced the log | is repeated once with the new log, while further skips wait |
 //!
 //! Maintenance does not retry: it drops its work on a log that was replaced or deleted. An error that persists after
@@ -47,7 +47,7 @@ fn may_succeed_after(log: &Log, error: &Error, is_last_attempt: bool) -> Result<
     // for a retry if they have changed. A writable store retries only after a file has moved.
     match log.follower() {
         Some(follower) => follower.reload_after(error, is_last_attempt),
-        None if error.is_corrupt() && log.is_abandoned() => Err(ErrorKind::Closed.into()),
+        None if error.is_corrupt() => log.check_not_recovered().map(|()| false),
         None => Ok(error.is_moved()),
     }
 }
@@ -61,9 +61,13 @@ impl LogCore {
         }
     }
 
-    /// Returns true if another log may have changed the files of this one.
-    fn is_abandoned(&self) -> bool {
-        self.is_closed() && self.failure().is_some()
+    /// Returns the failure of a poisoned log whose files a recovery may have truncated since. Iterators would take
+    /// `Closed` for the end of the store.
+    fn check_not_recovered(&self) -> Result<()> {
+        match self.failure() {
+            Some(failure) if self.is_closed() && !self.is_retired() => Err(failure.clone()),
+            _ => Ok(()),
+        }
     }
 
     /// Returns true if the log was abandoned without a fault: another log has replaced it, or its topic was deleted.

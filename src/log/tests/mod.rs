@@ -1207,7 +1207,7 @@ fn a_read_that_a_recovery_overtakes_reports_no_corruption() {
     bench.damage(&log_name(0), 0, &[0; 16]);
 
     let error = old_log.read(0, ReadOptions::max_bytes(1 << 20)).unwrap_err();
-    assert!(matches!(error.kind(), ErrorKind::Closed), "{error}");
+    assert!(matches!(error.kind(), ErrorKind::Poisoned { .. }), "{error}");
 }
 
 #[test]
