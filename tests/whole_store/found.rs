@@ -111,3 +111,16 @@ fn a_view_drops_a_lost_event_although_the_next_one_at_its_position_is_erased() {
     events.erase(["erased"]).unwrap();
     assert_eq!(view_of_streams(&events).get("lost").unwrap(), None);
 }
+
+#[test]
+fn an_erasure_leaves_the_view_of_an_event_store_with_a_longer_name() {
+    let store = options(&SimDisk::new(1)).open(DIR).unwrap();
+    let [pages, page_views] = ["page", "page.view"].map(|name| Events::open(&store, name).unwrap());
+    pages.append("erased", Expected::Any, [Event::new("placed", "")]).unwrap();
+    page_views.append("kept", Expected::Any, [Event::new("placed", "")]).unwrap();
+    let view = view_of_streams(&page_views);
+    view.update().unwrap();
+
+    pages.erase(["erased"]).unwrap();
+    assert_eq!(page_views.view_names(), ["streams"]);
+}

@@ -3,6 +3,7 @@
 use super::position::Position;
 use crate::base::sorted::sort;
 use crate::base::sync::Turn;
+use crate::base::types::TopicRole;
 use crate::features::events::Events;
 use crate::{CleanupPolicy, Offset, Result};
 
@@ -35,6 +36,9 @@ impl Events {
     /// Deletes each view whose last event was lost, if one of `erased`, which is sorted, has its position now. After
     /// the erasure, the next open could not tell that it must build the view again.
     pub(in crate::features::events) fn delete_views_of_lost_events(&self, erased: &[Offset]) -> Result<()> {
+        if erased.is_empty() {
+            return Ok(());
+        }
         let store = &self.inner.store;
         let has_lost_event = |topic: &str| -> Result<bool> {
             let position = Position::read(&store.topic(topic)?.partition(0)?)?;
@@ -46,12 +50,30 @@ impl Events {
         let _turn = opening.take();
         for name in self.view_names() {
             let topic = self.view_topic_name(&name);
+            if self.may_have_other_owner(&topic) {
+                continue;
+            }
             // A view that cannot be read stays, and must not hold up the erasure.
-            if matches!(has_lost_event(&topic), Ok(true)) {
-                store.delete_topic(&topic)?;
+            match has_lost_event(&topic) {
+                Ok(true) => store.delete_topic(&topic)?,
+                Err(error) if error.is_passing() => store.failures().warn(format_args!(
+                    "could not check before an erasure whether {topic} has applied an event that a power cut has \
+                     taken; if the view was not opened since such a cut, delete that topic: {error}"
+                )),
+                Ok(false) | Err(_) => {}
             }
         }
         Ok(())
+    }
+
+    /// Names can contain dots, so `page.view.view.count` can be a view of `page` or of `page.view`.
+    fn may_have_other_owner(&self, view_topic: &str) -> bool {
+        let owners = view_topic.match_indices('.').map(|(dot, _)| &view_topic[..dot]);
+        let mut others = owners.filter(|owner| *owner != self.name());
+        others.any(|owner| {
+            view_topic.starts_with(&TopicRole::View.name_with(owner, ""))
+                && self.inner.store.topic(owner).is_ok()
+        })
     }
 
     /// Removes files of views that can still contain deleted rows: the files that are never read, and the databases

@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering::SeqCst;
 use logstead::{Durability, ErrorKind, Producer, ProducerConfig, Record, Result};
 
 use super::administration::DELETION;
+use super::administration::GROWTH;
 use super::{Actor, DEFAULT};
 use crate::tasks::block_on;
 use crate::threads::ledger::{Certainty, Id, Times};
@@ -125,10 +126,12 @@ fn send_through_inbox(life: &Arc<Life>) -> Result<()> {
             drafts.iter().for_each(|draft| life.acknowledge(&life.records, draft.id));
             continue;
         };
+        let rule_out =
+            || drafts.iter().for_each(|draft| life.note(&life.records, draft.id, Certainty::Never));
         match error.kind() {
-            ErrorKind::RequestTimedOut { .. } => {
-                drafts.iter().for_each(|draft| life.note(&life.records, draft.id, Certainty::Never));
-            }
+            ErrorKind::RequestTimedOut { .. } => rule_out(),
+            // The caller reads the catalog, which has a new partition before the writer does.
+            ErrorKind::UnknownPartition { .. } if life.plan.has(GROWTH.name) => rule_out(),
             ErrorKind::RequestInDoubt { .. } => {}
             _ => return Err(error),
         }
