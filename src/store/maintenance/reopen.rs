@@ -1,5 +1,6 @@
 //! Opens partitions again that a transient error has stopped, and repeats failed writes of their committed ends. The
-//! pauses between the attempts double, up to 30 seconds. After a failed sync, only `Store::recover` reopens a partition.
+//! pauses between the attempts double, up to 30 seconds. After a failed sync, only `Store::recover`
+//! reopens a partition.
 
 use crate::base::error::{Result, each};
 use crate::base::failures::{FailureSite, Work};
