@@ -176,7 +176,7 @@ fn the_retries_to_publish_an_end_read_no_transactions() {
         Site::on(Site::with(TopicConfig::keep_all().durability(Durability::PageCache), &["a"]).closed());
     site.open().unwrap();
     let producer = site.store().producer().unwrap();
-    let mut transaction = producer.begin().unwrap();
+    let transaction = producer.begin().unwrap();
     transaction.send(record("b")).unwrap();
     transaction.commit().unwrap();
     site.store().create_topic("u", TopicConfig::keep_all().durability(Durability::PageCache)).unwrap();

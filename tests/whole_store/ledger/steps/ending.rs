@@ -95,9 +95,12 @@ fn use_old_handles(world: &mut World, dice: &mut Dice) -> Outcome {
         require(fate != Fate::Committed || !has_records, "a transaction times out", sender)?;
     }
     for producer in std::mem::take(&mut world.handles.producers).into_values() {
-        // A named producer stops for good after an error. Any other reports it in one flush.
+        // A named producer stops for good after an error. Any other reports a refused batch in one flush, and a
+        // failed commit in the same or the next.
         if matches!(producer.sender, Sender::Plain(_)) {
-            world.tries("flush", producer.handle.flush())?;
+            if !world.tries("flush", producer.handle.flush())? {
+                world.tries("flush", producer.handle.flush())?;
+            }
             producer.handle.begin()?.commit()?;
             producer.handle.flush()?;
         }
