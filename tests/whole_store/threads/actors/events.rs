@@ -80,7 +80,7 @@ fn stream_of(id: Id) -> String {
 /// Appends an event without a command, so that each reader has work in each run.
 fn append_one(life: &Life, events: &Events) {
     let id = life.new_id(&life.commands);
-    if life.attempt(events.append(&stream_of(id), Expected::Any, [Ids::encode(&id)])).is_some() {
+    if life.attempt(events.append(stream_of(id), Expected::Any, [Ids::encode(&id)])).is_some() {
         life.acknowledge(&life.commands, id);
     }
 }
