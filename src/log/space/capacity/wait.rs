@@ -340,7 +340,8 @@ impl WaitingSenders {
     }
 }
 
-#[cfg(all(test, feature = "testing"))]
+#[cfg(test)]
+#[cfg(feature = "testing")]
 mod tests {
     use super::*;
     use crate::disk::SimDisk;

@@ -16,7 +16,8 @@ mod markers;
 mod partition;
 mod patched;
 mod survey;
-#[cfg(all(test, feature = "testing"))]
+#[cfg(test)]
+#[cfg(feature = "testing")]
 mod tests;
 
 use std::fmt;
