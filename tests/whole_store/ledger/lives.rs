@@ -41,6 +41,9 @@ impl World {
         // A sync of a reader may have failed since the last writer has ended.
         if self.may_have_lost_pages {
             self.ledger.doubt_unsynced();
+            if let Some(reader) = &mut self.reader {
+                reader.has_met_faults = true;
+            }
         }
         let store = self.open_writer().inspect_err(|_| self.end_faults())?;
         self.writer = Some(store);

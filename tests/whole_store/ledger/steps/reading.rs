@@ -28,7 +28,7 @@ pub(super) const STEPS: &[Step] = &[
 pub(crate) struct KeptReader {
     consumer: Option<Consumer>,
     store: Store,
-    pub(super) has_met_faults: bool,
+    pub(crate) has_met_faults: bool,
 }
 
 /// Returns a read-only store, mostly the one that is kept.
@@ -44,13 +44,13 @@ pub(super) fn reader(world: &mut World, dice: &mut Dice) -> Outcome<Store> {
     Ok(world.reader.as_ref().unwrap().store.clone())
 }
 
-/// The limits state that a reader which was open during a failed sync can report damage, and must be opened again.
-/// Returns true if that has happened. The next reader has no such excuse.
+/// The limits state that a reader which was open during a failed sync, or during the recovery from it, can fail and
+/// must be opened again. Returns true if that has happened. The next reader has no such excuse.
 pub(super) fn drops_outdated_reader<T>(world: &mut World, result: &logstead::Result<T>) -> bool {
     let may_be_outdated = world.may_have_lost_pages && world.reader.as_ref().unwrap().has_met_faults;
     let is_outdated = may_be_outdated
         && result.as_ref().is_err_and(|error| {
-            is_one_of(error, "Corrupt Damaged NotAStore") && !is_failed_sync_at_open(error)
+            is_one_of(error, "Corrupt Damaged NotAStore TransactionsInCopy") && !is_failed_sync_at_open(error)
         });
     if is_outdated {
         add!(world, "the reader reports damage");

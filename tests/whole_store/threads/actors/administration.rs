@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use logstead::{CleanupPolicy, Result, TopicConfig};
+use logstead::{CleanupPolicy, Durability, ErrorKind, Result, TopicConfig};
 
 use super::{Actor, DEFAULT};
 use crate::threads::life::Life;
@@ -30,7 +30,17 @@ fn clean_up(life: &Arc<Life>) -> Result<()> {
     let mut compacted = life.store.topics();
     compacted.retain(|topic| topic.config().get_cleanup_policy() == CleanupPolicy::COMPACT);
     if !compacted.is_empty() {
-        life.store.compact_now(life.pick(&compacted).name())?;
+        let topic = life.pick(&compacted);
+        if let Err(error) = life.store.compact_now(topic.name()) {
+            // The open of a view replaces its topic if it has applied events that were lost.
+            let may_be_rebuilt =
+                topic.name().contains(".view.") && life.plan.durability == Durability::PageCache;
+            let is_gone =
+                matches!(error.kind(), ErrorKind::TopicDeleted { .. } | ErrorKind::UnknownTopic { .. });
+            if !(may_be_rebuilt && is_gone) {
+                return Err(error);
+            }
+        }
     }
     life.store.run_retention_now()?;
     Ok(())
