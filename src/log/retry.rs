@@ -47,7 +47,10 @@ fn may_succeed_after(log: &Log, error: &Error, is_last_attempt: bool) -> Result<
     // for a retry if they have changed. A writable store retries only after a file has moved.
     match log.follower() {
         Some(follower) => follower.reload_after(error, is_last_attempt),
-        None if error.is_corrupt() => log.check_not_recovered().map(|()| false),
+        None if error.is_corrupt() => {
+            log.check_not_recovered()?;
+            Ok(false)
+        }
         None => Ok(error.is_moved()),
     }
 }

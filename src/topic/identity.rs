@@ -65,23 +65,24 @@ impl TopicInner {
         if let Some(id) = self.identity.id_under_lock.get() {
             return Ok(*id);
         }
-        let mut id = Ok(None);
-        for partition in 0..self.partitions() {
-            match self.id_on_disk(partition) {
-                Ok(None) => {}
-                // A later partition can have a second copy.
-                Err(error) => id = Err(error),
-                found => {
-                    id = found;
-                    break;
-                }
-            }
-        }
-        let id = id?;
+        let id = self.first_id_on_disk()?;
         if !self.env.is_read_only() {
             self.identity.id_under_lock.get_or_init(|| id);
         }
         Ok(id)
+    }
+
+    /// Each partition has a copy of the id, so a failed read is an error only if no other partition has one.
+    fn first_id_on_disk(&self) -> Result<Option<TopicId>> {
+        let mut failed_read = None;
+        for partition in 0..self.partitions() {
+            match self.id_on_disk(partition) {
+                Ok(Some(id)) => return Ok(Some(id)),
+                Ok(None) => {}
+                Err(error) => failed_read = Some(error),
+            }
+        }
+        failed_read.map_or(Ok(None), Err)
     }
 
     /// Returns `true` if this crate has created the topic, and not a broker.

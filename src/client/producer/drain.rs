@@ -262,12 +262,13 @@ impl PartitionQueue {
                 self.drained.notify_all();
             }
             let sealed_error = state.refused.take();
+            let checks_for_gaps = self.is_named() && !self.shared.is_transactional();
             let mut work = DrainState {
                 appender: std::mem::take(&mut state.appender),
                 stopped: state.stopped.clone().or_else(|| self.shared.aborted()),
                 sealed_error,
                 appended_before: if self.is_named() { Some(state.appended.clone()) } else { None },
-                known_end: state.known_end.filter(|_| self.is_named() && !self.shared.is_transactional()),
+                known_end: if checks_for_gaps { state.known_end } else { None },
                 end: None,
                 failed: Vec::new(),
             };

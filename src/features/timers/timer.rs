@@ -6,6 +6,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use super::due::DueTime;
+use crate::base::types::NO_TIMESTAMP;
 use crate::client::producer::check_storable;
 use crate::features::handlers::{OwnedHeaders, check_destination};
 use crate::{Error, ErrorKind, Headers, Record, RecordRef, Result, SharedRecord, Store, Topic, TopicRef};
@@ -151,7 +152,6 @@ pub(super) fn partition_of(topic: &Topic, id: &str, record: &Record<'_>) -> i32 
 
 /// Returns an error if the record has a timestamp that no topic accepts at any time.
 pub(super) fn check_timestamp(record: &Record<'_>) -> Result<()> {
-    const NO_TIMESTAMP: i64 = -1;
     if record.timestamp_ms.is_some_and(|ms| ms < NO_TIMESTAMP) {
         let why = "its timestamp must be at least 0, or -1 for none";
         return Err(ErrorKind::InvalidRecord { why }.into());

@@ -238,7 +238,7 @@ impl Events {
         self.inner.topic.check_process()?;
         // Serialize the opens. Two threads could otherwise find the same outdated topic, and the second would delete
         // its replacement.
-        let opening = store.attached(self.inner.topic.identity(), || Ok(Turn::default()))?;
+        let opening = self.view_opening()?;
         let turn = opening.take();
         let truncations = self.inner.partition.truncation_count();
         let mut topic = self.view_topic(name)?;
@@ -309,6 +309,11 @@ impl Events {
             _version: version,
         };
         Ok(View { inner: Arc::new(inner) })
+    }
+
+    /// Returns the lock under which the topics of this event store's views are checked and replaced.
+    fn view_opening(&self) -> Result<Arc<Turn>> {
+        self.inner.store.attached(self.inner.topic.identity(), || Ok(Turn::default()))
     }
 
     fn view_topic_name(&self, name: &str) -> String {
@@ -698,7 +703,7 @@ impl Projector {
                 self.reset();
             }
             match result {
-                // `end` is outdated too, so the whole call is repeated.
+                // The log may now end before `end`. `retry_if_truncated` reads the end again and repeats the call.
                 Ok(StoreOutcome::Conflict) if view.is_truncated_since(self.truncations) => return Ok(()),
                 // Restart with batches of one event, so that the view advances even while keys are deleted frequently.
                 Ok(StoreOutcome::Conflict) if view.events.key_deletions()? != self.deletions => {

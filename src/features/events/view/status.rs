@@ -2,7 +2,6 @@
 
 use super::position::Position;
 use crate::base::sorted::sort;
-use crate::base::sync::Turn;
 use crate::base::types::TopicRole;
 use crate::features::events::Events;
 use crate::{CleanupPolicy, Offset, Result};
@@ -46,7 +45,7 @@ impl Events {
             Ok(erased.binary_search(&last_applied).is_ok() && !position.is_in_event_store(self)?)
         };
         // An open in another thread must not replace the topic between the check and the deletion.
-        let opening = store.attached(self.inner.topic.identity(), || Ok(Turn::default()))?;
+        let opening = self.view_opening()?;
         let _turn = opening.take();
         for name in self.view_names() {
             let topic = self.view_topic_name(&name);
