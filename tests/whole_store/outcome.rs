@@ -13,7 +13,7 @@ pub(crate) enum Stop {
     Impossible,
     /// The call has returned the error that the manual names for this state.
     Refused,
-    /// The process has died inside a call, so nobody has seen its answer.
+    /// The simulated process has crashed during the call, so its outcome is in doubt.
     Crashed,
     /// The call has returned an error that the step does not expect.
     Failed(Error),

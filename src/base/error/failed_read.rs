@@ -1,4 +1,4 @@
-//! What may be concluded from a read that has failed.
+//! The rules for handling read errors.
 //!
 //! A device that is away for a moment returns the same error as a bad block. So **a failed read is never taken for an
 //! empty, absent or corrupt file**: the call returns the error, and changes nothing. There are two exceptions:
@@ -12,7 +12,7 @@ use std::path::Path;
 use super::{Error, ErrorKind, Result};
 use crate::base::sys::code;
 
-/// What to do about unreadable blocks that can have the only copy of records.
+/// The policy for unreadable blocks that may hold the only copy of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unreadable {
     Fail,

@@ -81,7 +81,7 @@ impl FileNode {
             FileOp::Write { position, bytes } => self.now.write(&bytes, position),
             FileOp::SetLen(len) => {
                 self.now.set_len(len);
-                // Truncating the file to 0 bytes ends a simulated read failure.
+                // Truncating all unreadable bytes ends a simulated read failure.
                 if len <= self.unreadable.start {
                     self.unreadable = 0..0;
                 }

@@ -18,7 +18,7 @@ fn on(disk: &SimDisk) -> StoreOptions {
     manual(&ManualClock::new(NOW_MS as u64)).disk(disk)
 }
 
-/// Each of these batches gets an index entry, and a segment has room for five.
+/// Appends a batch that is large enough to get its own index entry. Five such batches fill a segment.
 fn append(partition: &Partition, timestamp_ms: i64, acks: Acks) -> Result<()> {
     let record = Record::without_topic().key("k").value(&[7; 5_000]).timestamp_ms(timestamp_ms);
     partition.append([record], None, acks).map(drop)

@@ -25,7 +25,7 @@ pub(super) enum Space {
     },
 }
 
-/// What a run either has or has not.
+/// An option that is on or off for a whole run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Switch {
     Journal,

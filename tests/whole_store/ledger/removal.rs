@@ -11,7 +11,7 @@ use super::records::NO_TIMESTAMP;
 pub(super) const RETENTION: Duration = Duration::from_secs(4);
 pub(super) const DELETE_RETENTION: Duration = Duration::from_secs(2);
 
-/// What an audit has read from a topic.
+/// The records and log start offsets of a topic, as read by an audit.
 #[derive(Debug, Default)]
 pub(super) struct Contents {
     pub(super) log_starts: Vec<Offset>,

@@ -1,6 +1,6 @@
 //! Lets the process or the machine die inside a call.
 //!
-//! The trap copies the disk at that moment. The call runs on, but nobody looks at its answer.
+//! The trap takes a snapshot of the disk at the crash point. The call completes, and the model discards its result.
 
 use std::sync::{Arc, Mutex};
 

@@ -1,4 +1,4 @@
-//! What the seed of a run decides.
+//! The configuration of a run, which is derived from its seed.
 
 use std::time::Duration;
 

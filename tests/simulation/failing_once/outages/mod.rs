@@ -97,10 +97,10 @@ struct Outages {
     always: fn(Ending, &Outage) -> bool,
 }
 
-/// What a program sees from the call on.
+/// The result of the call under test, and the contents of the store at each later stage.
 struct Seen {
     after_power_cut: Facts,
-    /// That of the first attempt that has succeeded.
+    /// The result of the first successful attempt.
     answer: Facts,
     in_open_store: Facts,
     in_backup: Facts,

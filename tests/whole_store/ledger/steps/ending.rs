@@ -112,7 +112,7 @@ fn use_old_handles(world: &mut World, dice: &mut Dice) -> Outcome {
 
 fn finish_work(world: &mut World, dice: &mut Dice) -> Outcome {
     groups::consume_all(world, dice)?;
-    // Only now the queues have room for the records of timers.
+    // A timer cannot fire into a full queue, so the groups drain the queues first.
     if world.store().topic(timers::TOPIC).is_ok() {
         let timers = timers::timers(world)?;
         world.tries("fire_due", timers.fire_due())?;

@@ -34,7 +34,7 @@ pub(crate) struct KeptWriter {
     unflushed: Vec<Id>,
 }
 
-/// A delivery for which nobody waits.
+/// A send whose result a later step collects.
 pub(crate) struct Pending {
     id: Id,
     delivery: Delivery,
@@ -270,7 +270,7 @@ fn last_offset(world: &mut World, dice: &mut Dice) -> Outcome {
     let named = world.handles.producers.get(&SLOT_OF_NAMED).filter(|_| world.has(Switch::NamedProducer));
     let last = named.ok_or(Stop::Impossible)?.handle.last_offset(name, partition);
     let last = world.call(&format!("{name}-{partition}"), last)?;
-    // Whoever has asked knows what is missing, so what follows is no gap.
+    // `last_offset` tells the program which records were lost, so the check for gaps starts a new sequence here.
     let sender = Sender::Named(world.next_number());
     world.handles.producers.get_mut(&SLOT_OF_NAMED).unwrap().sender = sender;
     let topic = &world.ledger.topics[number];
