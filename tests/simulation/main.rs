@@ -31,6 +31,7 @@ mod failing_once;
 mod faults;
 mod fuzz_seeds;
 mod group_model;
+mod growth;
 mod inbox;
 mod journal;
 mod load;
