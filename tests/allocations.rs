@@ -8,6 +8,8 @@
 
 #[path = "allocations/churn.rs"]
 mod churn;
+#[path = "allocations/kept.rs"]
+mod kept;
 #[path = "allocations/peaks.rs"]
 mod peaks;
 #[path = "allocations/views.rs"]
