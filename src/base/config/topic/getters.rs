@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{NO_LIMIT_MS, TopicConfig};
+use super::{NO_LIMIT_MS, TopicConfig, table};
 use crate::base::config::CleanupPolicy;
 use crate::base::types::{Compression, Durability, TimestampType};
 
@@ -24,7 +24,7 @@ impl TopicConfig {
     /// Returns `flush.ms` if it applies to the topic.
     pub(crate) fn sync_after_ms(&self) -> Option<u64> {
         let is_set =
-            || self.named.set.contains("flush.ms") || self.flush_ms != TopicConfig::default().flush_ms;
+            || self.named.set.contains(table::FLUSH_MS) || self.flush_ms != TopicConfig::default().flush_ms;
         (self.durability == Durability::Disk || is_set()).then_some(self.flush_ms)
     }
 

@@ -1,7 +1,7 @@
 //! The settings of a topic's index by keys and headers.
 
-use super::TopicConfig;
-use crate::base::config::{check, parse, parse_bool};
+use super::{TopicConfig, table};
+use crate::base::config::check;
 use crate::base::error::Result;
 use crate::base::sorted::sort;
 
@@ -14,10 +14,6 @@ pub(crate) struct IndexedBy {
     /// `topic::growth` reads them.
     pub(crate) earlier_partitions: Vec<u32>,
 }
-
-const KEYS: &str = "logstead.index.keys";
-const HEADERS: &str = "logstead.index.headers";
-const EARLIER_PARTITIONS: &str = "logstead.index.earlier.partitions";
 
 /// The largest number of indexed headers. Each of them costs time for each record.
 const HEADERS_MAX: usize = 16;
@@ -40,7 +36,7 @@ impl TopicConfig {
     #[must_use]
     pub fn index_keys(mut self, index: bool) -> Self {
         self.index.keys = index;
-        self.name(KEYS)
+        self.name(table::INDEX_KEYS)
     }
 
     /// `logstead.index.headers`: the names of headers by whose values records can be found, with
@@ -51,17 +47,7 @@ impl TopicConfig {
         self.index.headers = names.into_iter().map(str::to_owned).collect();
         sort(&mut self.index.headers);
         self.index.headers.dedup();
-        self.name(HEADERS)
-    }
-
-    /// Returns the properties that are saved in the catalog. Those of an index are left out if there is none, so
-    /// that earlier versions can open the store.
-    pub(crate) fn saved_properties(&self) -> Vec<(&'static str, String)> {
-        let mut properties = self.values();
-        if !self.index.is_on() {
-            properties.retain(|(name, _)| ![KEYS, HEADERS, EARLIER_PARTITIONS].contains(name));
-        }
-        properties
+        self.name(table::INDEX_HEADERS)
     }
 }
 
@@ -77,44 +63,16 @@ impl IndexedBy {
         crc32c::crc32c(format!("{},{}", self.keys, self.headers.join(",")).as_bytes())
     }
 
-    pub(super) fn properties(&self) -> Vec<(&'static str, String)> {
-        let mut properties = vec![(KEYS, self.keys.to_string()), (HEADERS, self.headers.join(","))];
-        if !self.earlier_partitions.is_empty() {
-            let earlier: Vec<String> = self.earlier_partitions.iter().map(u32::to_string).collect();
-            properties.push((EARLIER_PARTITIONS, earlier.join(",")));
-        }
-        properties
-    }
-
-    /// Sets the property `name` and returns `true` if it is a setting of the index. Returns `false` for any other name.
-    pub(super) fn set(&mut self, name: &str, value: &str) -> Result<bool> {
-        let parts = || value.split(',').map(str::trim).filter(|part| !part.is_empty());
-        match name {
-            KEYS => self.keys = parse_bool(KEYS, value)?,
-            HEADERS => {
-                self.headers = parts().map(str::to_owned).collect();
-                sort(&mut self.headers);
-                self.headers.dedup();
-            }
-            EARLIER_PARTITIONS => {
-                let numbers: Result<Vec<u32>> = parts().map(|part| parse(EARLIER_PARTITIONS, part)).collect();
-                self.earlier_partitions = numbers?;
-            }
-            _ => return Ok(false),
-        }
-        Ok(true)
-    }
-
     pub(super) fn validate(&self) -> Result<()> {
         for name in &self.headers {
             // The names are saved as a comma-separated list in one line of the catalog.
             let is_plain = |c: char| !c.is_whitespace() && !c.is_control() && c != ',';
             let is_valid = (1..=249).contains(&name.len()) && name.chars().all(is_plain);
             let why = "it must have 1 to 249 bytes, and no spaces, commas or control characters";
-            check(is_valid, HEADERS, name, why)?;
+            check(is_valid, table::INDEX_HEADERS, name, why)?;
         }
         let count = self.headers.len();
-        check(count <= HEADERS_MAX, HEADERS, count, "there can be at most 16 names")
+        check(count <= HEADERS_MAX, table::INDEX_HEADERS, count, "there can be at most 16 names")
     }
 }
 
@@ -131,7 +89,7 @@ mod tests {
         assert!(names(&TopicConfig::default()).is_empty());
         assert!(names(&TopicConfig::default().index_keys(false).index_headers([])).is_empty());
         let config = TopicConfig::default().index_keys(true).index_headers(["type", "tag", "tag"]);
-        assert_eq!(names(&config), [KEYS, HEADERS]);
+        assert_eq!(names(&config), [table::INDEX_KEYS, table::INDEX_HEADERS]);
         let mut read = TopicConfig::default();
         for (name, value) in config.saved_properties() {
             read.set(name, &value).unwrap();

@@ -1,12 +1,11 @@
 //! The setting that makes a topic a bounded queue.
 
-use super::TopicConfig;
-use super::retention::{HOLD_MAX_BYTES, HOLD_MAX_MS, within_range};
+use super::{TopicConfig, table, within_range};
 use crate::base::config::check;
 use crate::base::error::Result;
 
 impl TopicConfig {
-    pub(crate) const QUEUE_MAX_BYTES: &str = "logstead.queue.max.bytes";
+    pub(crate) const QUEUE_MAX_BYTES: &str = table::QUEUE_MAX_BYTES;
 
     /// Returns settings with which a topic is a queue: it keeps records until `group` has committed them, in at most
     /// `max_bytes` for each partition. Unlike [`TopicConfig::buffer_for`], it never drops unread records. The group
@@ -64,7 +63,7 @@ impl TopicConfig {
         let mut config = TopicConfig::keep_all().retention_bytes(0).hold_for([group]);
         config.retention.queue_bytes = Some(within_range(max_bytes));
         // An update must remove the limits that the hold had before.
-        config.named.compared.extend([HOLD_MAX_BYTES, HOLD_MAX_MS]);
+        config.named.compared.extend([table::HOLD_MAX_BYTES, table::HOLD_MAX_MS]);
         config.name(Self::QUEUE_MAX_BYTES)
     }
 

@@ -1,6 +1,6 @@
 //! Changes the settings that a configuration names, and no others.
 
-use super::TopicConfig;
+use super::{TopicConfig, table};
 use crate::base::config::{check, each_once, unknown};
 use crate::base::error::Result;
 use crate::base::sorted::sort;
@@ -77,16 +77,16 @@ impl TopicConfig {
             }
         }
         // As in a new append-only topic, the default retention does not apply.
-        if new.append_only && !new.is_set("retention.ms") {
+        if new.append_only && !new.is_set(table::RETENTION_MS) {
             new.retention.ms = None;
         }
         let keeps_limit_unasked =
-            new.deletes_read_records() && !changes.named.compared.contains("retention.bytes");
+            new.deletes_read_records() && !changes.named.compared.contains(table::RETENTION_BYTES);
         if self.deletes_read_records() && keeps_limit_unasked {
             let why = "the topic is a buffer or a queue, whose retention.bytes=0 would still delete each record once it \
                        is read; name retention.bytes too";
             let value = new.retention.ms.map_or_else(|| "-1".to_owned(), |ms| ms.to_string());
-            check(new.retention.ms == self.retention.ms, "retention.ms", value, why)?;
+            check(new.retention.ms == self.retention.ms, table::RETENTION_MS, value, why)?;
         }
         if self.is_event_store() && self.partitions == 1 {
             new.keep_event_store_settings()?;
@@ -99,8 +99,8 @@ impl TopicConfig {
     /// dropped it.
     fn keep_event_store_settings(&mut self) -> Result<()> {
         let why = "the topic is an event store, which could not be opened any more";
-        check(self.partitions == 1, "num.partitions", self.partitions, why)?;
-        check(self.index.keys, "logstead.index.keys", false, why)?;
+        check(self.partitions == 1, table::PARTITIONS, self.partitions, why)?;
+        check(self.index.keys, table::INDEX_KEYS, false, why)?;
         // A program lists only its own headers, as for `Events::open_with`, so an update can have dropped `tag` from
         // the indexed headers. `is_event_store` is false then, because it requires that index.
         if !self.is_event_store() {
@@ -148,20 +148,5 @@ impl TopicConfig {
             }
         }
         Ok(config)
-    }
-
-    /// Returns all properties, including the optional ones that [`TopicConfig::properties`] omits while they are off.
-    pub(crate) fn every_property(&self) -> Vec<(&'static str, String)> {
-        let mut properties = self.values();
-        for name in [super::append_only::APPEND_ONLY, super::encrypted::ENCRYPTED] {
-            let is_omitted = properties.iter().all(|(listed, _)| *listed != name);
-            if is_omitted {
-                properties.push((name, false.to_string()));
-            }
-        }
-        if self.retention.queue_bytes.is_none() {
-            properties.push((Self::QUEUE_MAX_BYTES, "-1".to_owned()));
-        }
-        properties
     }
 }
