@@ -222,3 +222,18 @@ fn the_empty_directory_of_a_partition_is_damage_that_the_backup_repairs() {
     shell.good(&words("repair --from copy --accept-loss --execute"));
     assert_eq!(shell.good(&words("read orders -p 0")).lines().count(), 3);
 }
+
+#[test]
+fn a_shift_without_a_committed_offset_is_refused() {
+    let shell = orders();
+    shell.good(&words("create other"));
+    shell.good(&words("reset billing --topic orders -p 0 --to 0 --execute"));
+    let unknown_group = shell.bad(2, &words("lag biling"));
+    for line in ["reset biling --topic orders --to +1", "reset biling --topic orders -p 0 --to +1"] {
+        assert_eq!(shell.bad(2, &words(line)), unknown_group);
+    }
+    for line in ["reset billing --topic other --to +1", "reset billing -p 1 --to +1"] {
+        assert_has(&shell.bad(2, &words(line)), &["for which group billing has committed"]);
+    }
+    assert_eq!(shell.json(&words("reset billing --to +1"))["moves"][0]["to"], 1);
+}

@@ -73,6 +73,18 @@ fn the_files_of_a_segment_are_dumped_as_json() {
 }
 
 #[test]
+fn a_dump_explains_zeros_after_the_last_batch() {
+    let shell = orders();
+    let log = "data/orders-0/00000000000000000000.log";
+    let with_zeros = [fs::read(shell.path(log)).unwrap(), vec![0; 100_000]].concat();
+    shell.file(log, &with_zeros);
+    assert_has(&shell.bad(1, &["dump-log", log]), &["ends with zeros", "logstead verify"]);
+    flip_last_byte(&shell.path(log));
+    let ran = shell.run(&["dump-log", log]);
+    assert_eq!((ran.code, ran.err.as_str()), (1, ""));
+}
+
+#[test]
 fn a_dump_says_how_each_transaction_has_ended() {
     let shell = Shell::new();
     let store = Store::open(shell.store()).unwrap();

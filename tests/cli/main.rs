@@ -20,6 +20,8 @@ mod features;
 mod follow;
 mod inbox;
 #[cfg(target_os = "linux")]
+mod manual;
+#[cfg(target_os = "linux")]
 mod memory_maps;
 mod queues;
 mod read;

@@ -132,8 +132,8 @@ fn parse_settings(settings: &[String]) -> Result<TopicConfig, Failure> {
 /// Delete a topic with all its records, or its records before an offset or a time
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
-  logstead -d data delete orders                            the whole topic
-  logstead -d data delete orders --before -30d              up to the first record of the last 30 days")]
+  logstead -d data delete orders                   the whole topic
+  logstead -d data delete orders --before -30d     up to the first record of the last 30 days")]
 pub(crate) struct Delete {
     topic: String,
     /// Keep the topic, and the records from this offset or time on
@@ -216,7 +216,7 @@ impl Delete {
 #[command(after_help = "Example:
   logstead -d data compact prices
 
-The topic needs cleanup.policy=compact. The newest segment is not compacted.")]
+The topic needs cleanup.policy=compact. Records younger than min.compaction.lag.ms are not compacted.")]
 pub(crate) struct Compact {
     topic: String,
 }

@@ -9,7 +9,7 @@ use logstead::inspect::{Detail, batch_json, batch_size, describe_batch};
 use serde_json::{Value, json};
 
 use crate::Common;
-use crate::failure::{Done, Failure};
+use crate::failure::{Done, Failure, warn};
 use crate::output;
 
 /// Print the batches of a segment file as kafka-dump-log does
@@ -19,12 +19,15 @@ use crate::output;
 /// batch; `logstead verify` checks more. Records that cannot be read are reported, and the output ends at a header
 /// without a valid size. Of message formats 0 and 1 only the batches are shown.
 ///
+/// Zeros after the last batch also give the exit code 1, because the file alone does not tell lost records from the
+/// preallocated space of a store that is open or was not closed. `logstead verify` tells them apart.
+///
 /// With --json each line is an object. Control characters are escaped if the output can reach a terminal.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   logstead dump-log data/orders-0/00000000000000000000.log
   logstead dump-log data/orders-0/*.log --print-data-log
-  diff <(logstead dump-log --raw X.log) <(kafka-dump-log.sh --files X.log)")]
+  diff <(logstead dump-log --raw FILE) <(kafka-dump-log.sh --files FILE)")]
 pub(crate) struct DumpLog {
     #[arg(required = true)]
     files: Vec<PathBuf>,
@@ -148,13 +151,37 @@ impl DumpLog {
             // start of the next one.
             batch.drain(..size);
         }
-        let left = batch.len() as u64 + io::copy(input, &mut io::sink()).map_err(unreadable)?;
+        let mut rest = ZeroCheck { is_all_zeros: true };
+        let left = io::copy(&mut batch.as_slice().chain(input), &mut rest).map_err(unreadable)?;
         if left > 0 {
             let name = file.file_name().unwrap_or_default().to_string_lossy();
             let described = json!({ "type": "invalid", "position": position, "bytes": left });
             out.text_or_json(&format!("Found {left} invalid bytes at the end of {name}\n"), &described)?;
+            if rest.is_all_zeros {
+                out.out.flush()?;
+                warn(format_args!(
+                    "{name} ends with zeros, which is normal in a store that is open or was not closed; \
+                     \"logstead verify\" tells whether records are lost"
+                ));
+            }
         }
         Ok(is_sound && left == 0)
+    }
+}
+
+/// Discards bytes, and notes whether all were zeros.
+struct ZeroCheck {
+    is_all_zeros: bool,
+}
+
+impl io::Write for ZeroCheck {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.is_all_zeros &= bytes.iter().all(|byte| *byte == 0);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use logstead::{ErrorKind, GroupLag, OffsetMove, PartitionLag, ResetTo};
+use logstead::{ErrorKind, GroupLag, OffsetMove, PartitionLag, ResetPlan, ResetTo, Store};
 use serde_json::json;
 
 use crate::Common;
@@ -139,10 +139,11 @@ fn lag_table(lag: &GroupLag) -> Done {
 #[command(after_help = "Examples:
   logstead -d data reset billing --to earliest            show what would change
   logstead -d data reset billing --to -2h --execute       read the last two hours again
-  logstead -d data reset billing --topic orders --to +1 --execute    skip an offset")]
+  logstead -d data reset billing --topic orders -p 0 --to +1 --execute    skip one offset")]
 pub(crate) struct Reset {
     group: String,
-    /// The new position: earliest, latest, an offset, a time as for read --from, or +N or -N offsets from here
+    /// The new position: earliest, latest, an offset, a time as for read --from, or +N or -N offsets from the
+    /// committed one. It applies to each partition
     #[arg(long, value_name = "POINT", allow_hyphen_values = true)]
     to: Target,
     /// Only in these topics; by default in all for which the group has committed offsets
@@ -208,11 +209,7 @@ impl Reset {
         }
         let plans = topics.iter().map(|topic| group.plan_reset(topic, target));
         let plans: Vec<_> = plans.collect::<Result<_, _>>()?;
-        let exists =
-            |number: i32| plans.iter().flat_map(|plan| &plan.moves).any(|m| m.partition.partition == number);
-        if let Some(number) = self.partition.iter().find(|number| !exists(**number)) {
-            return Err(Failure::Usage(format!("there is no partition {number} in {}", topics.join(" or "))));
-        }
+        self.check_planned(&store, &topics, &plans)?;
         let mut moves = Vec::new();
         for mut plan in plans {
             let is_selected = |partition| self.partition.is_empty() || self.partition.contains(&partition);
@@ -232,6 +229,30 @@ impl Reset {
         }
         store.close()?;
         self.print_moves(common, &moves)
+    }
+
+    /// Returns an error if the plans lack a partition that was asked for, or have none. A shift leaves out the
+    /// partitions without a committed offset.
+    fn check_planned(&self, store: &Store, topics: &[String], plans: &[ResetPlan]) -> Done {
+        let moves = plans.iter().flat_map(|plan| &plan.moves);
+        let planned = Vec::from_iter(moves.map(|planned| planned.partition.partition));
+        let group = &self.group;
+        if planned.is_empty() && !store.group_names()?.contains(group) {
+            return Err(logstead::Error::from(ErrorKind::UnknownGroup { group: group.clone() }).into());
+        }
+        let topics = topics.join(" or ");
+        let place = match self.partition.iter().find(|number| !planned.contains(number)) {
+            Some(number) => format!("partition {number} in {topics}"),
+            None if planned.is_empty() => format!("partition in {topics}"),
+            None => return Ok(()),
+        };
+        Err(Failure::Usage(match self.to {
+            Target(ResetTo::Shift(_)) => format!(
+                "there is no {place} for which group {group} has committed an offset; \"logstead lag {group}\" lists \
+                 its offsets"
+            ),
+            _ => format!("there is no {place}"),
+        }))
     }
 
     /// Prints the moves, and whether they were executed.

@@ -240,6 +240,16 @@ fn refused(disk: &SimDisk, call: impl FnOnce() -> logstead::Result<logstead::Tra
 }
 
 #[test]
+fn only_a_destination_is_to_be_formatted() {
+    let disk = SimDisk::new(4);
+    plant_broker(&disk, 3);
+    plant(&disk, "meta.properties", "version=0\nbroker.id=1\n");
+    let store = written(&disk, 4, Durability::Disk);
+    refused(&disk, || store.hand_to_broker("orders", BROKER), "format it with kafka-storage.sh");
+    refused(&disk, || store.take_from_broker(BROKER, "old", TopicConfig::keep_all()), "do not format");
+}
+
+#[test]
 fn transfers_that_would_lose_records_are_refused_and_change_nothing() {
     let hand = |change: &dyn Fn(&SimDisk), reason: &str| {
         let disk = SimDisk::new(4);
