@@ -13,7 +13,7 @@ use super::replay::GroupOffsets;
 use super::{GroupCell, Groups, MemberHandle, OFFSETS_TOPIC, OffsetAndMetadata};
 use crate::base::error::Result;
 use crate::base::sorted::SortedSet;
-use crate::base::sync::Arc;
+use crate::base::sync::{Arc, Ordering};
 use crate::base::types::{Offset, TopicPartition};
 use crate::topic::TopicInner;
 
@@ -179,6 +179,16 @@ impl Groups {
             Ok(changes.collect())
         };
         self.env.retry_on_full_disk(|| self.rewrite_as_written(cell, decide).map(drop))
+    }
+
+    /// Returns `true` if the group has meant partitions for this member that other members still have. Returns `None`
+    /// while that is not decided, or the member has yet to act on it.
+    pub(crate) fn waits_for_others(&self, handle: &MemberHandle) -> Option<bool> {
+        let state = handle.cell.state.lock();
+        let member = state.members.get(&handle.no)?;
+        let has_news = member.joining.signal.news.load(Ordering::SeqCst);
+        let is_decided = state.target_epoch == state.epoch && !has_news;
+        is_decided.then(|| member.owned.len() < member.target.len())
     }
 
     /// Returns `true` if the member has exactly the partitions that the group and its topics give it now.

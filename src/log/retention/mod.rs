@@ -142,6 +142,16 @@ pub enum RetentionDecision {
 }
 
 impl RetentionDecision {
+    /// Names what makes retention delete the records of the segment, if it does.
+    fn cause(&self) -> Option<&'static str> {
+        match self {
+            RetentionDecision::OverBytes => Some("retention.bytes"),
+            RetentionDecision::TooOld => Some("retention.ms"),
+            RetentionDecision::Released => Some("Partition::release_before"),
+            _ => None,
+        }
+    }
+
     /// Returns true if the next retention check deletes the segment.
     pub fn goes(&self) -> bool {
         matches!(

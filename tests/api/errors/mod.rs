@@ -4,6 +4,7 @@ mod advice;
 mod advice_of_features;
 mod bad_input;
 mod changed_batches;
+mod decisions;
 mod failures;
 mod panics;
 mod warnings;
