@@ -7,7 +7,7 @@ import tree_sitter
 import tree_sitter_rust
 
 PARSER = tree_sitter.Parser(tree_sitter.Language(tree_sitter_rust.language()))
-TEST_FILE = re.compile(r"/tests?(/|\.rs)|/(schedules|fuzz|cases)\.rs|/pool/model")
+TEST_FILE = re.compile(r"/tests?(/|\.rs)|/(schedules|fuzz|cases)\.rs")
 NOT_IN_PRODUCT = re.compile(r'#\[(test|cfg\((all\()?(test|not\(feature|logstead_|feature = "testing))')
 CONSTANTS = {"const_item", "static_item", "array_type"}
 

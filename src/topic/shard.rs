@@ -61,7 +61,8 @@ impl Partition {
     }
 
     /// Moves a partition without records forward, so that its next record gets this offset. The move is durable when
-    /// this returns. After a crash the partition is at its old offset or at the new one.
+    /// this returns. After a crash the partition is at its old offset or at the new one. A move to the present end of
+    /// the log changes nothing, and succeeds even if the partition has records.
     ///
     /// The partition is then as if the skipped offsets had been written and deleted, except that no reader has missed a
     /// record. The move closes and reopens the partition, so an append at the same time can fail with

@@ -130,12 +130,17 @@ impl QueueState {
         while self.ready.len() > self.waking && self.wake_worker() {}
         // The oldest task that no waking worker will take.
         let (ready_since, _) = self.ready.get(self.waking)?;
-        let earliest = self.next_start.unwrap_or(*ready_since);
-        // The wait counts from when the task became ready or the last worker was started, whichever is later. It grows
-        // with the number of workers, but ends when the task has been ready for `WAIT_OF_BLOCKED`.
-        let paced =
-            self.last_start.map_or(*ready_since, |last| last.max(*ready_since)) + self.wait_for_worker();
-        Some(paced.min(*ready_since + WAIT_OF_BLOCKED).max(earliest))
+        Some(self.start_of_worker_for(*ready_since))
+    }
+
+    /// Returns when to start a worker for a task that has found none. The delay grows with the number of workers, but
+    /// ends when the task has been ready for `WAIT_OF_BLOCKED`.
+    fn start_of_worker_for(&self, ready_since: Instant) -> Instant {
+        let delay_begins = self.last_start.map_or(ready_since, |last| last.max(ready_since));
+        let paced_start = delay_begins + self.wait_for_worker();
+        let latest_start = ready_since + WAIT_OF_BLOCKED;
+        let earliest_start = self.next_start.unwrap_or(ready_since);
+        paced_start.min(latest_start).max(earliest_start)
     }
 
     fn wait_for_worker(&self) -> Duration {

@@ -1,5 +1,5 @@
 //! The rules for space: what a store may write when a queue, the store or its disk is full. `docs/rules.md` has the
-//! behaviour and the figures that users see.
+//! promises to users. The fractions in these modules are no promises.
 //!
 //! | file | decides |
 //! |---|---|

@@ -111,7 +111,7 @@ impl Migration<'_> {
         for StoredRow { key, value } in rows {
             let from = self.task(self.from);
             // `note_move` informs a step that keeps an index of its rows in memory. The row must be in the task during
-            // that call, so it comes before the removal and after the insertion.
+            // that call, so the call comes before the removal and after the insertion.
             spec.note_move(from, key, RowMove::Leaving)?;
             from.state(id).replace_row(spec.layout, key, None)?;
             let to = self.task(self.to);
@@ -119,18 +119,22 @@ impl Migration<'_> {
             spec.note_move(to, key, RowMove::Arrived)?;
         }
         if spec.shares_time {
-            // The new task takes over how far the former one has closed and emitted windows, so that it does not emit
-            // the moved windows again. Although the tasks share the stream time, it can be behind, because a task
-            // updates `emitted_to` only when it has results to emit.
-            let former_clock = *self.task(self.from).clock(id);
-            let to = self.task(self.to);
-            let clock = to.clock(id);
-            clock.closed_to = clock.closed_to.max(former_clock.closed_to);
-            clock.emitted_to = clock.emitted_to.max(former_clock.emitted_to);
-            // The cached times of the oldest unmatched record and of the next due result have to be found again.
-            clock.oldest = None;
-            to.closes_at.fill(i64::MIN);
+            self.take_over_clock(id);
         }
         Ok(())
+    }
+
+    /// Advances the new task to where the former task has closed and emitted windows, so that no moved window is
+    /// emitted again. The new task can be behind although both share the stream time, because a task updates
+    /// `emitted_to` only when it has results.
+    fn take_over_clock(&mut self, id: StateId) {
+        let former_clock = *self.task(self.from).clock(id);
+        let new_task = self.task(self.to);
+        let clock = new_task.clock(id);
+        clock.closed_to = clock.closed_to.max(former_clock.closed_to);
+        clock.emitted_to = clock.emitted_to.max(former_clock.emitted_to);
+        // The moved rows invalidate the cached times of the oldest unmatched record and of the next due result.
+        clock.oldest = None;
+        new_task.closes_at.fill(i64::MIN);
     }
 }

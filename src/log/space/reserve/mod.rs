@@ -3,6 +3,10 @@
 //!
 //! The reserve has two parts. When a write finds the disk full, one part is deleted and the write is retried.
 //!
+//! A part has 256 KiB, plus 32 KiB for every full 32 partitions, and 16 empty files if fewer than 1,024 inodes are
+//! free. The reserve is at most a twentieth of `max_store_bytes`, and takes nothing of the headroom. A store with less
+//! than 512 KiB of records has none, or 64 KiB if it has an inbox.
+//!
 //! On a full disk the store also reclaims all space that it can. To get the space for a deletion, a store without a
 //! reserve unlinks indexes and a file that only a broker reads (`store/maintenance/retention.rs`).
 //!

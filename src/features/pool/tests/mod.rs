@@ -1,3 +1,5 @@
+mod model;
+
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 

@@ -8,13 +8,13 @@ use std::time::Duration;
 use proptest::prelude::*;
 use proptest::sample::select;
 
-use super::config::{OrderBy, PoolConfig};
-use super::done_ahead::DoneAhead;
-use super::history::{Blame, Time};
-use super::outcome::{Failure, NextAction, Outcome};
-use super::schedule::Commit;
-use super::scheduler::{Next, Scheduler};
-use super::task::Task;
+use crate::features::pool::config::{OrderBy, PoolConfig};
+use crate::features::pool::done_ahead::DoneAhead;
+use crate::features::pool::history::{Blame, Time};
+use crate::features::pool::outcome::{Failure, NextAction, Outcome};
+use crate::features::pool::schedule::Commit;
+use crate::features::pool::scheduler::{Next, Scheduler};
+use crate::features::pool::task::Task;
 use crate::{
     Acks, HandlerError, OffsetAndMetadata, Record, SharedRecord, Store, TopicConfig, TopicPartition,
 };
