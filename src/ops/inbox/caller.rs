@@ -185,7 +185,9 @@ impl Caller {
     }
 
     pub(super) fn call_again(&self, ticket: &[u8], timeout: Duration) -> Result<Answer> {
-        let Ticket { running, request } = format::decode(REQUEST, ticket, &self.dir.path)?;
+        let Ticket { running, mut request } = format::decode(REQUEST, ticket, &self.dir.path)?;
+        // A ticket has only batches, whose keys cannot be partitioned again. So a growth must not refuse them.
+        request.seen.keyed.clear();
         self.call(request, running, timeout)
     }
 

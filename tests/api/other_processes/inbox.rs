@@ -548,14 +548,19 @@ fn what_the_recovery_of_a_call_finds_is_reported_to_the_program_once() {
 
 #[test]
 fn keys_are_placed_again_if_the_topic_grows_while_their_request_waits() {
-    let (dir, store, inbox) = start(manual(&ManualClock::new(1)));
-    let keys = ["a", "b", "c", "d", "e"];
-    let send = || inbox.send_all(keys.map(|key| Record::to("t").key(key).timestamp_ms(1))).unwrap();
-    let receipts = delayed(&dir, &store, send, |_| {
-        store.update_topic("t", TopicConfig::default().partitions(7)).unwrap()
-    });
-    let expected = keys.map(|key| store.topic("t").unwrap().partition_for_key(key));
-    assert_eq!(Vec::from_iter(receipts.iter().map(|receipt| receipt.partition)), expected);
+    for is_repeated in [false, true] {
+        let (dir, store, inbox) = start(manual(&ManualClock::new(1)));
+        let keys = ["a", "b", "c", "d", "e"];
+        let send = || inbox.send_all(keys.map(|key| Record::to("t").key(key).timestamp_ms(1))).unwrap();
+        let receipts = delayed(&dir, &store, send, |request| {
+            if is_repeated {
+                std::fs::remove_file(request).unwrap();
+            }
+            store.update_topic("t", TopicConfig::default().partitions(7)).unwrap()
+        });
+        let expected = keys.map(|key| store.topic("t").unwrap().partition_for_key(key));
+        assert_eq!(Vec::from_iter(receipts.iter().map(|receipt| receipt.partition)), expected);
+    }
 }
 
 #[test]

@@ -31,7 +31,9 @@ struct Draft {
 impl Draft {
     fn new(life: &Life) -> Draft {
         let id = life.new_id(&life.records);
-        let key = format!("{:?}-{}", std::thread::current().id(), life.below(KEYS_PER_THREAD));
+        let thread = std::thread::current();
+        let actor = thread.name().unwrap_or_default();
+        let key = format!("{actor}-{:?}-{}", thread.id(), life.below(KEYS_PER_THREAD));
         life.keys.lock().unwrap().insert(id, key.clone());
         let width = life.below(MOST_VALUE_BYTES) as usize;
         Draft { id, key, value: format!("{id:<width$}") }

@@ -44,7 +44,7 @@ fn listed_ids(life: &Life, app: &RunningApp) -> Result<Vec<Id>> {
         life.require(repeated(&ids).is_empty(), "a table has a record once", &ids);
         // A record whose send has failed can appear after a recovery, when its key has moved on.
         let durable = ids.iter().filter(|id| life.records.get(**id) == Certainty::Durable);
-        life.require(durable.is_sorted(), "a table keeps the order of a key", &ids);
+        life.require(durable.is_sorted(), "a table keeps the order of a key", (&row.key, &ids));
         all.extend(ids);
     }
     Ok(all)
