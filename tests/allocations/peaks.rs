@@ -297,6 +297,7 @@ const FEATURES: &[Feature] = &[
     Feature { name: "timers", figure: |shape| TIMERS + shape.records * TIMER, work: timers },
     Feature { name: "events", figure: |_| INDEX, work: events },
     Feature { name: "subscription", figure: |_| POLL, work: subscription },
+    Feature { name: "process manager", figure: |_| POOL, work: process_manager },
     Feature { name: "view", figure: |_| DATABASE + POLL + PRODUCER, work: view },
     Feature {
         name: "sending back",
@@ -387,6 +388,12 @@ fn events(at: &Backlog) {
 fn subscription(at: &Backlog) {
     let subscription = at.events().subscribe("reader", Query::all()).unwrap();
     assert_eq!(subscription.take(at.shape.records).flatten().count(), at.shape.records);
+}
+
+fn process_manager(at: &Backlog) {
+    let pool = at.events().process_manager("manager", Query::all(), |_, _| Ok(())).start().unwrap();
+    assert!(pool.wait_caught_up(PATIENCE).unwrap());
+    assert_eq!(pool.progress().handled, at.shape.records as u64);
 }
 
 fn view(at: &Backlog) {

@@ -193,3 +193,17 @@ fn the_report_has_internal_topics_under_their_owners_and_the_newest_records() {
     let view = report["topics"].as_array().unwrap().iter().find(|topic| topic["topic"] == "bank.view.kinds");
     assert_eq!(view.unwrap()["owner"], json!({ "type": "event_store", "name": "bank" }));
 }
+
+#[test]
+fn the_deadlines_of_a_process_manager_belong_to_its_event_store() {
+    let shell = shell_with(|store| {
+        let manager =
+            Events::open(store, "bank").unwrap().process_manager("fees", Query::all(), |_, _| Ok(()));
+        drop(manager.on_deadline(|_, _| Ok(())).unwrap());
+    });
+    let report = shell.json(&["report"]);
+    for name in ["bank.deadlines.fees", "bank.deadlines.fees.timers"] {
+        let topic = report["topics"].as_array().unwrap().iter().find(|topic| topic["topic"] == name);
+        assert_eq!(topic.unwrap()["owner"], json!({ "type": "event_store", "name": "bank" }));
+    }
+}

@@ -16,7 +16,8 @@ const NO_STEPS: [(&str, &str); 7] = [
     ("They need the directory of a broker.", "Store::hand_to_broker Store::take_from_broker"),
     (
         "Worker pools have threads, and a model of their own.",
-        "Group::jobs Group::jobs_with Group::run_batches Group::run_transactional_with Group::run_with Store::dead_letters",
+        "Group::jobs Group::jobs_with Group::run_batches Group::run_transactional_with Group::run_with Store::dead_letters \
+         Events::process_manager",
     ),
     (
         "They matter only with several members, which `group_model` has.",

@@ -32,6 +32,8 @@ pub enum TopicRole {
     View,
     /// Snapshots of an event store.
     Snapshots,
+    /// The deadlines of a process manager that have come, or the timers of those that wait.
+    Deadlines,
     /// The timers with one name.
     Timers,
     /// Which letters of a dead-letter topic were sent back.
@@ -58,7 +60,7 @@ impl TopicRole {
     pub const OF_APPLICATIONS: [Self; 3] = [Self::Changelog, Self::Repartition, Self::StreamProgress];
 
     /// The roles of the topics that an event store has besides its own.
-    pub const OF_EVENT_STORES: [Self; 2] = [Self::View, Self::Snapshots];
+    pub const OF_EVENT_STORES: [Self; 3] = [Self::View, Self::Snapshots, Self::Deadlines];
 
     /// Returns the fixed text in the names of topics with this role, and where it stands. A `Form` lists the parts of a
     /// name in their order: `Text` is the fixed text, `Owner` the name of the application, event store or topic that
@@ -76,6 +78,7 @@ impl TopicRole {
             Self::StreamProgress => (Form::OwnerText, "-stream-progress"),
             Self::View => (Form::OwnerTextAny, ".view."),
             Self::Snapshots => (Form::OwnerTextAny, ".snapshots"),
+            Self::Deadlines => (Form::OwnerTextAny, ".deadlines."),
             Self::Timers => (Form::OwnerText, ".timers"),
             Self::SentBack => (Form::OwnerText, ".sent-back"),
             Self::Position => (Form::OwnerTextAny, ".position."),

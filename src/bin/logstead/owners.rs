@@ -18,7 +18,7 @@ pub(crate) enum Owner {
     User,
     /// The topic stores a position of this tool for the topic with this name.
     Topic(String),
-    /// It has the events, a view or the snapshots of this event store.
+    /// It has the events, a view, snapshots or deadlines of this event store.
     EventStore(String),
     Application(String),
     /// It has offsets of groups, transactions, or the key of the store.

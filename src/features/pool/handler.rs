@@ -5,10 +5,12 @@
 
 use std::cell::Cell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::Arc;
 
 use super::attempt;
 use super::context::{Activity, PoolContext};
 use super::exactly_once;
+use super::filter::RecordFilter;
 use super::schedule::Schedule;
 use super::task::{Item, Task};
 use crate::features::handlers::{HandlerError, Stoppable};
@@ -23,6 +25,8 @@ type InTransaction = dyn Fn(RecordRef<'_>, &Transaction) -> Handled + Send + Syn
 
 pub(super) enum Handler {
     Record(Box<OfRecord>),
+    #[cfg_attr(not(feature = "events"), allow(dead_code, reason = "only process managers have a filter"))]
+    Filtered(Box<OfRecord>, Arc<dyn RecordFilter>),
     Batch(Box<OfBatch>),
     /// With the producer that begins the transactions.
     Transactional(Box<InTransaction>, Producer),
@@ -36,6 +40,10 @@ pub(super) struct Failed {
 }
 
 impl Handler {
+    pub(super) fn filter(&self) -> Option<&Arc<dyn RecordFilter>> {
+        if let Handler::Filtered(_, filter) = self { Some(filter) } else { None }
+    }
+
     pub(super) fn producer(&self) -> Option<&Producer> {
         if let Handler::Transactional(_, producer) = self { Some(producer) } else { None }
     }
@@ -73,7 +81,7 @@ impl Handler {
             with_crash_notes(context, thread, task, &|| call_for_each(context, items, current, handler))
         };
         match self {
-            Handler::Record(handler) => call_for_records(handler),
+            Handler::Record(handler) | Handler::Filtered(handler, _) => call_for_records(handler),
             Handler::Transactional(handler, producer) => {
                 exactly_once::process(context, producer, items, |txn| {
                     call_for_records(&|record| handler(record, txn))

@@ -15,6 +15,7 @@ mod model;
 mod ordered;
 mod panics;
 mod parsing;
+mod process;
 mod reading;
 mod resume;
 mod room;

@@ -1,8 +1,8 @@
 //! The programs of the guides that have an event store or a stream application.
 
-use logstead::events::{Event, Events};
+use logstead::events::{Event, Events, Query};
 
-use super::site::{Outcome, Site};
+use super::site::{Outcome, Site, piece_of};
 
 /// Opens the event store as the worst crash leaves it: the subscription gets all events again.
 fn open_without_position(site: &Site, subscription: &str) -> Outcome<Events> {
@@ -22,9 +22,12 @@ fn append_orders(events: &Events, site: &Site, kind: &str, pieces: &[u32]) -> Ou
 fn answers(events: &Events, site: &Site, prefix: &str) -> Outcome<Vec<u32>> {
     let submitted = site.work.state().submitted.clone();
     let mut pieces = Vec::new();
-    for piece in submitted {
-        pieces.extend((0..events.version(&format!("{prefix}-order-{piece}"))?).map(|_| piece));
+    for answer in events.read(&Query::stream_prefix(prefix), ..)? {
+        let answer = answer?;
+        let (order, _bookmark) = answer.stream().split_once('/').unwrap();
+        pieces.push(piece_of(order));
     }
+    pieces.retain(|piece| submitted.contains(piece));
     Ok(pieces)
 }
 
@@ -168,6 +171,16 @@ pub(super) mod emails {
 
         fn done(&self, site: &Site) -> Outcome<Vec<u32>> {
             super::answers(&self.0, site, "email")
+        }
+    }
+
+    #[test]
+    fn an_order_with_the_name_of_an_erased_one_gets_its_email() {
+        let events = Events::open(&Store::in_memory().unwrap(), "shop").unwrap();
+        for _ in 0..2 {
+            events.append("order-1", 0, [Event::new("placed", "2 apples")]).unwrap();
+            assert_eq!(write_emails(&events).unwrap(), 1);
+            events.erase(["order-1"]).unwrap();
         }
     }
 

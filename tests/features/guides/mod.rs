@@ -9,6 +9,7 @@ mod days;
 mod events;
 mod loops;
 mod pools;
+mod process_loop;
 mod process_manager;
 mod second_start;
 mod site;
@@ -57,4 +58,5 @@ table! {
     the_emails_survive_bad_days: events::emails::start, Never, backlog 60, not [SlowWork, BadRecord, Outage];
     the_thanks_survive_bad_days: events::thanks::start, Never, backlog 60, not [SlowWork, BadRecord, Outage];
     the_process_manager_survives_bad_days: process_manager::start, AfterTrouble, backlog 30, not [];
+    the_started_manager_survives_bad_days: process_manager::start_with_pool, AfterTrouble, backlog 30, not [];
 }

@@ -3,13 +3,31 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use logstead::events::{Event, Events, Query, RecordedEvent};
+use logstead::codec::CodecError;
+use logstead::events::{Aggregate, Event, Events, Query, RecordedEvent};
 use logstead::testing::SimDisk;
 use logstead::{Record, Result, TopicConfig, Transaction};
 
 use super::Sweep;
 use super::site::Site;
 use crate::tasks::{Task, block_on};
+
+#[derive(Clone, Default)]
+struct Answers;
+
+impl Aggregate for Answers {
+    type Event = ();
+
+    fn apply(&mut self, (): &()) {}
+
+    fn encode((): &()) -> Event {
+        Event::new("answered", "")
+    }
+
+    fn decode(_: &RecordedEvent) -> Result<(), CodecError> {
+        Ok(())
+    }
+}
 
 fn events(site: &Site) -> Result<Events> {
     Events::open(site.store(), "e")
@@ -51,6 +69,22 @@ fn reading_a_subscription() {
             subscription.commit()?;
         }
         Ok((handled.clone(), events(site)?.subscription_position("s")?))
+    });
+}
+
+#[test]
+fn letting_a_process_manager_catch_up() {
+    // The optional changes are hints, and the records that tell read-only stores the members of the group.
+    Sweep::on(with_events()).with_optional(15).run(|site| {
+        let events = events(site)?;
+        let streams = events.aggregates::<Answers>();
+        let manager = events.process_manager("s", Query::stream("b"), move |_, reaction| {
+            Ok(reaction.execute(&streams, "answers", |_| [()])?)
+        });
+        // The second round passes over the answer.
+        manager.catch_up()?;
+        manager.catch_up()?;
+        events.version("answers")
     });
 }
 

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logstead::archive::{ArchiveConfig, Archiver, Directory};
-use logstead::events::Events;
+use logstead::events::{Events, Query};
 use logstead::stream::Builder;
 use logstead::testing::SimDisk;
 use logstead::{ErrorKind, Record, TopicConfig};
@@ -41,6 +41,7 @@ pub(super) const CALLS: &[Call] = &[
         make: |world| Ok(archiver(world, &SimDisk::new(2))?.drop_history().map(drop)?),
     },
     Call { name: "command", make: command },
+    Call { name: "process manager", make: process_manager },
     Call { name: "fire due", make: fire_due },
     Call { name: "close", make: |world| Ok(world.store.clone().close()?) },
 ];
@@ -143,6 +144,16 @@ fn command(world: &World) -> Outcome {
         Err(error) if !error.is_conflict() => Err(error.into()),
         _ => Ok(()),
     }
+}
+
+/// Each reaction adds to the events that wait.
+fn process_manager(world: &World) -> Outcome {
+    let events = Events::open(&world.store, "events")?;
+    let counters = events.aggregates::<Counter>();
+    let manager = events.process_manager("manager", Query::all(), move |_, reaction| {
+        Ok(reaction.execute(&counters, "reactions", |_| [()])?)
+    });
+    Ok(manager.catch_up().map(drop)?)
 }
 
 fn fire_due(world: &World) -> Outcome {

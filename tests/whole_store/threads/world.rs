@@ -28,6 +28,8 @@ pub(super) struct World {
     pub(super) loaded: Ledger,
     pub(super) timers: Ledger,
     pub(super) commands: Ledger,
+    /// The events to which the process manager reacts.
+    pub(super) orders: Ledger,
     /// The key of each record. Only one thread sends a key, so its ids ascend.
     pub(super) keys: Mutex<BTreeMap<Id, String>>,
     /// The effects of the plain worker pool, which are outside of the store.
@@ -51,6 +53,7 @@ impl World {
             loaded: Ledger::default(),
             timers: Ledger::default(),
             commands: Ledger::default(),
+            orders: Ledger::default(),
             keys: Mutex::default(),
             handled: Mutex::default(),
             running: Mutex::default(),

@@ -42,7 +42,7 @@ const SNAPSHOT_INTERVAL: u64 = 3;
 
 /// The ids of one stream.
 #[derive(Clone, Default)]
-struct Ids(Vec<Id>);
+pub(super) struct Ids(pub(super) Vec<Id>);
 
 impl Aggregate for Ids {
     type Event = Id;

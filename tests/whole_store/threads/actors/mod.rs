@@ -3,6 +3,7 @@
 mod administration;
 mod events;
 mod loader;
+mod managers;
 mod members;
 mod observers;
 mod outages;
@@ -59,6 +60,7 @@ const ALL: &[Actor] = &[
     events::COMMANDS,
     events::VIEW,
     events::SUBSCRIPTION,
+    managers::MANAGER,
     observers::FOLLOWER,
     observers::MONITOR,
     observers::VERIFIER,
@@ -69,7 +71,13 @@ const ALL: &[Actor] = &[
 ];
 
 pub(super) fn draw(random: &mut Random) -> Vec<&'static str> {
-    ALL.iter().filter(|actor| random.below(100) < actor.percent).map(|actor| actor.name).collect()
+    // The manager has a generator of its own, so that the seeds of known failures keep the rest of their plans.
+    let mut for_manager = Random(!random.0);
+    let is_drawn = |actor: &&Actor| {
+        let random = if actor.name == managers::MANAGER.name { &mut for_manager } else { &mut *random };
+        random.below(100) < actor.percent
+    };
+    ALL.iter().filter(is_drawn).map(|actor| actor.name).collect()
 }
 
 pub(super) fn of(plan: &Plan) -> impl Iterator<Item = &'static Actor> {

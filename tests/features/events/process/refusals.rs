@@ -1,0 +1,101 @@
+//! What would do nothing, or could lose a reaction, is an error that says what to do.
+
+use logstead::Durability;
+
+use super::*;
+
+#[test]
+fn a_second_command_on_a_stream_and_a_second_deadline_are_refused() {
+    let shop = Shop::new();
+    shop.place("a");
+    let orders = shop.events.aggregates();
+    let other_handle = Events::open(&shop.store, "shop").unwrap().aggregates();
+    let manager = shop.events.process_manager(NAME, Query::kinds(["placed"]), move |event, reaction| {
+        reaction.execute(&orders, "a", add("billed"))?;
+        assert_says(reaction.execute(&other_handle, "a", add("again")), "from one decision");
+        reaction.set_deadline(event.timestamp_ms())?;
+        assert_says(reaction.set_deadline(event.timestamp_ms()), "only one deadline");
+        Ok(())
+    });
+    let manager =
+        manager.on_deadline(|event, reaction| Ok(reaction.set_deadline(event.timestamp_ms())?)).unwrap();
+    assert_eq!(manager.catch_up().unwrap(), 1);
+    assert_says(manager.catch_up(), "cannot set another one");
+    assert_eq!(shop.kinds("a"), BILLED);
+}
+
+#[test]
+fn deadlines_need_exactly_one_function() {
+    let shop = Shop::new();
+    shop.place("a");
+    let without = shop.events.process_manager(NAME, Query::all(), |event, reaction| {
+        Ok(reaction.set_deadline(event.timestamp_ms())?)
+    });
+    assert_says(without.catch_up(), "call ProcessManager::on_deadline");
+    settle(shop.manager());
+    assert_says(without.catch_up(), "none of them would come");
+    assert_says(without.start(), "none of them would come");
+    assert_says(shop.manager().on_deadline(|_, _| Ok(())), "already");
+
+    shop.store.delete_topic(DEADLINES).unwrap();
+    shop.store.delete_topic(&format!("{DEADLINES}.timers")).unwrap();
+    settle(shop.events.process_manager(NAME, Query::all(), |_, _| Ok(())));
+}
+
+#[test]
+fn a_second_running_manager_of_one_name_is_refused() {
+    let shop = Shop::new();
+    let pool = shop.manager().start().unwrap();
+    assert_says(shop.manager().start(), "runs alone");
+    assert_says(shop.manager().catch_up(), "runs alone");
+    assert_says(shop.events.set_subscription_position(NAME, None), "members");
+    shop.place("a");
+    wait_for(&pool);
+    drop(pool);
+
+    shop.place("b");
+    let rival = shop.manager();
+    assert_says(
+        shop.manager_with(move |_| Ok(rival.catch_up().map(drop)?), |_| Ok(())).catch_up(),
+        "runs alone",
+    );
+    run_in_pool(shop.manager());
+    assert_eq!([shop.kinds("a"), shop.kinds("b")], [BILLED; 2]);
+}
+
+#[test]
+fn a_manager_is_refused_in_a_read_only_store_even_if_nothing_waits() {
+    let shop = Shop::new();
+    let reader = options().disk(&shop.disk).open_read_only("/data").unwrap();
+    let events = Events::open(&reader, "shop").unwrap();
+    let manager = || events.process_manager(NAME, Query::all(), |_, _| Ok(()));
+    for error in
+        [manager().catch_up().err(), manager().start().err(), manager().on_deadline(|_, _| Ok(())).err()]
+    {
+        assert!(matches!(error.unwrap().kind(), logstead::ErrorKind::ReadOnly { .. }));
+    }
+}
+
+#[test]
+fn events_in_the_page_cache_are_refused_as_causes_and_as_reactions() {
+    let shop = Shop::new();
+    let with = |durability| TopicConfig::default().durability(durability);
+    let clicks = Events::open_with(&shop.store, "clicks", with(Durability::PageCache)).unwrap();
+    let of_clicks = clicks.process_manager("a", Query::all(), |_, _| Ok(()));
+    assert_says(of_clicks.catch_up(), "set Durability::Disk");
+    assert_says(of_clicks.start(), "set Durability::Disk");
+
+    shop.place("a");
+    let streams = clicks.aggregates();
+    let into_clicks = shop.events.process_manager("b", Query::all(), move |_, reaction| {
+        Ok(reaction.execute(&streams, "a", add("clicked"))?)
+    });
+    assert_says(into_clicks.catch_up(), "set Durability::Disk");
+    shop.store.update_topic("clicks", with(Durability::Disk)).unwrap();
+    assert_eq!(into_clicks.catch_up().unwrap(), 1);
+
+    let _pool = into_clicks.start().unwrap();
+    shop.store.update_topic("shop", with(Durability::PageCache)).unwrap();
+    shop.place("b");
+    until(|| shop.failing() == ["b: handling shop"]);
+}
