@@ -19,6 +19,8 @@ use tempfile::TempDir;
 
 const NAME: &str = "billing";
 const STREAMS: u64 = 100;
+/// One in so many events has the tag that `foreign/index` asks for.
+const EVENTS_PER_TAG: u64 = 1_000;
 const EVENT_BYTES: usize = 60;
 const PATIENCE: Duration = Duration::from_secs(600);
 
@@ -55,6 +57,7 @@ impl Shop {
         let events = Events::open_with(&store, "shop", support::page_cache()).unwrap();
         for number in 0..count {
             let placed = Event::new("Placed", [b'x'; EVENT_BYTES]);
+            let placed = if number % EVENTS_PER_TAG == 0 { placed.tag("urgent") } else { placed };
             events.append(format!("order-{}", number % STREAMS), Expected::Any, [placed]).unwrap();
         }
         store.update_topic("shop", TopicConfig::default().durability(Durability::Disk)).unwrap();
@@ -98,7 +101,7 @@ fn foreign(criterion: &mut Criterion) {
         };
         measure("subscription", &|events| {
             let mut subscription = events.subscribe(NAME, query.clone()).unwrap();
-            assert!(subscription.next_within(Duration::ZERO).unwrap().is_none());
+            while subscription.next_within(Duration::ZERO).unwrap().is_some() {}
             subscription.commit().unwrap();
         });
         for (name, run) in RUNNERS {

@@ -74,7 +74,7 @@ fn reading_a_subscription() {
 
 #[test]
 fn letting_a_process_manager_catch_up() {
-    // The optional changes are hints, and the records that tell read-only stores the members of the group.
+    // The optional changes are hints, and the lists of the group's members, for which nothing waits.
     Sweep::on(with_events()).with_optional(15).run(|site| {
         let events = events(site)?;
         let streams = events.aggregates::<Answers>();

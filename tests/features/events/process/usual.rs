@@ -194,3 +194,33 @@ fn a_pool_that_has_left_out_an_event_of_a_type_it_did_not_know_says_so() {
     assert_says(pool.wait_caught_up(PATIENCE), "Events::with_type");
     assert_eq!(shop.failing(), [NAME]);
 }
+
+/// The pool takes these events from the index, in more than one search.
+#[test]
+fn a_pool_gets_each_rare_event_of_a_backlog_once_unless_it_is_erased_meanwhile() {
+    const RARE: usize = 400;
+    const FOREIGN_BETWEEN: usize = 19;
+    const ERASED: usize = 100;
+    let shop = Shop::new();
+    let mut backlog = Vec::new();
+    for number in 0..RARE {
+        backlog.push(Event::new("placed", number.to_string()).tag("rare").tag(number.to_string()));
+        backlog.extend(vec![Event::new("noted", ""); FOREIGN_BETWEEN]);
+    }
+    for events in backlog.chunks(100) {
+        shop.events.append("a", Expected::Any, events.to_vec()).unwrap();
+    }
+    let (sender, calls) = mpsc::channel();
+    let events = shop.events.clone();
+    run_in_pool(shop.events.process_manager(NAME, Query::tags(["rare"]), move |event, _| {
+        let number: usize = str::from_utf8(event.data())?.parse()?;
+        if number + 1 == ERASED {
+            events.erase_tagged([ERASED.to_string().as_str()])?;
+        }
+        Ok(sender.send(number)?)
+    }));
+    assert_eq!(
+        Vec::from_iter(calls.try_iter()),
+        Vec::from_iter((0..RARE).filter(|number| *number != ERASED))
+    );
+}
