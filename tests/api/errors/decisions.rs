@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
+use logstead::events::{EventType, Events, Query};
 use logstead::testing::SimDisk;
 use logstead::{Acks, CleanupPolicy, Consumer, ConsumerConfig, ManualClock, Record, Store, TopicConfig};
 
@@ -77,7 +78,8 @@ fn each_cause_in_the_guide_is_logged_once() {
     }
     let (keep, kept) = crossbeam_channel::unbounded();
     let lines = install_for_all_levels(move |line| keep.send(line.to_owned()).unwrap());
-    for causes in [starts, seeks, subscriptions, members, transactions, timers, retention, compaction, crash]
+    for causes in
+        [starts, seeks, subscriptions, members, transactions, queries, timers, retention, compaction, crash]
     {
         causes(Scene::new(&lines));
     }
@@ -167,6 +169,23 @@ fn transactions(scene: Scene) {
         transaction.commit().unwrap();
     }
     scene.expect(&["for an open transaction"]);
+}
+
+fn queries(scene: Scene) {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Placed {}
+    impl EventType for Placed {
+        const RENAMED: &'static [(&'static str, &'static str)] = &[("Ordered", "Placed")];
+    }
+    let query = Query::kinds(["Placed", "Ordered", "Plcaed"]);
+    let events = Events::open(&scene.store, "shop").unwrap();
+    assert_eq!(events.read(&query, ..).unwrap().count(), 0);
+    scene.expect(&[]);
+    let events = events.with_type::<Placed>();
+    for _ in 0..3 {
+        assert_eq!(events.read(&query, ..).unwrap().count(), 0);
+    }
+    scene.expect(&["no registered event type has"]);
 }
 
 fn timers(scene: Scene) {
