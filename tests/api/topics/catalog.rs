@@ -862,6 +862,30 @@ fn a_deletion_frees_the_name_wherever_the_addition_of_a_partition_has_failed() {
 }
 
 #[test]
+fn failed_creations_with_different_numbers_of_partitions_leave_the_name_free() {
+    let with = |partitions| TopicConfig::keep_all().partitions(partitions);
+    for nth in 1.. {
+        let disk = SimDisk::new(1);
+        let store = open(&disk);
+        disk.fail_nth(FaultOp::Any, nth, FaultKind::Io, true);
+        if store.create_topic("t", with(3)).is_ok() {
+            break;
+        }
+        disk.clear_faults();
+        // This failure does not prevent the rollback.
+        disk.fail_nth(FaultOp::Write, 2, FaultKind::Io, false);
+        store.create_topic("t", with(1)).unwrap_err();
+        let restarted = open(&disk.kill());
+        for store in [store, restarted] {
+            telling(
+                || format!("operation {nth}"),
+                || append(&store.open_topic("t", with(3)).unwrap(), 2, b"v"),
+            );
+        }
+    }
+}
+
+#[test]
 fn a_deletion_leaves_other_directories_that_are_named_like_further_partitions() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
