@@ -6,8 +6,10 @@ use logstead::admin::Maintenance;
 
 use super::*;
 
+/// A journal would put off the syncs of earlier work into the time that is measured.
 fn shop_without_threads() -> Shop {
-    Shop::with(SimDisk::new(1), "/data", options().maintenance(Maintenance::Manual), TopicConfig::default())
+    let options = Store::options().journal(false).maintenance(Maintenance::Manual);
+    Shop::with(SimDisk::new(1), "/data", options, TopicConfig::default())
 }
 
 /// One deadline has come, and another one waits.
