@@ -242,6 +242,14 @@ impl Run {
         Ok(Entry { hash: sort_key >> 32, offset, position })
     }
 
+    /// Like [`Run::entry`], for a hint. Returns `None` if it would need a read of the file, or is damaged.
+    pub(crate) fn peek(&self, index: usize) -> Option<Entry> {
+        match self.source {
+            RunSource::Region(_) => self.entry(index).ok(),
+            RunSource::File(_) => None,
+        }
+    }
+
     /// Returns the index of the first of `entries` whose sort key is at least `least`, by binary search.
     fn lower_bound(&self, least: u64, entries: Range<usize>) -> Result<usize> {
         let mut low = entries.start;
