@@ -2,12 +2,15 @@
 //!
 //! - `append`, `command`: one event with an expected version, or from `Aggregates::execute`, with and without a sync.
 //! - `load`: the state of a stream of 100 events, through a handle that has not cached it.
+//! - `small-scan`: the records of all events are scanned. Each is a batch of its own.
 //! - `replay`: all events are read and decoded, after the store was opened.
 //! - `projection`: a view with a row for each stream is built from them, and synced.
 //! - `tasks`: the ratio of durable appends from 200 tasks on two threads to those from 200 threads.
 //! - `decisions`: how often `decide` is called when these writers run 1,000 commands on one stream.
 #![allow(missing_docs, clippy::unwrap_used, clippy::disallowed_methods, reason = "a benchmark")]
 
+#[path = "support/bank.rs"]
+mod bank;
 mod support;
 #[path = "../tests/common/tasks.rs"]
 mod tasks;
@@ -16,139 +19,15 @@ use std::cell::LazyCell;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
+use bank::{Account, Bank, CENTS, EVENTS_PER_STREAM, decide, deposit};
 use criterion::{Criterion, Throughput};
-use logstead::codec::Json;
-use logstead::events::{Event, EventType, Events, Expected, Query, TypedAggregate, TypedView, ViewConfig};
-use logstead::{Durability, Store, TopicConfig};
-use serde::{Deserialize, Serialize};
+use logstead::events::{Event, Events, Expected};
+use logstead::{Durability, Store};
 use support::{Side, iterate, rate, size};
-use tempfile::TempDir;
 
-const EVENTS_PER_STREAM: u64 = 100;
-const CENTS: u64 = 250;
 const WRITERS: u64 = 200;
 const RUNTIME_THREADS: u64 = 2;
 const COMMANDS: u64 = 1_000;
-
-#[derive(Serialize, Deserialize)]
-enum Change {
-    Deposited { cents: u64, currency: String, reference: String },
-}
-
-impl EventType for Change {}
-
-fn deposit() -> Change {
-    Change::Deposited { cents: CENTS, currency: "EUR".to_owned(), reference: "invoice-2024-0001".to_owned() }
-}
-
-#[derive(Clone, Default, Serialize, Deserialize)]
-struct Account {
-    cents: u64,
-}
-
-impl TypedAggregate for Account {
-    type Event = Change;
-
-    fn apply(&mut self, Change::Deposited { cents, .. }: &Change) {
-        self.cents += cents;
-    }
-}
-
-fn decide(_: &Account) -> logstead::Result<[Change; 1]> {
-    Ok([deposit()])
-}
-
-/// The files of an event store.
-struct Bank {
-    dir: TempDir,
-    durability: Durability,
-    streams: Vec<String>,
-}
-
-impl Bank {
-    fn new(durability: Durability, streams: u64) -> Bank {
-        let streams = (0..streams).map(|number| format!("account-{number}")).collect();
-        Bank { dir: support::temp_dir(), durability, streams }
-    }
-
-    /// Each event is an append of its own, as commands leave them.
-    fn filled(streams: u64) -> Bank {
-        let bank = Bank::new(Durability::PageCache, streams);
-        bank.with_events(|_, events| bank.append(events, streams * EVENTS_PER_STREAM));
-        bank
-    }
-
-    /// Opens the store for `work`, and closes it.
-    fn with_events<T>(&self, work: impl FnOnce(&Store, &Events) -> T) -> T {
-        let store = Store::open(self.dir.path()).unwrap();
-        let config = TopicConfig::default().durability(self.durability);
-        let done = work(&store, &Events::open_with(&store, "bank", config).unwrap());
-        store.close().unwrap();
-        done
-    }
-
-    /// Returns the time of `count` writes to the streams in turn. `write` adds an event to a stream with this version.
-    fn write(&self, events: &Events, count: u64, write: impl Fn(&str, u64)) -> Duration {
-        let stored = || self.streams.iter().map(|stream| events.version(stream).unwrap()).sum::<u64>();
-        let streams = self.streams.len() as u64;
-        let before = stored();
-        let start = Instant::now();
-        for number in before..before + count {
-            write(&self.streams[(number % streams) as usize], number / streams);
-        }
-        let time = start.elapsed();
-        assert_eq!(stored(), before + count);
-        time
-    }
-
-    fn append(&self, events: &Events, count: u64) -> Duration {
-        self.write(events, count, |stream, version| {
-            events.append(stream, version, [Event::encode(&deposit())]).unwrap();
-        })
-    }
-
-    fn load(&self, events: &Events) -> Duration {
-        let accounts = events.aggregates::<Account>();
-        // The first search after opening reads the index.
-        events.version(&self.streams[0]).unwrap();
-        let start = Instant::now();
-        for stream in &self.streams {
-            assert_eq!(accounts.load(stream).unwrap().cents, EVENTS_PER_STREAM * CENTS);
-        }
-        start.elapsed()
-    }
-
-    fn replay(&self, events: &Events) -> Duration {
-        let mut total = Account::default();
-        let start = Instant::now();
-        for event in events.read(&Query::all(), ..).unwrap() {
-            total.apply(&event.unwrap().decode().unwrap());
-        }
-        let time = start.elapsed();
-        assert_eq!(total.cents, self.streams.len() as u64 * EVENTS_PER_STREAM * CENTS);
-        time
-    }
-
-    /// Builds a view, and deletes it again.
-    fn project(&self, store: &Store, events: &Events) -> Duration {
-        let start = Instant::now();
-        let view = events.view_with("accounts", Query::all(), ViewConfig::new(Json), |event, rows| {
-            let mut account: Account = rows.get(event.stream())?.unwrap_or_default();
-            account.apply(&event.decode()?);
-            Ok(rows.put(event.stream(), &account)?)
-        });
-        let view: TypedView<String, Account> = view.unwrap();
-        view.update().unwrap();
-        store.sync().unwrap();
-        let time = start.elapsed();
-        for stream in &self.streams {
-            assert_eq!(view.get(stream.as_str()).unwrap().unwrap().cents, EVENTS_PER_STREAM * CENTS);
-        }
-        drop(view);
-        store.delete_topic("bank.view.accounts").unwrap();
-        time
-    }
-}
 
 fn writes(criterion: &mut Criterion) {
     const STREAMS: u64 = 100;
@@ -164,11 +43,8 @@ fn writes(criterion: &mut Criterion) {
         let bank = Bank::new(durability, STREAMS);
         bank.with_events(|_, events| {
             let accounts = events.aggregates::<Account>();
-            let command = |stream: &str, version: u64| {
-                assert_eq!(accounts.execute(stream, decide).unwrap().cents, (version + 1) * CENTS);
-            };
             group.bench_function(format!("command/{kind}"), |bencher| {
-                bencher.iter_custom(|count| bank.write(events, count, command));
+                bencher.iter_custom(|count| bank.execute(events, &accounts, count));
             });
         });
     }
@@ -187,6 +63,7 @@ fn reads(criterion: &mut Criterion) {
         });
     };
     measure("load", |bank, _, events| bank.load(events));
+    measure("small-scan", |bank, store, _| bank.scan(store));
     measure("replay", |bank, _, events| bank.replay(events));
     measure("projection", Bank::project);
     group.finish();

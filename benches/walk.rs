@@ -12,16 +12,24 @@
 //! second to an empty log one by one, while another thread polls without a pause, and also prints the median
 //! time from before the append to after the poll. `tail-full` appends as fast as possible. Without arguments
 //! the program does nothing.
+//!
+//! `small-scan`, `replay` and `command` are those of `events.rs`, without syncs. The first two make whole passes over
+//! 10,000 events, until `COUNT` are read.
 #![allow(missing_docs, clippy::unwrap_used, reason = "a benchmark")]
 
+#[path = "support/bank.rs"]
+mod bank;
 mod support;
 
 use std::time::{Duration, Instant};
 
-use logstead::{Acks, Record, TopicConfig};
+use bank::{Bank, EVENTS_PER_STREAM};
+use logstead::events::Events;
+use logstead::{Acks, Durability, Record, Store, TopicConfig};
 use support::{Bench, MIB, Payload, Random, page_cache, plain, send};
 
 const FIRST_TIME: i64 = 1_700_000_000_000;
+const STREAMS: u64 = 100;
 
 fn main() {
     let args = support::operands();
@@ -50,6 +58,12 @@ fn main() {
         "by-time" => times(&filled(config, &payload), count),
         "tail" => tail(&Bench::new(config), count, Duration::from_micros(10)),
         "tail-full" => tail(&Bench::new(config), count, Duration::ZERO),
+        "small-scan" => passes(count, |bank, store, _| bank.scan(store)),
+        "replay" => passes(count, |bank, _, events| bank.replay(events)),
+        "command" => {
+            let bank = Bank::new(Durability::PageCache, STREAMS);
+            bank.with_events(|_, events| bank.execute(events, &events.aggregates(), count))
+        }
         other => panic!("no such path: {other}"),
     };
     println!("{path}: {:.1} ns each, {count} times", time.as_secs_f64() * 1e9 / count as f64);
@@ -105,6 +119,13 @@ fn scans(bench: &Bench, count: u64) -> Duration {
         }
     }
     start.elapsed()
+}
+
+/// Repeats `pass`, which reads a whole event store, until `count` events are read.
+fn passes(count: u64, pass: fn(&Bank, &Store, &Events) -> Duration) -> Duration {
+    let bank = Bank::filled(STREAMS);
+    let passes = count.div_ceil(STREAMS * EVENTS_PER_STREAM);
+    bank.with_events(|store, events| (0..passes).map(|_| pass(&bank, store, events)).sum())
 }
 
 fn gets(bench: &Bench, count: u64) -> Duration {
