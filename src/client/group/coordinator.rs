@@ -122,6 +122,8 @@ pub(crate) struct JoinSettings {
     pub(crate) max_poll_interval: Duration,
     /// Whether `max_poll_interval` also applies while the group has no other member.
     pub(crate) expires_alone: bool,
+    /// It joins only an empty group, and no other consumer can join while it is a member.
+    pub(crate) is_exclusive: bool,
     pub(crate) session_timeout: Duration,
     pub(crate) signal: Arc<Signal>,
 }
@@ -250,6 +252,11 @@ impl Coordinator {
 
     pub(crate) fn is_empty(&self) -> bool {
         self.members.is_empty()
+    }
+
+    /// Such a member is the only one, so the first one decides.
+    pub(super) fn has_exclusive_member(&self) -> bool {
+        self.members.values().next().is_some_and(|member| member.joining.is_exclusive)
     }
 
     /// Adds a member. The next call of [`Coordinator::heartbeat`] returns what it has to do. A consumer whose

@@ -64,6 +64,39 @@ fn a_second_running_manager_of_one_name_is_refused() {
 }
 
 #[test]
+fn no_subscription_or_consumer_takes_the_events_of_a_running_manager() {
+    let shop = Shop::new();
+    let pool = shop.manager().start().unwrap();
+    let mut subscription = shop.events.subscribe(NAME, Query::all()).unwrap();
+    let mut consumer = shop.store.group(NAME).consume(["shop"]).unwrap();
+    assert_says(subscription.next_within(Duration::ZERO), "runs alone");
+    assert_says(consumer.poll(Duration::ZERO), "runs alone");
+    shop.place("a");
+    wait_for(&pool);
+    pool.stop().unwrap();
+
+    let events = shop.events.clone();
+    let intrude = move |_: &RecordedEvent| {
+        assert_says(events.subscribe(NAME, Query::all())?.next_within(Duration::ZERO), "runs alone");
+        Ok(())
+    };
+    shop.place("b");
+    shop.clock.advance(TIME_TO_PAY);
+    settle(shop.manager_with(intrude.clone(), intrude));
+    assert_eq!([shop.kinds("a"), shop.kinds("b")], [EXPIRED; 2]);
+    assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
+}
+
+#[test]
+fn the_timers_of_one_manager_are_never_taken_for_the_deadlines_of_another() {
+    let shop = Shop::new();
+    let other = || shop.events.process_manager(&format!("{NAME}.timers"), Query::all(), |_, _| Ok(()));
+    assert_says(other().on_deadline(|_, _| Ok(())), "choose another name");
+    settle(shop.manager());
+    settle(other());
+}
+
+#[test]
 fn a_manager_is_refused_in_a_read_only_store_even_if_nothing_waits() {
     let shop = Shop::new();
     let reader = options().disk(&shop.disk).open_read_only("/data").unwrap();
