@@ -102,7 +102,7 @@ fn name_taken_error(name: &TopicName) -> Error {
 }
 
 /// Rolls back [`make_partitions`] for partitions that were never used. Skips directories that have records or belong to
-/// another topic, and removes only the files that `make_partitions` creates.
+/// another topic, and removes only the files that `make_partitions` creates. A directory with other files stays.
 pub(super) fn unmake_partitions(
     env: &LogEnv,
     name: &TopicName,
@@ -117,12 +117,12 @@ pub(super) fn unmake_partitions(
     let dirs = TopicDirs::new(env, name, id);
     for partition in partitions.rev() {
         let dir = partition_dir(env, name, partition);
-        match storage.list(&dir) {
-            Ok(files) if holds_records(&files) => continue,
-            Err(error) if error.is_not_found() => continue,
+        let files = match storage.list(&dir) {
+            // A user's file can have the name of a partition.
+            Err(error) if error.is_not_found() || error.is_not_a_directory() => continue,
             listed => listed?,
         };
-        if dirs.belongs_to_other_topic(partition)? {
+        if holds_records(&files) || dirs.belongs_to_other_topic(partition)? {
             continue;
         }
         let segment_files = crate::log::first_segment_files();
@@ -130,7 +130,9 @@ pub(super) fn unmake_partitions(
         for file in metadata_files.into_iter().chain(segment_files) {
             ignore_missing(storage.remove_file(&dir.join(file)))?;
         }
-        ignore_missing(storage.remove_dir(&dir))?;
+        if files.iter().all(|file| is_own_file(&file.name)) {
+            ignore_missing(storage.remove_dir(&dir))?;
+        }
     }
     storage.sync_dir(&env.root)
 }

@@ -886,6 +886,25 @@ fn failed_creations_with_different_numbers_of_partitions_leave_the_name_free() {
 }
 
 #[test]
+fn files_of_a_user_neither_stop_the_rollback_of_a_creation_nor_are_removed_by_it() {
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let files = ["t-0/.gitkeep", "t-2/.gitkeep", "t-3"].map(|name| dir.path().join(name));
+    for path in &files {
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, "").unwrap();
+    }
+    store.create_topic("t", TopicConfig::keep_all().partitions(4)).unwrap_err();
+    store.close().unwrap();
+
+    let store = Store::open(dir.path()).unwrap();
+    assert!(store.topic("t").is_err());
+    store.create_topic("t", TopicConfig::keep_all().partitions(4)).unwrap_err();
+    append(&store.create_topic("t", TopicConfig::keep_all().partitions(2)).unwrap(), 1, b"v");
+    assert!(files.iter().all(|path| path.exists()));
+}
+
+#[test]
 fn a_deletion_leaves_other_directories_that_are_named_like_further_partitions() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
