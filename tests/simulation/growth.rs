@@ -1,5 +1,6 @@
 //! A topic grows only with the right ends of its partitions, by which readers keep the order of each key.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
@@ -121,4 +122,40 @@ fn a_growth_waits_for_the_request_that_the_inbox_is_appending() -> Result<()> {
     assert_eq!(caller.join().unwrap()?[1].offset, 1);
     growth.join().unwrap()?;
     check_recorded_end(&disk, &store)
+}
+
+#[test]
+fn a_growth_succeeds_wherever_a_skip_interrupts_it() -> Result<()> {
+    /// Enough for a skip that does not wait for the growth.
+    const HEAD_START: Duration = Duration::from_millis(20);
+    for nth in 1.. {
+        let disk = SimDisk::new(1);
+        let store = options(&disk).open("/data")?;
+        store.create_topic("t", TopicConfig::keep_all().partitions(2))?;
+        store.close()?;
+        // The growth opens the second partition after it has looked up the first.
+        let store = options(&disk).open("/data")?;
+        let first = store.topic("t")?.partition(0)?;
+        first.try_log_end_offset()?;
+        let (begin_skip, skip_is_due) = mpsc::channel();
+        let (tell_end, skip_has_ended) = crossbeam_channel::bounded::<()>(0);
+        let skip = thread::spawn(move || {
+            let _until_the_end = tell_end;
+            skip_is_due.recv().ok().map(|()| first.skip_to(10))
+        });
+
+        let grower = thread::current().id();
+        let operations = AtomicU64::new(0);
+        disk.observe(move |_| {
+            if thread::current().id() == grower && operations.fetch_add(1, Ordering::Relaxed) + 1 == nth {
+                begin_skip.send(()).unwrap();
+                let _ = skip_has_ended.recv_timeout(HEAD_START);
+            }
+        });
+        store.update_topic("t", TopicConfig::default().partitions(3))?;
+        disk.observe(|_| ());
+        let Some(skipped) = skip.join().unwrap() else { break };
+        skipped?;
+    }
+    Ok(())
 }
