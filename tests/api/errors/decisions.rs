@@ -234,6 +234,19 @@ fn crash(scene: Scene) {
 }
 
 #[test]
+fn only_the_first_of_many_calls_of_catch_up_logs_its_start() {
+    if ran_alone(only_the_first_of_many_calls_of_catch_up_logs_its_start) {
+        return;
+    }
+    let scene = Scene::new(&install_for_all_levels(|_| ()));
+    for _ in 0..3 {
+        assert_eq!(scene.store.group("billing").catch_up(["orders"], |_| Ok(())).unwrap(), 3);
+        scene.append(3);
+    }
+    scene.expect(&["because auto.offset.reset is earliest"]);
+}
+
+#[test]
 fn a_logger_that_uses_the_store_causes_no_further_lines() {
     if ran_alone(a_logger_that_uses_the_store_causes_no_further_lines) {
         return;

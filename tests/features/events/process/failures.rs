@@ -122,6 +122,8 @@ fn a_permanent_error_ends_the_pool_before_its_event() {
     assert_says(shop.manager_with(hook, |_| Ok(())).start().unwrap().join(), "begins with this record");
     assert_eq!(shop.failing(), [NAME]);
     assert_eq!(shop.events.subscription_position(NAME).unwrap(), Some(0));
+    settle(shop.manager());
+    assert!(shop.failing().is_empty());
 }
 
 #[test]
