@@ -97,6 +97,14 @@ fn the_timers_of_one_manager_are_never_taken_for_the_deadlines_of_another() {
 }
 
 #[test]
+fn a_name_that_is_too_long_for_deadlines_leaves_no_topic() {
+    let shop = Shop::new();
+    let manager = || shop.events.process_manager(&"n".repeat(230), Query::all(), |_, _| Ok(()));
+    assert_says(manager().on_deadline(|_, _| Ok(())), "249");
+    settle(manager());
+}
+
+#[test]
 fn a_manager_is_refused_in_a_read_only_store_even_if_nothing_waits() {
     let shop = Shop::new();
     let reader = options().disk(&shop.disk).open_read_only("/data").unwrap();
