@@ -19,7 +19,7 @@ use logstead::{
     RecordRef, Result, SharedRecord, Store, StoreOptions, TopicConfig,
 };
 
-use crate::common::manual;
+use crate::common::{Caller, manual};
 use crate::waiting::{PATIENCE, until};
 
 const LINGER: Duration = Duration::from_millis(100);
@@ -718,6 +718,40 @@ fn an_idle_transactional_pool_catches_up_with_each_new_record_once() {
     assert_eq!(letters(copies.partition(0).unwrap().range(..).unwrap()), "abcdeW");
     pool.stop().unwrap();
     assert_eq!(site.committed(), 3);
+}
+
+#[test]
+fn an_idle_pool_catches_up_with_a_marker_that_a_recovery_has_written_again() {
+    let site = Site::empty(page_cache());
+    let transaction = site.store.producer().unwrap().begin().unwrap();
+    transaction.send(record(b"a")).unwrap();
+    transaction.commit().unwrap();
+    let pool = site.store.group("g").run_with(site.member(), PoolConfig::default(), |_| Ok(())).unwrap();
+    assert!(pool.wait_caught_up(PATIENCE).unwrap());
+    site.drop_unsynced("t");
+    assert_eq!(site.partition().try_log_end_offset().unwrap(), 2);
+    assert!(pool.wait_caught_up(PATIENCE).unwrap());
+}
+
+#[test]
+fn a_wait_for_a_stream_application_ends_without_the_records_that_are_dropped_meanwhile() {
+    let site = Site::empty(page_cache());
+    site.append("a");
+    site.store.sync().unwrap();
+    let (tell_call, calls) = crossbeam_channel::unbounded();
+    let (release, released) = crossbeam_channel::unbounded::<()>();
+    let app = Builder::new("g");
+    app.stream::<String, String>("t").for_each(move |_, _| {
+        tell_call.send(()).unwrap();
+        let _ = released.recv();
+    });
+    let running = app.start(&site.store).unwrap();
+    calls.recv_timeout(PATIENCE).unwrap();
+    site.append("bc");
+    let waiter = Caller::start(move || running.wait_caught_up(PATIENCE));
+    site.drop_unsynced("t");
+    drop(release);
+    assert!(waiter.finish().unwrap());
 }
 
 #[test]
