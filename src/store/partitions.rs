@@ -132,6 +132,9 @@ pub(super) fn unmake_partitions(
         }
         if files.iter().all(|file| is_own_file(&file.name)) {
             ignore_missing(storage.remove_dir(&dir))?;
+        } else {
+            // Otherwise a power loss could bring the files back after the catalog has lost their entry.
+            storage.sync_dir(&dir)?;
         }
     }
     storage.sync_dir(&env.root)

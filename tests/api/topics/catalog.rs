@@ -905,6 +905,19 @@ fn files_of_a_user_neither_stop_the_rollback_of_a_creation_nor_are_removed_by_it
 }
 
 #[test]
+fn the_rollback_of_a_creation_is_durable_in_a_directory_that_stays() {
+    let disk = SimDisk::new(1);
+    let store = open(&disk);
+    for name in ["t-0/.gitkeep", "t-3"] {
+        disk.write_file(Path::new(DIR).join(name), "").unwrap();
+    }
+    store.create_topic("t", TopicConfig::keep_all().partitions(4)).unwrap_err();
+    for seed in 0..8 {
+        open(&disk.crash(seed)).create_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
+    }
+}
+
+#[test]
 fn a_deletion_leaves_other_directories_that_are_named_like_further_partitions() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
