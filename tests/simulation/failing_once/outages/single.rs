@@ -7,10 +7,10 @@ use logstead::encryption::Key;
 use logstead::events::{Event, Events, Expected, Query, ViewConfig};
 use logstead::state::StateStorage;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{Acks, Durability, ErrorKind, Result, TopicConfig};
+use logstead::{Acks, Durability, ErrorKind, ManualClock, Result, Store, TopicConfig};
 
 use super::{Failing, Outage};
-use crate::common::{after_power_cut, telling};
+use crate::common::{after_power_cut, manual, telling};
 use crate::failing_once::site::{DIR, Site, facts, record, small};
 
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
@@ -189,4 +189,34 @@ fn the_retries_to_publish_an_end_read_no_transactions() {
     let reads = site.disk.counts().reads;
     site.maintain_after(LONGEST_PAUSE).unwrap();
     assert_eq!(site.disk.counts().reads, reads);
+}
+
+#[test]
+fn readers_get_only_durable_records_before_the_writer_has_published_any_end() -> Result<()> {
+    let first_of = |store: &Store| store.topic("t")?.partition(0)?.read(0, 1_000);
+    for opens_early in [true, false] {
+        let disk = SimDisk::new(1);
+        let options = manual(&ManualClock::new(0));
+        let store = options.clone().disk(&disk).open(DIR)?;
+        let topic = store.create_topic("t", TopicConfig::keep_all())?;
+        disk.fail_nth(FaultOp::Write, 1, FaultKind::NoSpace, true);
+        let partition = topic.partition(0)?;
+        partition.try_log_end_offset()?;
+        disk.clear_faults();
+        assert_eq!(disk.read_file(format!("{DIR}/t-0/logstead-committed"))?, b"");
+        let reader = options.clone().disk(&disk).open_read_only(DIR)?;
+        if opens_early {
+            assert!(first_of(&reader)?.is_empty());
+        }
+
+        partition.append([record("a")], None, Acks::Leader)?;
+        let seen = first_of(&reader)?.len();
+        for seed in 0..8 {
+            let restarted = options.clone().disk(&disk.crash(seed)).open(DIR)?;
+            assert!(first_of(&restarted)?.len() >= seen, "opens early: {opens_early}");
+        }
+        store.sync()?;
+        assert_eq!(first_of(&reader)?.len(), 1);
+    }
+    Ok(())
 }
