@@ -220,3 +220,28 @@ fn readers_get_only_durable_records_before_the_writer_has_published_any_end() ->
     }
     Ok(())
 }
+
+#[test]
+fn offsets_that_an_open_could_not_read_are_compared_before_the_next_commit() -> Result<()> {
+    let site = Site::with(TopicConfig::keep_all(), &["a"]);
+    site.store().group("g").commit_offsets([("t", 0, 1)])?;
+    let killed = site.killed();
+    for after in 0.. {
+        let mut site = Site::on(killed.kill());
+        let disk = site.disk.clone();
+        let outage = Outage { failing: Failing::Reads, after, length: 10 };
+        let (_, operations) = outage.during(&disk, || site.open());
+        if site.store.is_some() {
+            site.partition()?.append([record("b")], None, Acks::All)?;
+            let group = site.store().group("g");
+            group.commit_offsets([("t", 0, 2)])?;
+            // Each log that is opened starts a comparison.
+            site.store().create_topic("other", TopicConfig::keep_all())?.partition(0)?;
+            assert_eq!(group.lag_of(["t"])?.partitions[0].committed, Some(2), "{outage:?}");
+        }
+        if operations <= after {
+            break;
+        }
+    }
+    Ok(())
+}
