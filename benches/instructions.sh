@@ -52,7 +52,8 @@ build_with() {
   git archive "$1" | tar -x -C "$dir"
   cp -pR benches/walk.rs benches/support "$dir/benches"
   # In a shared target directory, cargo would take one library for the other.
-  build --manifest-path "$dir/Cargo.toml" --target-dir "$dir/target"
+  # Without the feature, versions up to 0.1.10 crash under valgrind 3.19, where rustix looks for the vDSO.
+  build --manifest-path "$dir/Cargo.toml" --target-dir "$dir/target" --features rustix/use-libc-auxv
 }
 
 # each PROGRAM PATH RECORDS: prints the instructions per record.
