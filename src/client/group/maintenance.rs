@@ -23,7 +23,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(600);
 /// With fewer groups in memory than this, about 64 KiB, only the maintenance evicts idle ones.
 const EVICTION_GROUPS_MIN: usize = 128;
 
-/// How long to wait before a failed write is retried.
+/// How long to wait before a failed write or comparison of offsets is retried.
 const RETRY: Duration = Duration::from_secs(1);
 
 /// Pending work and the times of the last runs.
@@ -69,6 +69,10 @@ impl MaintenanceState {
             survey: None,
             discarded_surveys: 0,
         }
+    }
+
+    pub(super) fn may_have_offsets_beyond_ends(&self) -> bool {
+        !self.moved.is_empty() || !self.uncompared.is_empty()
     }
 }
 
@@ -132,9 +136,7 @@ impl Groups {
             // The next call of `tick` evicts idle groups from memory.
             due_by(maintenance.ticked_at + CHECK_INTERVAL);
         }
-        // A list of members still has to be written, or an offset that was moved back because it was beyond the end of
-        // its log.
-        if has_offsets && (survey.has_unwritten_members || !maintenance.moved.is_empty()) {
+        if has_offsets && (survey.has_unwritten_members || maintenance.may_have_offsets_beyond_ends()) {
             due_by(maintenance.ticked_at + RETRY);
         }
         if has_offsets && self.retention.ms.is_some() {
