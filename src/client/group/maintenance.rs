@@ -12,7 +12,7 @@ use super::expiry::{Expired, expired};
 use super::offsets::{Change, Written};
 use super::replay::{GroupOffsets, Replay};
 use super::{Cells, GroupCell, Groups, MemberNo, OFFSETS_TOPIC};
-use crate::base::error::{Result, each};
+use crate::base::error::{ErrorKind, Result, each};
 use crate::base::sorted::SortedSet;
 use crate::base::sync::Arc;
 use crate::log::PartitionReport;
@@ -220,7 +220,11 @@ impl Groups {
         // Whether the last list of members in the log names any.
         let had_members = group.listed.as_ref().is_some_and(|listed| listed.members > 0);
         let never_expires_in = |topic: &str| {
-            let Ok(config) = self.topics.known(topic).map(|topic| topic.config()) else { return false };
+            let config = match self.topics.known(topic) {
+                Ok(topic) => topic.config(),
+                // A closing store does not say whether the topic exists.
+                Err(error) => return matches!(error.kind(), ErrorKind::Closed),
+            };
             // The topic holds records for this group, which would not find them without its position.
             let is_held = config.retention.hold.groups.iter().any(|group| **group == **id);
             // Offsets in a topic that exists expire only if the program has set their retention.

@@ -1,6 +1,7 @@
 //! A close beside other threads, and what it may leave for the next open.
 
 mod cases;
+mod groups;
 mod threads;
 
 use logstead::{IsolationLevel, Store};
