@@ -309,7 +309,8 @@ impl Groups {
                 // There is nothing to write, but the caller must still learn if it is no longer a member.
                 return self.check_now(cell, by, must_own).map(|()| Appended { end: None, refused });
             }
-            self.repeat_failed_comparisons(&cell.id)?;
+            // A move that is written after this commit would take it for the old one, if their offsets are equal.
+            self.write_moved(Some(&cell.id))?;
             let log = self.log_to_write(cell)?;
             // In a transaction, add the offsets log to it, and get the producer's next sequence number there.
             let sequence = match txn {

@@ -362,6 +362,8 @@ impl<'s> Checkpointer<'s> {
         renames::complete(target.storage, &target.root, &mut target.marker)?;
         let catalog_ms = self.catalog_ms()?;
         let deletions = Some(DeletedTopics::read(self.env)?.count);
+        // A store that cannot write must still get its backup. The maintenance reports the error.
+        let _ = self.store.groups.retry_moving_back();
         let Cut { mut topics, mut catalog, clean } = self.cut(changing)?;
         keep_lost_settings(&target, &topics, &mut catalog);
         // Refuse before the copy is changed, if the refresh would remove data that the source has lost.

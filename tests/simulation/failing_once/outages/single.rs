@@ -284,6 +284,25 @@ fn offsets_that_an_open_could_not_read_are_compared_before_a_group_reads_them() 
 }
 
 #[test]
+fn offsets_that_an_open_could_not_read_are_compared_before_a_checkpoint_copies_them() -> Result<()> {
+    with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), |site, outage| {
+        site.store().checkpoint("/copy")?;
+        site.store = Some(site.options().open("/copy")?);
+        read_both_new_records(site, outage)
+    })
+}
+
+#[test]
+fn a_commit_of_the_offset_that_was_beyond_the_end_is_not_moved_back() -> Result<()> {
+    with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), |site, outage| {
+        let group = site.store().group("g");
+        group.commit_offsets([("t", 0, 2)])?;
+        assert_eq!(group.lag_of(["t"])?.partitions[0].committed, Some(2), "{outage:?}");
+        Ok(())
+    })
+}
+
+#[test]
 fn offsets_that_an_open_could_not_read_are_compared_by_the_close() -> Result<()> {
     with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), |site, outage| {
         site.store().clone().close()?;
