@@ -257,9 +257,10 @@ fn keeping_time(
         ms if storage.has_restarted_since(journal_ms) && !storage.has_restarted_since(ms) => journal_ms,
         ms => ms,
     };
-    write()?;
+    // A failed write can change the time too, and the next attempt would keep that one.
+    let written = write();
     // Only the owner of a file may set its time, so an error is ignored. If the time is not restored, recovery may take
     // the effect of a crash for damage.
     let _ = file.set_modified_ms(modified_ms);
-    Ok(())
+    written
 }

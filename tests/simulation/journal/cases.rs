@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use logstead::archive::Repair;
 use logstead::{
-    CleanupPolicy, FaultKind, FaultOp, Maintenance, Producer, Record, SimDisk, Store, TopicConfig,
+    CleanupPolicy, Durability, FaultKind, FaultOp, Maintenance, Producer, Record, SimDisk, Store, TopicConfig,
 };
 
 use super::{
@@ -168,6 +168,30 @@ fn a_partition_that_replay_cannot_write_keeps_its_records_and_does_not_stop_the_
     let _ = store.close();
     disk.hold(&segment, 0).unwrap();
     assert_has_all(&eager().disk(&after_power_cut(&disk)).open(DIR).unwrap(), site.written);
+}
+
+#[test]
+fn a_failed_write_of_the_replay_does_not_turn_an_unsynced_tail_into_corruption() {
+    const SEEDS: u64 = 16;
+    const WRITES: u64 = 8;
+    let mut site = Site::new(eager());
+    site.store.update_topic("t", TopicConfig::default().durability(Durability::PageCache)).unwrap();
+    site.transact().unwrap();
+    site.transact().unwrap();
+    (0..10).for_each(|_| site.flush().unwrap());
+    let all_numbers =
+        |store: &Store| Vec::from_iter((0..PARTITIONS).map(|at| numbers(store, "t", at).unwrap()));
+    for seed in 0..SEEDS {
+        let expected = all_numbers(&eager().disk(&site.disk.crash(seed)).open(DIR).unwrap());
+        for nth in 1..=WRITES {
+            let disk = site.disk.crash(seed);
+            let written_bytes = 1;
+            disk.fail_write_short(nth, FaultKind::Io, written_bytes);
+            drop(eager().flush_threads(1).disk(&disk).open(DIR));
+            disk.clear_faults();
+            assert_eq!(all_numbers(&eager().disk(&disk).open(DIR).unwrap()), expected, "{seed}, {nth}");
+        }
+    }
 }
 
 #[test]
