@@ -309,8 +309,7 @@ impl Groups {
                 // There is nothing to write, but the caller must still learn if it is no longer a member.
                 return self.check_now(cell, by, must_own).map(|()| Appended { end: None, refused });
             }
-            // A move that is written after this commit would take it for the old one, if their offsets are equal.
-            self.write_moved(Some(&cell.id))?;
+            self.write_moved_before_commit(&cell.id, &offsets)?;
             let log = self.log_to_write(cell)?;
             // In a transaction, add the offsets log to it, and get the producer's next sequence number there.
             let sequence = match txn {
@@ -374,6 +373,8 @@ impl Groups {
             && remaining.iter().any(|new| new.is_position)
             && let Some(log) = self.log_of(&cell.id)?
         {
+            // An offset that is about to be moved back must not count as durable.
+            self.write_moved_before_commit(&cell.id, &remaining)?;
             let written = cell.commits.lock();
             // The offset of a deleted topic with the same name does not count.
             let durable = |new: &NewOffset| written.durable(&log, &new.at, new.instance?);

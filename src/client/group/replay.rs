@@ -212,6 +212,32 @@ impl Replay {
         })
     }
 
+    /// Like [`Replay::behind`], for the offsets of undecided transactions. Each comes with the offset of its record.
+    pub(super) fn undecided_behind(
+        &self,
+        topic: &str,
+        partition: i32,
+        end: Offset,
+    ) -> impl Iterator<Item = (Offset, Arc<str>, OffsetValue)> {
+        self.pending.values().flatten().filter_map(move |record| {
+            let key = Key::decode(record.key.as_deref()?).ok()?;
+            let Key::Offset { group, topic: its_topic, partition: its_partition } = key else { return None };
+            let value = OffsetValue::decode(record.value.as_deref()?).ok()?;
+            let is_beyond_end = its_topic == topic && its_partition == partition && value.done_to() > end;
+            is_beyond_end.then(|| (record.at, group.into(), value))
+        })
+    }
+
+    /// Returns `true` if the record at `at` has been read, and is not in an undecided transaction.
+    pub(super) fn is_decided(&self, at: Offset) -> bool {
+        at < self.next() && !self.pending.values().flatten().any(|record| record.at == at)
+    }
+
+    /// Returns the offset of the record that has the committed offset of a partition.
+    pub(super) fn record_of(&self, group: &str, topic: &str, partition: i32) -> Option<Offset> {
+        Some(self.groups.get(group)?.topics.get(topic)?.get(&partition)?.at)
+    }
+
     /// Applies the batches of `records`. Those of a transaction are buffered until its marker commits or aborts them.
     fn apply_batches(&mut self, records: &Records) {
         for batch in records.batches() {

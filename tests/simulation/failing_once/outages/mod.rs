@@ -5,6 +5,7 @@
 
 mod calls;
 mod lasting;
+mod moved_offsets;
 mod single;
 mod stores;
 

@@ -11,7 +11,7 @@ use logstead::{Acks, Durability, ErrorKind, ManualClock, Result, Store, TopicCon
 
 use super::{Failing, Outage};
 use crate::common::{after_power_cut, manual, telling};
-use crate::failing_once::site::{DIR, RETRY_PAUSE, Site, facts, record, small};
+use crate::failing_once::site::{DIR, Site, facts, record, small};
 
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
@@ -219,114 +219,4 @@ fn readers_get_only_durable_records_before_the_writer_has_published_any_end() ->
         assert_eq!(first_of(&reader)?.len(), 1);
     }
     Ok(())
-}
-
-#[test]
-fn offsets_that_an_open_could_not_read_are_compared_before_the_next_commit() -> Result<()> {
-    let site = Site::with(TopicConfig::keep_all(), &["a"]);
-    site.store().group("g").commit_offsets([("t", 0, 1)])?;
-    let killed = site.killed();
-    for after in 0.. {
-        let mut site = Site::on(killed.kill());
-        let disk = site.disk.clone();
-        let outage = Outage { failing: Failing::Reads, after, length: 10 };
-        let (_, operations) = outage.during(&disk, || site.open());
-        if site.store.is_some() {
-            site.partition()?.append([record("b")], None, Acks::All)?;
-            let group = site.store().group("g");
-            group.commit_offsets([("t", 0, 2)])?;
-            // Each log that is opened starts a comparison.
-            site.store().create_topic("other", TopicConfig::keep_all())?.partition(0)?;
-            assert_eq!(group.lag_of(["t"])?.partitions[0].committed, Some(2), "{outage:?}");
-        }
-        if operations <= after {
-            break;
-        }
-    }
-    Ok(())
-}
-
-/// Calls `check` after each open that survives an outage of reads. The group `g` has committed the offset 2, and a power
-/// cut has emptied its partition, which has got two new records since the open.
-fn with_offset_beyond_a_lost_tail(
-    config: TopicConfig,
-    check: impl Fn(&mut Site, Outage) -> Result<()>,
-) -> Result<()> {
-    let site = Site::with(config.durability(Durability::PageCache), &["lost", "lost"]);
-    site.store().group("g").commit_offsets([("t", 0, 2)])?;
-    let cut_off = after_power_cut(&site.killed());
-    for after in 0.. {
-        let mut site = Site::on(cut_off.kill());
-        let disk = site.disk.clone();
-        let outage = Outage { failing: Failing::Reads, after, length: 10 };
-        let (_, operations) = outage.during(&disk, || site.open());
-        if site.store.is_some() {
-            let appended = site.partition()?.append([record("a"), record("b")], None, Acks::All)?;
-            assert_eq!(appended.offsets, 0..2, "{outage:?}");
-            check(&mut site, outage)?;
-        }
-        if operations <= after {
-            break;
-        }
-    }
-    Ok(())
-}
-
-fn read_both_new_records(site: &mut Site, outage: Outage) -> Result<()> {
-    let mut consumer = site.store().group("g").consume(["t"])?;
-    assert_eq!(consumer.poll(Duration::ZERO)?.len(), 2, "{outage:?}");
-    Ok(())
-}
-
-#[test]
-fn offsets_that_an_open_could_not_read_are_compared_before_a_group_reads_them() -> Result<()> {
-    with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), read_both_new_records)
-}
-
-#[test]
-fn offsets_that_an_open_could_not_read_are_compared_before_a_checkpoint_copies_them() -> Result<()> {
-    with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), |site, outage| {
-        site.store().checkpoint("/copy")?;
-        site.store = Some(site.options().open("/copy")?);
-        read_both_new_records(site, outage)
-    })
-}
-
-#[test]
-fn a_commit_of_the_offset_that_was_beyond_the_end_is_not_moved_back() -> Result<()> {
-    with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), |site, outage| {
-        let group = site.store().group("g");
-        group.commit_offsets([("t", 0, 2)])?;
-        assert_eq!(group.lag_of(["t"])?.partitions[0].committed, Some(2), "{outage:?}");
-        Ok(())
-    })
-}
-
-#[test]
-fn offsets_that_an_open_could_not_read_are_compared_by_the_close() -> Result<()> {
-    with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), |site, outage| {
-        site.store().clone().close()?;
-        site.open()?;
-        read_both_new_records(site, outage)
-    })
-}
-
-#[test]
-fn offsets_that_an_open_could_not_read_are_compared_by_the_maintenance() -> Result<()> {
-    with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), |site, outage| {
-        site.clock.advance(RETRY_PAUSE);
-        site.store().maintain()?;
-        let mut restarted = Site::on(site.disk.kill());
-        restarted.open()?;
-        read_both_new_records(&mut restarted, outage)
-    })
-}
-
-#[test]
-fn offsets_that_an_open_could_not_read_are_compared_before_retention_relies_on_them() -> Result<()> {
-    with_offset_beyond_a_lost_tail(TopicConfig::queue_for("g", 1 << 20), |site, outage| {
-        site.store().run_retention_now()?;
-        assert_eq!(site.partition()?.try_log_start_offset()?, 0, "{outage:?}");
-        Ok(())
-    })
 }

@@ -1,0 +1,254 @@
+//! Offsets of groups that are beyond the end of their partition, and that the store could not move back at once.
+
+use std::sync::Mutex;
+use std::sync::mpsc::channel;
+use std::thread;
+use std::time::Duration;
+
+use logstead::testing::{FaultKind, FaultOp};
+use logstead::{Acks, Durability, Record, Result, TopicConfig};
+
+use super::{Failing, Outage};
+use crate::common::after_power_cut;
+use crate::failing_once::site::{DIR, RETRY_PAUSE, Site, record};
+
+#[test]
+fn offsets_that_an_open_could_not_read_are_compared_before_the_next_commit() -> Result<()> {
+    let site = Site::with(TopicConfig::keep_all(), &["a"]);
+    site.store().group("g").commit_offsets([("t", 0, 1)])?;
+    let killed = site.killed();
+    for after in 0.. {
+        let mut site = Site::on(killed.kill());
+        let disk = site.disk.clone();
+        let outage = Outage { failing: Failing::Reads, after, length: 10 };
+        let (_, operations) = outage.during(&disk, || site.open());
+        if site.store.is_some() {
+            site.partition()?.append([record("b")], None, Acks::All)?;
+            let group = site.store().group("g");
+            group.commit_offsets([("t", 0, 2)])?;
+            // Each log that is opened starts a comparison.
+            site.store().create_topic("other", TopicConfig::keep_all())?.partition(0)?;
+            assert_eq!(group.lag_of(["t"])?.partitions[0].committed, Some(2), "{outage:?}");
+        }
+        if operations <= after {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// Calls `check` after each open that survives an outage of reads. The group `g` has committed the offset 2, and a power
+/// cut has emptied its partition, which has got two new records since the open.
+fn with_offset_beyond_a_lost_tail(
+    config: TopicConfig,
+    check: impl Fn(&mut Site, Outage) -> Result<()>,
+) -> Result<()> {
+    let site = Site::with(config.durability(Durability::PageCache), &["lost", "lost"]);
+    site.store().group("g").commit_offsets([("t", 0, 2)])?;
+    let cut_off = after_power_cut(&site.killed());
+    for after in 0.. {
+        let mut site = Site::on(cut_off.kill());
+        let disk = site.disk.clone();
+        let outage = Outage { failing: Failing::Reads, after, length: 10 };
+        let (_, operations) = outage.during(&disk, || site.open());
+        if site.store.is_some() {
+            let appended = site.partition()?.append([record("a"), record("b")], None, Acks::All)?;
+            assert_eq!(appended.offsets, 0..2, "{outage:?}");
+            check(&mut site, outage)?;
+        }
+        if operations <= after {
+            break;
+        }
+    }
+    Ok(())
+}
+
+fn read_both_new_records(site: &mut Site, outage: Outage) -> Result<()> {
+    let mut consumer = site.store().group("g").consume(["t"])?;
+    assert_eq!(consumer.poll(Duration::ZERO)?.len(), 2, "{outage:?}");
+    Ok(())
+}
+
+#[test]
+fn offsets_that_an_open_could_not_read_are_compared_before_a_group_reads_them() -> Result<()> {
+    with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), read_both_new_records)
+}
+
+#[test]
+fn offsets_that_an_open_could_not_read_are_compared_before_a_checkpoint_copies_them() -> Result<()> {
+    with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), |site, outage| {
+        site.store().checkpoint("/copy")?;
+        site.store = Some(site.options().open("/copy")?);
+        read_both_new_records(site, outage)
+    })
+}
+
+#[test]
+fn a_commit_of_the_offset_that_was_beyond_the_end_is_not_moved_back() -> Result<()> {
+    with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), |site, outage| {
+        let group = site.store().group("g");
+        group.commit_offsets([("t", 0, 2)])?;
+        assert_eq!(group.lag_of(["t"])?.partitions[0].committed, Some(2), "{outage:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn offsets_that_an_open_could_not_read_are_compared_by_the_close() -> Result<()> {
+    with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), |site, outage| {
+        site.store().clone().close()?;
+        site.open()?;
+        read_both_new_records(site, outage)
+    })
+}
+
+#[test]
+fn offsets_that_an_open_could_not_read_are_compared_by_the_maintenance() -> Result<()> {
+    with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), |site, outage| {
+        site.clock.advance(RETRY_PAUSE);
+        site.store().maintain()?;
+        let mut restarted = Site::on(site.disk.kill());
+        restarted.open()?;
+        read_both_new_records(&mut restarted, outage)
+    })
+}
+
+#[test]
+fn offsets_that_an_open_could_not_read_are_compared_before_retention_relies_on_them() -> Result<()> {
+    with_offset_beyond_a_lost_tail(TopicConfig::queue_for("g", 1 << 20), |site, outage| {
+        site.store().run_retention_now()?;
+        assert_eq!(site.partition()?.try_log_start_offset()?, 0, "{outage:?}");
+        Ok(())
+    })
+}
+
+fn page_cache() -> TopicConfig {
+    TopicConfig::keep_all().durability(Durability::PageCache)
+}
+
+#[test]
+fn a_member_that_is_kept_over_a_recovery_commits_its_old_offset_for_new_records() -> Result<()> {
+    let is_sticky = false;
+    for is_in_transaction in [false, true] {
+        let site = Site::with(page_cache(), &[]);
+        let store = site.store();
+        // A log that is opened after the recovery would repeat the move.
+        let producer = store.producer()?;
+        store.create_topic("out", TopicConfig::keep_all())?;
+        let transaction = producer.begin()?;
+        transaction.send(Record::to("out").value("earlier"))?;
+        transaction.commit()?;
+        site.write(&["lost", "lost"]);
+        let mut member = store.group("g").from_beginning().consume(["t"])?;
+        assert_eq!(member.poll(Duration::ZERO)?.len(), 2);
+        member.commit()?;
+        store.topic("out")?.partition(0)?.append([Record::to("out").value("syncs")], None, Acks::All)?;
+        site.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, is_sticky);
+        store.sync().unwrap_err();
+        site.disk.fail_nth(FaultOp::Write, 1, FaultKind::Io, is_sticky);
+        store.recover("t", 0)?;
+
+        site.write(&["a", "b"]);
+        assert_eq!(member.poll(Duration::ZERO)?.len(), 2);
+        if is_in_transaction {
+            let transaction = producer.begin()?;
+            transaction.commit_offsets(&member)?;
+            transaction.commit()?;
+        } else {
+            member.commit()?;
+        }
+        assert_eq!(store.group("g").lag_of(["t"])?.partitions[0].committed, Some(2), "{is_in_transaction}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_delivery_hook_commits_in_another_partition_while_an_offset_is_not_moved_back_yet() -> Result<()> {
+    let site = Site::with(page_cache(), &["lost", "lost"]);
+    site.store().create_topic("other", TopicConfig::keep_all())?;
+    site.store().group("g").commit_offsets([("t", 0, 2)])?;
+    let mut site = Site::on(after_power_cut(&site.killed()));
+    site.disk.set_capacity(Some(site.disk.used_bytes()));
+    site.store = Some(site.options().open(DIR)?);
+    let mut consumer = site.store().group("g").consumer()?;
+    consumer.assign([("other", 0)])?;
+    site.store().topic("other")?.partition(0)?.try_log_end_offset()?;
+    site.disk.set_capacity(None);
+
+    let consumer = Mutex::new(consumer);
+    let producer = site.store().producer()?;
+    producer.on_delivery(move |_| drop(consumer.lock().unwrap().commit_offsets_async([("other", 0, 1)])))?;
+    producer.send(Record::to("other").value("a"))?;
+    producer.close()?;
+    assert_eq!(site.store().group("g").lag_of(["other"])?.partitions[0].committed, Some(1));
+    Ok(())
+}
+
+/// Commits the offset 2 of the group `g` in a transaction. Before the last sync of that commit, a recovery drops both
+/// records. The partition then gets two new ones.
+fn with_recovery_inside_a_commit(
+    config: TopicConfig,
+    check: impl FnOnce(&mut Site) -> Result<()>,
+) -> Result<()> {
+    let mut site = Site::with(config.durability(Durability::PageCache), &[]);
+    let store = site.store().clone();
+    let producer = store.producer()?;
+    let mut member = store.group("g").from_beginning().consume(["t"])?;
+    member.poll(Duration::ZERO)?;
+    let membership = member.group_metadata()?;
+    let commit = |offset: i64| {
+        let transaction = producer.begin()?;
+        transaction.commit_offsets_of(&membership, [("t", 0, offset)])?;
+        transaction.commit()
+    };
+    commit(0)?;
+    let syncs_before = site.disk.counts().syncs;
+    commit(0)?;
+    let syncs_of_a_commit = site.disk.counts().syncs - syncs_before;
+    site.write(&["lost", "lost"]);
+    let is_sticky = false;
+    site.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, is_sticky);
+    store.topic("t")?.sync().unwrap_err();
+
+    let (is_stopped, stopped) = channel();
+    let (resume, resumed) = channel();
+    let stop = Mutex::new((syncs_of_a_commit, Some(resumed)));
+    site.disk.observe(move |op| {
+        let resumed = {
+            let (syncs_left, resumed) = &mut *stop.lock().unwrap();
+            *syncs_left = syncs_left.saturating_sub(u64::from(op == FaultOp::SyncData));
+            resumed.take_if(|_| *syncs_left == 0)
+        };
+        if let Some(resumed) = resumed {
+            is_stopped.send(()).unwrap();
+            resumed.recv().unwrap()
+        }
+    });
+    thread::scope(|scope| {
+        let committing = scope.spawn(|| commit(2));
+        stopped.recv().unwrap();
+        store.recover("t", 0).unwrap();
+        resume.send(()).unwrap();
+        committing.join().unwrap()
+    })?;
+    assert_eq!(site.partition()?.append([record("a"), record("b")], None, Acks::All)?.offsets, 0..2);
+    drop((member, membership, producer, store));
+    check(&mut site)
+}
+
+#[test]
+fn an_offset_that_is_undecided_during_a_recovery_is_moved_back_after_its_commit() -> Result<()> {
+    with_recovery_inside_a_commit(TopicConfig::keep_all(), |site| {
+        assert_eq!(site.store().group("g").consume(["t"])?.poll(Duration::ZERO)?.len(), 2);
+        Ok(())
+    })
+}
+
+#[test]
+fn retention_does_not_rely_on_an_offset_that_was_undecided_during_a_recovery() -> Result<()> {
+    with_recovery_inside_a_commit(TopicConfig::queue_for("g", 1 << 20), |site| {
+        site.store().run_retention_now()?;
+        assert_eq!(site.partition()?.try_log_start_offset()?, 0);
+        Ok(())
+    })
+}
