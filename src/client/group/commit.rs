@@ -309,7 +309,7 @@ impl Groups {
                 // There is nothing to write, but the caller must still learn if it is no longer a member.
                 return self.check_now(cell, by, must_own).map(|()| Appended { end: None, refused });
             }
-            self.write_moved_before_commit(&cell.id, &offsets)?;
+            self.repeat_failed_comparisons(&cell.id)?;
             let log = self.log_to_write(cell)?;
             // In a transaction, add the offsets log to it, and get the producer's next sequence number there.
             let sequence = match txn {
@@ -373,12 +373,15 @@ impl Groups {
             && remaining.iter().any(|new| new.is_position)
             && let Some(log) = self.log_of(&cell.id)?
         {
-            // An offset that is about to be moved back must not count as durable.
-            self.write_moved_before_commit(&cell.id, &remaining)?;
+            self.repeat_failed_comparisons(&cell.id)?;
             let written = cell.commits.lock();
             // The offset of a deleted topic with the same name does not count.
             let durable = |new: &NewOffset| written.durable(&log, &new.at, new.instance?);
-            remaining.retain(|new| !new.is_position || durable(new) != Some(new.offset.offset));
+            let is_moving_back =
+                |at: &TopicPartition| self.moved_to(&cell.id, &at.topic, at.partition).is_some();
+            let is_unchanged =
+                |new: &NewOffset| durable(new) == Some(new.offset.offset) && !is_moving_back(&new.at);
+            remaining.retain(|new| !new.is_position || !is_unchanged(new));
         }
         Ok(remaining)
     }

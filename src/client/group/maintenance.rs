@@ -293,9 +293,17 @@ impl Groups {
             return Ok(());
         }
         // Write nothing while a transaction has written offsets of the group and has not ended, because the copy of an
-        // older offset would replace the offset of the transaction.
-        let decide = |group: &GroupOffsets, written: &Written| {
-            Ok(if written.undecided == 0 { non_expiring_copies(group) } else { Vec::new() })
+        // older offset would replace the offset of the transaction. The copy of an offset that is being moved back would
+        // count as a later commit.
+        let decide = |group: &GroupOffsets, written: &Written, _: &Replay| {
+            let is_moving_back = group
+                .offsets()
+                .any(|(topic, partition, _)| self.moved_to(&cell.id, topic, partition).is_some());
+            Ok(if written.undecided == 0 && !is_moving_back {
+                non_expiring_copies(group)
+            } else {
+                Vec::new()
+            })
         };
         self.rewrite_as_written(cell, decide).map(drop)
     }
@@ -325,7 +333,7 @@ impl Groups {
             .chain(cells.iter().map(|cell| Arc::clone(&cell.id)))
             .collect();
         let name: Arc<str> = topic.into();
-        let delete_offsets = |group: &GroupOffsets, written: &Written| {
+        let delete_offsets = |group: &GroupOffsets, written: &Written, _: &Replay| {
             let mut partitions: SortedSet<i32> =
                 group.partitions(topic).chain(written.partitions(topic)).collect();
             // A group that subscribed before the topic existed has stored offset 0 of partition 0 as its start. Keep
@@ -366,10 +374,12 @@ mod tests {
         groups.iter().for_each(|group| group.commit_offsets([("t", 0, 9)]).unwrap());
         let moved = |id: &str| {
             let (group, topic) = (id.into(), "t".into());
-            Arc::new(MovedOffset { group, topic, partition: 0, from: 9, to: 5 })
+            let compared_to = groups[0].groups.log_of(id).unwrap().unwrap().log_end();
+            Arc::new(MovedOffset { group, topic, partition: 0, from: 9, to: 5, compared_to })
         };
+        let moves = [moved("b"), moved("a")];
         let [a, b] = groups;
-        a.groups.maintenance.lock().moved.extend([moved("b"), moved("a")]);
+        a.groups.maintenance.lock().moved.extend(moves);
 
         let told = |group: &crate::Group| group.committed().unwrap().first().map(|(_, told)| told.offset);
         let (of_b, seen) = (b.clone(), Arc::new(crate::base::sync::Mutex::new(None)));

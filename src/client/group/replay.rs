@@ -212,19 +212,17 @@ impl Replay {
         })
     }
 
-    /// Like [`Replay::behind`], for the offsets of undecided transactions. Each comes with the offset of its record.
-    pub(super) fn undecided_behind(
+    /// Returns the offsets of a partition in undecided transactions, each with the offset of its record and its group.
+    pub(super) fn undecided_offsets(
         &self,
         topic: &str,
         partition: i32,
-        end: Offset,
     ) -> impl Iterator<Item = (Offset, Arc<str>, OffsetValue)> {
         self.pending.values().flatten().filter_map(move |record| {
             let key = Key::decode(record.key.as_deref()?).ok()?;
             let Key::Offset { group, topic: its_topic, partition: its_partition } = key else { return None };
             let value = OffsetValue::decode(record.value.as_deref()?).ok()?;
-            let is_beyond_end = its_topic == topic && its_partition == partition && value.done_to() > end;
-            is_beyond_end.then(|| (record.at, group.into(), value))
+            (its_topic == topic && its_partition == partition).then(|| (record.at, group.into(), value))
         })
     }
 

@@ -9,7 +9,7 @@
 
 use super::codec::{AWAITED, START};
 use super::offsets::{Change, Written};
-use super::replay::GroupOffsets;
+use super::replay::{GroupOffsets, Replay};
 use super::{GroupCell, Groups, MemberHandle, OFFSETS_TOPIC, OffsetAndMetadata};
 use crate::base::error::Result;
 use crate::base::sorted::SortedSet;
@@ -151,7 +151,7 @@ impl Groups {
         awaited: &[Arc<str>],
     ) -> Result<()> {
         let commit_ms = self.env.clock.now_ms();
-        let decide = |group: &GroupOffsets, written: &Written| {
+        let decide = |group: &GroupOffsets, written: &Written, _: &Replay| {
             if !route.is_member() {
                 cell.check_empty(&cell.state.lock())?;
             }

@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use logstead::testing::{FaultKind, FaultOp};
-use logstead::{Acks, Durability, Record, Result, TopicConfig};
+use logstead::{Acks, Consumer, Durability, Producer, Record, Result, Store, TopicConfig, Transaction};
 
 use super::{Failing, Outage};
 use crate::common::after_power_cut;
@@ -184,71 +184,128 @@ fn a_delivery_hook_commits_in_another_partition_while_an_offset_is_not_moved_bac
     Ok(())
 }
 
-/// Commits the offset 2 of the group `g` in a transaction. Before the last sync of that commit, a recovery drops both
-/// records. The partition then gets two new ones.
-fn with_recovery_inside_a_commit(
-    config: TopicConfig,
-    check: impl FnOnce(&mut Site) -> Result<()>,
-) -> Result<()> {
-    let mut site = Site::with(config.durability(Durability::PageCache), &[]);
-    let store = site.store().clone();
-    let producer = store.producer()?;
-    let mut member = store.group("g").from_beginning().consume(["t"])?;
-    member.poll(Duration::ZERO)?;
-    let membership = member.group_metadata()?;
-    let commit = |offset: i64| {
-        let transaction = producer.begin()?;
-        transaction.commit_offsets_of(&membership, [("t", 0, offset)])?;
-        transaction.commit()
-    };
-    commit(0)?;
-    let syncs_before = site.disk.counts().syncs;
-    commit(0)?;
-    let syncs_of_a_commit = site.disk.counts().syncs - syncs_before;
-    site.write(&["lost", "lost"]);
-    let is_sticky = false;
-    site.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, is_sticky);
-    store.topic("t")?.sync().unwrap_err();
+/// A member of the group `g` that commits in transactions. Its partition has two records that are not synced.
+struct Copier {
+    site: Site,
+    member: Consumer,
+    producer: Producer,
+    syncs_of_a_commit: u64,
+}
 
-    let (is_stopped, stopped) = channel();
-    let (resume, resumed) = channel();
-    let stop = Mutex::new((syncs_of_a_commit, Some(resumed)));
-    site.disk.observe(move |op| {
-        let resumed = {
-            let (syncs_left, resumed) = &mut *stop.lock().unwrap();
-            *syncs_left = syncs_left.saturating_sub(u64::from(op == FaultOp::SyncData));
-            resumed.take_if(|_| *syncs_left == 0)
-        };
-        if let Some(resumed) = resumed {
-            is_stopped.send(()).unwrap();
-            resumed.recv().unwrap()
-        }
-    });
-    thread::scope(|scope| {
-        let committing = scope.spawn(|| commit(2));
+impl Copier {
+    fn new(config: TopicConfig) -> Result<Copier> {
+        let site = Site::with(config.durability(Durability::PageCache), &[]);
+        let producer = site.store().producer()?;
+        let mut member = site.store().group("g").from_beginning().consume(["t"])?;
+        member.poll(Duration::ZERO)?;
+        let mut copier = Copier { site, member, producer, syncs_of_a_commit: 0 };
+        // The first commit also creates the internal topics.
+        copier.begin(0)?.commit()?;
+        let syncs_before = copier.site.disk.counts().syncs;
+        copier.begin(0)?.commit()?;
+        copier.syncs_of_a_commit = copier.site.disk.counts().syncs - syncs_before;
+        copier.site.write(&["lost", "lost"]);
+        Ok(copier)
+    }
+
+    fn begin(&self, offset: i64) -> Result<Transaction> {
+        let transaction = self.producer.begin()?;
+        transaction.commit_offsets_of(&self.member.group_metadata()?, [("t", 0, offset)])?;
+        Ok(transaction)
+    }
+
+    fn fail_sync(&self) -> Result<()> {
+        let is_sticky = false;
+        self.site.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, is_sticky);
+        self.site.store().topic("t")?.sync().unwrap_err();
+        Ok(())
+    }
+
+    fn recover_without_writes(&self) -> Result<()> {
+        let is_sticky = true;
+        self.site.disk.fail_nth(FaultOp::Write, 1, FaultKind::Io, is_sticky);
+        self.site.store().recover("t", 0)?;
+        self.site.disk.clear_faults();
+        Ok(())
+    }
+
+    /// Commits the offset 2, and calls `interrupt` before the last sync, when the transaction is still undecided.
+    fn commit_interrupted(&self, interrupt: impl FnOnce(&Store)) -> Result<()> {
+        let (is_stopped, stopped) = channel();
+        let (resume, resumed) = channel::<()>();
+        let stop = Mutex::new((self.syncs_of_a_commit, Some(resumed)));
+        let transaction = self.begin(2)?;
+        self.site.disk.observe(move |op| {
+            let resumed = {
+                let (syncs_left, resumed) = &mut *stop.lock().unwrap();
+                *syncs_left = syncs_left.saturating_sub(u64::from(op == FaultOp::SyncData));
+                resumed.take_if(|_| *syncs_left == 0)
+            };
+            if let Some(resumed) = resumed {
+                is_stopped.send(()).unwrap();
+                resumed.recv().unwrap()
+            }
+        });
+        let committing = thread::spawn(|| transaction.commit());
         stopped.recv().unwrap();
-        store.recover("t", 0).unwrap();
+        interrupt(self.site.store());
         resume.send(()).unwrap();
         committing.join().unwrap()
-    })?;
-    assert_eq!(site.partition()?.append([record("a"), record("b")], None, Acks::All)?.offsets, 0..2);
-    drop((member, membership, producer, store));
-    check(&mut site)
+    }
+
+    /// Lets a recovery drop both records while their offset is being committed, and appends two new ones.
+    fn recover_inside_a_commit(&self) -> Result<()> {
+        self.fail_sync()?;
+        self.commit_interrupted(|store| drop(store.recover("t", 0).unwrap()))?;
+        let appended = self.site.partition()?.append([record("a"), record("b")], None, Acks::All)?;
+        assert_eq!(appended.offsets, 0..2);
+        Ok(())
+    }
+
+    fn committed(&self) -> Result<Option<i64>> {
+        Ok(self.site.store().group("g").lag_of(["t"])?.partitions[0].committed)
+    }
 }
 
 #[test]
 fn an_offset_that_is_undecided_during_a_recovery_is_moved_back_after_its_commit() -> Result<()> {
-    with_recovery_inside_a_commit(TopicConfig::keep_all(), |site| {
-        assert_eq!(site.store().group("g").consume(["t"])?.poll(Duration::ZERO)?.len(), 2);
-        Ok(())
-    })
+    let copier = Copier::new(TopicConfig::keep_all())?;
+    copier.recover_inside_a_commit()?;
+    assert_eq!(copier.committed()?, Some(0));
+    Ok(())
 }
 
 #[test]
 fn retention_does_not_rely_on_an_offset_that_was_undecided_during_a_recovery() -> Result<()> {
-    with_recovery_inside_a_commit(TopicConfig::queue_for("g", 1 << 20), |site| {
-        site.store().run_retention_now()?;
-        assert_eq!(site.partition()?.try_log_start_offset()?, 0);
-        Ok(())
-    })
+    let copier = Copier::new(TopicConfig::queue_for("g", 1 << 20))?;
+    copier.recover_inside_a_commit()?;
+    copier.site.store().run_retention_now()?;
+    assert_eq!(copier.site.partition()?.try_log_start_offset()?, 0);
+    Ok(())
+}
+
+#[test]
+fn a_late_move_does_not_replace_the_offset_of_an_undecided_transaction() -> Result<()> {
+    let copier = Copier::new(TopicConfig::keep_all())?;
+    copier.begin(2)?.commit()?;
+    copier.fail_sync()?;
+    copier.recover_without_writes()?;
+    copier.site.write(&["a", "b"]);
+    copier.site.clock.advance(RETRY_PAUSE);
+    copier.commit_interrupted(|store| drop(store.maintain()))?;
+    assert_eq!(copier.committed()?, Some(2));
+    Ok(())
+}
+
+#[test]
+fn the_lower_end_counts_if_a_partition_is_recovered_again_before_the_move() -> Result<()> {
+    let copier = Copier::new(TopicConfig::keep_all())?;
+    copier.begin(2)?.commit()?;
+    copier.fail_sync()?;
+    copier.recover_without_writes()?;
+    copier.site.write(&["unread"]);
+    copier.site.store().topic("t")?.sync()?;
+    copier.site.store().recover("t", 0)?;
+    assert_eq!(copier.committed()?, Some(0));
+    Ok(())
 }
