@@ -83,6 +83,27 @@ fn a_writer_learns_of_a_sync_that_has_failed_in_a_read_only_store() {
     assert!(matches!(store.sync().unwrap_err().kind(), ErrorKind::Poisoned { .. }));
 }
 
+#[test]
+fn an_orphan_without_a_state_record_ends_when_the_state_log_is_recovered() {
+    const SYNCS_OF_THE_OPEN_MAX: u64 = 12;
+    let (store, disk) = store_with_record(Durability::Disk);
+    let producer = store.producer().unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.send(Record::to(TOPIC).value("1 pear")).unwrap().wait().unwrap();
+    store.topic(TOPIC).unwrap().sync().unwrap();
+    for nth in 1..=SYNCS_OF_THE_OPEN_MAX {
+        let disk = after_power_cut(&disk);
+        fail_once(&disk, FaultOp::SyncData, nth);
+        let Ok(store) = options(&disk).flush_threads(1).open(DIR) else { continue };
+        disk.clear_faults();
+        for topic in store.stats().topics.iter().filter(|topic| topic.partitions[0].failure.is_some()) {
+            store.recover(&topic.name, 0).unwrap();
+        }
+        let partition = store.topic(TOPIC).unwrap().partition(0).unwrap();
+        assert_eq!(partition.last_stable_offset().unwrap(), partition.try_high_watermark().unwrap(), "{nth}");
+    }
+}
+
 fn events_of(store: &Store) -> Events {
     Events::open_with(store, "shop", TopicConfig::default().durability(Durability::PageCache)).unwrap()
 }

@@ -79,6 +79,8 @@ pub(crate) struct Coordinator {
     decisions: RwLock<()>,
     /// A recovery has failed, so transactions of earlier processes may still be open.
     needs_recovery: AtomicBool,
+    /// A recovery has left transactions without a decision open, because `__transaction_state` was damaged.
+    has_met_damaged_states: AtomicBool,
     /// How many recoveries are running.
     recoveries: AtomicUsize,
     /// When [`Coordinator::tick`] last ran, on the monotonic clock.
@@ -105,6 +107,7 @@ impl Coordinator {
             followed: WriterDecisions::default(),
             decisions: RwLock::ranked(Rank::Decisions, ()),
             needs_recovery: AtomicBool::new(false),
+            has_met_damaged_states: AtomicBool::new(false),
             recoveries: AtomicUsize::new(0),
             last_tick: Mutex::default(),
             closed: AtomicBool::new(false),
@@ -274,7 +277,12 @@ impl Coordinator {
             slot.resolve(&mut cache)?;
             slot.advance()
         }));
-        ended.and(self.recover_again(RecoveryScope::In(log)))
+        // A transaction that was left open may have lost its record `Ongoing`, so it can be in any partition.
+        let searches_all =
+            log.topic() == STATE_TOPIC && self.has_met_damaged_states.swap(false, Ordering::SeqCst);
+        let scope =
+            if searches_all { RecoveryScope::Except(&Default::default()) } else { RecoveryScope::In(log) };
+        ended.and(self.recover_again(scope))
     }
 
     /// Aborts the open transaction of this id. Returns false if this process has no incomplete transaction with it. One

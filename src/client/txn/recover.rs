@@ -101,6 +101,7 @@ impl Coordinator {
         // If `__transaction_state` cannot be read, `outcomes` may lack a commit. So it is marked as unreadable, with
         // the error.
         let latest = self.states.read().inspect_err(|error| outcomes.set_unreadable(Some(error.clone())))?;
+        self.has_met_damaged_states.fetch_or(latest.is_damaged, Ordering::SeqCst);
         let unfinished = self.unfinished(&latest);
         let commits = unfinished.values().map(|(_, state)| state).filter(|state| state.is_our_commit());
         // Readers see these transactions as committed from here on, although no marker is written yet (hence the empty
