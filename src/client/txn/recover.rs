@@ -107,7 +107,7 @@ impl Coordinator {
         // Readers see these transactions as committed from here on, although no marker is written yet (hence the empty
         // slice).
         publish_commits(&self.env, commits.map(|state| (state.producer_id, state.epoch)), &[]);
-        outcomes.set_unreadable(None);
+        outcomes.set_unreadable(latest.unopened.clone());
         // Open the partitions that may need markers. `unmarked` collects those that could not get them.
         let mut logs: SortedMap<PartitionKey, Arc<Log>> = SortedMap::new();
         let mut unmarked = SortedSet::new();

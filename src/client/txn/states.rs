@@ -33,6 +33,8 @@ pub(super) struct LatestStates {
     pub(super) by_id: SortedMap<String, (i32, StateValue)>,
     /// Some records could not be read, so the state of an id may be missing or outdated.
     pub(super) is_damaged: bool,
+    /// The error of a partition that could not be opened, and that a recovery may bring back.
+    pub(super) unopened: Option<Error>,
 }
 
 /// Caches the result of [`States::read`] for each instance of the log, so that many transactions in doubt need only one
@@ -102,6 +104,7 @@ impl States {
             let log = match log {
                 Err(error) if matches!(error.kind(), ErrorKind::Damaged { .. }) => {
                     latest.is_damaged = true;
+                    latest.unopened = Some(error);
                     continue;
                 }
                 log => log?,
