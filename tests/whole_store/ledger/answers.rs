@@ -103,6 +103,8 @@ impl World {
         if topic.is_some_and(|topic| topic.durability == Durability::Disk && !topic.is_durability_in_doubt) {
             return false;
         }
+        // If the failed sync was that of a read-only store, the writer learns of it only with its own next one.
+        let _poisoned = self.store().topic(name).and_then(|topic| topic.sync());
         let stats = self.store().stats();
         let figures =
             stats.topic(name).and_then(|topic| topic.partitions.get(partition.parse::<usize>().ok()?));
