@@ -293,8 +293,8 @@ impl Groups {
             return Ok(());
         }
         // Write nothing while a transaction has written offsets of the group and has not ended, because the copy of an
-        // older offset would replace the offset of the transaction. The copy of an offset that is being moved back would
-        // count as a later commit.
+        // older offset would replace the offset of the transaction. The copy of an offset that is being moved back
+        // would count as a later commit.
         let decide = |group: &GroupOffsets, written: &Written, _: &Replay| {
             let is_moving_back = group
                 .offsets()

@@ -5,8 +5,10 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::Duration;
 
-use logstead::testing::{FaultKind, FaultOp};
-use logstead::{Acks, Consumer, Durability, Producer, Record, Result, Store, TopicConfig, Transaction};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{
+    Acks, Consumer, Durability, ErrorKind, Producer, Record, Result, Store, TopicConfig, Transaction,
+};
 
 use super::{Failing, Outage};
 use crate::common::after_power_cut;
@@ -37,8 +39,8 @@ fn offsets_that_an_open_could_not_read_are_compared_before_the_next_commit() -> 
     Ok(())
 }
 
-/// Calls `check` after each open that survives an outage of reads. The group `g` has committed the offset 2, and a power
-/// cut has emptied its partition, which has got two new records since the open.
+/// Calls `check` after each open that survives an outage of reads. The group `g` has committed the offset 2, and a
+/// power cut has emptied its partition, which has got two new records since the open.
 fn with_offset_beyond_a_lost_tail(
     config: TopicConfig,
     check: impl Fn(&mut Site, Outage) -> Result<()>,
@@ -118,6 +120,57 @@ fn offsets_that_an_open_could_not_read_are_compared_before_retention_relies_on_t
     with_offset_beyond_a_lost_tail(TopicConfig::queue_for("g", 1 << 20), |site, outage| {
         site.store().run_retention_now()?;
         assert_eq!(site.partition()?.try_log_start_offset()?, 0, "{outage:?}");
+        Ok(())
+    })
+}
+
+/// Calls `check` with each store whose open has survived one failed sync.
+fn with_each_failed_sync_of_an_open(
+    disk: &SimDisk,
+    check: impl Fn(&mut Site, u64) -> Result<()>,
+) -> Result<()> {
+    const SYNCS_OF_THE_OPEN_MAX: u64 = 16;
+    for nth in 1..=SYNCS_OF_THE_OPEN_MAX {
+        let mut site = Site::on(disk.kill());
+        let is_sticky = false;
+        site.disk.fail_nth(FaultOp::SyncData, nth, FaultKind::Io, is_sticky);
+        let _failed = site.open();
+        site.disk.clear_faults();
+        if site.store.is_some() {
+            check(&mut site, nth)?;
+        }
+    }
+    Ok(())
+}
+
+#[test]
+fn a_close_moves_offsets_back_whose_log_the_open_could_not_sync() -> Result<()> {
+    let site = Site::with(page_cache(), &["lost", "lost"]);
+    site.store().group("g").commit_offsets([("t", 0, 2)])?;
+    with_each_failed_sync_of_an_open(&after_power_cut(&site.killed()), |site, nth| {
+        if site.partition().and_then(|partition| partition.append([record("a")], None, Acks::All)).is_err() {
+            return Ok(());
+        }
+        let failures = site.store().stats().failures;
+        let is_poisoned =
+            failures.iter().any(|failure| matches!(failure.error.kind(), ErrorKind::Poisoned { .. }));
+        assert_eq!(site.store().clone().close().is_err(), is_poisoned, "{nth}");
+        site.open()?;
+        let committed = site.store().group("g").lag_of(["t"])?.partitions[0].committed;
+        assert_eq!(committed, Some(0), "{nth}");
+        Ok(())
+    })
+}
+
+#[test]
+fn a_group_gets_no_outdated_offset_while_the_decisions_cannot_be_read() -> Result<()> {
+    let copier = Copier::new(TopicConfig::keep_all())?;
+    copier.site.store().sync()?;
+    copier.begin(2)?.commit()?;
+    with_each_failed_sync_of_an_open(&after_power_cut(&copier.site.disk), |site, nth| {
+        if let Ok(committed) = site.store().group("g").committed() {
+            assert_eq!(committed[0].1.offset, 2, "{nth}");
+        }
         Ok(())
     })
 }
