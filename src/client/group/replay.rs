@@ -277,6 +277,11 @@ impl Replay {
         !self.pending.is_empty()
     }
 
+    pub(super) fn has_undecided_offsets_of(&self, id: &str) -> bool {
+        let mut keys = self.pending.values().flatten().filter_map(|record| record.key.as_deref());
+        keys.any(|key| matches!(Key::decode(key), Ok(Key::Offset { group, .. }) if group == id))
+    }
+
     /// Applies the buffered records of the transactions that `is_committed` accepts, by producer id and epoch.
     pub(super) fn end_transactions(&mut self, is_committed: impl Fn(i64, i16) -> bool) {
         let committed = self.pending.extract_if(|(id, epoch), _| is_committed(*id, *epoch));
