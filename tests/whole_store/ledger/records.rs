@@ -2,7 +2,7 @@
 
 use logstead::{Record, RecordRef, header};
 
-use super::entries::{Certainty, Entry, Fate, Id, Place, Sender, TopicNumber};
+use super::entries::{Certainty, Entry, Fate, Firing, Id, Place, Sender, TopicNumber};
 use super::plan::{Space, Switch};
 use super::world::{World, add};
 use crate::outcome::{Outcome, require};
@@ -116,8 +116,14 @@ impl World {
         require(id < self.ledger.entries.len(), "a record that is read was sent", record)?;
         let entry = &mut self.ledger.entries[id];
         // A timer sends to the topic that has the name when it fires.
-        if entry.timer.is_some() && entry.place.is_none() {
-            entry.topic = self.ledger.live.get(record.topic()).copied().unwrap_or(entry.topic);
+        if let Some(timer) = &mut entry.timer
+            && entry.place.is_none()
+            && let Some(&live) = self.ledger.live.get(record.topic())
+            && live != entry.topic
+        {
+            entry.topic = live;
+            // The timer has fired. A read-only store may have read its record in the deleted topic.
+            timer.firing = Firing::Possible;
         }
         let entry = &self.ledger.entries[id];
         let detail = (id, place_of(record), entry);
