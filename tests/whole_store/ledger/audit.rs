@@ -1,6 +1,7 @@
 //! Reads a whole store, and compares it with the ledger.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 
 use logstead::reading::SharedRecord;
 use logstead::testing::SimDisk;
@@ -196,6 +197,10 @@ impl World {
         let mut damaged = self.options_on(disk).verify(dir)?.damaged;
         // A corrupt index is rebuilt only when a call notices it.
         damaged.retain(|finding| !self.corrupt_hints.iter().any(|hint| finding.file.ends_with(hint)));
+        if self.may_have_kept_unsynced_index {
+            let is_index = |extension: &OsStr| extension == "index" || extension == "timeindex";
+            damaged.retain(|finding| !finding.file.extension().is_some_and(is_index));
+        }
         require(damaged.is_empty(), "no file is damaged", damaged)
     }
 }

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use logstead::clock::{Clock, ManualClock};
 use logstead::encryption::{Key, SubjectKeys};
-use logstead::testing::SimDisk;
+use logstead::testing::{FaultOp, SimDisk};
 use logstead::timers::Timers;
 use logstead::{Store, StoreOptions, Topic};
 
@@ -70,6 +70,10 @@ pub(crate) struct World {
     pub(super) may_have_lost_pages: bool,
     /// A write of `logstead-committed` may have failed since the last crash.
     pub(super) may_have_unpublished_end: bool,
+    /// The operations that fail in the current outage.
+    pub(super) failing_operations: Vec<FaultOp>,
+    /// An outage may have failed both the sync of an index and its removal.
+    pub(super) may_have_kept_unsynced_index: bool,
     /// `Store::recover` was called on the open store.
     pub(super) has_recovered: bool,
     /// The indexes with a flipped bit, by their path in the store.
@@ -102,6 +106,8 @@ impl World {
             may_have_lost_pages: false,
             may_have_unpublished_end: false,
             has_recovered: false,
+            failing_operations: Vec::new(),
+            may_have_kept_unsynced_index: false,
             corrupt_hints: Vec::new(),
             trace: Vec::new(),
             last_number: 0,
@@ -196,6 +202,7 @@ impl World {
 
     pub(super) fn end_faults(&mut self) {
         self.disk.clear_faults();
+        self.failing_operations.clear();
         self.health = self.health.min(Health::HasFailed);
     }
 

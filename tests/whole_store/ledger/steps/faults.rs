@@ -4,6 +4,7 @@ use logstead::Durability;
 use logstead::testing::{FaultKind, FaultOp};
 
 use super::{Step, cleaning, crashes, step, writing};
+use crate::ledger::plan::Switch;
 use crate::ledger::world::{Health, World, add};
 use crate::outcome::Outcome;
 use crate::plan::Dice;
@@ -63,6 +64,11 @@ pub(super) fn plan_outage(world: &mut World, dice: &mut Dice, op: FaultOp, withi
     }
     world.may_have_lost_pages |= matches!(op, FaultOp::SyncData | FaultOp::SyncDir | FaultOp::Any);
     world.may_have_unpublished_end |= matches!(op, FaultOp::Write | FaultOp::Open | FaultOp::Any);
+    world.failing_operations.push(op);
+    let fails = |op| world.failing_operations.iter().any(|failing| [op, FaultOp::Any].contains(failing));
+    // On Windows a removal begins with a look at the metadata.
+    let fails_removal = fails(FaultOp::Remove) || fails(FaultOp::Metadata) && world.has(Switch::WindowsRules);
+    world.may_have_kept_unsynced_index |= fails_removal && fails(FaultOp::SyncData);
     world.health = Health::Failing;
     if let Some(reader) = &mut world.reader {
         reader.has_met_faults = true;
