@@ -331,7 +331,10 @@ impl Catalog {
 
     /// Records in the first file whether the store has a journal. After an error it counts as having one.
     pub(crate) fn set_has_journal(&mut self, storage: &dyn Storage, has_journal: bool) -> Result<()> {
-        if std::mem::replace(&mut self.has_journal, has_journal) == has_journal {
+        // A first file that could not be read may name a journal, which its copy never does.
+        let is_first_known = !matches!(self.damage, Some((FILE_NAME, _)));
+        let is_unchanged = std::mem::replace(&mut self.has_journal, has_journal) == has_journal;
+        if is_first_known && is_unchanged {
             return Ok(());
         }
         self.write_first(storage).inspect_err(|_| self.has_journal = true)

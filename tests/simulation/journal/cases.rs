@@ -195,6 +195,26 @@ fn a_failed_write_of_the_replay_does_not_turn_an_unsynced_tail_into_corruption()
 }
 
 #[test]
+fn an_open_that_can_neither_read_nor_replace_the_catalog_does_not_lose_the_journal() {
+    const CREATIONS: u64 = 8;
+    let site = Site::journaled();
+    // With such a topic the catalog has a copy.
+    site.store.create_topic("ledger", TopicConfig::keep_all().append_only()).unwrap();
+    for nth in 1..=CREATIONS {
+        let disk = after_power_cut(&site.disk);
+        disk.make_unreadable(format!("{DIR}/logstead-topics")).unwrap();
+        let is_sticky = true;
+        disk.fail_nth(FaultOp::Create, nth, FaultKind::NoSpace, is_sticky);
+        drop(plain().flush_threads(1).disk(&disk).open(DIR));
+        disk.clear_faults();
+        let store = plain().disk(&disk).open(DIR).unwrap();
+        let unreadable = &store.recovery_report().unreadable_files;
+        assert!(!unreadable.iter().any(|file| file.starts_with(JOURNAL)), "{nth}");
+        assert_has_all(&store, site.written);
+    }
+}
+
+#[test]
 fn a_store_opens_on_a_disk_that_has_no_room_beside_its_journal() {
     let site = Site::journaled();
     let disk = after_power_cut(&site.disk);
