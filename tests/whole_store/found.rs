@@ -1,5 +1,7 @@
 //! Short cases that the random runs meet too rarely.
 
+use std::sync::atomic::{AtomicU64, Ordering};
+
 use logstead::clock::ManualClock;
 use logstead::events::{Event, Events, Expected, Query, View};
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
@@ -101,6 +103,32 @@ fn an_orphan_without_a_state_record_ends_when_the_state_log_is_recovered() {
         }
         let partition = store.topic(TOPIC).unwrap().partition(0).unwrap();
         assert_eq!(partition.last_stable_offset().unwrap(), partition.try_high_watermark().unwrap(), "{nth}");
+    }
+}
+
+#[test]
+fn a_roll_succeeds_if_a_concurrent_sync_creates_the_index_of_aborted_transactions() {
+    const CREATIONS_OF_A_ROLL_MAX: u64 = 4;
+    const SEGMENT_BYTES: u64 = 1_000;
+    for nth in 1..=CREATIONS_OF_A_ROLL_MAX {
+        let (store, disk) = store_with_record(Durability::PageCache);
+        store.update_topic(TOPIC, TopicConfig::default().segment_bytes(SEGMENT_BYTES)).unwrap();
+        let producer = store.producer().unwrap();
+        let transaction = producer.begin().unwrap();
+        transaction.send(Record::to(TOPIC).value("1 pear")).unwrap().wait().unwrap();
+        transaction.abort().unwrap();
+        let index = format!("{DIR}/{TOPIC}-0/{:020}.txnindex", 0);
+        let (device, creations) = (disk.clone(), AtomicU64::new(0));
+        disk.observe(move |op| {
+            let is_due = op == FaultOp::Create && creations.fetch_add(1, Ordering::SeqCst) + 1 == nth;
+            if is_due && device.read_file(&index).is_err() {
+                device.write_file(&index, []).unwrap();
+            }
+        });
+        let large = Record::without_topic().value(&[0; 900]);
+        let appended = store.topic(TOPIC).unwrap().partition(0).unwrap().append([large], None, Acks::Leader);
+        disk.observe(|_| ());
+        appended.unwrap();
     }
 }
 

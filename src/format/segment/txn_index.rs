@@ -345,7 +345,13 @@ impl Segment {
         let path = self.dir.join(name::txn_index(self.base));
         // Never truncate here, because another thread may be syncing the same entries.
         let file = match self.storage.open(&path, Open::Write) {
-            Err(error) if position == 0 && error.is_not_found() => self.storage.open(&path, Open::New)?,
+            Err(error) if position == 0 && error.is_not_found() => {
+                match self.storage.open(&path, Open::New) {
+                    // That thread has created the file meanwhile.
+                    Err(error) if error.is_already_exists_error() => self.storage.open(&path, Open::Write)?,
+                    created => created?,
+                }
+            }
             file => file?,
         };
         file.write_hint(&unwritten, position as u64)
