@@ -377,8 +377,11 @@ impl Groups {
             let written = cell.commits.lock();
             // The offset of a deleted topic with the same name does not count.
             let durable = |new: &NewOffset| written.durable(&log, &new.at, new.instance?);
-            let is_moving_back =
-                |at: &TopicPartition| self.moved_to(&cell.id, &at.topic, at.partition).is_some();
+            // This spares each unchanged position a lock that all groups share.
+            let may_be_moving_back = self.may_have_offsets_beyond_ends();
+            let is_moving_back = |at: &TopicPartition| {
+                may_be_moving_back && self.moved_to(&cell.id, &at.topic, at.partition).is_some()
+            };
             let is_unchanged =
                 |new: &NewOffset| durable(new) == Some(new.offset.offset) && !is_moving_back(&new.at);
             remaining.retain(|new| !new.is_position || !is_unchanged(new));

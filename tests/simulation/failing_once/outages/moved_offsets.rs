@@ -171,13 +171,9 @@ fn a_group_gets_no_outdated_offset_while_the_decisions_cannot_be_read() -> Resul
         if let Ok(committed) = site.store().group("g").committed() {
             assert_eq!(committed[0].1.offset, 2, "{nth}");
         }
-        if site
-            .store()
-            .topic("__consumer_offsets")?
-            .partition(0)
-            .and_then(|log| log.try_log_end_offset())
-            .is_ok()
-        {
+        let offsets_log = site.store().topic("__consumer_offsets")?.partition(0);
+        let is_offsets_log_open = offsets_log.and_then(|log| log.try_log_end_offset()).is_ok();
+        if is_offsets_log_open {
             assert!(site.store().group("unrelated").committed()?.is_empty());
         }
         Ok(())
