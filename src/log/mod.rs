@@ -53,6 +53,7 @@ pub(crate) mod store_status;
 #[cfg(test)]
 mod tests;
 mod unopened;
+mod unsettled;
 mod verify;
 
 use std::ops::Deref;
@@ -78,7 +79,7 @@ pub(crate) use append::AppendOutcome;
 pub(crate) use append::placement::PlacementWatch;
 pub(crate) use checkpoint::{LogSnapshot, PendingSnapshot};
 pub use compact::CompactionReport;
-pub(crate) use env::opened::OpenedLog;
+pub(crate) use env::opened::{OpenedLog, UnsettledEnd};
 pub(crate) use env::truncations::TruncationCount;
 pub(crate) use env::{EnvOptions, FEW_COMMITS_INTERVAL, LogEnv, Mode, OFFSET_FILES_INTERVAL};
 pub(crate) use flush::completions::{Completion, wait_for_due_completions};
@@ -134,6 +135,7 @@ pub(crate) struct Log {
     /// `Some` only in encrypted topics. Boxed to keep the other logs small.
     encryption: Option<Box<encrypted::Encryption>>,
     pub(crate) placement: append::placement::PlacementGate,
+    pub(crate) unsettled: unsettled::UnsettledFile,
 }
 
 impl std::fmt::Debug for Log {
@@ -230,6 +232,7 @@ impl Log {
         self.writer.in_flight.wait();
         let active = self.writer.wait_for_roll();
         self.wait_for_maintenance();
+        self.unsettled.wait_for_update();
         // Unmap the segments, because a user's handle can keep this log alive after the store is closed. The next
         // recovery would have to copy each file that is still mapped, which fails on a full disk.
         for segment in self.segments.all().iter() {
@@ -308,6 +311,7 @@ impl Log {
         self.health.close();
         self.writer.wait_for_roll();
         self.wait_for_maintenance();
+        self.unsettled.wait_for_update();
         // Wait for a running sync, which uses the files: first for the leader of the group commit, and then for any
         // other thread that syncs them.
         drop(self.lead());

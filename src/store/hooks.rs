@@ -6,7 +6,7 @@ use crate::base::error::{ErrorKind, Result};
 use crate::base::sync::Arc;
 use crate::base::types::{Offset, TopicName};
 use crate::log::env::hooks::{Need, Scan, StoreHooks, TopicSize};
-use crate::log::{Decided, Decision, Purpose};
+use crate::log::{Decided, Decision, Purpose, UnsettledEnd};
 
 /// The number of partitions of internal topics. Kafka's `offsets.topic.num.partitions` is 50, to distribute
 /// the groups over the brokers of a cluster. Here one process coordinates all groups, and each partition is a
@@ -69,6 +69,10 @@ impl StoreHooks for StoreInner {
 
     fn check_opened_logs(&self) {
         self.groups.check_opened_logs();
+    }
+
+    fn unsettled_ends(&self, topic: &str, partition: i32) -> Result<Vec<UnsettledEnd>> {
+        self.groups.unsettled_ends(topic, partition)
     }
 
     /// Creates an internal topic unless it exists. On a full disk this may use the reserve, because a commit needs the

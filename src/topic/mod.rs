@@ -396,7 +396,7 @@ impl TopicInner {
                 if !self.env.is_read_only() {
                     // Record the log end, with which the committed offsets of groups are compared before anything is
                     // appended.
-                    self.env.opened.note(self.name.shared(), partition, log.log_end());
+                    self.env.opened.note(self.name.shared(), partition, log.log_end(), log.unsettled.ends());
                     self.env.truncations.note_opened(self.name.as_str(), partition, log.log_end());
                 }
                 // If the topic has grown, an append can break the promise that the hash places all keys.

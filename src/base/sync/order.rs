@@ -64,6 +64,8 @@ pub(crate) enum Rank {
     PartitionQueue,
     /// The next frame of the journal, until it is published: `log::journal::commit`.
     Frame,
+    /// The file with the unsettled ends of a log: `log::unsettled`.
+    Unsettled,
     /// The right to encrypt the next records of a log: `log::encryption`.
     Encryption,
     /// The end of a log, while something is appended: `log::Tail`.

@@ -310,6 +310,9 @@ impl Groups {
                 return self.check_now(cell, by, must_own).map(|()| Appended { end: None, refused });
             }
             self.repeat_failed_comparisons(&cell.id)?;
+            for accepted in &accepted {
+                self.update_unsettled_ends(&accepted.log)?;
+            }
             let log = self.log_to_write(cell)?;
             // In a transaction, add the offsets log to it, and get the producer's next sequence number there.
             let sequence = match txn {

@@ -136,7 +136,8 @@ impl Groups {
             // The next call of `tick` evicts idle groups from memory.
             due_by(maintenance.ticked_at + CHECK_INTERVAL);
         }
-        if has_offsets && (survey.has_unwritten_members || maintenance.may_have_offsets_beyond_ends()) {
+        let has_unsettled_ends = maintenance.may_have_offsets_beyond_ends() || self.env.opened.has_files();
+        if has_offsets && (survey.has_unwritten_members || has_unsettled_ends) {
             due_by(maintenance.ticked_at + RETRY);
         }
         if has_offsets && self.retention.ms.is_some() {
@@ -172,8 +173,7 @@ impl Groups {
         }
         // Compare the committed offsets with the ends of newly opened logs, which moves back those that lie beyond an
         // end. Then write the moved offsets of all groups, and the lists of members.
-        self.check_opened_logs();
-        let written = self.write_moved(None).and(each(cells.iter().map(|cell| self.write_members(cell))));
+        let written = self.retry_moving_back().and(each(cells.iter().map(|cell| self.write_members(cell))));
         let outcome = if is_expiry_due { written.and(self.expire_offsets()) } else { written };
         // Only a group without other references is evicted, so drop these references first.
         drop(cells);
@@ -245,6 +245,9 @@ impl Groups {
             // The offsets topic is damaged, so the last record about this group may be lost. Delete nothing.
             return Ok(());
         }
+        if !candidates.misdated.is_empty() {
+            self.compare_offsets_of(group);
+        }
         let decide = |group: &GroupOffsets| {
             let state = cell.state.lock();
             // A group that subscribes by a pattern has a placeholder among its offsets, as if it had committed in the
@@ -283,15 +286,14 @@ impl Groups {
         };
         // If damage in the offsets topic may hide a newer offset of the group, nothing is rewritten, because that would
         // hide the loss.
-        let needs_rewrite = |replay: &Replay| {
-            let group = replay.groups.get(&cell.id);
-            group.is_some_and(|group| {
-                !non_expiring_copies(group).is_empty() && replay.is_certain(&cell.id, group)
-            })
+        let needs_rewrite = |replay: &Replay, group: &GroupOffsets| {
+            !non_expiring_copies(group).is_empty() && replay.is_certain(&cell.id, group)
         };
-        if self.with_replay(cell, needs_rewrite)? != Some(true) {
-            return Ok(());
-        }
+        let to_rewrite = |replay: &Replay| {
+            replay.groups.get(&cell.id).filter(|group| needs_rewrite(replay, group)).cloned()
+        };
+        let Some(group) = self.with_replay(cell, to_rewrite)?.flatten() else { return Ok(()) };
+        self.compare_offsets_of(&group);
         // Write nothing while a transaction has written offsets of the group and has not ended, because the copy of an
         // older offset would replace the offset of the transaction. The copy of an offset that is being moved back
         // would count as a later commit.
@@ -359,7 +361,8 @@ fn tombstones(offsets: Vec<(Arc<str>, i32)>) -> Vec<Change> {
 mod tests {
     use super::*;
     use crate::client::group::tests::Interrupted;
-    use crate::disk::SimDisk;
+    use crate::disk::{SimDisk, TextFile};
+    use crate::log::UnsettledEnd;
     use crate::{Acks, Maintenance, Record, Store, TopicConfig};
 
     #[test]
@@ -375,7 +378,8 @@ mod tests {
         let moved = |id: &str| {
             let (group, topic) = (id.into(), "t".into());
             let compared_to = groups[0].groups.log_of(id).unwrap().unwrap().log_end();
-            Arc::new(MovedOffset { group, topic, partition: 0, from: 9, to: 5, compared_to })
+            let end = UnsettledEnd { offsets_partition: 0, offset: 5, compared_to: Some(compared_to) };
+            Arc::new(MovedOffset { group, topic, partition: 0, from: 9, to: 5, end })
         };
         let moves = [moved("b"), moved("a")];
         let [a, b] = groups;
@@ -392,5 +396,26 @@ mod tests {
         assert_eq!(*seen.lock(), Some(5));
         assert_eq!(told(&b), Some(5));
         assert!(a.groups.maintenance.lock().moved.is_empty());
+    }
+
+    #[test]
+    fn an_inherited_end_applies_to_an_offset_that_is_made_non_expiring() {
+        let disk = SimDisk::new(1);
+        let open = || Store::options().maintenance(Maintenance::Manual).disk(&disk).open("/s").unwrap();
+        let store = open();
+        let topic = store.create_topic("t", TopicConfig::default()).unwrap();
+        let records = (0..9).map(|_| Record::to(&topic).value("v"));
+        topic.partition(0).unwrap().append(records, None, Acks::All).unwrap();
+        let group = store.group("g");
+        group.commit_offsets([("t", 0, 9)]).unwrap();
+        let compared_to = group.groups.log_of("g").unwrap().unwrap().log_end();
+        store.close().unwrap();
+        let ends = TextFile("logstead-unsettled").encode(&format!("0 5 {compared_to}\n"));
+        disk.write_file("/s/t-0/logstead-unsettled", ends).unwrap();
+
+        let store = open();
+        let group = store.group("g");
+        group.groups.keep_offsets(&group.groups.cell("g").unwrap()).unwrap();
+        assert_eq!(group.committed().unwrap()[0].1.offset, 5);
     }
 }

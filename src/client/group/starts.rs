@@ -150,6 +150,9 @@ impl Groups {
         starts: &[(Arc<TopicInner>, i32, Offset)],
         awaited: &[Arc<str>],
     ) -> Result<()> {
+        for log in starts.iter().filter_map(|(topic, partition, _)| topic.opened_log(*partition)) {
+            self.update_unsettled_ends(&log)?;
+        }
         let commit_ms = self.env.clock.now_ms();
         let decide = |group: &GroupOffsets, written: &Written, _: &Replay| {
             if !route.is_member() {

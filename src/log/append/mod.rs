@@ -280,6 +280,9 @@ impl Log {
     ) -> Result<AppendOutcome> {
         self.producers.prepare_to_write()?;
         self.placement.record_unchosen(self)?;
+        if !is_marker(batches) {
+            self.unsettled.before_append(self)?;
+        }
         // At intervals, check that no other program has moved or deleted the file of the active segment.
         if now_ms.abs_diff(self.writer.name_checked_at_ms.load(Ordering::Relaxed)) >= NAME_CHECK_INTERVAL_MS {
             self.check_not_moved()?;

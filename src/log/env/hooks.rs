@@ -4,6 +4,7 @@ use crate::base::error::Result;
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
 use crate::log::Log;
+use crate::log::env::opened::UnsettledEnd;
 use crate::log::producers::outcomes::{Decided, Decision};
 
 /// How urgently space is needed.
@@ -67,6 +68,10 @@ pub(crate) trait StoreHooks: Send + Sync {
 
     /// Compares the offsets of groups with the ends of the logs that were opened since the last call.
     fn check_opened_logs(&self);
+
+    /// Returns the ends of a partition beyond which groups may still have offsets. It never waits, so an append may
+    /// call it with its locks held.
+    fn unsettled_ends(&self, topic: &str, partition: i32) -> Result<Vec<UnsettledEnd>>;
 
     /// Creates `__consumer_offsets` or `__transaction_state`, unless it exists.
     fn create_internal_topic(&self, name: &str) -> Result<()>;

@@ -23,6 +23,32 @@ pub(crate) struct OpenedLog {
     pub(crate) end: Offset,
     /// Whether it had been open before, so that other code may use its offsets.
     pub(crate) again: bool,
+    /// The ends that earlier runs have left unsettled.
+    pub(crate) inherited: Vec<UnsettledEnd>,
+}
+
+impl OpenedLog {
+    /// Returns the ends with which the offsets in one partition of the offsets topic have to be compared.
+    pub(crate) fn ends_for(&self, offsets_partition: i32) -> impl Iterator<Item = UnsettledEnd> {
+        let inherited = self.inherited.iter().filter(move |end| end.offsets_partition == offsets_partition);
+        inherited.copied().chain([UnsettledEnd { offsets_partition, offset: self.end, compared_to: None }])
+    }
+}
+
+/// The end with which a log was opened, while one partition of the offsets topic may have offsets beyond it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct UnsettledEnd {
+    pub(crate) offsets_partition: i32,
+    pub(crate) offset: Offset,
+    /// The end of the offsets log at the comparison, or `None` before it. Later commits are for the new records.
+    pub(crate) compared_to: Option<Offset>,
+}
+
+impl UnsettledEnd {
+    /// Returns `true` if the commit at the offset `at` of the offsets log was written before the comparison.
+    pub(crate) fn applies_to(&self, at: Offset) -> bool {
+        self.compared_to.is_none_or(|compared_to| at < compared_to)
+    }
 }
 
 /// The logs that were opened and not checked yet, in order.
@@ -39,13 +65,17 @@ pub(crate) struct OpenedLogs {
     partitions: Mutex<HashMap<Arc<str>, SortedSet<i32>>>,
     fresh: Mutex<UncheckedLogs>,
     pending: AtomicBool,
+    /// Whether an open log may have a file of unsettled ends, which must be removed once they are settled.
+    has_files: AtomicBool,
 }
 
 impl OpenedLogs {
-    pub(crate) fn note(&self, topic: Arc<str>, partition: i32, end: Offset) {
+    pub(crate) fn note(&self, topic: Arc<str>, partition: i32, end: Offset, stored: Vec<UnsettledEnd>) {
         let is_first = self.partitions.lock().entry(Arc::clone(&topic)).or_default().insert(partition);
+        // After the first open, the stored ends are already being compared.
+        let inherited = if is_first { stored } else { Vec::new() };
         let mut fresh = self.fresh.lock();
-        fresh.logs.push(OpenedLog { topic, partition, end, again: !is_first });
+        fresh.logs.push(OpenedLog { topic, partition, end, again: !is_first, inherited });
         self.pending.store(true, Ordering::Release);
     }
 
@@ -70,6 +100,19 @@ impl OpenedLogs {
         self.pending.store(!fresh.logs.is_empty(), Ordering::Release);
     }
 
+    pub(crate) fn note_file(&self) {
+        self.has_files.store(true, Ordering::Release);
+    }
+
+    pub(crate) fn has_files(&self) -> bool {
+        self.has_files.load(Ordering::Acquire)
+    }
+
+    /// Like [`OpenedLogs::has_files`], for the thread that is going to remove the files.
+    pub(crate) fn take_files(&self) -> bool {
+        self.has_files.swap(false, Ordering::AcqRel)
+    }
+
     /// Forgets a topic that was deleted or is about to be created.
     pub(crate) fn forget(&self, topic: &str) {
         self.partitions.lock().remove(topic);
@@ -85,18 +128,18 @@ mod tests {
     #[test]
     fn noted_ends_stay_until_they_are_settled_and_reopening_is_marked() {
         let opened = OpenedLogs::default();
-        opened.note("t".into(), 0, 5);
+        let stored = vec![UnsettledEnd { offsets_partition: 0, offset: 1, compared_to: None }];
+        let log =
+            |end, again, inherited| OpenedLog { topic: "t".into(), partition: 0, end, again, inherited };
+        opened.note("t".into(), 0, 5, stored.clone());
         let (first, up_to) = opened.unchecked();
-        assert_eq!(first, [OpenedLog { topic: "t".into(), partition: 0, end: 5, again: false }]);
-        opened.note("t".into(), 0, 3);
+        assert_eq!(first, [log(5, false, stored.clone())]);
+        opened.note("t".into(), 0, 3, stored);
         opened.mark_checked(up_to);
         opened.mark_checked(up_to);
-        assert_eq!(
-            opened.unchecked().0,
-            [OpenedLog { topic: "t".into(), partition: 0, end: 3, again: true }]
-        );
+        assert_eq!(opened.unchecked().0, [log(3, true, Vec::new())]);
         opened.forget("t");
-        opened.note("t".into(), 0, 0);
+        opened.note("t".into(), 0, 0, Vec::new());
         assert!(!opened.unchecked().0.last().unwrap().again);
     }
 }

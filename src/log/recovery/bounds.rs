@@ -222,7 +222,7 @@ impl SavedBounds {
         self.error_of(committed_file::FILE_NAME).filter(|error| error.is_passing())
     }
 
-    fn has(&self, name: &str) -> bool {
+    pub(in crate::log) fn has(&self, name: &str) -> bool {
         self.entries.iter().any(|entry| entry.name == name)
     }
 

@@ -2,9 +2,8 @@
 //! pauses between the attempts double, up to 30 seconds. After a failed sync, only `Store::recover`
 //! reopens a topic of the program.
 
-use crate::base::error::{ErrorKind, Result, each};
+use crate::base::error::{Result, each};
 use crate::base::failures::{FailureSite, Work};
-use crate::client::group::OFFSETS_TOPIC;
 use crate::client::txn::STATE_TOPIC;
 use crate::store::StoreInner;
 
@@ -31,32 +30,6 @@ impl StoreInner {
             // If this fails, the transaction gets the partition's error.
             let _ = self.reopen(STATE_TOPIC, 0);
         }
-    }
-
-    /// Recovers the failed partitions of the offsets topic, if they may have offsets beyond the end of a log. The next
-    /// open would recover them too, but could not tell the new records of that log from the lost ones. Returns the
-    /// error of a poisoned partition, which the close must still report.
-    pub(in crate::store) fn recover_offsets_before_close(&self) -> Result<()> {
-        if !self.groups.may_have_offsets_beyond_ends() {
-            return Ok(());
-        }
-        let Ok(topic) = self.topics.known(OFFSETS_TOPIC) else { return Ok(()) };
-        let mut poisoned = Ok(());
-        for partition in 0..i32::try_from(topic.partitions()).unwrap_or(i32::MAX) {
-            let failure = match topic.log_without_offset_check(partition) {
-                Ok(log) => log.failure().cloned(),
-                Err(error) => Some(error),
-            };
-            let Some(failure) = failure else { continue };
-            match failure.kind() {
-                ErrorKind::Poisoned { .. } => poisoned = poisoned.and(Err(failure)),
-                ErrorKind::Damaged { .. } => {}
-                _ => continue,
-            }
-            // A log that cannot be opened reports that itself.
-            let _ = self.recover(OFFSETS_TOPIC, partition);
-        }
-        poisoned
     }
 
     /// Reopens a partition that waits for it, or lets the coordinator resume in one that is usable again. A log that

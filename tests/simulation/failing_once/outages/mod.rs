@@ -8,6 +8,7 @@ mod lasting;
 mod moved_offsets;
 mod single;
 mod stores;
+mod unsettled_ends;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -14,29 +14,39 @@ use super::{Failing, Outage};
 use crate::common::after_power_cut;
 use crate::failing_once::site::{DIR, RETRY_PAUSE, Site, record};
 
-#[test]
-fn offsets_that_an_open_could_not_read_are_compared_before_the_next_commit() -> Result<()> {
-    let site = Site::with(TopicConfig::keep_all(), &["a"]);
-    site.store().group("g").commit_offsets([("t", 0, 1)])?;
-    let killed = site.killed();
+/// Calls `check` with each store whose open has survived an outage of reads.
+fn with_each_outage_of_an_open(
+    disk: &SimDisk,
+    check: impl Fn(&mut Site, Outage) -> Result<()>,
+) -> Result<()> {
     for after in 0.. {
-        let mut site = Site::on(killed.kill());
+        let mut site = Site::on(disk.kill());
         let disk = site.disk.clone();
         let outage = Outage { failing: Failing::Reads, after, length: 10 };
         let (_, operations) = outage.during(&disk, || site.open());
         if site.store.is_some() {
-            site.partition()?.append([record("b")], None, Acks::All)?;
-            let group = site.store().group("g");
-            group.commit_offsets([("t", 0, 2)])?;
-            // Each log that is opened starts a comparison.
-            site.store().create_topic("other", TopicConfig::keep_all())?.partition(0)?;
-            assert_eq!(group.lag_of(["t"])?.partitions[0].committed, Some(2), "{outage:?}");
+            check(&mut site, outage)?;
         }
         if operations <= after {
             break;
         }
     }
     Ok(())
+}
+
+#[test]
+fn offsets_that_an_open_could_not_read_are_compared_before_the_next_commit() -> Result<()> {
+    let site = Site::with(TopicConfig::keep_all(), &["a"]);
+    site.store().group("g").commit_offsets([("t", 0, 1)])?;
+    with_each_outage_of_an_open(&site.killed(), |site, outage| {
+        site.partition()?.append([record("b")], None, Acks::All)?;
+        let group = site.store().group("g");
+        group.commit_offsets([("t", 0, 2)])?;
+        // Each log that is opened starts a comparison.
+        site.store().create_topic("other", TopicConfig::keep_all())?.partition(0)?;
+        assert_eq!(group.lag_of(["t"])?.partitions[0].committed, Some(2), "{outage:?}");
+        Ok(())
+    })
 }
 
 /// Calls `check` after each open that survives an outage of reads. The group `g` has committed the offset 2, and a
@@ -47,22 +57,11 @@ fn with_offset_beyond_a_lost_tail(
 ) -> Result<()> {
     let site = Site::with(config.durability(Durability::PageCache), &["lost", "lost"]);
     site.store().group("g").commit_offsets([("t", 0, 2)])?;
-    let cut_off = after_power_cut(&site.killed());
-    for after in 0.. {
-        let mut site = Site::on(cut_off.kill());
-        let disk = site.disk.clone();
-        let outage = Outage { failing: Failing::Reads, after, length: 10 };
-        let (_, operations) = outage.during(&disk, || site.open());
-        if site.store.is_some() {
-            let appended = site.partition()?.append([record("a"), record("b")], None, Acks::All)?;
-            assert_eq!(appended.offsets, 0..2, "{outage:?}");
-            check(&mut site, outage)?;
-        }
-        if operations <= after {
-            break;
-        }
-    }
-    Ok(())
+    with_each_outage_of_an_open(&after_power_cut(&site.killed()), |site, outage| {
+        let appended = site.partition()?.append([record("a"), record("b")], None, Acks::All)?;
+        assert_eq!(appended.offsets, 0..2, "{outage:?}");
+        check(site, outage)
+    })
 }
 
 fn read_both_new_records(site: &mut Site, outage: Outage) -> Result<()> {
@@ -91,6 +90,28 @@ fn a_commit_of_the_offset_that_was_beyond_the_end_is_not_moved_back() -> Result<
         let group = site.store().group("g");
         group.commit_offsets([("t", 0, 2)])?;
         assert_eq!(group.lag_of(["t"])?.partitions[0].committed, Some(2), "{outage:?}");
+        Ok(())
+    })
+}
+
+#[test]
+fn offsets_that_an_open_could_not_read_are_compared_after_a_kill() -> Result<()> {
+    with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), |site, outage| {
+        let mut restarted = Site::on(site.disk.kill());
+        restarted.open()?;
+        read_both_new_records(&mut restarted, outage)
+    })
+}
+
+#[test]
+fn a_commit_after_a_late_comparison_survives_a_power_cut() -> Result<()> {
+    with_offset_beyond_a_lost_tail(TopicConfig::keep_all(), |site, outage| {
+        site.store().topic("t")?.sync()?;
+        site.store().group("g").commit_offsets([("t", 0, 2)])?;
+        let mut restarted = Site::on(after_power_cut(&site.disk));
+        restarted.open()?;
+        let committed = restarted.store().group("g").lag_of(["t"])?.partitions[0].committed;
+        assert_eq!(committed, Some(2), "{outage:?}");
         Ok(())
     })
 }
@@ -144,7 +165,7 @@ fn with_each_failed_sync_of_an_open(
 }
 
 #[test]
-fn a_close_moves_offsets_back_whose_log_the_open_could_not_sync() -> Result<()> {
+fn offsets_whose_log_an_open_could_not_sync_are_moved_back_by_the_next_one() -> Result<()> {
     let site = Site::with(page_cache(), &["lost", "lost"]);
     site.store().group("g").commit_offsets([("t", 0, 2)])?;
     with_each_failed_sync_of_an_open(&after_power_cut(&site.killed()), |site, nth| {
@@ -330,6 +351,16 @@ fn an_offset_that_is_undecided_during_a_recovery_is_moved_back_after_its_commit(
     let copier = Copier::new(TopicConfig::keep_all())?;
     copier.recover_inside_a_commit()?;
     assert_eq!(copier.committed()?, Some(0));
+    Ok(())
+}
+
+#[test]
+fn an_offset_that_is_undecided_during_a_recovery_is_moved_back_after_a_kill() -> Result<()> {
+    let copier = Copier::new(TopicConfig::keep_all())?;
+    copier.recover_inside_a_commit()?;
+    let mut restarted = Site::on(copier.site.disk.kill());
+    restarted.open()?;
+    assert_eq!(restarted.store().group("g").lag_of(["t"])?.partitions[0].committed, Some(0));
     Ok(())
 }
 
