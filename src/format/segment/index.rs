@@ -695,15 +695,7 @@ impl Segment {
         is_clean_stop: bool,
         read_only: bool,
     ) -> Result<(u64, Offset)> {
-        let offsets = self.read_index_file(&name::offset_index(self.base))?;
-        let times = self.read_index_file(&name::time_index(self.base))?;
-        // Create an empty file for each index that is missing or unreadable.
-        if !read_only && offsets.is_none() {
-            self.write_index(&name::offset_index(self.base), &[], 0)?;
-        }
-        if !read_only && times.is_none() {
-            self.write_index(&name::time_index(self.base), &[], 0)?;
-        }
+        let PerFile { offsets, times } = self.read_or_reset_index_files(read_only)?;
         let offsets_len = offsets.as_ref().map_or(0, Vec::len);
         let times_len = times.as_ref().map_or(0, Vec::len);
         // A clean stop has synced both files.
@@ -747,9 +739,29 @@ impl Segment {
         Ok(position_and_offset)
     }
 
-    /// Reads the whole index file `name`. Returns `None` if it is missing or unreadable.
-    fn read_index_file(&self, name: &str) -> Result<Option<Vec<u8>>> {
-        Ok(as_hint(disk::read_small(self.storage.as_ref(), &self.dir.join(name)))?.flatten())
+    /// Reads both index files. One that is missing or unreadable is `None`, and so is the offset index without the time
+    /// index. Unless `read_only` is set, an empty file takes the place of each of these.
+    fn read_or_reset_index_files(&self, read_only: bool) -> Result<PerFile<Option<Vec<u8>>>> {
+        let names = PerFile { offsets: name::offset_index(self.base), times: name::time_index(self.base) };
+        let read = |name: &str| as_hint(disk::read_small(self.storage.as_ref(), &self.dir.join(name)));
+        let offsets = read(&names.offsets)?;
+        let times = read(&names.times)?.flatten();
+        let may_have_offset_entries = match &offsets {
+            Some(readable) => readable.as_ref().is_some_and(|bytes| !bytes.is_empty()),
+            None => true,
+        };
+        let offsets = offsets.flatten().filter(|_| times.is_some());
+        if !read_only && offsets.is_none() {
+            let emptied = self.write_index(&names.offsets, &[], 0)?;
+            // Beside an empty time index, offset entries would claim that their batches have no timestamps.
+            if times.is_none() && may_have_offset_entries {
+                disk::sync_or_evict(emptied.as_ref())?;
+            }
+        }
+        if !read_only && times.is_none() {
+            self.write_index(&names.times, &[], 0)?;
+        }
+        Ok(PerFile { offsets, times })
     }
 
     /// Durably truncates the index file `name` from `len` to `to` bytes, if it is longer.

@@ -11,8 +11,9 @@ use logstead::{Acks, Durability, ErrorKind, ManualClock, Result, Store, TopicCon
 
 use super::{Failing, Outage};
 use crate::common::{after_power_cut, manual, telling};
-use crate::failing_once::site::{DIR, Site, facts, record, small};
+use crate::failing_once::site::{DIR, NOW_MS, Site, facts, record, small};
 
+const NO_TIMESTAMP: i64 = -1;
 const LONGEST_PAUSE: Duration = Duration::from_secs(30);
 
 /// Fails two reads of `call`, from each of its reads on, and then runs `check`.
@@ -55,6 +56,30 @@ fn the_index_of_aborts_keeps_its_entries() {
         let report = site.options().verify(DIR).unwrap();
         assert!(report.is_sound(), "{report}");
     });
+}
+
+#[test]
+fn an_interrupted_rebuild_of_the_time_index_hides_no_record_from_a_search() -> Result<()> {
+    let site = Site::with(TopicConfig::keep_all().index_interval_bytes(1), &["a"]);
+    site.partition()?.append([record("b").timestamp_ms(NO_TIMESTAMP)], None, Acks::All)?;
+    let closed = site.closed();
+    let check = |site: &mut Site| {
+        site.open().unwrap();
+        let found = site.partition().unwrap().offset_for_time(NOW_MS).unwrap();
+        assert_eq!(found, Some((0, NOW_MS)));
+    };
+    for unreadable in [&["timeindex"][..], &["index", "timeindex"]] {
+        let mut site = Site::on(closed.kill());
+        for extension in unreadable {
+            site.disk.make_unreadable(format!("{DIR}/t-0/{:020}.{extension}", 0))?;
+        }
+        site.disk.record_states(true);
+        check(&mut site);
+        for point in site.disk.crash_points() {
+            point.states(16, 1).for_each(|disk| check(&mut Site::on(disk)));
+        }
+    }
+    Ok(())
 }
 
 #[test]
