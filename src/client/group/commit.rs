@@ -309,7 +309,7 @@ impl Groups {
                 // There is nothing to write, but the caller must still learn if it is no longer a member.
                 return self.check_now(cell, by, must_own).map(|()| Appended { end: None, refused });
             }
-            self.repeat_failed_comparisons(&cell.id)?;
+            self.compare_before_commit(&cell.id)?;
             for accepted in &accepted {
                 self.update_unsettled_ends(&accepted.log)?;
             }

@@ -263,6 +263,32 @@ fn a_delivery_hook_commits_in_another_partition_while_an_offset_is_not_moved_bac
     Ok(())
 }
 
+#[test]
+fn a_delivery_hook_that_opens_a_partition_keeps_the_offset_that_it_commits_there() -> Result<()> {
+    let site = Site::with(page_cache(), &["a"]);
+    site.store().create_topic("other", page_cache())?;
+    site.store().group("g").commit_offsets([("t", 0, 1)])?;
+    let mut site = Site::on(site.closed());
+    site.open()?;
+    let topic = site.store().topic("t")?;
+    let consumer = Mutex::new(site.store().group("g").consumer()?);
+    let producer = site.store().producer()?;
+    producer.on_delivery(move |_| {
+        topic.partition(0).unwrap().append([record("b")], None, Acks::Leader).unwrap();
+        consumer.lock().unwrap().commit_offsets_async([("t", 0, 2)]).unwrap();
+    })?;
+    producer.send(Record::to("other").value("a"))?;
+    producer.close()?;
+    site.store().sync()?;
+
+    let mut restarted = Site::on(site.disk.kill());
+    restarted.open()?;
+    for site in [site, restarted] {
+        assert_eq!(site.store().group("g").lag_of(["t"])?.partitions[0].committed, Some(2));
+    }
+    Ok(())
+}
+
 /// A member of the group `g` that commits in transactions. Its partition has two records that are not synced.
 struct Copier {
     site: Site,
