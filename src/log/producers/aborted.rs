@@ -148,6 +148,15 @@ impl SegmentTransactions {
         Ok(())
     }
 
+    /// Keeps the entries that appends have added for markers at `scanned_to` or later. A failed sync has truncated
+    /// these markers, but their outcomes may be published.
+    fn keep_truncated(&mut self, segment: &Segment, scanned_to: Offset) -> Result<()> {
+        let found_to = self.aborted.last().map_or(0, |txn| txn.last_offset + 1);
+        let from = scanned_to.max(found_to).max(segment.compared_from());
+        self.aborted.extend(segment.aborted()?.into_iter().filter(|txn| txn.last_offset >= from));
+        Ok(())
+    }
+
     /// Skips the `lost` offsets, which are unreadable from `position` on. Each open transaction is ended if the
     /// `.txnindex` lists its abort in that range, and is in doubt otherwise.
     fn skip_lost(
@@ -255,6 +264,9 @@ impl Producers {
         if append_lock.is_some() && state.end() < self.ends.log_end() {
             transactions.is_read_once = false;
             self.walk_batches(located, &mut state, Offset::MAX, &mut transactions)?;
+        }
+        if !is_closed && !self.env.is_read_only() && state.end() < self.ends.log_end() {
+            transactions.keep_truncated(segment, state.end())?;
         }
         segment.set_aborted(&transactions.aborted)?;
         let open = if is_closed { Some(open_in(&state)) } else { None };

@@ -7,7 +7,7 @@ use logstead::encryption::Key;
 use logstead::events::{Event, Events, Expected, Query, ViewConfig};
 use logstead::state::StateStorage;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{Acks, Durability, ErrorKind, ManualClock, Result, Store, TopicConfig};
+use logstead::{Acks, Durability, ErrorKind, IsolationLevel, ManualClock, Result, Store, TopicConfig};
 
 use super::{Failing, Outage};
 use crate::common::{after_power_cut, manual, telling};
@@ -56,6 +56,30 @@ fn the_index_of_aborts_keeps_its_entries() {
         let report = site.options().verify(DIR).unwrap();
         assert!(report.is_sound(), "{report}");
     });
+}
+
+#[test]
+fn a_transaction_stays_aborted_if_a_failed_sync_takes_its_marker() -> Result<()> {
+    const ROOM_FOR_TWO_TRANSACTIONS: u64 = 600;
+    for rolls in [false, true] {
+        let config = TopicConfig::keep_all().segment_bytes(ROOM_FOR_TWO_TRANSACTIONS);
+        let mut site = Site::on(Site::with(config, &["abort a"]).closed());
+        site.open()?;
+        let transaction = site.store().producer()?.begin()?;
+        transaction.send(record("b"))?.wait()?;
+        site.store().sync()?;
+        drop(transaction);
+        if rolls {
+            site.partition()?.append([record("c")], None, Acks::Leader)?;
+        }
+        let is_sticky = true;
+        site.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, is_sticky);
+        site.store().topic("t")?.sync().unwrap_err();
+        let committed = site.partition()?.isolation_level(IsolationLevel::ReadCommitted);
+        assert_eq!(committed.last_stable_offset()?, 3, "{rolls}");
+        assert_eq!(committed.range(..)?.count(), 0, "{rolls}");
+    }
+    Ok(())
 }
 
 #[test]
