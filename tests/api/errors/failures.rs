@@ -72,6 +72,39 @@ fn compacted() -> TopicConfig {
 }
 
 #[test]
+fn an_offset_that_is_moved_back_is_logged_once_whenever_its_partition_is_opened() {
+    if ran_alone(an_offset_that_is_moved_back_is_logged_once_whenever_its_partition_is_opened) {
+        return;
+    }
+    let lines = install(|_| ());
+    let Setup { disk, clock, store } = Setup::new(TopicConfig::keep_all());
+    store.group("g").commit_offsets([("t", 0, 20)]).unwrap();
+    store.close().unwrap();
+    let offsets = disk.files().into_iter().filter(|file| file.starts_with("/data/__consumer_offsets-0"));
+    let offsets = Vec::from_iter(offsets.filter(|file| file.extension() == Some("log".as_ref())));
+    for is_closed in [false, true] {
+        // A store whose partition is older than its offsets.
+        let older = SimDisk::new(1);
+        let store = manual(&clock).disk(&older).open("/data").unwrap();
+        let partition = store.create_topic("t", TopicConfig::keep_all()).unwrap().partition(0).unwrap();
+        partition.append([Record::to("t").value("a")], None, Acks::All).unwrap();
+        store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
+        if is_closed {
+            store.clone().close().unwrap();
+        }
+        let older = older.kill();
+        for file in &offsets {
+            older.write_file(file, disk.read_file(file).unwrap()).unwrap();
+        }
+        let store = manual(&clock).disk(&older).open("/data").unwrap();
+        assert_eq!(store.group("g").committed().unwrap()[0].1.offset, 1);
+        store.close().unwrap();
+        let moves = lines.try_iter().filter(|line| line.contains("had committed offset 20"));
+        assert_eq!(moves.count(), 1, "{is_closed}");
+    }
+}
+
+#[test]
 fn a_failure_is_listed_while_it_lasts_and_logged_when_it_begins_and_ends() {
     if ran_alone(a_failure_is_listed_while_it_lasts_and_logged_when_it_begins_and_ends) {
         return;
