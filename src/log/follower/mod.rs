@@ -775,10 +775,10 @@ impl<'l> Follower<'l> {
             if is_truncated {
                 self.log.key_index.distrust();
             }
-            // After a swap no segment is reused, because a new one may have the same base and length as the one that it
-            // replaces.
+            // After a swap or a truncation no segment is reused, because a new one may have the same base and length as
+            // the one that it replaces.
             let is_exchanged = opening.bounds.cleaned.exchanges != self.log.compaction.cleaned().exchanges;
-            let reuses_unchanged = why == Reload::Names && !is_exchanged;
+            let reuses_unchanged = why == Reload::Names && !is_exchanged && !is_truncated;
             self.replace_segments(segments, reuses_unchanged);
             self.log.compaction.set_cleaned(opening.bounds.cleaned);
             self.log.ends.log_start.fetch_max(log_start, Ordering::AcqRel);

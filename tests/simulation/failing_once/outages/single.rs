@@ -83,6 +83,41 @@ fn a_transaction_stays_aborted_if_a_failed_sync_takes_its_marker() -> Result<()>
 }
 
 #[test]
+fn a_reader_gets_no_aborted_record_from_a_segment_that_was_lost_and_written_again() -> Result<()> {
+    let site = Site::with(small().durability(Durability::PageCache), &[]);
+    // A transaction that is dropped is aborted without a sync.
+    let abort = || -> Result<()> {
+        let transaction = site.store().producer()?.begin()?;
+        transaction.send(record("-"))?.wait().map(drop)
+    };
+    // Each segment takes two records and a marker.
+    for name in ["a", "b"] {
+        site.write(&[name]);
+        abort()?;
+    }
+    let reader = site.options().open_read_only(DIR)?;
+    let partition = reader.topic("t")?.partition(0)?.isolation_level(IsolationLevel::ReadCommitted);
+    let values = || -> Result<Vec<u8>> {
+        partition.range(..)?.map(|record| Ok(record?.value().unwrap()[0])).collect()
+    };
+    assert_eq!(values()?, b"ab");
+
+    // The first segment is synced after its index of aborted transactions.
+    let is_sticky = false;
+    site.disk.fail_nth(FaultOp::SyncData, 2, FaultKind::Io, is_sticky);
+    site.store().topic("t")?.sync().unwrap_err();
+    site.store().recover("t", 0)?;
+    assert_eq!(site.partition()?.try_log_end_offset()?, 0);
+    for name in ["x", "y"] {
+        abort()?;
+        site.write(&[name]);
+    }
+    site.write(&["z"]);
+    assert_eq!(values()?, b"xyz");
+    Ok(())
+}
+
+#[test]
 fn an_interrupted_rebuild_of_the_time_index_hides_no_record_from_a_search() -> Result<()> {
     let site = Site::with(TopicConfig::keep_all().index_interval_bytes(1), &["a"]);
     site.partition()?.append([record("b").timestamp_ms(NO_TIMESTAMP)], None, Acks::All)?;
