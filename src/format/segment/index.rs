@@ -746,10 +746,8 @@ impl Segment {
         let read = |name: &str| as_hint(disk::read_small(self.storage.as_ref(), &self.dir.join(name)));
         let offsets = read(&names.offsets)?;
         let times = read(&names.times)?.flatten();
-        let may_have_offset_entries = match &offsets {
-            Some(readable) => readable.as_ref().is_some_and(|bytes| !bytes.is_empty()),
-            None => true,
-        };
+        // Even an empty file can have entries on the device, if a killed open has truncated it.
+        let may_have_offset_entries = !matches!(offsets, Some(None));
         let offsets = offsets.flatten().filter(|_| times.is_some());
         if !read_only && offsets.is_none() {
             let emptied = self.write_index(&names.offsets, &[], 0)?;

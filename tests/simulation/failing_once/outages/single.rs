@@ -136,6 +136,10 @@ fn an_interrupted_rebuild_of_the_time_index_hides_no_record_from_a_search() -> R
         check(&mut site);
         for point in site.disk.crash_points() {
             point.states(16, 1).for_each(|disk| check(&mut Site::on(disk)));
+            let mut after_kill = Site::on(point.killed(1));
+            check(&mut after_kill);
+            let power_cut = after_kill.disk.crash_points().pop().unwrap();
+            power_cut.states(16, 1).for_each(|disk| check(&mut Site::on(disk)));
         }
     }
     Ok(())
