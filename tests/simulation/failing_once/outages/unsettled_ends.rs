@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{Acks, Durability, Result, TopicConfig};
+use logstead::{Acks, Durability, RecoveryEvent, Result, TopicConfig};
 
 use crate::common::after_power_cut;
 use crate::failing_once::site::{DIR, RETRY_PAUSE, Site, record};
@@ -142,6 +142,17 @@ fn an_append_fails_while_the_end_cannot_be_persisted() -> Result<()> {
         let restarted = open_without(&after_power_cut(&site.killed()), &[])?;
         assert_eq!(committed(&restarted, "g")?, Some(1), "{op:?}");
     }
+    Ok(())
+}
+
+#[test]
+fn only_the_move_to_the_lowest_end_is_reported() -> Result<()> {
+    let site = with_unwritten_move()?;
+    site.write(&["new"]);
+    let site = open_without(&site.killed(), &[])?;
+    let report = site.store().recovery_report();
+    let events = Vec::from_iter(report.partitions.iter().flat_map(|partition| &partition.events));
+    assert!(matches!(events[..], [RecoveryEvent::OffsetMovedBack { from: 3, to: 1, .. }]), "{events:?}");
     Ok(())
 }
 
