@@ -294,6 +294,7 @@ impl Verifying<'_> {
     fn verify_segments(&mut self, mut logs: Vec<(Offset, u64)>) -> Result<()> {
         let mut next_index = 0;
         let mut previous_may_have_gaps = false;
+        let mut lists_new_segment = self.bounds.stand_in.is_some();
         while let Some(&(base, len)) = logs.get(next_index) {
             let later = logs.get(next_index + 1..).unwrap_or_default();
             let next_base = later.first().map(|(next_base, _)| *next_base);
@@ -312,7 +313,8 @@ impl Verifying<'_> {
                 continue;
             }
             let file = self.open(base);
-            if self.cleaned.reread(self.storage, self.dir)? != self.cleaned {
+            let has_new_manifest = self.cleaned.reread(self.storage, self.dir)? != self.cleaned;
+            if has_new_manifest || !lists_new_segment && self.has_begun_renames()? {
                 // A compaction has exchanged segments since the listing, so the verification continues with a new
                 // listing. The committed end is dropped if its byte position refers to a segment that was replaced.
                 let bounds = self.read_bounds()?;
@@ -320,6 +322,7 @@ impl Verifying<'_> {
                     .committed_end
                     .filter(|committed_end| is_of_these_bytes(*committed_end, bounds.cleaned, &logs));
                 self.cleaned = bounds.cleaned;
+                lists_new_segment = bounds.stand_in.is_some();
                 logs = bounds.logs;
                 next_index = logs.partition_point(|(listed_base, _)| *listed_base < base.max(self.floor));
                 self.restart_at(logs.get(next_index).map(|(next_base, _)| *next_base));
@@ -374,6 +377,14 @@ impl Verifying<'_> {
         }
         self.check_committed_end(&logs);
         Ok(())
+    }
+
+    /// Returns true if the exchange in the manifest has renamed its new `.log`, which replaces the old segments from
+    /// then on.
+    fn has_begun_renames(&self) -> Result<bool> {
+        let Some(swap) = self.cleaned.swap else { return Ok(false) };
+        let first_name = name::log(swap.base) + compact::CLEANED;
+        Ok(!self.storage.list(self.dir)?.iter().any(|entry| entry.name == first_name))
     }
 
     /// Opens the `.log` of a segment, which has a temporary name during an exchange.

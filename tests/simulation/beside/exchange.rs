@@ -1,7 +1,7 @@
-//! `verify` lists a partition while a compaction has renamed its first segment away.
+//! A compaction renames the first segment of a partition away, while `verify` reads that partition.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 
 use logstead::testing::SimDisk;
 use logstead::{Acks, CleanupPolicy, ManualClock, Record, TopicConfig};
@@ -9,9 +9,17 @@ use logstead::{Acks, CleanupPolicy, ManualClock, Record, TopicConfig};
 use crate::common::manual;
 
 const FIRST_SEGMENT: &str = "/data/t-0/00000000000000000000.log";
+const MANIFEST: &str = "/data/t-0/logstead-cleaned";
 
-/// Lets a compaction run up to that state before this operation of `verify`. Returns `false` if it has fewer.
-fn check_verify_at(operation: u64) -> bool {
+/// How far the compaction has come when `verify` begins.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Start {
+    BeforeCompaction,
+    AfterManifest,
+}
+
+/// Lets a compaction run up to that rename before this operation of `verify`. Returns `false` if it has fewer.
+fn check_verify_at(start: Start, operation: u64) -> bool {
     let disk = SimDisk::new(1);
     let options = || manual(&ManualClock::new(1_800_000_000_000)).disk(&disk);
     let store = options().open("/data").unwrap();
@@ -20,42 +28,61 @@ fn check_verify_at(operation: u64) -> bool {
     for _ in 0..6 {
         partition.append([Record::without_topic().key("k").value(&[7; 1_500])], None, Acks::All).unwrap();
     }
-    let (begin, begins) = mpsc::channel();
+    // The two closed segments now fit into one.
+    store.update_topic("t", TopicConfig::default().segment_bytes(1 << 20)).unwrap();
+    let (advance, advances) = mpsc::channel::<()>();
     let (pause, has_paused) = mpsc::channel();
     let (resume, resumes) = mpsc::channel::<()>();
-    let channels = (Mutex::new(has_paused), Mutex::new(resumes));
+    let has_paused = Arc::new(Mutex::new(has_paused));
+    let (advances, resumes) = (Mutex::new(Some(advances)), Mutex::new(resumes));
     let verifying_thread = std::thread::current().id();
-    let operations = AtomicU64::new(0);
-    let observed = disk.clone();
-    let begin_there = begin.clone();
+    let operations = Arc::new(AtomicU64::new(0));
+    let (observed, counter, pauses) = (disk.clone(), Arc::clone(&operations), Arc::clone(&has_paused));
+    let advance_there = advance.clone();
     disk.observe(move |_| {
-        if std::thread::current().id() != verifying_thread {
-            if !observed.files().iter().any(|file| file.to_str() == Some(FIRST_SEGMENT)) {
-                pause.send(()).unwrap();
-                // This returns at once when the sender is dropped.
-                let _ = channels.1.lock().unwrap().recv();
+        if std::thread::current().id() == verifying_thread {
+            if counter.fetch_add(1, Ordering::SeqCst) == operation && advance_there.send(()).is_ok() {
+                pauses.lock().unwrap().recv().unwrap();
             }
-        } else if operations.fetch_add(1, Ordering::SeqCst) == operation && begin_there.send(true).is_ok() {
-            channels.0.lock().unwrap().recv().unwrap();
+            return;
+        }
+        let has_manifest =
+            observed.read_file(MANIFEST).is_ok_and(|bytes| bytes.windows(4).any(|word| word == b"swap"));
+        let is_at_start = start == Start::BeforeCompaction || has_manifest;
+        if let Some(advances) = advances.lock().unwrap().take_if(|_| is_at_start) {
+            pause.send(()).unwrap();
+            advances.recv().unwrap();
+        }
+        if !observed.files().iter().any(|file| file.to_str() == Some(FIRST_SEGMENT)) {
+            pause.send(()).unwrap();
+            // This returns at once when the sender is dropped.
+            let _ = resumes.lock().unwrap().recv();
         }
     });
-    let has_compacted = std::thread::scope(|scope| {
-        let store = &store;
-        let compaction = scope.spawn(move || begins.recv().unwrap() && store.compact_now("t").is_ok());
+    std::thread::scope(|scope| {
+        scope.spawn(|| store.compact_now("t").unwrap());
+        has_paused.lock().unwrap().recv().unwrap();
         let report = options().verify("/data");
         drop(resume);
-        let _ = begin.send(false);
-        let has_compacted = compaction.join().unwrap();
+        let _ = advance.send(());
         let report = report.unwrap();
-        assert!(report.is_sound(), "operation {operation}: {report}");
-        has_compacted
+        assert!(report.is_sound(), "{start:?}, operation {operation}: {report}");
     });
     disk.observe(|_| ());
-    has_compacted
+    operations.load(Ordering::SeqCst) > operation
+}
+
+fn check_verify_at_each_operation(start: Start) {
+    let operations = (0..).take_while(|operation| check_verify_at(start, *operation)).count();
+    assert!(operations > 10, "{operations}");
 }
 
 #[test]
 fn verify_does_not_miss_the_first_segment_during_its_exchange() {
-    let operations = (0..).take_while(|operation| check_verify_at(*operation)).count();
-    assert!(operations > 10, "{operations}");
+    check_verify_at_each_operation(Start::BeforeCompaction);
+}
+
+#[test]
+fn verify_does_not_check_a_merged_segment_by_the_bounds_of_an_old_one() {
+    check_verify_at_each_operation(Start::AfterManifest);
 }
