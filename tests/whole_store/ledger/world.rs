@@ -70,6 +70,8 @@ pub(crate) struct World {
     pub(super) may_have_lost_pages: bool,
     /// A write of `logstead-committed` may have failed since the last crash.
     pub(super) may_have_unpublished_end: bool,
+    /// A reader that found no committed end may have synced and returned records before the writer has committed them.
+    pub(super) may_have_reader_ahead: bool,
     /// The operations that fail in the current outage.
     pub(super) failing_operations: Vec<FaultOp>,
     /// An outage may have failed both the sync of an index and its removal.
@@ -105,6 +107,7 @@ impl World {
             health: Health::Sound,
             may_have_lost_pages: false,
             may_have_unpublished_end: false,
+            may_have_reader_ahead: false,
             has_recovered: false,
             failing_operations: Vec::new(),
             may_have_kept_unsynced_index: false,

@@ -79,6 +79,7 @@ fn follow(world: &mut World, dice: &mut Dice) -> Outcome {
     let may_pass_writer = world.may_have_lost_pages && world.writer.is_some();
     for record in &world.call("poll", polled)? {
         let id = if may_pass_writer { world.check_read(record)? } else { world.adopt_read(record)? };
+        world.may_have_reader_ahead |= world.may_have_unpublished_end;
         add!(world, "{id:?}");
     }
     world.reader.as_mut().unwrap().consumer = Some(consumer);
@@ -99,6 +100,10 @@ fn audit(world: &mut World, dice: &mut Dice) -> Outcome {
         return Err(Stop::Impossible);
     }
     let store = world.store();
+    if world.may_have_reader_ahead {
+        world.call("sync", store.sync())?;
+        world.may_have_reader_ahead = false;
+    }
     if !world.is_reliable() {
         return right_or_error(world.audit(dice, &store, Audit::Busy));
     }
