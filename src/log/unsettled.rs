@@ -52,7 +52,8 @@ impl UnsettledFile {
         let stored = match read {
             Ok(None) => Some(Vec::new()),
             // A removal that was interrupted can leave a file without ends.
-            Ok(Some(ends)) => (!ends.is_empty()).then_some(ends),
+            Ok(Some(ends)) if ends.is_empty() => None,
+            Ok(Some(ends)) => Some(ends),
             Err(error) if error.is_corrupt() => {
                 env.failures.warn(format_args!(
                     "{error}; groups may skip records that were appended after this partition had lost others, so \
@@ -108,9 +109,13 @@ impl UnsettledFile {
         }
         let ends = lowest(unsettled()?);
         if stored.as_ref() != Some(&ends) {
-            let is_in_doubt = stored.take().is_none();
+            let is_in_doubt = stored.is_none();
+            *stored = None;
             self.may_exist.store(true, Ordering::Release);
-            write(log, &ends, is_in_doubt).inspect_err(|_| log.env.opened.note_file())?;
+            if let Err(error) = write(log, &ends, is_in_doubt) {
+                log.env.opened.note_file();
+                return Err(error);
+            }
         }
         if !ends.is_empty() {
             log.env.opened.note_file();

@@ -744,19 +744,25 @@ impl Segment {
     fn read_or_reset_index_files(&self, read_only: bool) -> Result<PerFile<Option<Vec<u8>>>> {
         let names = PerFile { offsets: name::offset_index(self.base), times: name::time_index(self.base) };
         let read = |name: &str| as_hint(disk::read_small(self.storage.as_ref(), &self.dir.join(name)));
-        let offsets = read(&names.offsets)?;
+        let offset_file = read(&names.offsets)?;
         let times = read(&names.times)?.flatten();
         // Even an empty file can have entries on the device, if a killed open has truncated it.
-        let may_have_offset_entries = !matches!(offsets, Some(None));
-        let offsets = offsets.flatten().filter(|_| times.is_some());
-        if !read_only && offsets.is_none() {
+        let may_have_offset_entries = !matches!(offset_file, Some(None));
+        let mut offsets = offset_file.flatten();
+        // Beside an empty time index, offset entries would claim that their batches have no timestamps.
+        if times.is_none() {
+            offsets = None;
+        }
+        if read_only {
+            return Ok(PerFile { offsets, times });
+        }
+        if offsets.is_none() {
             let emptied = self.write_index(&names.offsets, &[], 0)?;
-            // Beside an empty time index, offset entries would claim that their batches have no timestamps.
             if times.is_none() && may_have_offset_entries {
                 disk::sync_or_evict(emptied.as_ref())?;
             }
         }
-        if !read_only && times.is_none() {
+        if times.is_none() {
             self.write_index(&names.times, &[], 0)?;
         }
         Ok(PerFile { offsets, times })

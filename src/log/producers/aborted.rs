@@ -153,7 +153,9 @@ impl SegmentTransactions {
     fn keep_truncated(&mut self, segment: &Segment, scanned_to: Offset) -> Result<()> {
         let found_to = self.aborted.last().map_or(0, |txn| txn.last_offset + 1);
         let from = scanned_to.max(found_to).max(segment.compared_from());
-        self.aborted.extend(segment.aborted()?.into_iter().filter(|txn| txn.last_offset >= from));
+        let mut truncated = segment.aborted()?;
+        truncated.retain(|txn| txn.last_offset >= from);
+        self.aborted.extend(truncated);
         Ok(())
     }
 
