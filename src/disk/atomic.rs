@@ -145,6 +145,9 @@ pub(crate) fn detach_without(
     // If a crash leaves this copy behind, the next start removes it because of this suffix.
     let copy = with_suffix(path, ".cleaned");
     let from = storage.open(path, Open::Read)?;
+    if !bad_blocks.is_empty() {
+        from.isolate_bad_blocks()?;
+    }
     let to = storage.open(&copy, Open::Truncate)?;
     let mut readable_from = 0;
     for bad in bad_blocks {

@@ -271,6 +271,11 @@ pub(crate) trait File: fmt::Debug + Send + Sync {
     fn sync_data(&self) -> Result<()>;
     /// Drops the file from the cache of the operating system, so that the next read uses the device.
     fn drop_cache(&self) -> Result<()>;
+    /// Makes later reads through this handle fail only if they include an unreadable block. Otherwise Linux reads ahead
+    /// in folios of up to megabytes, and fails the reads of a whole folio for one bad sector.
+    fn isolate_bad_blocks(&self) -> Result<()> {
+        Ok(())
+    }
     /// Tells the operating system that these bytes will be read soon. This is a hint, so errors are ignored.
     fn read_ahead(&self, _range: Range<u64>) {}
     /// Returns the parts of a range that are known not to be in the cache of the operating system, in ascending order.

@@ -10,7 +10,7 @@
 use std::path::Path;
 
 use crate::base::error::{Result, as_hint};
-use crate::disk::{Storage, read_small};
+use crate::disk::{Storage, read_small, write_new};
 use crate::format::segment::name;
 use crate::log::producers::names::is_for_transactions;
 use crate::log::producers::snapshot;
@@ -30,7 +30,7 @@ pub(super) enum StopMark {
     Plain,
     /// The logs were closed cleanly, and every transaction whose outcome is known has ended.
     TransactionsEnded,
-    /// A broker has written the mark, or a power loss has lost its content.
+    /// A broker has written the mark, or a power loss or [`request_recovery`] has emptied it.
     Foreign,
 }
 
@@ -44,6 +44,12 @@ impl StopMark {
             _ => StopMark::Foreign,
         }))
     }
+}
+
+/// Empties the mark of a store that was closed cleanly. It then still vouches for the ends of the logs, but the next
+/// open searches all partitions for open transactions, and ends them.
+pub(crate) fn request_recovery(storage: &dyn Storage, root: &Path) -> Result<()> {
+    write_new(storage, &root.join(CLEAN_MARK), &[])
 }
 
 /// Reports it if the partition in `dir` was closed with an open transaction. That is possible if the mark of the clean

@@ -20,6 +20,12 @@ pub(crate) enum Unreadable {
     AcceptLoss,
 }
 
+/// Returns true for the error codes with which a system reports a block that it cannot read: the device has failed, or
+/// the file system cannot find the block, because its own structures are corrupt.
+pub(crate) fn is_code_of_bad_block(code: i32) -> bool {
+    code::DEVICE_FAILED.contains(&code) || code::FILE_SYSTEM_CORRUPT.contains(&code)
+}
+
 impl Error {
     /// Returns true if a later attempt may read the file: the device has failed, or descriptors or memory were lacking.
     /// Nothing may be concluded about the file then.
@@ -27,12 +33,10 @@ impl Error {
         self.is_transient() && !self.is_not_permitted()
     }
 
-    /// Returns the file that the device could not read (EIO). That can be the result of a failed write.
+    /// Returns the file that the device could not read. That can be the result of a failed write.
     pub(crate) fn unreadable_file(&self) -> Option<&Path> {
         match self.kind() {
-            ErrorKind::Io { path, op: "read", code: Some(code), .. }
-                if code::DEVICE_FAILED.contains(code) =>
-            {
+            ErrorKind::Io { path, op: "read", code: Some(code), .. } if is_code_of_bad_block(*code) => {
                 Some(path)
             }
             _ => None,

@@ -1075,8 +1075,14 @@ fn in_words(op: &'static str) -> &'static str {
 
 /// Returns advice on the device or the resource limit that can have caused an I/O error, or an empty text.
 fn io_advice(op: &str, kind: std::io::ErrorKind, code: Option<i32>) -> &'static str {
-    let has_device_failed = code.is_some_and(|code| crate::base::sys::code::DEVICE_FAILED.contains(&code));
+    use crate::base::sys::code::{DEVICE_FAILED, FILE_SYSTEM_CORRUPT};
+    let has_device_failed = code.is_some_and(|code| DEVICE_FAILED.contains(&code));
+    let is_file_system_corrupt = code.is_some_and(|code| FILE_SYSTEM_CORRUPT.contains(&code));
     match kind {
+        _ if is_file_system_corrupt => {
+            "; the file system is corrupt, so check it with fsck or chkdsk, and see \"Unreadable blocks\" in the guide \
+             on backups"
+        }
         _ if op == "read" && has_device_failed => {
             "; try again, and if it stays unreadable, see \"Unreadable blocks\" in the guide on backups"
         }

@@ -534,6 +534,14 @@ impl File for DiskFile {
         self.with("drop cache", sys::fs::drop_cache)
     }
 
+    fn isolate_bad_blocks(&self) -> Result<()> {
+        // The setting belongs to the descriptor, so the pool must not replace that.
+        self.stay_open()?;
+        self.with("stop reading ahead in", sys::fs::stop_reading_ahead)?;
+        // The folio that has failed would be read again as a whole.
+        self.drop_cache()
+    }
+
     fn read_ahead(&self, range: Range<u64>) {
         let _ = self.with("read ahead", |file| sys::fs::read_ahead(file, range));
     }

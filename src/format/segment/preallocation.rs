@@ -10,7 +10,7 @@
 //!
 //! Invariants:
 //! - Readers never see the zeros: they stop at [`Segment::visible`]. A scan treats zeros that reach to the end of the
-//!   file as the end of the data (`segment::scan`).
+//!   file as the end of the data (`segment::scan`), except in a compacted segment (`segment::batches`).
 //! - The zeros are truncated before the segment is sealed and before the log is closed, and the next sync covers that.
 //! - An append that does not fit on a full disk together with new zeros is written without them.
 

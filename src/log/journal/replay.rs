@@ -4,9 +4,8 @@ use std::path::{Path, PathBuf};
 
 use super::files::{self, Content, DIR_NAME};
 use super::format::{self, Entry, TopicTag};
-use crate::base::error::{Error, ErrorKind, Result, Unreadable};
+use crate::base::error::{Error, ErrorKind, Result, Unreadable, is_code_of_bad_block};
 use crate::base::sync::{Mutex, in_parallel};
-use crate::base::sys::code::DEVICE_FAILED;
 use crate::disk::{self, File, Open, Storage, detach, detach_without, find_bad_blocks, read_small};
 use crate::format::segment::name::{self, SegmentFile};
 use crate::log::flush::committed_file::{self, Committed};
@@ -121,7 +120,7 @@ fn has_device_failed_in_segment(error: &Error) -> bool {
     let ErrorKind::Io { path, op: "read" | "write", code: Some(code), .. } = error.kind() else {
         return false;
     };
-    DEVICE_FAILED.contains(code) && path.to_string_lossy().ends_with(name::LOG_SUFFIX)
+    is_code_of_bad_block(*code) && path.to_string_lossy().ends_with(name::LOG_SUFFIX)
 }
 
 /// Returns the tag of the topic to which a directory belongs, or `None` if its id is missing or damaged.

@@ -390,6 +390,7 @@ impl File for ViewedFile {
         fn set_len(len: u64) -> Result<()>;
         fn sync_data() -> Result<()>;
         fn drop_cache() -> Result<()>;
+        fn isolate_bad_blocks() -> Result<()>;
         fn read_ahead(range: Range<u64>);
         fn uncached(range: Range<u64>) -> Vec<Range<u64>>;
         fn release(range: Range<u64>);

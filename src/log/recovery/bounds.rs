@@ -174,6 +174,17 @@ impl SavedBounds {
         Some(self.start.or(self.highest_start())?..first)
     }
 
+    /// Returns the proven end of a log that has had records, and has lost all its segments together with the files that
+    /// would show the loss to readers. An open must refuse such a log, because a new segment would look as if retention
+    /// had deleted the records.
+    pub(crate) fn end_of_vanished_log(&self) -> Option<Offset> {
+        let has_bounds = self.epochs.is_some() || self.committed.is_some() && self.start.is_some();
+        if !self.hints.is_created_here || !self.logs.is_empty() || has_bounds {
+            return None;
+        }
+        self.proven_end.filter(|end| *end > 0)
+    }
+
     /// Returns the bases of the segments that have lost their `.log`, although they were not deleted.
     pub(crate) fn lost_logs(&self) -> SortedSet<Offset> {
         if !self.hints.is_created_here {

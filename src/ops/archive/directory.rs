@@ -3,6 +3,9 @@
 //! An object is written to a temporary file, synced, and then published under its name by a hard link, which cannot
 //! replace a file. On a file system without hard links it is renamed under a lock.
 //!
+//! A published name is visible before its folder is synced. An archiver whose put has failed or timed out reads the
+//! object back to learn whether it was stored, so such a read first completes the sync.
+//!
 //! The directory may contain other files too. Only files with the names of archive objects are deleted.
 
 use std::ops::Range;
@@ -11,6 +14,7 @@ use std::{fmt, io};
 
 use super::objects::{Objects, is_random_id, random_id};
 use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::sorted::SortedSet;
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering};
 use crate::disk::{EntryKind, LOCK_FILE, Open, Storage, resolve, write_new};
 use crate::store::{ClosedStore, StoreOptions, sync_above};
@@ -33,6 +37,8 @@ struct Inner {
     storage: Arc<dyn Storage>,
     root: PathBuf,
     is_prepared: AtomicBool,
+    /// The objects that a put may have published, or has found, without syncing their folder afterwards.
+    in_doubt: Mutex<SortedSet<PathBuf>>,
     /// Serializes the renames of this process, because locking the directory fails instead of waiting.
     renaming: Mutex<()>,
 }
@@ -57,6 +63,7 @@ impl Directory {
             storage,
             root,
             is_prepared: AtomicBool::new(false),
+            in_doubt: Mutex::default(),
             renaming: Mutex::default(),
         }))
     }
@@ -130,21 +137,43 @@ impl Inner {
             self.is_prepared.store(true, Ordering::Release);
         }
         let unfinished = self.new_unfinished()?;
-        // Write the temporary file and publish it. "Not found" is taken to mean that the folder does not exist yet.
         let published =
-            write_new(storage, &unfinished, bytes).and_then(|()| match self.publish(&unfinished, path) {
-                Err(error) if error.is_not_found() => {
-                    storage.create_dir(folder)?;
-                    storage.sync_dir(&self.root)?;
-                    self.publish(&unfinished, path)
-                }
-                published => published,
-            });
+            write_new(storage, &unfinished, bytes).and_then(|()| self.publish_in(folder, &unfinished, path));
         // If removing the temporary file fails, a later process removes it.
         let _ = storage.remove_file(&unfinished);
-        let put = published.and_then(|()| storage.sync_dir(folder));
+        let put = published.and_then(|()| self.make_durable(folder, path));
         // After an error the directory may be gone, or an entry may not be durable, so the next put prepares it again.
         put.inspect_err(|_| self.is_prepared.store(false, Ordering::Release))
+    }
+
+    /// Publishes the temporary `file` as `path`, and creates its `folder` if needed. The object is then in doubt.
+    fn publish_in(&self, folder: &Path, file: &Path, path: &Path) -> Result<()> {
+        let was_in_doubt = !self.in_doubt.lock().insert(path.to_owned());
+        let published = match self.publish(file, path) {
+            // This is taken to mean that the folder does not exist yet.
+            Err(error) if error.is_not_found() => {
+                self.create_folder(folder).and_then(|()| self.publish(file, path))
+            }
+            published => published,
+        };
+        // An object that exists already can be that of another process, which has not synced it yet.
+        let has_no_object = published.as_ref().is_err_and(|error| !error.is_already_exists_error());
+        if has_no_object && !was_in_doubt {
+            self.in_doubt.lock().remove(path);
+        }
+        published
+    }
+
+    fn create_folder(&self, folder: &Path) -> Result<()> {
+        self.storage.create_dir(folder)?;
+        self.storage.sync_dir(&self.root)
+    }
+
+    /// Syncs the name of an object that is published.
+    fn make_durable(&self, folder: &Path, path: &Path) -> Result<()> {
+        self.storage.sync_dir(folder)?;
+        self.in_doubt.lock().remove(path);
+        Ok(())
     }
 
     /// Gives the temporary `file` the name `path`, atomically. Fails if `path` exists.
@@ -167,12 +196,17 @@ impl Inner {
     /// object's temporary name.
     fn delete(&self, folder: &Path, path: &Path) -> Result<()> {
         self.storage.remove_file(path)?;
+        self.in_doubt.lock().remove(path);
         self.storage.sync_dir(folder)?;
         self.storage.sync_dir(&self.root.join(UNFINISHED))
     }
 
-    fn get(&self, path: &Path, range: Range<u64>) -> Result<Vec<u8>> {
+    fn get(&self, folder: &Path, path: &Path, range: Range<u64>) -> Result<Vec<u8>> {
         let file = self.storage.open(path, Open::Read)?;
+        let is_in_doubt = self.in_doubt.lock().contains(path);
+        if is_in_doubt {
+            self.make_durable(folder, path)?;
+        }
         let len = range.end.min(file.len()?).saturating_sub(range.start);
         let mut bytes = vec![0; usize::try_from(len).unwrap_or(0)];
         let read = file.read_at(&mut bytes, range.start)?;
@@ -192,7 +226,8 @@ impl Objects for Directory {
     }
 
     fn get(&self, name: &str, range: Range<u64>) -> io::Result<Vec<u8>> {
-        self.0.get(&self.0.paths(name)?.1, range).map_err(to_io)
+        let (folder, path) = self.0.paths(name)?;
+        self.0.get(&folder, &path, range).map_err(to_io)
     }
 
     fn list(&self, folder: &str) -> io::Result<Vec<String>> {

@@ -24,6 +24,9 @@ pub trait Objects: Send + Sync + 'static {
 
     /// Returns the bytes of an object in a range that is not empty, as far as the object reaches.
     ///
+    /// After a put has failed or timed out, the archiver calls this to learn whether the object was stored. So if this
+    /// finds such an object, it must be durable.
+    ///
     /// # Errors
     /// Must return [`io::ErrorKind::NotFound`] if there is no such object.
     fn get(&self, name: &str, range: Range<u64>) -> io::Result<Vec<u8>>;

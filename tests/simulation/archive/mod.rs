@@ -9,3 +9,4 @@ mod repair;
 mod restore;
 pub(crate) mod support;
 mod traps;
+mod unsound;

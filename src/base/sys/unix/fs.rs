@@ -10,7 +10,7 @@ use rustix::io::Errno;
 
 use super::host::{self, check_file_size, new_descriptor};
 pub(crate) use super::variant::{
-    drop_cache, free_bytes, read_ahead, settle_free_bytes, size_and_names, sync_once,
+    drop_cache, free_bytes, read_ahead, settle_free_bytes, size_and_names, stop_reading_ahead, sync_once,
 };
 use crate::base::sys::{FileInfo, OpenMode, uninterrupted};
 pub(crate) use std::fs::remove_file as remove_link_to_dir;

@@ -160,6 +160,11 @@ pub(crate) fn read_ahead(file: &File, range: Range<u64>) -> io::Result<()> {
     Ok(fadvise(file, range.start, NonZeroU64::new(range.end.saturating_sub(range.start)), Advice::WillNeed)?)
 }
 
+/// Makes reads through this descriptor fetch only the pages that they need, each as a folio of its own.
+pub(crate) fn stop_reading_ahead(file: &File) -> io::Result<()> {
+    Ok(fadvise(file, 0, None, Advice::Random)?)
+}
+
 /// A page that contains a 1. In a forked process the system replaces it by zeros.
 #[derive(Debug)]
 pub(crate) struct WipedPage(memmap2::MmapMut);

@@ -30,6 +30,11 @@ pub(crate) mod code {
     pub(crate) const NO_SPACE: i32 = libc::ENOSPC;
     pub(crate) const READ_ONLY: i32 = libc::EROFS;
     pub(crate) const DEVICE_FAILED: &[i32] = &[libc::EIO];
+    /// The file system has found a wrong checksum or an inconsistency in its own structures.
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    pub(crate) const FILE_SYSTEM_CORRUPT: &[i32] = &[libc::EBADMSG, libc::EUCLEAN];
+    #[cfg(not(any(target_os = "linux", target_os = "android")))]
+    pub(crate) const FILE_SYSTEM_CORRUPT: &[i32] = &[];
     pub(crate) const TOO_MANY_FILES: &[i32] = &[libc::EMFILE, libc::ENFILE];
     /// Another handle or a map of the file prevents the call.
     pub(crate) const IN_USE: &[i32] = &[];

@@ -102,6 +102,10 @@ pub(crate) fn read_ahead(_file: &File, _range: Range<u64>) -> io::Result<()> {
     Ok(())
 }
 
+pub(crate) fn stop_reading_ahead(_file: &File) -> io::Result<()> {
+    Ok(())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

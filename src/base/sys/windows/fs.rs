@@ -219,6 +219,10 @@ pub(crate) fn read_ahead(_file: &File, _range: Range<u64>) -> io::Result<()> {
     Ok(())
 }
 
+pub(crate) fn stop_reading_ahead(_file: &File) -> io::Result<()> {
+    Ok(())
+}
+
 /// Reads at a position, with one call.
 #[cfg_attr(not(feature = "cli"), allow(unreachable_pub))]
 pub fn read_at(file: &File, into: &mut [u8], position: u64) -> io::Result<usize> {

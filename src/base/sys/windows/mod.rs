@@ -19,8 +19,14 @@ pub(crate) mod code {
 
     pub(crate) const NO_SPACE: i32 = win::ERROR_DISK_FULL as i32;
     pub(crate) const READ_ONLY: i32 = win::ERROR_WRITE_PROTECT as i32;
-    pub(crate) const DEVICE_FAILED: &[i32] =
-        &[win::ERROR_IO_DEVICE as i32, win::ERROR_CRC as i32, win::ERROR_READ_FAULT as i32];
+    pub(crate) const DEVICE_FAILED: &[i32] = &[
+        win::ERROR_IO_DEVICE as i32,
+        win::ERROR_CRC as i32,
+        win::ERROR_READ_FAULT as i32,
+        win::ERROR_DEVICE_HARDWARE_ERROR as i32,
+    ];
+    /// The file system has found an inconsistency in its own structures.
+    pub(crate) const FILE_SYSTEM_CORRUPT: &[i32] = &[win::ERROR_FILE_CORRUPT as i32];
     pub(crate) const TOO_MANY_FILES: &[i32] = &[win::ERROR_TOO_MANY_OPEN_FILES as i32];
     /// The file system cannot sync a directory.
     pub(crate) const NO_DIRECTORY_SYNC: &[i32] =
