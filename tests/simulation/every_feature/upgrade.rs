@@ -28,6 +28,8 @@ const OF_4A8E9C34: &[u8] = include_bytes!("../../fixtures/every-feature-4a8e9c34
 /// The store in `failing` has a service with the history of a failing job, and a repeating timer.
 const OF_746D01F7: &[u8] = include_bytes!("../../fixtures/every-feature-746d01f7.tar.zst");
 const OF_43FBD3D9: &[u8] = include_bytes!("../../fixtures/every-feature-43fbd3d9.tar.zst");
+/// The store in `unsettled` has a `logstead-unsettled`. `tests/features/events/process/stored.rs` has its deadlines.
+const OF_76EEF8A2: &[u8] = include_bytes!("../../fixtures/every-feature-76eef8a2.tar.zst");
 
 /// Returns the files below a folder of an archive.
 fn unpacked(archive: &[u8], folder: &str) -> Files {
@@ -91,6 +93,21 @@ fn stores_of_746d01f7_give_the_same_answers() {
 #[test]
 fn stores_of_43fbd3d9_give_the_same_answers() {
     check_answers(OF_43FBD3D9);
+}
+
+#[test]
+fn stores_of_76eef8a2_give_the_same_answers() {
+    check_answers(OF_76EEF8A2);
+}
+
+/// A power cut has left one of three records that the group had read. While the offsets were unreadable, the program
+/// appended three new ones, and was killed.
+#[test]
+fn the_unsettled_end_of_76eef8a2_moves_the_group_back() {
+    let disk = disk_of(&unpacked(OF_76EEF8A2, "unsettled/"));
+    let store = options(&disk).open("/home/data").unwrap();
+    let lag = store.group("g").lag_of(["t"]).unwrap();
+    assert_eq!(lag.partitions[0].committed, Some(1));
 }
 
 /// The only job has failed for 30 hours, and the timer has fired in each of them. Then the program was killed.
