@@ -21,7 +21,7 @@ pub(super) struct Block {
 /// The first bytes of a key as numbers, which have the order of the keys. Short keys end with zeros.
 type Head = (u64, u64);
 
-pub(super) fn head(key: &[u8]) -> Head {
+pub(crate) fn head(key: &[u8]) -> Head {
     let mut bytes = [0; 16];
     let length = key.len().min(bytes.len());
     bytes[..length].copy_from_slice(&key[..length]);
@@ -70,6 +70,26 @@ fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
 }
 
 impl Block {
+    /// Fills a block with the first of these ascending keys, and with empty values. It leaves room for later rows.
+    #[cfg(feature = "events")]
+    pub(super) fn of_sorted_keys<'a>(
+        keys: &mut impl Iterator<Item = &'a [u8]>,
+        scratch: &mut Vec<u8>,
+    ) -> Block {
+        scratch.clear();
+        let mut previous: &[u8] = &[];
+        while scratch.len() < BYTES_MAX / 2
+            && let Some(key) = keys.next()
+        {
+            let shared = common_prefix_len(previous, key);
+            write_key(shared, &key[shared..], 0, scratch);
+            previous = key;
+        }
+        let mut block = Block::default();
+        block.replace(0, 0, &[scratch]);
+        block
+    }
+
     /// Reads a varint at `at`, and advances `at` past it.
     fn read_length(&self, at: &mut usize) -> usize {
         let mut length = 0;

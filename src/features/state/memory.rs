@@ -52,6 +52,26 @@ impl Default for MemoryStore {
 }
 
 impl MemoryStore {
+    /// Creates a store whose rows have these keys and empty values. The keys must be ascending and distinct.
+    #[cfg(feature = "events")]
+    pub(crate) fn of_sorted_keys<'a>(keys: impl Iterator<Item = &'a [u8]>) -> MemoryStore {
+        let mut keys = keys.peekable();
+        let mut scratch = Vec::new();
+        let mut groups = Vec::new();
+        while keys.peek().is_some() {
+            let mut group = Vec::new();
+            while group.len() < GROUP_MAX / 2 && keys.peek().is_some() {
+                group.push(Block::of_sorted_keys(&mut keys, &mut scratch));
+            }
+            groups.push(group);
+        }
+        if groups.is_empty() {
+            return MemoryStore::default();
+        }
+        let bytes = groups.iter().flatten().map(Block::memory).sum();
+        MemoryStore { groups, bytes, ..MemoryStore::default() }
+    }
+
     /// Returns the memory of the rows, including the unused space of their blocks.
     #[cfg(feature = "events")]
     pub(crate) fn bytes(&self) -> usize {

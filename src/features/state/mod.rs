@@ -22,6 +22,8 @@ use std::time::Duration;
 
 use crate::{Offset, Partition, Result};
 
+#[cfg(feature = "events")]
+pub(crate) use block::head;
 #[cfg(all(feature = "database", feature = "events"))]
 pub(crate) use file::remove_unused;
 pub(crate) use memory::MemoryStore;
@@ -154,7 +156,6 @@ pub(crate) type Visit<'a> = dyn FnMut(&[u8], &[u8]) -> bool + 'a;
 /// Rows in the order of their keys. After an error, a store must be opened again.
 pub(crate) trait OrderedStore: Send {
     /// Appends the value of `key` to `value`. Returns `false` if there is no such row.
-    #[cfg_attr(not(feature = "stream"), allow(dead_code, reason = "views borrow their rows instead"))]
     fn get(&self, key: &[u8], value: &mut Vec<u8>) -> Result<bool>;
 
     /// Writes a row, or removes it.

@@ -19,6 +19,12 @@ impl<'a> KeyRange<'a> {
 }
 
 impl Overlay {
+    /// Returns how many rows of a range these changes write.
+    #[cfg(feature = "events")]
+    pub(crate) fn count(&self, range: KeyRange<'_>) -> usize {
+        self.0.range::<[u8], _>(range.bounds()).filter(|(_, value)| value.is_some()).count()
+    }
+
     /// Calls `visit` with the rows of a range, until it returns `false`. It merges these changes into the rows that
     /// `scan_below` finds in the underlying store: a change replaces or hides the row with its key.
     pub(crate) fn scan(

@@ -9,6 +9,8 @@ mod deciding;
 mod erasing;
 mod erasing_beside;
 mod following;
+mod index_model;
+mod indexes;
 mod load;
 mod loadable;
 mod model;

@@ -40,6 +40,23 @@ pub(super) struct Codecs<K, V> {
     pub(super) has_prefixes: bool,
 }
 
+/// Translates the keys of a range, which are those of rows or the entries of an index, and decodes its rows.
+pub(super) trait RowCodec<K, V>: Send + Sync {
+    fn encode_cursor(&self, key: &K) -> Result<Vec<u8>>;
+
+    fn decode_row(&self, key: &[u8], value: &[u8]) -> Result<(K, V)>;
+}
+
+impl<K: 'static, V: 'static> RowCodec<K, V> for Codecs<K, V> {
+    fn encode_cursor(&self, key: &K) -> Result<Vec<u8>> {
+        self.key_to_vec(&key)
+    }
+
+    fn decode_row(&self, key: &[u8], value: &[u8]) -> Result<(K, V)> {
+        Ok((self.decode_key(key)?, self.decode_value(key, value)?))
+    }
+}
+
 /// Escapes a row key so that it cannot collide with the key of the position, which begins with a single byte 0xff. A
 /// key that begins with 0xff gets a second one, which preserves the order. UTF-8 text never begins with it.
 fn escape(key: &mut Vec<u8>) {
@@ -98,7 +115,7 @@ impl<K: 'static, V: 'static> Codecs<K, V> {
         self.values.decode(value).map_err(|why| self.undecodable(key, &self.reason(&why)))
     }
 
-    fn reason(&self, why: &CodecError) -> String {
+    pub(super) fn reason(&self, why: &CodecError) -> String {
         codec::reason(&**why, self.is_encrypted)
     }
 
@@ -106,7 +123,7 @@ impl<K: 'static, V: 'static> Codecs<K, V> {
         ErrorKind::Unencodable { topic: self.topic.clone(), why: why.to_string() }.into()
     }
 
-    fn undecodable(&self, key: &[u8], why: &dyn Display) -> Error {
+    pub(super) fn undecodable(&self, key: &[u8], why: &dyn Display) -> Error {
         let view = self.topic.clone();
         let key = key.escape_ascii().to_string();
         ErrorKind::UndecodableRow { view, key, why: why.to_string() }.into()

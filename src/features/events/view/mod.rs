@@ -13,13 +13,18 @@
 //! - After a recovery has truncated the events or the rows, the view goes back to its stored position.
 //! - Changes for which there is no space stay in memory, and readers get them from there.
 //!
-//! Single keys are found by the index of the topic. Ranges are read from a sorted copy of it (`replica`).
+//! Single keys are found by the index of the topic. Ranges are read from a sorted copy of it (`replica`). The
+//! indexes of a user are derived from that copy (`indexer`).
 
 mod changes;
 mod codecs;
+mod entries;
+mod index;
+mod indexer;
 mod page;
 mod position;
 mod range;
+mod reading;
 mod replica;
 mod rows;
 mod status;
@@ -38,7 +43,7 @@ use super::{Events, Query, RecordedEvent};
 use crate::base::sync::{Arc, Condvar, Mutex, Turn, callback};
 use crate::base::types::TopicRole;
 use crate::features::codec::{self, Ordered, Plain};
-use crate::features::state::{KeyRange, Overlay, StateStorage};
+use crate::features::state::{Overlay, StateStorage};
 use crate::store::Attachment;
 use crate::topic::internal::{Generation, TruncationCount};
 use crate::{
@@ -46,12 +51,15 @@ use crate::{
     header,
 };
 use codecs::Codecs;
-use page::{Page, PageLimit};
+use indexer::{Index, IndexList};
+use page::PageLimit;
 use position::{DELETIONS_END, POSITION, Position, VERSION, deletions_end};
-use replica::{Replica, SharedReplica};
+use range::EncodedRange;
+use replica::{Replica, Selection, SharedReplica};
 use rows::{Buffers, CACHE_BYTES, value_of};
 
 pub use codecs::AsKey;
+pub use index::ViewIndex;
 pub use range::{PageCursor, RowIter, RowRange};
 pub use rows::Rows;
 pub use status::ViewStatus;
@@ -88,6 +96,8 @@ struct ViewInner {
     progressed: Condvar,
     settings: Settings,
     replica: Arc<SharedReplica>,
+    /// The indexes of this handle and its clones. No other lock is taken under this one.
+    indexes: parking_lot::Mutex<IndexList>,
     /// The count before the open compared the stored position with the events.
     truncations_at_open: TruncationCount,
     _version: Arc<OpenVersion>,
@@ -305,6 +315,7 @@ impl Events {
             progressed,
             settings,
             replica,
+            indexes: parking_lot::Mutex::default(),
             truncations_at_open: truncations,
             _version: version,
         };
@@ -370,7 +381,7 @@ impl View {
     /// Returns the errors of [`View::update`] and [`Partition::read`]. A full disk or store is an error only if the
     /// rows are in a database that has to be written.
     pub fn all(&self) -> Result<BTreeMap<String, Vec<u8>>> {
-        let page = self.page(KeyRange::default(), PageLimit::rows(usize::MAX))?;
+        let page = self.page(Selection::default(), PageLimit::rows(usize::MAX))?;
         let with_text =
             |(key, value): (&[u8], &[u8])| Some((str::from_utf8(key).ok()?.to_owned(), value.to_owned()));
         Ok(page.iter().filter_map(with_text).collect())
@@ -378,21 +389,25 @@ impl View {
 
     /// Selects all rows, to read them in the order of their keys.
     pub fn rows(&self) -> RowRange<String, Vec<u8>> {
-        let topic = self.inner.topic.name().to_owned();
-        let keys = Arc::new(Ordered);
-        let values = Arc::new(Plain);
-        let is_encrypted = self.inner.events.is_encrypted();
-        RowRange::all(self, &Arc::new(Codecs { topic, is_encrypted, keys, values, has_prefixes: true }))
+        RowRange::new(self, None, self.text_codecs(), Ok(EncodedRange::default()))
     }
 
     /// Selects the rows whose keys begin with this text.
     pub fn prefix(&self, prefix: impl AsRef<str>) -> RowRange<String, Vec<u8>> {
-        self.rows().with_prefix(&prefix)
+        RowRange::with_prefix(self, self.text_codecs(), &prefix)
     }
 
     /// Selects the rows whose keys are in a range. A range that ends before its start has no rows.
     pub fn range<Q: AsKey<String>>(&self, keys: impl RangeBounds<Q>) -> RowRange<String, Vec<u8>> {
-        self.rows().within(&keys)
+        RowRange::within(self, self.text_codecs(), &keys)
+    }
+
+    fn text_codecs(&self) -> Arc<Codecs<String, Vec<u8>>> {
+        let topic = self.inner.topic.name().to_owned();
+        let keys = Arc::new(Ordered);
+        let values = Arc::new(Plain);
+        let is_encrypted = self.inner.events.is_encrypted();
+        Arc::new(Codecs { topic, is_encrypted, keys, values, has_prefixes: true })
     }
 
     fn removals(&self) -> Result<Removals> {
@@ -402,22 +417,6 @@ impl View {
             of_rows: self.inner.partition.generation()?,
             of_keys: events.key_deletions()?,
         })
-    }
-
-    /// Returns the first rows of `range`: the rows of the sorted replica, overlaid with the changes that are
-    /// only in memory. Retries until the two are consistent.
-    fn page(&self, range: KeyRange<'_>, limit: PageLimit) -> Result<Page> {
-        loop {
-            let page = self.inner.retry_if_truncated(|_| {
-                let unstored = self.prepare_read()?;
-                self.inner.with_replica(|replica| read_page(replica, unstored.as_deref(), range, limit))
-            })?;
-            if let Some(page) = page {
-                return Ok(page);
-            }
-            // The page was inconsistent. Store the in-memory changes, and try again.
-            self.catch_up(Storing::Changes)?;
-        }
     }
 
     /// Applies all events that were committed before this call, and stores the position after them. The calls that read
@@ -449,7 +448,11 @@ impl View {
         let no_space = self.catch_up(Storing::Position)?;
         if self.inner.settings.is_ordered {
             // A view that is read in the order of its keys also brings its sorted copy of the rows up to date.
-            self.inner.with_replica(Replica::follow)?;
+            let indexes = self.inner.live_indexes();
+            self.inner.with_replica(|replica| {
+                replica.follow()?;
+                replica.derive(&indexes)
+            })?;
         }
         match no_space {
             Some(error) => Err(error),
@@ -512,39 +515,6 @@ impl View {
     }
 }
 
-/// Brings `replica`, the sorted copy of the view's topic, up to date, and returns its first rows of `range`.
-/// They are overlaid with `unstored`, the changes that are only in memory because the store was full. Returns `None` if
-/// the replica or the changes are outdated, so that the caller has to try again.
-fn read_page(
-    replica: &mut Replica,
-    unstored: Option<&Unstored>,
-    range: KeyRange<'_>,
-    limit: PageLimit,
-) -> Result<Option<Page>> {
-    let replica_end = replica.follow()?;
-    let mut page = Page::default();
-    let no_changes = Overlay::default();
-    // The in-memory changes are based on the topic up to `unstored.end`. If the topic has grown since, it has newer
-    // values. The scan below also sets `is_outdated`, if the replica refers to a record that is gone.
-    let mut is_outdated = unstored.is_some_and(|unstored| unstored.end != replica_end);
-    if limit.rows > 0 && !is_outdated {
-        let changes = unstored.map_or(&no_changes, |unstored| &unstored.changes);
-        changes.scan(range, |visit| replica.scan(range, &mut is_outdated, visit), &mut |key, value| {
-            page.push(key, value);
-            !page.reaches(limit)
-        })?;
-    }
-    if !is_outdated {
-        return Ok(Some(page));
-    }
-    if unstored.is_none() && replica.follow()? == replica_end {
-        // The replica refers to a record that is gone, although the topic has no newer records. So it has diverged
-        // from the topic, and must be rebuilt.
-        replica.restart()?;
-    }
-    Ok(None)
-}
-
 impl fmt::Debug for View {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let topic = self.inner.topic.name();
@@ -554,6 +524,10 @@ impl fmt::Debug for View {
 }
 
 impl ViewInner {
+    fn live_indexes(&self) -> Vec<Arc<Index>> {
+        self.indexes.lock().to_vec()
+    }
+
     /// Returns whether a recovery has dropped events or rows since `count` was taken.
     fn is_truncated_since(&self, count: TruncationCount) -> bool {
         [&self.events.inner.partition, &self.partition].iter().any(|log| log.truncated_since(count).is_some())

@@ -1,10 +1,12 @@
-//! Reading the rows of a view in the order of their keys.
+//! Reading the rows of a view in the order of their keys, or of an index.
 
 use std::fmt;
 use std::ops::{Bound, RangeBounds};
 
-use super::codecs::{AsKey, Codecs};
+use super::codecs::{AsKey, Codecs, RowCodec};
+use super::indexer::Index;
 use super::page::{Page, PageLimit};
+use super::replica::Selection;
 use super::{Removals, View};
 use crate::Result;
 use crate::base::sync::Arc;
@@ -44,19 +46,21 @@ impl PageCursor<String> for &str {
     }
 }
 
-/// Some rows of a view, in the order of their keys. [`RowRange::take`] reads a page of them, and a `for` loop reads
-/// all.
-#[must_use = "nothing is read until take is called, or the rows are iterated"]
+/// Some rows of a view, in the order of their keys or of an [index](super::ViewIndex). [`RowRange::take`] reads a page
+/// of them, a `for` loop reads all, and [`RowRange::count`] counts them.
+#[must_use = "nothing is read until take or count is called, or the rows are iterated"]
 pub struct RowRange<K, V> {
     view: View,
-    codecs: Arc<Codecs<K, V>>,
+    /// With an index, the keys of the range are its entries.
+    index: Option<Arc<Index>>,
+    codec: Arc<dyn RowCodec<K, V>>,
     /// An error if a key could not be encoded.
     keys: Result<EncodedRange>,
 }
 
 /// The encoded keys of a range.
 #[derive(Debug, Default)]
-struct EncodedRange {
+pub(super) struct EncodedRange {
     from: Vec<u8>,
     /// The first key after the range.
     to: Option<Vec<u8>>,
@@ -78,21 +82,29 @@ fn end_of_prefix(prefix: &[u8]) -> Option<Vec<u8>> {
 
 impl EncodedRange {
     /// Encodes the bounds of `keys` as a half-open range of bytes.
-    fn within<K: 'static, V: 'static, Q: AsKey<K>>(
-        codecs: &Codecs<K, V>,
+    pub(super) fn within<Q>(
         keys: &impl RangeBounds<Q>,
+        encode: impl Fn(&Q) -> Result<Vec<u8>>,
     ) -> Result<EncodedRange> {
         let from = match keys.start_bound() {
-            Bound::Included(key) => codecs.key_to_vec(key)?,
-            Bound::Excluded(key) => successor(codecs.key_to_vec(key)?),
+            Bound::Included(key) => encode(key)?,
+            Bound::Excluded(key) => successor(encode(key)?),
             Bound::Unbounded => Vec::new(),
         };
         let to = match keys.end_bound() {
-            Bound::Included(key) => Some(successor(codecs.key_to_vec(key)?)),
-            Bound::Excluded(key) => Some(codecs.key_to_vec(key)?),
+            Bound::Included(key) => Some(successor(encode(key)?)),
+            Bound::Excluded(key) => Some(encode(key)?),
             Bound::Unbounded => None,
         };
         Ok(EncodedRange { from, to, ..EncodedRange::default() })
+    }
+
+    pub(super) fn with_prefix(prefix: Vec<u8>) -> EncodedRange {
+        EncodedRange { to: end_of_prefix(&prefix), from: prefix, ..EncodedRange::default() }
+    }
+
+    pub(super) fn map_bounds(self, map: fn(&[u8]) -> Vec<u8>) -> EncodedRange {
+        EncodedRange { from: map(&self.from), to: self.to.as_deref().map(map), ..self }
     }
 
     /// Narrows the range to the keys after the cursor, in the direction of reading, and returns it.
@@ -107,26 +119,33 @@ impl EncodedRange {
 }
 
 impl<K: 'static, V: 'static> RowRange<K, V> {
-    pub(super) fn all(view: &View, codecs: &Arc<Codecs<K, V>>) -> Self {
-        RowRange { view: view.clone(), codecs: Arc::clone(codecs), keys: Ok(EncodedRange::default()) }
+    pub(super) fn new(
+        view: &View,
+        index: Option<Arc<Index>>,
+        codec: Arc<dyn RowCodec<K, V>>,
+        keys: Result<EncodedRange>,
+    ) -> Self {
+        RowRange { view: view.clone(), index, codec, keys }
     }
 
-    pub(super) fn with_prefix(mut self, prefix: &impl Prefix<K>) -> Self {
-        let from = self.codecs.encode_prefix(prefix);
-        self.keys =
-            from.map(|from| EncodedRange { to: end_of_prefix(&from), from, ..EncodedRange::default() });
-        self
+    pub(super) fn with_prefix(view: &View, codecs: Arc<Codecs<K, V>>, prefix: &impl Prefix<K>) -> Self {
+        let keys = codecs.encode_prefix(prefix).map(EncodedRange::with_prefix);
+        RowRange::new(view, None, codecs, keys)
     }
 
-    pub(super) fn within<Q: AsKey<K>>(mut self, keys: &impl RangeBounds<Q>) -> Self {
-        self.keys = EncodedRange::within(&self.codecs, keys);
-        self
+    pub(super) fn within<Q: AsKey<K>>(
+        view: &View,
+        codecs: Arc<Codecs<K, V>>,
+        keys: &impl RangeBounds<Q>,
+    ) -> Self {
+        let keys = EncodedRange::within(keys, |key| codecs.key_to_vec(key));
+        RowRange::new(view, None, codecs, keys)
     }
 
     /// Begins after this key, in the direction in which the rows are read. The key need not exist any more. With `None`
     /// the page is the first one.
     pub fn after(mut self, cursor: impl PageCursor<K>) -> Self {
-        let cursor = cursor.with_last(|key| self.codecs.key_to_vec(&key)).transpose();
+        let cursor = cursor.with_last(|key| self.codec.encode_cursor(key)).transpose();
         // An error is kept until the rows are read.
         self.keys = self.keys.and_then(|keys| Ok(EncodedRange { cursor: cursor?, ..keys }));
         self
@@ -143,25 +162,60 @@ impl<K: 'static, V: 'static> RowRange<K, V> {
     ///
     /// # Errors
     /// Returns the errors of [`View::all`], [`ErrorKind::UndecodableRow`](crate::ErrorKind::UndecodableRow), and
-    /// [`ErrorKind::Unencodable`](crate::ErrorKind::Unencodable) for a key of the range.
+    /// [`ErrorKind::Unencodable`](crate::ErrorKind::Unencodable) for a key of the range. An index also returns the
+    /// errors of its function: see [`ViewIndex`](super::ViewIndex).
     pub fn take(mut self, count: usize) -> Result<Vec<(K, V)>> {
         let page = self.next_page(PageLimit::rows(count))?;
-        page.iter().map(|(key, value)| self.decode(key, value)).collect()
+        page.iter().map(|(key, value)| self.codec.decode_row(key, value)).collect()
+    }
+
+    /// Returns how many rows [`RowRange::take`] would return without a limit. It decodes none of them, but its time
+    /// grows with their number, and other pages of the view wait for it. An encrypted view decrypts the rows, to leave
+    /// out those that are forgotten.
+    ///
+    /// ```
+    /// # use logstead::events::{Event, Events, Query};
+    /// # let events = Events::open(&logstead::Store::in_memory()?, "hotel")?;
+    /// let places = events.view("places", Query::all(), |event, rows| {
+    ///     rows.put(event.stream(), event.kind());
+    ///     Ok(())
+    /// })?;
+    /// for place in ["room/7", "hall", "room/8"] {
+    ///     events.append(place, 0, [Event::new("cleaned", "")])?;
+    /// }
+    /// assert_eq!(places.prefix("room/").count()?, 2);
+    /// # Ok::<(), logstead::Error>(())
+    /// ```
+    ///
+    /// # Errors
+    /// Returns the errors of [`RowRange::take`].
+    pub fn count(mut self) -> Result<usize> {
+        let (view, selection) = self.selection()?;
+        view.count(selection)
     }
 
     fn next_page(&mut self, limit: PageLimit) -> Result<Page> {
-        let keys = self.keys.as_mut().map_err(|error| error.clone())?;
-        self.view.page(keys.narrow_to_cursor(), limit)
+        let (view, selection) = self.selection()?;
+        view.page(selection, limit)
     }
 
-    fn decode(&self, key: &[u8], value: &[u8]) -> Result<(K, V)> {
-        Ok((self.codecs.decode_key(key)?, self.codecs.decode_value(key, value)?))
+    /// Returns the view, and its rows after the cursor.
+    fn selection(&mut self) -> Result<(&View, Selection<'_>)> {
+        let keys = self.keys.as_mut().map_err(|error| error.clone())?;
+        Ok((&self.view, Selection { index: self.index.as_deref(), range: keys.narrow_to_cursor() }))
     }
 }
 
 impl<K, V> fmt::Debug for RowRange<K, V> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("RowRange").field("view", &self.view).field("keys", &self.keys).finish()
+        let mut fields = f.debug_struct("RowRange");
+        fields.field("view", &self.view);
+        // Index keys are parts of values, which can be encrypted.
+        if self.index.is_some() {
+            fields.finish_non_exhaustive()
+        } else {
+            fields.field("keys", &self.keys).finish()
+        }
     }
 }
 
@@ -209,7 +263,7 @@ impl<K: 'static, V: 'static> RowIter<K, V> {
         }
         let Some((key, value)) = self.page.get(self.returned) else { return Ok(None) };
         self.returned += 1;
-        range.decode(key, value).map(Some)
+        range.codec.decode_row(key, value).map(Some)
     }
 }
 

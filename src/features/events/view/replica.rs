@@ -6,19 +6,27 @@
 //!   unless the topic records that its last tombstone is before the gap.
 //! - For an encrypted topic it stores the offsets of the values instead of the values. So a row is unreadable as soon
 //!   as its key is deleted, and a database holds no plaintext value.
+//! - Each index that it lists has the entries of its rows, or has failed. A new or restarted replica lists none.
 
 use std::time::Duration;
 
+use super::entries::split;
+use super::indexer::{Index, IndexList, KeyBuffer, set_row};
 use super::position::{POSITION, deletions_end};
+use crate::base::sorted;
 use crate::base::sync::Arc;
 use crate::features::events::Events;
 use crate::features::state::{KeyRange, OrderedStore, StateStorage, Usage, Visit};
 use crate::store::Attachment;
 use crate::topic::internal::{Cursor, CursorItem};
-use crate::{IsolationLevel, Offset, Partition, Records, Result, Topic};
+use crate::{ErrorKind, IsolationLevel, Offset, Partition, Records, Result, Topic};
 
 /// A database commits after it has applied this many bytes of the topic.
 const COMMIT_BYTES: usize = 256 * 1024;
+
+/// How much of an encrypted topic is read at once for the values at known offsets. A larger read would decrypt more
+/// records in vain if the offsets are far apart.
+const VALUES_READ_BYTES: usize = 16 * 1024;
 
 /// How long a new handle waits while the last one of the view is closing the database.
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -62,8 +70,19 @@ impl Drop for SharedReplica {
     }
 }
 
+/// A range of the keys of rows, or of the entries of an index. The replica must have derived that index.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Selection<'a> {
+    pub(super) index: Option<&'a Index>,
+    pub(super) range: KeyRange<'a>,
+}
+
 pub(super) struct Replica {
     rows: Box<dyn OrderedStore>,
+    /// The indexes that are derived.
+    indexes: IndexList,
+    /// The checksum of the encryption keys that were lost when the indexes were derived. Their rows have no entries.
+    lost_keys: u32,
     partition: Partition,
     /// The instance of the view's log. A log that was reopened can have lost records.
     instance: u64,
@@ -110,6 +129,8 @@ impl Replica {
         let exchanges = partition.generation()?.exchanges;
         Ok(Replica {
             rows,
+            indexes: IndexList::default(),
+            lost_keys: 0,
             partition: partition.clone(),
             stores_offsets: partition.topic().config().get_encrypted(),
             next: position.unwrap_or(0),
@@ -195,8 +216,10 @@ impl Replica {
         Ok(self.next)
     }
 
-    /// Writes the rows and the tombstones among these records of the view's topic to the replica.
+    /// Writes the rows and the tombstones among these records of the view's topic to the replica and its indexes.
     fn apply(&mut self, records: &Records) -> Result<()> {
+        let indexes = self.indexes.to_vec();
+        let mut buffer = KeyBuffer::default();
         for record in records {
             // The record with the key `POSITION` says how far the view has read the events, and is no row. It is
             // skipped, and so is a record without a key.
@@ -208,16 +231,25 @@ impl Replica {
                 let offset = record.offset().to_be_bytes();
                 let value = record.value().map(|value| if self.stores_offsets { &offset } else { value });
                 self.rows.set(key, value)?;
+                set_row(&indexes, key, record.value(), &mut buffer);
             }
         }
         Ok(())
     }
 
     /// Drops all rows, so that the topic is read from its start.
-    pub(super) fn restart(&mut self) -> Result<()> {
+    fn restart(&mut self) -> Result<()> {
         self.exchanges = Some(self.partition.generation()?.exchanges);
         self.next = 0;
+        self.indexes = IndexList::default();
         self.rows.clear()
+    }
+
+    /// Catches up after a read has found that the replica refers to a record that is gone. If the topic has no newer
+    /// records, the replica has diverged from it, and is emptied so that the next [`Replica::follow`] rebuilds it.
+    pub(super) fn repair(&mut self) -> Result<()> {
+        let end = self.next;
+        if self.follow()? == end { self.restart() } else { Ok(()) }
     }
 
     fn commit(&mut self) -> Result<()> {
@@ -225,25 +257,69 @@ impl Replica {
         if std::mem::take(&mut self.uncommitted_bytes) == 0 { Ok(()) } else { self.rows.commit(self.next) }
     }
 
-    /// Calls `visit` with the rows of `range`. If a stored offset no longer has a record in the topic, sets
+    /// Derives those of these indexes that are not derived yet, in one scan of the rows. That may need newer records of
+    /// the topic, so it returns the offset up to which they are applied.
+    pub(super) fn derive(&mut self, indexes: &[Arc<Index>]) -> Result<Offset> {
+        if self.stores_offsets && !indexes.is_empty() {
+            let lost_keys = self.partition.topic().sum_of_lost_keys()?;
+            if std::mem::replace(&mut self.lost_keys, lost_keys) != lost_keys {
+                self.indexes = IndexList::default();
+            }
+        }
+        loop {
+            let missing =
+                Vec::from_iter(indexes.iter().filter(|index| !self.indexes.contains(index)).cloned());
+            if missing.is_empty() {
+                return Ok(self.next);
+            }
+            for index in &missing {
+                index.clear();
+            }
+            let mut buffer = KeyBuffer::default();
+            if self.for_each_row(&mut |key, value| set_row(&missing, key, Some(value), &mut buffer))? {
+                for index in &missing {
+                    index.sort()?;
+                    self.indexes.add(index);
+                }
+            } else {
+                self.repair()?;
+                self.follow()?;
+            }
+        }
+    }
+
+    /// Lets [`Replica::derive`] derive a failed index again, unless its row still fails. So a read of an index that
+    /// keeps failing costs one row, and not all of them.
+    pub(super) fn retry_failed(&mut self, index: &Index) -> Result<()> {
+        let Some(key) = index.failed_row() else { return Ok(()) };
+        let next_key = [&key[..], &[0]].concat();
+        let range = KeyRange { from: &key, to: Some(&next_key), is_backward: false };
+        let mut still_fails = false;
+        self.scan(Selection { index: None, range }, &mut false, &mut |key, value| {
+            still_fails = index.keys_of(key, value).is_err();
+            false
+        })?;
+        if !still_fails {
+            self.indexes.remove(index);
+        }
+        Ok(())
+    }
+
+    /// Calls `visit` with the rows of a selection. If a stored offset no longer has a record in the topic, sets
     /// `is_outdated` and stops.
     pub(super) fn scan(
         &self,
-        range: KeyRange<'_>,
+        selection: Selection<'_>,
         is_outdated: &mut bool,
         visit: &mut Visit<'_>,
     ) -> Result<()> {
         if !self.stores_offsets {
-            return self.rows.scan(range, visit);
+            return self.scan_stored(selection, visit);
         }
         let mut failure = Ok(());
-        self.rows.scan(range, &mut |key, offset| {
+        self.scan_stored(selection, &mut |key, offset| {
             // For an encrypted topic the replica has the offset of each value.
-            let stored = match offset.try_into() {
-                Ok(bytes) => self.partition.get(Offset::from_be_bytes(bytes)),
-                Err(_) => Ok(None),
-            };
-            match stored {
+            match parse_offset(offset).map_or(Ok(None), |offset| self.partition.get(offset)) {
                 // A row whose encryption key was deleted has no value, and is skipped.
                 Ok(Some(stored)) => return stored.record().value().is_none_or(|value| visit(key, value)),
                 Ok(None) => *is_outdated = true,
@@ -253,4 +329,110 @@ impl Replica {
         })?;
         failure
     }
+
+    /// Counts the rows of a selection whose keys or entries pass `filter`. Returns `None` if a stored offset no longer
+    /// has a record in the topic.
+    pub(super) fn count(
+        &self,
+        selection: Selection<'_>,
+        filter: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Option<usize>> {
+        let mut count = 0;
+        if self.stores_offsets {
+            let is_complete = self.read_values(selection, filter, &mut |_, _| count += 1)?;
+            return Ok(is_complete.then_some(count));
+        }
+        let mut visit = |key: &[u8], _: &[u8]| {
+            count += usize::from(filter(key));
+            true
+        };
+        match selection.index {
+            Some(index) => index.scan(selection.range, &mut visit)?,
+            None => self.rows.scan(selection.range, &mut visit)?,
+        }
+        Ok(Some(count))
+    }
+
+    /// Calls `visit` with all rows, in any order. Returns `false` if a stored offset no longer has a record.
+    fn for_each_row(&self, visit: &mut dyn FnMut(&[u8], &[u8])) -> Result<bool> {
+        if self.stores_offsets {
+            return self.read_values(Selection::default(), &|_| true, visit);
+        }
+        self.rows.scan(KeyRange::default(), &mut |key, value| {
+            visit(key, value);
+            true
+        })?;
+        Ok(true)
+    }
+
+    /// Calls `visit` with the keys or entries of a selection, and with what `rows` has for them: values or offsets.
+    fn scan_stored(&self, selection: Selection<'_>, visit: &mut Visit<'_>) -> Result<()> {
+        let Some(index) = selection.index else { return self.rows.scan(selection.range, visit) };
+        let mut stored = Vec::new();
+        let mut failure = Ok(());
+        index.scan(selection.range, &mut |entry, _| {
+            let (_, row_key) = split(entry);
+            stored.clear();
+            match self.rows.get(row_key, &mut stored) {
+                Ok(true) => return visit(entry, &stored),
+                Ok(false) => {
+                    let topic = self.partition.topic().name().to_owned();
+                    let why =
+                        "its database has lost a row; close the store, and delete the file logstead-state";
+                    failure = Err(ErrorKind::InvalidTopic { topic, why }.into());
+                }
+                Err(error) => failure = Err(error),
+            }
+            false
+        })?;
+        failure
+    }
+
+    /// Calls `visit` with the key and the value of the row for each key or entry of an encrypted selection that passes
+    /// `filter`, unless the row is forgotten. It reads them in the order of their offsets, so that each batch is
+    /// decrypted once, and not once for each of its rows. Returns `false` if an offset no longer has a record.
+    fn read_values(
+        &self,
+        selection: Selection<'_>,
+        filter: &dyn Fn(&[u8]) -> bool,
+        visit: &mut dyn FnMut(&[u8], &[u8]),
+    ) -> Result<bool> {
+        let mut offsets = Vec::new();
+        let mut is_valid = true;
+        self.scan_stored(selection, &mut |key, offset| {
+            match parse_offset(offset) {
+                Some(offset) if filter(key) => offsets.push(offset),
+                Some(_) => {}
+                None => is_valid = false,
+            }
+            is_valid
+        })?;
+        if !is_valid {
+            return Ok(false);
+        }
+        sorted::sort(&mut offsets);
+        let mut offsets = offsets.into_iter().peekable();
+        while let Some(&first) = offsets.peek() {
+            let records = match self.partition.read(first, VALUES_READ_BYTES) {
+                Err(error) if matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }) => return Ok(false),
+                records => records?,
+            };
+            for record in &records {
+                // A row with several entries has its offset several times.
+                while offsets.next_if_eq(&record.offset()).is_some() {
+                    if let (Some(key), Some(value)) = (record.key(), record.value()) {
+                        visit(key, value);
+                    }
+                }
+            }
+            if offsets.peek() == Some(&first) {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    }
+}
+
+fn parse_offset(bytes: &[u8]) -> Option<Offset> {
+    bytes.try_into().ok().map(Offset::from_be_bytes)
 }

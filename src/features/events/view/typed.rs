@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::RangeBounds;
 
 use super::codecs::{AsKey, Codecs};
-use super::range::RowRange;
+use super::range::{EncodedRange, RowRange};
 use super::rows::{Buffers, Rows};
 use super::{Settings, View};
 use crate::Result;
@@ -136,6 +136,7 @@ impl Events {
 /// These make a read wait:
 ///
 /// - building the view and loading its rows, at the first read
+/// - deriving its new [indexes](TypedView::index_by), at the first read of one
 /// - your function, for the events since the last read
 /// - another reader of the view that does such work
 /// - a few syncs, after several MiB of changed rows
@@ -148,8 +149,8 @@ impl Events {
 /// memory of its [database](ViewConfig::storage).
 #[doc(alias = "projection", alias = "read model")]
 pub struct TypedView<K, V> {
-    view: View,
-    codecs: Arc<Codecs<K, V>>,
+    pub(super) view: View,
+    pub(super) codecs: Arc<Codecs<K, V>>,
 }
 
 impl<K: 'static, V: 'static> TypedView<K, V> {
@@ -164,21 +165,22 @@ impl<K: 'static, V: 'static> TypedView<K, V> {
 
     /// Selects all rows.
     pub fn rows(&self) -> RowRange<K, V> {
-        RowRange::all(&self.view, &self.codecs)
+        RowRange::new(&self.view, None, self.codecs.clone(), Ok(EncodedRange::default()))
     }
 
     /// Selects the rows whose keys begin with this text, or with these first parts of a tuple.
     pub fn prefix(&self, prefix: impl Prefix<K>) -> RowRange<K, V> {
-        self.rows().with_prefix(&prefix)
+        RowRange::with_prefix(&self.view, Arc::clone(&self.codecs), &prefix)
     }
 
     /// Selects the rows whose keys are in a range. A range that ends before its start has no rows.
     pub fn range<Q: AsKey<K>>(&self, keys: impl RangeBounds<Q>) -> RowRange<K, V> {
-        self.rows().within(&keys)
+        RowRange::within(&self.view, Arc::clone(&self.codecs), &keys)
     }
 
-    /// Applies all committed events, and loads the rows in the order of their keys. Reads do this too. Call it when the
-    /// program starts, so that the first read is as fast as the others.
+    /// Applies all committed events, loads the rows in the order of their keys, and derives the
+    /// [indexes](TypedView::index_by). Reads do this too. Call it when the program starts, so that the first read is as
+    /// fast as the others.
     ///
     /// ```
     /// # use logstead::events::{Event, Events};

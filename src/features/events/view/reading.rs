@@ -1,0 +1,97 @@
+//! Pages and counts of one moment: the rows of the replica, overlaid with the changes that are only in memory.
+
+use super::indexer::Index;
+use super::page::{Page, PageLimit};
+use super::replica::{Replica, Selection};
+use super::{Storing, Unstored, View};
+use crate::features::state::Overlay;
+use crate::{Error, Result};
+
+/// Reads from the replica and from the changes that shadow its rows or entries. Returns `None` if the replica refers to
+/// a record that is gone.
+type Read<'a, T> = dyn Fn(&Replica, &Overlay) -> Result<Option<T>> + 'a;
+
+/// The result of one attempt to read.
+enum Attempt<T> {
+    Done(T),
+    /// The replica or the changes in memory are outdated, so the caller has to try again.
+    Outdated,
+    /// This is returned apart from other errors, because those drop the replica.
+    IndexFailed(Error),
+}
+
+impl View {
+    /// Returns the first rows of a selection.
+    pub(super) fn page(&self, selection: Selection<'_>, limit: PageLimit) -> Result<Page> {
+        self.read(selection.index, &|replica, changes| {
+            let mut page = Page::default();
+            let mut is_outdated = false;
+            if limit.rows > 0 {
+                changes.scan(
+                    selection.range,
+                    |visit| replica.scan(selection, &mut is_outdated, visit),
+                    &mut |key, value| {
+                        page.push(key, value);
+                        !page.reaches(limit)
+                    },
+                )?;
+            }
+            Ok((!is_outdated).then_some(page))
+        })
+    }
+
+    /// Returns the number of rows in a selection.
+    pub(super) fn count(&self, selection: Selection<'_>) -> Result<usize> {
+        self.read(selection.index, &|replica, changes| {
+            let unchanged = replica.count(selection, &|key| !changes.0.contains_key(key))?;
+            Ok(unchanged.map(|unchanged| unchanged + changes.count(selection.range)))
+        })
+    }
+
+    /// Applies all committed events, and calls `read` until the replica and the changes in memory are consistent.
+    fn read<T>(&self, index: Option<&Index>, read: &Read<'_, T>) -> Result<T> {
+        loop {
+            let attempt = self.inner.retry_if_truncated(|_| {
+                let unstored = self.prepare_read()?;
+                self.inner.with_replica(|replica| self.attempt(replica, index, unstored.as_deref(), read))
+            })?;
+            match attempt {
+                Attempt::Done(result) => return Ok(result),
+                Attempt::IndexFailed(error) => return Err(error),
+                // Store the changes that are in memory, and try again.
+                Attempt::Outdated => drop(self.catch_up(Storing::Changes)?),
+            }
+        }
+    }
+
+    /// Brings the replica and the index up to date, and calls `read`.
+    fn attempt<T>(
+        &self,
+        replica: &mut Replica,
+        index: Option<&Index>,
+        unstored: Option<&Unstored>,
+        read: &Read<'_, T>,
+    ) -> Result<Attempt<T>> {
+        let mut end = replica.follow()?;
+        if let Some(index) = index {
+            replica.retry_failed(index)?;
+            end = replica.derive(&self.inner.live_indexes())?;
+        }
+        // The changes in memory are based on the topic up to `unstored.end`. If the topic has grown since, it has newer
+        // values.
+        if unstored.is_some_and(|unstored| unstored.end != end) {
+            return Ok(Attempt::Outdated);
+        }
+        let no_changes = Overlay::default();
+        let changed_rows = unstored.map_or(&no_changes, |unstored| &unstored.changes);
+        let result = match index.map(|index| index.overlay(changed_rows)) {
+            None => read(replica, changed_rows)?,
+            Some(Ok(changed_entries)) => read(replica, &changed_entries)?,
+            Some(Err(error)) => return Ok(Attempt::IndexFailed(error)),
+        };
+        match result {
+            Some(result) => Ok(Attempt::Done(result)),
+            None => replica.repair().map(|()| Attempt::Outdated),
+        }
+    }
+}
