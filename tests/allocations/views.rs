@@ -1,4 +1,4 @@
-//! A view makes no copy of a large row that it does not need.
+//! A view makes no copy of a large row that it does not need, and its indexes stay within their figures.
 
 use std::sync::PoisonError;
 
@@ -6,7 +6,7 @@ use logstead::codec::Plain;
 use logstead::events::{Event, Events, Expected, Query, ViewConfig};
 use logstead::{Maintenance, Store};
 
-use super::{ALONE, largest_allocation_of, live_bytes};
+use super::{ALONE, largest_allocation_of, live_bytes, peak_of};
 
 #[test]
 fn the_function_of_a_view_borrows_a_row_even_if_it_is_larger_than_the_cache() {
@@ -55,4 +55,49 @@ fn an_idle_view_keeps_no_buffer_of_a_large_row() {
     assert!(kept < 2 * ROW_BYTES + ROW_BYTES / 2, "{kept} bytes with the large row");
     let kept = live_after("-").saturating_sub(before);
     assert!(kept < ROW_BYTES / 2, "{kept} bytes without it");
+}
+
+#[test]
+fn an_index_stays_within_its_figures_and_is_freed_with_its_last_handle() {
+    const ROWS: usize = 20_000;
+    /// The figures of `docs/limits.md`.
+    const ENTRY_BYTES: usize = 100;
+    const SORTING_BYTES: usize = 80;
+    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::options().maintenance(Maintenance::Manual).open(dir.path()).unwrap();
+    let events = Events::open(&store, "e").unwrap();
+    let config = ViewConfig::<String, u64>::new(Plain);
+    let view = events.view_with("v", Query::all(), config, |event, rows| {
+        let order = event.position() as usize % ROWS;
+        Ok(rows
+            .put(format!("order-{order}"), &(event.position() as u64).wrapping_mul(0x9e37_79b9_7f4a_7c15))?)
+    });
+    let view = view.unwrap();
+    let change_all_rows = || {
+        events.append("s", Expected::Any, (0..ROWS).map(|_| Event::new("changed", ""))).unwrap();
+        view.update().unwrap();
+    };
+    let by_customer_and_time = || view.index_by(|_, row| [(row % 1_000, row >> 24)]);
+    change_all_rows();
+
+    let before = live_bytes();
+    let index = by_customer_and_time();
+    let peak = peak_of(|| view.update().unwrap());
+    let derived = live_bytes().saturating_sub(before);
+    change_all_rows();
+    assert_eq!(index.rows().count().unwrap(), ROWS);
+    let with_index = live_bytes();
+    drop(index);
+    let changed = with_index.saturating_sub(live_bytes());
+
+    println!(
+        "bytes for each entry: {} derived, {} changed, {} at the peak",
+        derived / ROWS,
+        changed / ROWS,
+        peak / ROWS
+    );
+    assert!(derived <= ROWS * ENTRY_BYTES, "{derived} bytes");
+    assert!((derived / 2..=ROWS * ENTRY_BYTES).contains(&changed), "{changed} bytes were freed");
+    assert!(peak <= derived + ROWS * SORTING_BYTES, "{peak} bytes at the peak");
 }

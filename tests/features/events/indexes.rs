@@ -7,6 +7,7 @@ use logstead::codec::{self, Codec, CodecError, Json, Plain};
 use logstead::encryption::{Key, KeyId, KeyLookup, Keyring, KeyringError, LostKeys, SubjectKeys};
 use logstead::events::{Event, Events, Expected, Query, RowRange, TypedView, ViewConfig, ViewIndex};
 use logstead::state::StateStorage;
+use logstead::testing::{FaultKind, FaultOp};
 use logstead::{Error, ErrorKind, ManualClock, SimDisk, Store, TopicConfig};
 
 use crate::common::manual;
@@ -481,4 +482,57 @@ fn an_index_in_a_read_only_store_follows_the_rows_that_the_writer_stores() {
     store.compact_now("e.view.v").unwrap();
     until(|| index.rows().count().unwrap() == 2);
     assert_eq!(listed(|| index.rows()), ["a", "b"]);
+}
+
+#[test]
+fn each_read_leaves_out_an_encrypted_row_whose_record_is_erased_also_on_a_full_disk() {
+    let reads: [fn(&Orders, &ByOwner) -> usize; 5] = [
+        |orders, _| orders.rows().take(10).unwrap().len(),
+        |orders, _| orders.rows().count().unwrap(),
+        |_, index| index.rows().take(10).unwrap().len(),
+        |_, index| index.rows().count().unwrap(),
+        |orders, _| by_owner(orders).rows().count().unwrap(),
+    ];
+    for read in reads {
+        let disk = SimDisk::new(1);
+        let (store, events) = open_encrypted(&disk, Key::from_bytes([1; 32]));
+        let orders = orders(&events, StateStorage::memory());
+        let index = by_owner(&orders);
+        assign_all(&events, &[("a", "zoe"), ("b", "bob")]);
+        orders.update().unwrap();
+        assert_eq!(store.erase_records("e.view.v", |record| record.key() == Some(b"a")).unwrap(), 1);
+        assign(&events, "c", &"c".repeat(500_000));
+        disk.set_capacity(Some(0));
+        assert!(orders.update().unwrap_err().is_full());
+        assert_eq!(read(&orders, &index), 2);
+    }
+}
+
+#[test]
+fn an_index_is_right_after_a_recovery_has_dropped_rows() {
+    for storage in storages() {
+        let disk = SimDisk::new(1);
+        // A journal could bring the records back.
+        let options = manual(&ManualClock::new(1_700_000_000_000)).journal(false);
+        let store = options.disk(&disk).open("/s").unwrap();
+        let events = Events::open(&store, "e").unwrap();
+        let orders = orders(&events, storage);
+        let index = by_owner(&orders);
+        assign_all(&events, &[("a", "zoe"), ("b", "bob")]);
+        orders.update().unwrap();
+        store.sync().unwrap();
+        assign_all(&events, &[("a", "ann"), ("c", "cid")]);
+        assert_eq!(listed(|| index.rows()), ["a", "b", "c"]);
+
+        let topic = store.topic("e.view.v").unwrap();
+        let has_last_rows = || topic.partition(0).unwrap().last_of("c").unwrap().is_some();
+        assert!(has_last_rows());
+        disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+        topic.sync().unwrap_err();
+        store.recover("e.view.v", 0).unwrap();
+        assert!(!has_last_rows());
+        // The row "c" is now deleted before it is stored again, and "a" has a third owner.
+        assign_all(&events, &[("c", ""), ("a", "dan")]);
+        assert_eq!(listed(|| index.rows()), ["b", "a"]);
+    }
 }
