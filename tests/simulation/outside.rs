@@ -439,3 +439,28 @@ fn a_copy_by_a_second_process_has_all_or_nothing_of_the_first_transaction() {
         assert_eq!(counts, [2; 3], "at operation {nth}");
     }
 }
+
+/// A broker's metadata log, a user's file, and copies whose numbers no store or broker would write.
+#[test]
+fn names_that_only_resemble_a_partition_are_no_topics_and_stay_untouched() {
+    use crate::archive::support::{DATA, Site, append_numbered};
+
+    const LOG: &str = "00000000000000000000.log";
+    let site = Site::new();
+    append_numbered(&site.open(), 0..1);
+    let directories = ["__cluster_metadata-0", "t-00", "t-+0", "t-2147483648"];
+    let mut planted = Vec::from(directories.map(|dir| format!("{DATA}/{dir}/{LOG}")));
+    planted.push(format!("{DATA}/report-0"));
+    for file in &planted {
+        site.disk.write_file(file, "no batch").unwrap();
+    }
+    site.disk.delete_file(format!("{DATA}/.kafka_cleanshutdown")).unwrap();
+    let store = site.open();
+    assert_eq!(store.topic_names(), ["t"]);
+    store.delete_topic("t").unwrap();
+    store.create_topic("t", logstead::TopicConfig::keep_all()).unwrap();
+    store.close().unwrap();
+    for file in &planted {
+        assert_eq!(site.disk.read_file(file).unwrap(), b"no batch", "{file}");
+    }
+}

@@ -328,3 +328,34 @@ pub(crate) fn check_parsers(data: &[u8]) {
         assert_eq!(again, state);
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The checksum catches accidents, so only a crafted header gets this far.
+    #[test]
+    fn an_inconsistent_header_with_the_right_checksum_is_refused() {
+        let valid = Header {
+            level: 0,
+            number: 2,
+            parent: Some(RoundId { number: 1, sum: 0 }),
+            time_ms: 0,
+            store: 0,
+            bytes: 0,
+            list_position: 0,
+            list_len: ARCHIVE_LIST_BYTES_MAX,
+            list_sum: 0,
+        };
+        assert_eq!(Header::decode(&valid.encode()), Ok(valid));
+        let inconsistent = [
+            Header { level: FULL + 1, ..valid },
+            Header { level: FULL, ..valid },
+            Header { number: 1, ..valid },
+            Header { list_len: ARCHIVE_LIST_BYTES_MAX + 1, ..valid },
+        ];
+        for header in inconsistent {
+            assert!(Header::decode(&header.encode()).is_err(), "{header:?}");
+        }
+    }
+}

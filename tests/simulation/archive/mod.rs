@@ -4,6 +4,7 @@ mod archiver;
 mod bad_day;
 mod history;
 mod hostile;
+mod interference;
 mod model;
 mod repair;
 mod restore;

@@ -133,6 +133,22 @@ fn a_refresh_fails_for_lost_records_that_the_copy_never_had() {
     assert!(is_sound(&site, COPY));
 }
 
+/// With new offsets, a group would be beyond the end of that partition in the copy.
+#[test]
+fn a_refresh_that_leaves_out_a_damaged_partition_keeps_the_earlier_offsets_of_groups() {
+    let (site, store) = with_topic(TopicConfig::keep_all());
+    append_numbered(&store, 0..1);
+    store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
+    store.checkpoint(COPY).unwrap();
+    append_numbered(&store, 1..3);
+    store.group("g").commit_offsets([("t", 0, 3)]).unwrap();
+    store.close().unwrap();
+    site.rot("record number 001");
+    assert!(site.options().open(DATA).unwrap().checkpoint(COPY).unwrap_err().is_corrupt());
+    let committed = site.options().open_read_only(COPY).unwrap().group("g").committed().unwrap();
+    assert_eq!(committed[0].1.offset, 1);
+}
+
 #[test]
 fn a_refresh_follows_a_deletion_that_was_made_while_the_clock_was_set_back() {
     const NOW_MS: i64 = 1_800_000_000_000;

@@ -7,6 +7,7 @@
 //! - `files` says which files a power cut must leave as they are
 //! - `exchange`, `order` and `recovery` aim at moments that a sample of the sweep would rarely meet
 //! - `archives`, `checkpoints` and `topics` do the same for backups and for changes of topics
+//! - `synced_only` keeps only what is synced, at each operation of such workloads
 
 mod archives;
 mod checkpoints;
@@ -15,6 +16,7 @@ mod files;
 mod order;
 mod recovery;
 mod sweep;
+mod synced_only;
 mod topics;
 mod workloads;
 

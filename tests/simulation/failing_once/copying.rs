@@ -37,6 +37,15 @@ fn updating_a_checkpoint() {
 }
 
 #[test]
+fn each_removal_of_a_refresh() {
+    let site = Site::with(small(), &["a-erased", "b", "c"]);
+    site.store().checkpoint(COPY).unwrap();
+    site.store().delete_records("t", 0, 2).unwrap();
+    let sweep = Sweep::on(site.closed()).writing_to(COPY).erasing("a-erased");
+    sweep.only(FaultOp::Remove).unsampled().run(|site| site.store().checkpoint(COPY).map(drop));
+}
+
+#[test]
 fn a_checkpoint_of_a_read_only_store_passes_over_no_failed_sync() {
     // After a kill, the reader syncs the records that no committed end proves.
     let site = Site::with(small(), &["commit a", "abort b"]);
@@ -68,20 +77,46 @@ fn restoring_a_topic_from_a_checkpoint() {
     });
 }
 
+fn objects(site: &Site) -> Directory {
+    Directory::with_options("/archive", site.options())
+}
+
+fn add_round(site: &Site) {
+    let config = ArchiveConfig::default().interval(None).without_pauses();
+    site.store().archive_to(objects(site), config).unwrap().stop().unwrap();
+}
+
+fn restore_latest(site: &mut Site) -> logstead::Result<()> {
+    match Archive::new(objects(site)).restore(COPY, Restore::latest().options(site.options())) {
+        // The first attempt has written the whole store, and has failed at its last steps.
+        Err(error) if site.is_retry && matches!(error.kind(), ErrorKind::RestoreRefused { .. }) => {
+            site.options().open(COPY)?.close()
+        }
+        restored => restored.map(drop),
+    }
+}
+
 #[test]
 fn restoring_from_an_archive() {
-    let objects = |site: &Site| Directory::with_options("/archive", site.options());
     // The partitions of a store are restored by several threads, so this one has no transactions.
     let site = Site::with(small(), &["a", "b", "c"]);
-    let config = ArchiveConfig::default().interval(None).without_pauses();
-    site.store().archive_to(objects(&site), config).unwrap().stop().unwrap();
-    Sweep::on(site.closed()).writing_to(COPY).with_optional(4).run_closed(|site| {
-        match Archive::new(objects(site)).restore(COPY, Restore::latest().options(site.options())) {
-            // The first attempt has written the whole store, and has failed at its last steps.
-            Err(error) if site.is_retry && matches!(error.kind(), ErrorKind::RestoreRefused { .. }) => {
-                site.options().open(COPY)?.close()
-            }
-            restored => restored.map(drop),
-        }
-    });
+    add_round(&site);
+    Sweep::on(site.closed()).writing_to(COPY).with_optional(4).run_closed(restore_latest);
+}
+
+#[test]
+fn each_removal_of_a_restore_on_the_leftovers_of_another_round() {
+    let site = Site::with(small(), &["a", "b", "c"]);
+    add_round(&site);
+    site.write(&["d", "e"]);
+    site.store().delete_records("t", 0, 4).unwrap();
+    add_round(&site);
+    let archive = Archive::new(objects(&site));
+    let options = site.options();
+    let disk = site.closed();
+    disk.record_states(true);
+    archive.restore(COPY, Restore::round(1).options(options)).unwrap();
+    let mut killed = disk.crash_points().into_iter().map(|point| point.killed(1));
+    let interrupted = killed.find(|disk| disk.read_file("/copy/.kafka_cleanshutdown").is_ok()).unwrap();
+    Sweep::on(interrupted).writing_to(COPY).only(FaultOp::Remove).unsampled().run_closed(restore_latest);
 }

@@ -79,6 +79,7 @@ const WRITES_TO_STORE: &[Row] = &[
     ("run_retention_now", |it| it.store.run_retention_now().map(drop)),
     ("compact_now", |it| it.store.compact_now("table").map(drop)),
     ("erase_records", |it| it.store.erase_records("t", |_| true).map(drop)),
+    ("reencrypt_all", |it| it.store.reencrypt_all()),
     ("abort_transaction", |it| it.store.abort_transaction("none").map(drop)),
     ("checkpoint", |it| it.store.checkpoint("/copy").map(drop)),
     ("create_topic", |it| it.store.create_topic("new", small()).map(drop)),
