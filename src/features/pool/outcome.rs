@@ -16,6 +16,8 @@ pub(super) enum Outcome {
     Failed(Failure),
     /// The record was given back. That says nothing about the handler, and uses no attempt.
     Released,
+    /// The filter has given the record this key. The handler was not called.
+    Keyed(u64),
 }
 
 pub(super) struct Failure {

@@ -14,6 +14,16 @@ pub(super) struct QueueId {
     pub(super) rank: usize,
 }
 
+impl QueueId {
+    /// Returns the id of the queue that all topics share for a key. No assignment has the number 0.
+    pub(super) fn shared(key: u64) -> QueueId {
+        QueueId { assignment: 0, key, rank: 0 }
+    }
+}
+
+/// In a pool with a leading topic, the key of a record until the filter has given it one.
+pub(super) const UNKNOWN_KEY: u64 = u64::MAX;
+
 /// The value of [`Item::part`] for ordinary records, which can share a batch with any other ordinary records.
 pub(super) const NO_PART: u64 = 0;
 

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use super::context::{Activity, PoolContext, is_topic_gone};
 use super::exactly_once::{self, FailureKind};
+use super::filter;
 use super::handler::{Failed, Handler, commit_notes};
 use super::history::{Blame, Time};
 use super::outcome::{Failure, NextAction, Outcome, tries_again};
@@ -94,6 +95,15 @@ fn handle(context: &Arc<PoolContext>, thread: usize, task: &mut Task, handler: &
     }
     // A record that has reached the crash limit fails without a call of the handler.
     let (Failed { error, record }, kind) = if let Some(error) = check_crashes(context, thread, task) {
+        (Failed { error, record: None }, FailureKind::Failed)
+    } else if let Some(filter) = handler.filter()
+        && context.config.lacks_key(task.first())
+    {
+        let error = match filter::key_of(&**filter, task.first().record.record()) {
+            Ok(key) => return Outcome::Keyed(key),
+            Err(error) => error,
+        };
+        task.count_call(None);
         (Failed { error, record: None }, FailureKind::Failed)
     } else {
         // A suspect is a record that may have crashed the process before. The pools of a store handle one suspect at a
@@ -256,6 +266,8 @@ fn erase_and_give_up(
                     break;
                 }
             }
+            // The end of the pool withdraws the entry of an earlier failure.
+            stop @ NextAction::Stop(_) => return stop,
             next => {
                 context.report(Activity::GivingUp, &Ok(()));
                 return next;

@@ -59,4 +59,5 @@ table! {
     the_thanks_survive_bad_days: events::thanks::start, Never, backlog 60, not [SlowWork, BadRecord, Outage];
     the_process_manager_survives_bad_days: process_manager::start, AfterTrouble, backlog 30, not [];
     the_started_manager_survives_bad_days: process_manager::start_with_pool, AfterTrouble, backlog 30, not [];
+    the_concurrent_managers_survive_bad_days: process_manager::start_concurrent, AfterTrouble, backlog 30, not [];
 }

@@ -41,6 +41,8 @@ struct Service {
     fulfilment: ProcessManager,
     /// Without a pool, each step lets that manager catch up.
     shipping: Option<WorkerPool>,
+    /// Whether each step runs `fulfilment` in a concurrent pool, instead of letting it catch up.
+    is_concurrent: bool,
 }
 
 pub(super) fn start(site: &Site) -> Started {
@@ -50,6 +52,14 @@ pub(super) fn start(site: &Site) -> Started {
 pub(super) fn start_with_pool(site: &Site) -> Started {
     let mut service = Service::open_without_positions(site)?;
     service.shipping = Some(service.shop.shipping_at(site).start()?);
+    Ok(Box::new(service))
+}
+
+/// The managers keep their positions here, because these have the lists of the events that are done.
+pub(super) fn start_concurrent(site: &Site) -> Started {
+    let mut service = Service::open(site)?;
+    service.shipping = Some(service.shop.shipping_at(site).concurrent(THREADS, order_of).start()?);
+    service.is_concurrent = true;
     Ok(Box::new(service))
 }
 
@@ -113,7 +123,7 @@ impl Shop {
 impl Service {
     fn open(site: &Site) -> Outcome<Service> {
         let shop = Shop::open(&site.store)?;
-        Ok(Service { fulfilment: shop.fulfilment()?, shop, shipping: None })
+        Ok(Service { fulfilment: shop.fulfilment()?, shop, shipping: None, is_concurrent: false })
     }
 
     /// Starts as after the worst crash: the managers get all events again.
@@ -129,8 +139,25 @@ impl Service {
         if self.shipping.is_none() {
             round_of(&self.shop.shipping_at(site))?;
         }
+        if self.is_concurrent {
+            return self.fulfil_in_pool(site);
+        }
         while round_of(&self.fulfilment)? > 0 {}
         Ok(())
+    }
+
+    /// Runs the pool until no reaction causes another one, or until something fails, as on a full disk.
+    fn fulfil_in_pool(&self, site: &Site) -> Outcome {
+        let pool = self.shop.fulfilment()?.concurrent(THREADS, order_of).start()?;
+        loop {
+            let end = self.shop.events.last_position()?;
+            let has_caught_up = pool.wait_caught_up(Duration::from_millis(20))?;
+            let is_idle = has_caught_up && end == self.shop.events.last_position()?;
+            let has_failed = site.store.stats().failures.iter().any(|failure| failure.error.is_full());
+            if is_idle || has_failed || pool.progress().failures > 0 {
+                return Ok(pool.stop()?);
+            }
+        }
     }
 
     /// The first step confirms the orders, and the second ships them or lets them expire.
@@ -334,4 +361,24 @@ fn an_order_costs_the_same_after_a_hundred_times_the_orders() {
     // The numbers in names and ids have more digits.
     let is_same = early.iter().zip(late).all(|(early, late)| late <= early + early / 4);
     assert!(is_same, "syncs and read bytes: {early:?}, then {late:?}");
+}
+
+#[test]
+fn an_order_that_was_paid_in_time_is_shipped_beside_one_whose_stock_cannot_be_read() {
+    let site = Site::new();
+    let shop = Shop::open(&site.store).unwrap();
+    let broken = Goods { article: 7, count: 1 };
+    shop.receive("note", TWO_APPLES).unwrap();
+    shop.events
+        .append(stock_stream(broken.article), 0, [logstead::events::Event::new("Received", "?")])
+        .unwrap();
+    shop.events.set_subscription_position("fulfilment", shop.events.last_position().unwrap()).unwrap();
+    shop.place(1, broken).unwrap();
+    shop.place(2, TWO_APPLES).unwrap();
+    let managers = [shop.fulfilment().unwrap(), shop.shipping_at(&site)];
+    let _pools = managers.map(|manager| manager.concurrent(THREADS, order_of).start().unwrap());
+    until(|| shop.order(2) == Order::Unpaid(TWO_APPLES));
+    shop.pay(2, "payment").unwrap();
+    until(|| shop.order(2) == Order::Shipped && !site.store.stats().failures.is_empty());
+    assert_eq!(shop.order(1), Order::Placed);
 }

@@ -47,6 +47,7 @@ pub(super) struct Plan {
     pub(super) max_store_bytes: Option<u64>,
     pub(super) flush_threads: usize,
     pub(super) sync_time: Duration,
+    /// Such a run also has a concurrent process manager.
     pub(super) pools_order_by_key: bool,
     pub(super) stream_is_exactly_once: bool,
     pub(super) stream_has_database: bool,

@@ -14,6 +14,7 @@
 
 mod demand;
 mod failing;
+mod line;
 mod moved;
 mod offsets;
 mod take;
@@ -29,10 +30,11 @@ use super::config::{BatchLimits, OrderBy, PoolConfig};
 use super::crashes::CrashNotes;
 use super::history::Histories;
 use super::partition::{PartitionSnapshot, PartitionState};
-use super::task::{Item, NO_PART, QueueId, Task};
+use super::task::{Item, NO_PART, QueueId, Task, UNKNOWN_KEY};
 use crate::client::consumer::PollLimit;
 use crate::topic::internal::{ReadOrigin, TruncationCount};
-use crate::{GroupMetadata, Offset, SharedRecord, TopicPartition};
+use crate::{GroupMetadata, Offset, RecordRef, SharedRecord, TopicPartition};
+use line::Line;
 use moved::MovedKeys;
 pub(super) use offsets::Commit;
 pub(super) use take::Choice;
@@ -42,6 +44,13 @@ struct RecordQueue {
     items: VecDeque<Item>,
     /// Whether the records before `items` wait for a retry.
     is_held_up: bool,
+}
+
+impl RecordQueue {
+    fn reusing(spare_buffers: &mut Vec<VecDeque<Item>>) -> RecordQueue {
+        let items = spare_buffers.pop().unwrap_or_else(|| VecDeque::with_capacity(1));
+        RecordQueue { items, is_held_up: false }
+    }
 }
 
 /// The work of the topics with the same priority.
@@ -71,6 +80,8 @@ pub(super) struct Schedule {
     last_number: u64,
     queues: HashMap<QueueId, RecordQueue>,
     moved: MovedKeys,
+    /// It is empty unless the pool has a leading topic.
+    line: Line,
     /// It is empty unless the pool has the policy of a service.
     pub(super) histories: Histories,
     /// The most urgent first.
@@ -143,8 +154,12 @@ impl Schedule {
         let Some(&assignment) = self.assigned.get(name) else { return 0 };
         let Some(progress) = self.partitions.get_mut(&assignment) else { return 0 };
         let was_leaving = std::mem::replace(&mut progress.leaving, true);
+        let in_flight = progress.in_flight;
         // The queues are emptied only by the first call.
-        if !was_leaving && progress.open > 0 {
+        let must_empty = !was_leaving && progress.open > 0;
+        if must_empty && self.config.leading.is_some() {
+            self.leave_shared_queues(assignment);
+        } else if must_empty {
             self.moved.withheld.retain(|id, _| id.assignment != assignment);
             let removed = self.queues.extract_if(|id, _| id.assignment == assignment);
             self.aside_bytes -=
@@ -158,7 +173,7 @@ impl Schedule {
                 });
             }
         }
-        progress.in_flight
+        in_flight
     }
 
     /// Removes a partition from the schedule. Its records that are still being handled no longer move its offset.
@@ -194,20 +209,20 @@ impl Schedule {
         let Some(progress) = self.partitions.get_mut(&assignment) else { return false };
         let rank = self.config.rank_of(&name.topic);
         let history = self.moved.histories.get(&name.topic).cloned();
+        let is_leading = self.config.leading.as_ref() == Some(name);
+        let has_line = self.config.leading.is_some();
         // The queue of the previous record, which saves a lookup if the next one belongs to it too.
         let mut previous_queue: Option<(QueueId, &mut RecordQueue)> = None;
         for shared in records {
             let record = shared.record();
             let offset = record.offset();
-            // The key of the queue. A record without a key has a queue of its own, named by its offset.
             let key = match self.config.order {
                 OrderBy::Partition => 0,
-                OrderBy::Key => record.key().map_or(offset as u64, hash),
+                OrderBy::Key if has_line => UNKNOWN_KEY,
+                OrderBy::Key => own_key(record),
             };
-            let is_done_earlier =
-                || progress.ahead.contains(offset, || record.key().map_or(offset as u64, hash) as u32);
             // The empty record that ends an erasure is not for handlers.
-            if record.marks_erasure() || is_done_earlier() {
+            if record.marks_erasure() || progress.ahead.contains(offset, || own_key(record) as u32) {
                 continue;
             }
             let id = QueueId { assignment, key, rank };
@@ -237,6 +252,10 @@ impl Schedule {
             };
             progress.add(&item);
             self.histories.resume(&item);
+            if has_line {
+                self.line.add(item, is_leading);
+                continue;
+            }
             // A growth of the topic may have moved the record's key to this partition. Such a record is withheld from
             // its queue until the records of its key in the old partition are done.
             if history.as_ref().is_some_and(|history| self.moved.withholds(history, &item)) {
@@ -247,8 +266,7 @@ impl Schedule {
                 Some((previous_id, queue)) if previous_id == id => queue,
                 _ => self.queues.entry(id).or_insert_with(|| {
                     self.ranks[rank].ready.push_back(id);
-                    let items = self.spare_queues.pop().unwrap_or_else(|| VecDeque::with_capacity(1));
-                    RecordQueue { items, is_held_up: false }
+                    RecordQueue::reusing(&mut self.spare_queues)
                 }),
             };
             // The record is behind one that waits for a retry, so it counts for `waiting_bytes` if it fits.
@@ -405,7 +423,7 @@ impl Schedule {
     /// `advanced_queue` is left out, because the caller makes it ready.
     fn requeue(&mut self, items: impl DoubleEndedIterator<Item = Item>, advanced_queue: Option<QueueId>) {
         for item in items.rev() {
-            let id = item.queue;
+            let id = self.config.queue_for(item.queue);
             let Some(item) = self.take_back(item) else { continue };
             let Some(queue) = self.queues.get_mut(&id) else { continue };
             queue.items.push_front(item);
@@ -427,6 +445,10 @@ impl Schedule {
             }
         }
         self.aside_bytes -= item.aside_bytes();
+        // A shared queue outlasts the partition, and can have records of the others.
+        if self.config.leading.is_some() {
+            self.advance_queue(item.queue);
+        }
         None
     }
 
@@ -440,6 +462,8 @@ impl Schedule {
                 self.hold_up(of_queue);
             }
         }
+        // The buffer can be that of a large batch, which `waiting_bytes` does not count.
+        items.shrink_to_fit();
         let number = self.next_number();
         self.ranks[rank].waiting.insert((due, number), items);
     }
@@ -448,24 +472,29 @@ impl Schedule {
     /// records and the later ones of the queue are *set aside*: they count against `waiting_bytes` instead of the
     /// buffer's limits, as far as `waiting_bytes` allows.
     fn hold_up(&mut self, waiting: &mut [Item]) {
-        let id = waiting[0].queue;
-        let Some(queue) = self.queues.get_mut(&id) else { return };
-        let Some(progress) = self.partitions.get_mut(&id.assignment) else { return };
+        let Some(queue) = self.queues.get_mut(&self.config.queue_for(waiting[0].queue)) else { return };
         queue.is_held_up = true;
+        // The buffer can be that of a long queue, of which `waiting_bytes` counts only twice the records that are left.
+        queue.items.shrink_to(2 * queue.items.len());
         // The records at the back of the queue that are not set aside yet.
         let following = queue.items.iter_mut().rev().take_while(|item| !item.is_aside);
         for item in waiting.iter_mut().filter(|item| !item.is_aside).chain(following) {
-            if !set_aside(item, progress, &mut self.aside_bytes, &self.config) {
+            let Some(progress) = self.partitions.get_mut(&item.queue.assignment) else { return };
+            let fits = set_aside(item, progress, &mut self.aside_bytes, &self.config);
+            // Have the polling thread woken if the partition is paused and now has few enough buffered records to be
+            // resumed.
+            self.needs_reader |= progress.paused && self.share.is_low(progress.buffered);
+            if !fits {
                 break;
             }
         }
-        // Have the polling thread woken if the partition is paused and now has few enough buffered records to be
-        // resumed.
-        self.needs_reader |= progress.paused && self.share.is_low(progress.buffered);
     }
 
     /// Makes a queue ready again after its first records are done, or removes it if it is empty.
     fn advance_queue(&mut self, id: QueueId) {
+        let id = self.config.queue_for(id);
+        // The line has waited for this queue, and the reader moves it on.
+        self.needs_reader |= id == QueueId::shared(UNKNOWN_KEY);
         let Some(queue) = self.queues.get_mut(&id) else { return };
         queue.is_held_up = false;
         self.share.release_borrowed(&mut queue.items);
@@ -514,6 +543,15 @@ impl Schedule {
     pub(super) fn is_done_to(&self, name: &TopicPartition, end: Offset) -> bool {
         let progress = self.assigned.get(name).and_then(|assignment| self.partitions.get(assignment));
         progress.and_then(PartitionState::done).is_some_and(|done| done >= end)
+    }
+
+    /// Returns for how many records the queues and the waiting tasks have room.
+    #[cfg(test)]
+    pub(super) fn capacity(&self) -> usize {
+        let of_queues: usize = self.queues.values().map(|queue| queue.items.capacity()).sum();
+        let of_tasks: usize =
+            self.ranks.iter().flat_map(|rank| rank.waiting.values()).map(Vec::capacity).sum();
+        of_queues + of_tasks
     }
 
     #[cfg(test)]
@@ -566,6 +604,12 @@ fn set_aside(
         *aside_bytes += item.waiting_bytes();
     }
     fits
+}
+
+/// Returns the key of a record's queue under [`OrderBy::Key`]. A record without a key has a queue of its own, named by
+/// its offset.
+pub(super) fn own_key(record: RecordRef<'_>) -> u64 {
+    record.key().map_or(record.offset() as u64, hash)
 }
 
 /// Hashes a key. Done lists of earlier versions contain these hashes, so they must not change.

@@ -1,3 +1,5 @@
+#[cfg(feature = "events")]
+mod line;
 mod model;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -92,6 +94,22 @@ fn done_is_the_lowest_offset_that_is_not_done() {
     assert_eq!(schedule.choose_offsets(Commit::All), [(name(0), 7.into())]);
     schedule.committed(&name(0), 7);
     assert_eq!(schedule.choose_offsets(Commit::All), []);
+}
+
+#[test]
+fn a_key_that_waits_for_a_retry_keeps_no_buffer_of_a_long_queue() {
+    let records = written();
+    let mut schedule = Schedule::new(&PoolConfig::default().order_by(OrderBy::Key));
+    schedule.assign(&name(0), Some(0), None);
+    let of_one_key = records[0].iter().shared().step_by(KEYS + 1);
+    schedule.add(&name(0), of_one_key, Duration::ZERO);
+    for _ in 1..RECORDS / (KEYS + 1) {
+        let task = schedule.take(Duration::ZERO, Choice::Any).unwrap();
+        finish(&mut schedule, task);
+    }
+    let last = schedule.take(Duration::ZERO, Choice::Any).unwrap();
+    schedule.retry(last, Duration::MAX);
+    assert_eq!(schedule.capacity(), 1);
 }
 
 #[test]

@@ -1,8 +1,11 @@
-//! What a manager costs while it has nothing to do.
+//! What a manager costs in syncs, writes and reads.
 
 use std::sync::mpsc;
 
 use logstead::admin::Maintenance;
+use logstead::codec::Json;
+use logstead::events::{EventType, TypedAggregate};
+use serde::{Deserialize, Serialize};
 
 use super::*;
 
@@ -79,4 +82,84 @@ fn foreign_events_move_the_position_and_cost_neither_a_call_nor_a_sync() {
             );
         }
     }
+}
+
+#[test]
+fn a_round_that_fails_where_the_last_one_did_commits_nothing() {
+    let shop = shop_without_threads();
+    shop.place("a");
+    shop.place("b");
+    settle(shop.manager());
+    shop.clock.advance(TIME_TO_PAY);
+    shop.place("c");
+    let manager = shop.manager_with(|_| Err("no network".into()), |_| Err("no network".into()));
+    manager.catch_up().unwrap_err();
+    // The key of a committed offset has the name of its topic, and the key of the group's members does not.
+    let commits = || {
+        let offsets = shop.store.topic("__consumer_offsets").unwrap();
+        let records = offsets.iter_partitions().flat_map(|partition| partition.range(..).unwrap());
+        let keys = records.map(|record| String::from_utf8_lossy(record.unwrap().key().unwrap()).into_owned());
+        keys.filter(|key| key.contains("shop")).count()
+    };
+    let before = commits();
+    manager.catch_up().unwrap_err();
+    assert!(before > 0);
+    assert_eq!(commits(), before);
+}
+
+#[test]
+fn a_replay_reads_no_more_for_each_event_when_a_stream_with_snapshots_is_longer() {
+    #[derive(Serialize, Deserialize)]
+    struct Reserved {}
+    impl EventType for Reserved {}
+
+    #[derive(Clone, Default, Serialize, Deserialize)]
+    struct Stock(u64);
+    impl TypedAggregate for Stock {
+        type Event = Reserved;
+
+        fn apply(&mut self, _: &Reserved) {
+            self.0 += 1;
+        }
+    }
+
+    let reads_per_order = |orders: usize| {
+        const EVENTS_PER_SNAPSHOT: u64 = 2;
+        let shop = Shop::new();
+        for number in 0..orders {
+            shop.place(&number.to_string());
+        }
+        let run = || {
+            let stocks =
+                shop.events.aggregates::<Stock>().snapshots_with("v1", EVENTS_PER_SNAPSHOT, Json).unwrap();
+            settle(shop.events.process_manager(NAME, Query::kinds(["placed"]), move |_, reaction| {
+                Ok(reaction.execute(&stocks, "stock", |_| [Reserved {}])?)
+            }));
+        };
+        run();
+        shop.events.set_subscription_position(NAME, None).unwrap();
+        let before = shop.store.stats();
+        run();
+        assert_eq!(shop.events.version("stock").unwrap(), orders as u64);
+        shop.store.stats().since(&before).total().read.records / orders as u64
+    };
+    let of_few = reads_per_order(50);
+    let of_many = reads_per_order(400);
+    assert!(of_many <= 2 * of_few, "{of_few} records for each order, and then {of_many}");
+}
+
+#[test]
+fn concurrent_reactions_share_their_syncs() {
+    const ORDERS: u64 = 128;
+    let shop = Shop::new();
+    for number in 0..ORDERS {
+        shop.place(&number.to_string());
+    }
+    let manager = shop.manager().concurrent(64, |event| Ok(event.stream().to_owned()));
+    // The time lets the other threads write while one syncs, even on a busy machine.
+    shop.disk.set_sync_time(Duration::from_millis(20));
+    let before = shop.disk.counts().syncs;
+    run_in_pool(manager);
+    let syncs = shop.disk.counts().syncs - before;
+    assert!(syncs < ORDERS, "{syncs} syncs, where one thread needs two for each order");
 }

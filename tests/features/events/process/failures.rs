@@ -10,9 +10,6 @@ use logstead::testing::{FaultKind, FaultOp};
 use super::*;
 use crate::common::{cases, seed, telling};
 
-const OF_EVENTS: &str = "billing: handling shop";
-const OF_DEADLINES: &str = "billing: handling shop.deadlines.billing";
-
 type Fault = fn() -> HandlerError;
 
 const ERROR: Fault = || "the bank is down".into();

@@ -1,7 +1,10 @@
 //! Process managers. The program of the guide goes through its bad days in `guides`.
 
+mod concurrent;
+mod concurrent_faults;
 mod costs;
 mod failures;
+mod log_lines;
 mod refusals;
 mod stored;
 mod usual;
@@ -22,8 +25,13 @@ use crate::waiting::{PATIENCE, until};
 const START_MS: u64 = 1_800_000_000_000;
 const MINUTE: Duration = Duration::from_secs(60);
 const TIME_TO_PAY: Duration = Duration::from_secs(86_400);
+const THREADS: usize = 4;
 const NAME: &str = "billing";
 const DEADLINES: &str = "shop.deadlines.billing";
+
+/// The places at which the failures of the manager are listed.
+const OF_EVENTS: &str = "billing: handling shop";
+const OF_DEADLINES: &str = "billing: handling shop.deadlines.billing";
 
 /// The kinds of the events of an order before and after its deadline.
 const BILLED: [&str; 2] = ["placed", "billed"];
@@ -99,7 +107,7 @@ impl Shop {
         let orders = self.events.aggregates();
         let manager = self.events.process_manager(NAME, Query::kinds(["placed"]), move |event, reaction| {
             reaction.execute(&orders, event.stream(), add("billed"))?;
-            reaction.set_deadline(event.timestamp_ms() + TIME_TO_PAY.as_millis() as i64)?;
+            reaction.set_deadline_after_event(TIME_TO_PAY)?;
             after_event(event)
         });
         let orders = self.events.aggregates();
@@ -119,6 +127,12 @@ impl Shop {
         self.store.stats().failures.into_iter().map(|failure| failure.place).collect()
     }
 
+    /// Returns the text of the failure at a place, or an empty one.
+    fn failure_at(&self, place: &str) -> String {
+        let failure = self.store.stats().failures.into_iter().find(|failure| failure.place == place);
+        failure.map(|failure| failure.error.to_string()).unwrap_or_default()
+    }
+
     fn fire_deadlines(&self) {
         self.store.timers(DEADLINES).unwrap().fire_due().unwrap();
     }
@@ -131,6 +145,11 @@ impl Shop {
             is_so()
         });
     }
+}
+
+/// Makes each stream a process.
+fn by_stream(manager: ProcessManager) -> ProcessManager {
+    manager.concurrent(THREADS, |event| Ok(event.stream().to_owned()))
 }
 
 /// The two ways in which a manager handles all that waits.

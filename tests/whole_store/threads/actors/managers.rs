@@ -1,15 +1,18 @@
 //! A process manager whose handlers fail now and then. It answers each order with a command and a deadline, and each
 //! deadline with another command.
+//!
+//! In the runs whose pools order by key, most of its starts are concurrent, so it also changes between the modes.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex};
 
-use logstead::events::{Aggregate, Events, Expected, ProcessManager, Query};
+use logstead::events::{Aggregate, Aggregates, Events, Expected, ProcessManager, Query, RecordedEvent};
 use logstead::pool::HandlerError;
 use logstead::{ErrorKind, Result, TopicConfig};
 
 use super::events::Ids;
 use super::{Actor, DEFAULT, serve, timers, two_if_rivals};
-use crate::threads::ledger::{Certainty, Times, ids_in};
+use crate::threads::ledger::{Certainty, Id, Times, ids_in};
 use crate::threads::life::{Life, Phase};
 use crate::threads::world::TICK;
 
@@ -19,26 +22,79 @@ const ORDERS: &str = "orders";
 const ANSWERS: &str = "answers";
 const EXPIRIES: &str = "expiries";
 const FLAKY: &str = "the handler is flaky";
+const PROCESSES: Id = 3;
 
 /// A manager refuses `PageCache`, so it has an event store of its own.
 fn open(life: &Life) -> Result<Events> {
     Events::open_with(&life.store, "process", life.plan.topic(TopicConfig::default()))
 }
 
+fn process_of(order: &RecordedEvent) -> Id {
+    ids_in(order.data()).into_iter().sum::<Id>() % PROCESSES
+}
+
 /// The handlers fail after their work, so that it is repeated. The rules would append again if they were asked.
 fn manager(life: &Arc<Life>, events: &Events) -> Result<ProcessManager> {
-    let shared = life.clone();
+    let is_concurrent = life.plan.pools_order_by_key && !life.one_in(4);
     let streams = events.aggregates::<Ids>();
+    let earlier_orders = if is_concurrent { streams.load(ORDERS)?.0.clone() } else { Vec::new() };
+    let handlers =
+        Arc::new(Handlers { life: life.clone(), streams, earlier_orders, in_hand: Mutex::default() });
+
+    let shared = Arc::clone(&handlers);
     let manager = events.process_manager(MANAGER.name, Query::stream(ORDERS), move |order, reaction| {
-        let due_ms = order.timestamp_ms() + timers::delay(&shared).as_millis() as i64;
-        let answered = reaction.execute(&streams, ANSWERS, |_| ids_in(order.data()));
-        end_reaction(&shared, answered.and_then(|()| reaction.set_deadline(due_ms)))
+        shared.alone_in_process(order, || {
+            reaction.execute(&shared.streams, ANSWERS, |_| ids_in(order.data()))?;
+            reaction.set_deadline_after_event(timers::delay(&shared.life))
+        })
     });
-    let shared = life.clone();
-    let streams = events.aggregates::<Ids>();
-    manager.on_deadline(move |order, reaction| {
-        end_reaction(&shared, reaction.execute(&streams, EXPIRIES, |_| ids_in(order.data())))
-    })
+    let manager = manager.on_deadline(move |order, reaction| {
+        handlers.alone_in_process(order, || {
+            handlers.check_earlier_orders(order)?;
+            reaction.execute(&handlers.streams, EXPIRIES, |_| ids_in(order.data()))
+        })
+    })?;
+    if !is_concurrent {
+        return Ok(manager);
+    }
+    let life = life.clone();
+    Ok(manager.concurrent(life.pick(&[1, 2, 8]), move |order| {
+        end_reaction(&life, Ok(()))?;
+        Ok(process_of(order).to_string())
+    }))
+}
+
+/// What the handlers of one start share.
+struct Handlers {
+    life: Arc<Life>,
+    streams: Aggregates<Ids>,
+    /// The orders from before the start, if the manager is concurrent.
+    earlier_orders: Vec<Id>,
+    /// The processes for which a handler runs.
+    in_hand: Mutex<BTreeSet<Id>>,
+}
+
+impl Handlers {
+    fn alone_in_process(
+        &self,
+        order: &RecordedEvent,
+        work: impl FnOnce() -> Result<()>,
+    ) -> Result<(), HandlerError> {
+        let process = process_of(order);
+        let is_alone = self.in_hand.lock().unwrap().insert(process);
+        self.life.require(is_alone, "a process has one call at a time", process);
+        let result = work();
+        self.in_hand.lock().unwrap().remove(&process);
+        end_reaction(&self.life, result)
+    }
+
+    fn check_earlier_orders(&self, expired: &RecordedEvent) -> Result<()> {
+        let answers = self.streams.load(ANSWERS)?;
+        let mut of_process = self.earlier_orders.iter().filter(|id| *id % PROCESSES == process_of(expired));
+        let passed = of_process.find(|id| !answers.0.contains(id));
+        self.life.require(passed.is_none(), "a deadline waits for the events of its process", passed);
+        Ok(())
+    }
 }
 
 fn end_reaction(life: &Life, result: Result<()>) -> Result<(), HandlerError> {
@@ -93,7 +149,13 @@ fn settle(life: &Arc<Life>) -> Result<()> {
     let streams = events.aggregates::<Ids>();
     let mut orders = streams.load(ORDERS)?.0.clone();
     life.orders.check("the orders", &orders, Times::Once);
-    assert_eq!(streams.load(ANSWERS)?.0, orders, "each event has one reaction, in their order");
+    let mut answers = streams.load(ANSWERS)?.0.clone();
+    if life.plan.pools_order_by_key {
+        // The sort is stable, so it keeps the order within each process.
+        answers.sort_by_key(|id| id % PROCESSES);
+        orders.sort_by_key(|id| id % PROCESSES);
+    }
+    assert_eq!(answers, orders, "each event has one reaction, in their order");
     let mut expiries = streams.load(EXPIRIES)?.0.clone();
     expiries.sort_unstable();
     orders.sort_unstable();
