@@ -3,6 +3,8 @@
 //! - `foreign/scan`, `foreign/index`: passing over events that the query does not match, without and with an index for
 //!   it. A started manager and `catch_up` stand beside a subscription. Each joins its group and stores its position.
 //! - `reactions`: each event is answered with a command.
+//! - `orders/sequential`, `orders/concurrent`: the orders that a started manager completes. Each takes three commands,
+//!   of which one is on the stream of an article, and a deadline.
 #![allow(missing_docs, clippy::unwrap_used, clippy::disallowed_methods, reason = "a benchmark")]
 
 mod support;
@@ -11,7 +13,10 @@ use std::cell::LazyCell;
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
-use logstead::events::{Event, EventType, Events, Expected, ProcessManager, Query, TypedAggregate};
+use logstead::events::{
+    Event, EventType, Events, Expected, ProcessManager, Query, RecordedEvent, TypedAggregate,
+};
+use logstead::pool::HandlerError;
 use logstead::{Durability, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 use support::{iterate, size};
@@ -23,6 +28,9 @@ const STREAMS: u64 = 100;
 const EVENTS_PER_TAG: u64 = 1_000;
 const EVENT_BYTES: usize = 60;
 const PATIENCE: Duration = Duration::from_secs(600);
+const ARTICLES: u64 = 1_000;
+const THREADS: usize = 64;
+const TIME_TO_PAY: Duration = Duration::from_secs(15 * 60);
 
 type Runner = fn(ProcessManager);
 
@@ -44,21 +52,48 @@ impl TypedAggregate for Invoices {
     fn apply(&mut self, _: &Billed) {}
 }
 
+/// The steps of an order, each with its number.
+#[derive(Serialize, Deserialize)]
+enum Step {
+    Placed(u64),
+    Reserved(u64),
+    Confirmed(u64),
+    Completed(u64),
+}
+
+impl EventType for Step {}
+
+/// The state of an order or an article.
+#[derive(Clone, Default)]
+struct Steps;
+
+impl TypedAggregate for Steps {
+    type Event = Step;
+
+    fn apply(&mut self, _: &Step) {}
+}
+
 struct Shop {
     events: Events,
     _dir: TempDir,
 }
 
 impl Shop {
-    /// The topic becomes durable after the appends, so that they need no sync each.
     fn filled(count: u64) -> Shop {
+        Shop::with((0..count).map(|number| {
+            let placed = Event::new("Placed", [b'x'; EVENT_BYTES]);
+            let placed = if number % EVENTS_PER_TAG == 0 { placed.tag("urgent") } else { placed };
+            (order_stream(number % STREAMS), placed)
+        }))
+    }
+
+    /// The topic becomes durable after the appends, so that they need no sync each.
+    fn with(streams_and_events: impl Iterator<Item = (String, Event)>) -> Shop {
         let dir = support::temp_dir();
         let store = Store::open(dir.path()).unwrap();
         let events = Events::open_with(&store, "shop", support::page_cache()).unwrap();
-        for number in 0..count {
-            let placed = Event::new("Placed", [b'x'; EVENT_BYTES]);
-            let placed = if number % EVENTS_PER_TAG == 0 { placed.tag("urgent") } else { placed };
-            events.append(format!("order-{}", number % STREAMS), Expected::Any, [placed]).unwrap();
+        for (stream, event) in streams_and_events {
+            events.append(stream, Expected::Any, [event]).unwrap();
         }
         store.update_topic("shop", TopicConfig::default().durability(Durability::Disk)).unwrap();
         store.sync().unwrap();
@@ -75,6 +110,10 @@ impl Shop {
         assert!(self.events.subscription_position(NAME).unwrap() >= last);
         time
     }
+}
+
+fn order_stream(number: u64) -> String {
+    format!("order-{number}")
 }
 
 fn run_in_pool(manager: ProcessManager) {
@@ -135,9 +174,64 @@ fn reactions(criterion: &mut Criterion) {
     group.finish();
 }
 
+fn fulfilment(events: &Events) -> ProcessManager {
+    let streams = events.aggregates::<Steps>();
+    let manager = events.process_manager(NAME, Query::all(), move |event, reaction| {
+        match event.decode()? {
+            Step::Placed(order) => {
+                let article = format!("stock-{}", order % ARTICLES);
+                reaction.execute(&streams, &article, |_| [Step::Reserved(order)])?;
+            }
+            Step::Reserved(order) => {
+                reaction.execute(&streams, &order_stream(order), |_| [Step::Confirmed(order)])?;
+            }
+            Step::Confirmed(order) => {
+                reaction.execute(&streams, &order_stream(order), |_| [Step::Completed(order)])?;
+                reaction.set_deadline_after_event(TIME_TO_PAY)?;
+            }
+            Step::Completed(_) => {}
+        }
+        Ok(())
+    });
+    manager.on_deadline(|_, _| Ok(())).unwrap()
+}
+
+fn order_of(event: &RecordedEvent) -> Result<String, HandlerError> {
+    let (Step::Placed(order) | Step::Reserved(order) | Step::Confirmed(order) | Step::Completed(order)) =
+        event.decode()?;
+    Ok(order_stream(order))
+}
+
+fn orders(criterion: &mut Criterion) {
+    const EVENTS_PER_ORDER: u64 = 4;
+    let count = size(5, 1_000);
+    let mut group = support::long_group(criterion, "process", Duration::from_secs(5));
+    group.throughput(Throughput::Elements(count));
+    for (name, is_concurrent) in [("sequential", false), ("concurrent", true)] {
+        group.bench_function(format!("orders/{name}"), |bencher| {
+            iterate(bencher, || {
+                let placed = |order| (order_stream(order), Event::encode(&Step::Placed(order)));
+                let shop = Shop::with((0..count).map(placed));
+                let manager = fulfilment(&shop.events);
+                let manager = if is_concurrent { manager.concurrent(THREADS, order_of) } else { manager };
+                shop.time_of(|_| {
+                    let pool = manager.start().unwrap();
+                    // Each wait leaves out the events that its reactions append.
+                    while pool.progress().handled < count * EVENTS_PER_ORDER {
+                        assert!(pool.wait_caught_up(PATIENCE).unwrap());
+                    }
+                    pool.stop().unwrap();
+                })
+            });
+        });
+    }
+    group.finish();
+}
+
 fn main() {
     let mut criterion = support::criterion();
     foreign(&mut criterion);
     reactions(&mut criterion);
+    orders(&mut criterion);
     support::finish(criterion);
 }
