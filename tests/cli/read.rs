@@ -197,3 +197,31 @@ fn keys_and_values_are_decoded_on_request() {
     assert_eq!(ran.out, "text\n-1.5\n");
     assert_has(&ran.err, &["have another type"]);
 }
+
+#[cfg(target_os = "linux")]
+#[test]
+fn the_last_records_of_a_key_need_little_memory_and_only_their_batches_are_read_again() {
+    const VALUE_BYTES: usize = 50_000;
+    const RECORDS: usize = 1_500;
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let partition = store.create_topic("t", TopicConfig::keep_all()).unwrap().partition(0).unwrap();
+    let value = "v".repeat(VALUE_BYTES);
+    // Each megabyte has about one record with the key.
+    for number in 0..RECORDS {
+        let key = (number % 20).to_string();
+        partition.append([Record::to("t").key(&key).value(&value)], None, Acks::Leader).unwrap();
+    }
+    store.close().unwrap();
+    // The counters of the shell include those of the command once that has ended.
+    let script = r#"ulimit -d 50000 && "$0" -d "$1" read t --key 7 --last 70 && grep rchar /proc/$$/io"#;
+    let mut command = std::process::Command::new("sh");
+    command.args(["-c", script, env!("CARGO_BIN_EXE_logstead")]).arg(dir.path());
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let output = String::from_utf8(output.stdout).unwrap();
+    let (records, bytes_read) = output.split_once("rchar: ").unwrap();
+    assert_eq!(records.lines().count(), 70);
+    let bytes_read: usize = bytes_read.trim().parse().unwrap();
+    assert!(bytes_read < RECORDS * VALUE_BYTES * 5 / 4, "{bytes_read}");
+}
