@@ -660,6 +660,16 @@ pub enum ErrorKind {
     /// The consumer has no group.
     #[error("the consumer has no group; create it with Group::consumer, or set group.id")]
     NoGroup,
+    /// [`Store::recover`](crate::Store::recover) has reopened a partition that a commit of offsets was using, usually
+    /// that of `__consumer_offsets`. The store and the consumer stay open, and the commit can be repeated.
+    #[error(
+        "the offsets of group {group:?} may not be committed, because a partition was being reopened by Store::recover; try again"
+    )]
+    #[non_exhaustive]
+    CommitInterrupted {
+        /// The group.
+        group: String,
+    },
     /// The consumer did not poll in time, or has left, and is no longer a member of its group. Other members may read
     /// its partitions.
     #[error(

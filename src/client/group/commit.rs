@@ -20,7 +20,7 @@ use std::time::Duration;
 use super::codec::OffsetValue;
 use super::coordinator::Wakeups;
 use super::offsets::{Change, encode, writing};
-use super::{GroupCell, Groups, Losses, MemberHandle, Moment, OffsetAndMetadata};
+use super::{GroupCell, Groups, Losses, MemberHandle, Moment, OFFSETS_TOPIC, OffsetAndMetadata};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::limits::OFFSET_METADATA_BYTES_MAX;
 use crate::base::sync::{Arc, callback};
@@ -242,7 +242,7 @@ impl Groups {
             let smallest_write_bytes = 1;
             self.env.free_space_before_write(smallest_write_bytes);
         }
-        self.env.retry_on_full_disk(|| {
+        let committed = self.env.retry_on_full_disk(|| {
             let transaction = None;
             let Appended { end, refused } = self.append_commit(cell, by, offsets, transaction)?;
             if let Some((log, end)) = &end {
@@ -252,7 +252,24 @@ impl Groups {
                 log.bound_unsynced()?;
             }
             refused.map(|()| end)
-        })
+        });
+        committed.map_err(|error| self.commit_error(cell, error))
+    }
+
+    /// Returns the error for the caller of a commit that has failed with `error`. A log that is being reopened returns
+    /// `Closed`, which the caller would take for the end of the store.
+    #[cold]
+    pub(crate) fn commit_error(&self, cell: &GroupCell, error: Error) -> Error {
+        if !matches!(error.kind(), ErrorKind::Closed) {
+            return error;
+        }
+        // A store that has begun to close refuses to create the offsets topic, and later closes its logs.
+        let is_store_usable = !self.topics.is_closed() && self.topics.contains(OFFSETS_TOPIC);
+        if is_store_usable {
+            ErrorKind::CommitInterrupted { group: cell.id.to_string() }.into()
+        } else {
+            error
+        }
     }
 
     /// Commits offsets durably, or none if one is invalid.

@@ -49,7 +49,7 @@ fn may_have_changed(op: &Op, error: &Error) -> bool {
         // `Store::update_topic` guarantees that it has changed nothing if the disk is full. Other operations may be
         // partly done.
         Full { .. } => !matches!(op, Op::UpdateTopic { .. }),
-        ErrorKind::QueueFull { .. } => true,
+        ErrorKind::QueueFull { .. } | ErrorKind::CommitInterrupted { .. } => true,
         Closed | Io { .. } | LockLost { .. } | Panicked { .. } | Poisoned { .. } => true,
         ReadOnly { .. } | TimedOut { .. } | TooManyOpenFiles { .. } => true,
         _ => false,
