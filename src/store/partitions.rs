@@ -18,6 +18,7 @@ use crate::disk::{EntryKind, Open, is_device_name, read_small, write_new};
 use crate::log::LogEnv;
 use crate::log::offset_files::{LEADER_EPOCHS, epochs_text};
 use crate::topic::catalog::TopicId;
+use crate::topic::identity::read_id;
 
 pub(super) fn partition_dir(env: &LogEnv, name: &TopicName, partition: u32) -> PathBuf {
     env.root.join(format!("{name}-{partition}"))
@@ -59,6 +60,11 @@ pub(super) fn make_partitions(
         }
     })?;
     env.storage.sync_dir(&env.root)
+}
+
+/// Returns true if the directory of a partition exists, and has the id of this topic.
+pub(super) fn is_made(env: &LogEnv, name: &TopicName, id: &TopicId, partition: u32) -> Result<bool> {
+    Ok(read_id(env.storage.as_ref(), &partition_dir(env, name, partition))? == Some(*id))
 }
 
 /// Returns an error if the system cannot hold directories for a topic of this name.
