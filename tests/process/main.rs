@@ -31,6 +31,8 @@ mod memory;
 #[cfg(unix)]
 mod modes;
 mod open_files;
+#[cfg(target_os = "linux")]
+mod page_cache;
 mod power_cut;
 mod queue;
 mod settings;

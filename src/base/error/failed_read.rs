@@ -61,8 +61,11 @@ impl Error {
     }
 }
 
-/// Converts the result of reading a file: `None` if the file is missing, corrupt, or not permitted to this user. A
-/// [passing](Error::is_passing) error is returned.
+/// Converts the result of reading a file: a [passing](Error::is_passing) error is returned, and **every other error**
+/// becomes `None`. For a file, these say that it is missing, corrupt, or not permitted to this user.
+///
+/// A log has further errors that become `None` although nothing is lost: it is closed, poisoned or damaged until a
+/// repair, or lacks a key or a codec. So match the errors of a log by their kind, unless `None` is right for all these.
 pub(crate) fn unless_lost<T>(read: Result<T>) -> Result<Option<T>> {
     match read {
         Err(error) if !error.is_passing() => Ok(None),

@@ -64,6 +64,9 @@ const UNSAVED_BYTES_MAX: u64 = 16 << 10;
 /// A record has at least this size, unless it is compressed very well.
 const RECORD_BYTES_MIN: u64 = 8;
 
+/// No high watermark has this value, so the next maintenance takes the log for grown.
+const NOT_MAINTAINED: Offset = -1;
+
 #[derive(Debug)]
 struct LoadedIndex {
     /// Locked by the thread that updates the index. Holds its read position in the log.
@@ -82,7 +85,7 @@ struct LoadedIndex {
     exchanged: Mutex<Vec<Range<Offset>>>,
     /// Set while [`ERASURE_MARK`] is needed for an erasure of this process. Changed only with `work` locked.
     is_erasing: AtomicBool,
-    /// The high watermark at the last call of [`KeyIndex::maintain`], or -1 before the first.
+    /// The high watermark at the last call of [`KeyIndex::maintain`], or [`NOT_MAINTAINED`].
     maintained_to: AtomicI64,
     /// Set if the files were removed because the index was switched off.
     is_discarded: AtomicBool,
@@ -117,7 +120,7 @@ impl LoadedIndex {
             file_bytes: AtomicU64::new(0),
             exchanged: Mutex::default(),
             is_erasing: AtomicBool::new(false),
-            maintained_to: AtomicI64::new(-1),
+            maintained_to: AtomicI64::new(NOT_MAINTAINED),
             is_discarded: AtomicBool::new(false),
             listed_to: AtomicI64::new(0),
         }
@@ -540,6 +543,13 @@ impl LoadedIndex {
         self.release_tail(log);
     }
 
+    /// Like [`LoadedIndex::release`], but waits for a thread that works on the index.
+    fn save_tail(&self, log: &Log) {
+        let _frozen = log.env.freeze_clock();
+        let _work = self.work.lock();
+        self.release_tail(log);
+    }
+
     /// Writes the recent entries to a file and frees their memory. The caller has locked `work`.
     fn release_tail(&self, log: &Log) {
         let written = self.spec().and_then(|spec| self.write_tail(log, &spec));
@@ -721,9 +731,6 @@ impl<'l> KeyIndex<'l> {
         if backlog <= BEHIND_MAX && self.log.sync_all().is_ok() {
             let _ = index.update(self.log, &config.index, self.log.high_watermark());
         }
-        // Write the entries in memory to a file.
-        let _frozen = self.log.env.freeze_clock();
-        let _work = index.work.lock();
-        index.release_tail(self.log);
+        index.save_tail(self.log);
     }
 }

@@ -1,0 +1,56 @@
+//! What a recovery reads from the device, which the simulated disk does not count.
+
+use std::fs;
+use std::path::Path;
+
+use logstead::{Acks, Record, Result, Store, TopicConfig};
+
+use crate::common::{copy_dir, ran_alone};
+
+const TOPICS: usize = 16;
+
+/// The bytes that this process has read from devices.
+fn device_bytes_read() -> u64 {
+    let counters = fs::read_to_string("/proc/self/io").unwrap();
+    counters.lines().find_map(|line| line.strip_prefix("read_bytes: ")).unwrap().parse().unwrap()
+}
+
+fn send(store: &Store, topic: usize, value: &[u8]) -> Result<()> {
+    let topic = store.open_topic(&format!("t{topic}"), TopicConfig::keep_all())?;
+    topic.partition(0)?.append([Record::to(&topic).value(value)], None, Acks::All).map(drop)
+}
+
+/// Copies the files of an open store, as a kill leaves them. Only pages that were synced can be evicted.
+fn copy_synced(from: &Path, to: &Path) {
+    copy_dir(from, to);
+    for topic in 0..TOPICS {
+        fs::File::open(to.join(format!("t{topic}-0/00000000000000000000.log"))).unwrap().sync_all().unwrap();
+    }
+}
+
+#[test]
+fn the_first_sends_after_a_kill_find_the_synced_records_in_the_page_cache() {
+    if ran_alone(the_first_sends_after_a_kill_find_the_synced_records_in_the_page_cache) {
+        return;
+    }
+    // The usual temporary directory can be in memory.
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let store = Store::open(dir.path().join("running")).unwrap();
+    for topic in 0..TOPICS {
+        send(&store, topic, &vec![7; 500_000]).unwrap();
+        // After several small syncs, a segment ends in preallocated zeros.
+        let small_sends = if topic % 2 == 0 { 0 } else { 5 };
+        for _ in 0..small_sends {
+            send(&store, topic, b"v").unwrap();
+        }
+    }
+    copy_synced(&dir.path().join("running"), &dir.path().join("killed"));
+
+    let before = device_bytes_read();
+    let store = Store::open(dir.path().join("killed")).unwrap();
+    for topic in 0..TOPICS {
+        send(&store, topic, b"v").unwrap();
+    }
+    let bytes_read = device_bytes_read() - before;
+    assert!(bytes_read < 2_000_000, "{bytes_read}");
+}
