@@ -287,3 +287,50 @@ fn decisions_neither_displace_warnings_nor_wait_for_a_later_logger() {
     assert!(lines[1..].iter().all(|line| line.starts_with("DEBUG")));
     assert!(lines[1_001].ends_with("5 debug messages were left out"));
 }
+
+#[test]
+fn a_slow_logger_gets_only_the_number_of_the_decisions_that_it_has_not_taken_at_a_close() {
+    if ran_alone(a_slow_logger_gets_only_the_number_of_the_decisions_that_it_has_not_taken_at_a_close) {
+        return;
+    }
+    let (release, released) = crossbeam_channel::unbounded::<()>();
+    let (enter, entered) = crossbeam_channel::unbounded();
+    let lines = install_for_all_levels(move |_| {
+        enter.send(()).unwrap();
+        // This returns when `release` is dropped.
+        let _ = released.recv_timeout(HANG);
+    });
+    let store = Store::in_memory().unwrap();
+    let decide = || store.consumer().unwrap().poll(Duration::ZERO).unwrap();
+    decide();
+    entered.recv_timeout(HANG).unwrap();
+    for _ in 0..100 {
+        decide();
+    }
+    store.close().unwrap();
+    drop(release);
+    lines.recv_timeout(HANG).unwrap();
+    let second_line = lines.recv_timeout(HANG).unwrap();
+    assert!(second_line.ends_with("100 debug messages were left out"), "{second_line}");
+}
+
+#[test]
+fn missing_topics_are_logged_again_after_a_change_of_the_topics_or_the_subscription() {
+    if ran_alone(missing_topics_are_logged_again_after_a_change_of_the_topics_or_the_subscription) {
+        return;
+    }
+    let scene = Scene::new(&install_for_all_levels(|_| ()));
+    let mut consumer = scene.store.group("billing").consumer().unwrap();
+    let expect_missing = |consumer: &mut Consumer, names: &str| {
+        poll_often(consumer);
+        scene.store.maintain().unwrap();
+        let lines = Vec::from_iter(scene.lines.try_iter().filter(|line| line.contains("do not exist")));
+        assert!(lines.len() == 1 && lines[0].ends_with(names), "{lines:#?}");
+    };
+    consumer.subscribe(["a", "b"]).unwrap();
+    expect_missing(&mut consumer, r#"["a", "b"]"#);
+    scene.store.create_topic("a", TopicConfig::keep_all()).unwrap();
+    expect_missing(&mut consumer, r#"["b"]"#);
+    consumer.subscribe(["a", "c"]).unwrap();
+    expect_missing(&mut consumer, r#"["c"]"#);
+}

@@ -4,6 +4,7 @@ use std::error::Error as _;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, unbounded};
+use logstead::archive::{ArchiveConfig, Directory};
 use logstead::stats::Work;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{Acks, CleanupPolicy, ManualClock, Record, Store, TopicConfig};
@@ -242,4 +243,28 @@ fn each_loss_that_a_pool_skips_is_logged() {
     for lost in ["offsets 2..3", "offsets 6..7"] {
         assert!(lines.iter().any(|line| line.contains(lost)), "{lost}: {lines:?}");
     }
+}
+
+#[test]
+fn an_archiver_that_is_stopped_while_it_fails_logs_no_all_clear() {
+    if ran_alone(an_archiver_that_is_stopped_while_it_fails_logs_no_all_clear) {
+        return;
+    }
+    let lines = install(|_| ());
+    let store = Store::options().disk(&SimDisk::new(1)).open("/data").unwrap();
+    let backup_disk = SimDisk::new(2);
+    let archiver = store
+        .archive_to(
+            Directory::with_options("/backup", Store::options().disk(&backup_disk)),
+            ArchiveConfig::default(),
+        )
+        .unwrap();
+    archiver.wait().unwrap();
+    backup_disk.fail_nth(FaultOp::Any, 1, FaultKind::Io, true);
+    store.create_topic("t", TopicConfig::keep_all()).unwrap();
+    archiver.stop().unwrap_err();
+    assert!(store.stats().failures.is_empty());
+    assert!(lines.recv_timeout(HANG).unwrap().contains("has failed"));
+    let last_line = lines.recv_timeout(HANG).unwrap();
+    assert!(last_line.ends_with("is no longer tried"), "{last_line}");
 }
