@@ -426,6 +426,27 @@ mod after_a_run {
     }
 
     #[test]
+    fn an_interrupted_transaction_ends_once_the_log_of_decisions_is_repaired() {
+        const DECISIONS: &str = "/data/__transaction_state-0/00000000000000000000.log";
+        let (crashed, store) = with_topic(TopicConfig::keep_all());
+        commit(&store, &store.producer().unwrap(), "committed");
+        let transaction = store.producer().unwrap().begin().unwrap();
+        transaction.send(Record::to("t").value("interrupted")).unwrap().wait().unwrap();
+        store.checkpoint(COPY).unwrap();
+        let last_byte =
+            crashed.disk.read_file(DECISIONS).unwrap().iter().rposition(|byte| *byte != 0).unwrap();
+        for has_backup in [true, false] {
+            let site = killed(&crashed);
+            site.disk.rot(DECISIONS, last_byte as u64, 1).unwrap();
+            run_once(&site);
+            let without_backup = Repair::default().options(site.options()).accept_loss(true);
+            let repair = if has_backup { from_copy(&site) } else { without_backup };
+            assert_eq!(repair.execute(DATA).unwrap().remaining, []);
+            assert_eq!(committed(&site), ["committed"], "backup: {has_backup}");
+        }
+    }
+
+    #[test]
     fn each_restored_batch_of_a_log_with_transactions_gives_the_earlier_outcomes() {
         let (site, store) = with_topic(TopicConfig::keep_all());
         commit(&store, &store.producer().unwrap(), "first");
