@@ -76,8 +76,9 @@ impl World {
         // The manual states that these are reported as damage.
         let has_failed_at_open = self.may_have_lost_pages && is_failed_sync_at_open(error);
         let lacks_note = self.ledger.has_failed_deletion && is_damage_with(error, "no note of its deletion");
-        let is_unreadable =
-            call == "checkpoint" && self.health == Health::Failing && is_damage_with(error, "could not read");
+        let is_unreadable = matches!(call, "checkpoint" | "round")
+            && self.health == Health::Failing
+            && is_damage_with(error, "could not read");
         let reads_lost_pages =
             matches!(error.kind(), ErrorKind::Corrupt { file, .. } if self.shows_lost_pages(file));
         is_one_of(error, USUAL)

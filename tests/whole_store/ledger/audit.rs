@@ -158,7 +158,7 @@ impl World {
             if entry.stored < least_required || may_be_undecided {
                 continue;
             }
-            let may_be_removed = self.ledger.may_be_removed(id, contents, self.now_ms());
+            let may_be_removed = self.ledger.may_be_removed(id, contents, self.right_time_ms());
             require(may_be_removed, "no record is lost", (id, entry, &contents.log_starts))?;
             if audit.is_decided() && !topic.may_have_grown {
                 self.check_no_older_value(id, contents)?;

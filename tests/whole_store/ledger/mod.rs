@@ -10,6 +10,7 @@
 //! | `steps/` | the calls, one file for each subject |
 //! | `world.rs` | the store and the handles that are kept |
 //! | `lives.rs`, `trap.rs` | how the store is opened, and how its process dies inside a call |
+//! | `mishap.rs` | outages, and crashes inside an archiver, a restore or a repair |
 //! | `answers.rs` | which errors a call may return |
 //! | `entries.rs`, `records.rs` | the ledger, and the records of its entries |
 //! | `audit.rs`, `removal.rs` | reads a whole store; why a record may be missing |
@@ -20,6 +21,7 @@ mod answers;
 mod audit;
 mod entries;
 mod lives;
+mod mishap;
 mod plan;
 mod records;
 mod removal;

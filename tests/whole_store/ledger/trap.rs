@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use logstead::testing::{FaultOp, SimDisk};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Crash {
+pub(crate) enum Crash {
     Kill,
     PowerCut { seed: u64 },
 }

@@ -61,6 +61,8 @@ pub(crate) struct World {
     pub(super) writer: Option<Store>,
     pub(super) subjects: Option<SubjectKeys>,
     pub(super) clock: ManualClock,
+    /// How far the wall clock is ahead of the right time.
+    clock_error_ms: i64,
     pub(super) disk: SimDisk,
     pub(super) archive_disk: SimDisk,
     pub(super) trap: Trap,
@@ -96,12 +98,13 @@ impl World {
             writer: None,
             subjects: None,
             clock: ManualClock::new(1_800_000_000_000),
+            clock_error_ms: 0,
             disk: if has_windows_rules {
                 SimDisk::windows(settings.seed)
             } else {
                 SimDisk::new(settings.seed)
             },
-            archive_disk: SimDisk::in_memory(),
+            archive_disk: SimDisk::new(!settings.seed),
             trap: Trap::default(),
             space: settings.space,
             health: Health::Sound,
@@ -170,8 +173,19 @@ impl World {
         self.clock.now_ms()
     }
 
+    pub(super) fn right_time_ms(&self) -> i64 {
+        self.now_ms() - self.clock_error_ms
+    }
+
     pub(super) fn advance(&self, time_ms: u64) {
         self.clock.advance(Duration::from_millis(time_ms));
+        self.disk.set_time_ms(self.now_ms());
+    }
+
+    /// Changes the wall clock, but not the monotonic one.
+    pub(super) fn jump(&mut self, time_ms: i64) {
+        self.clock_error_ms += time_ms;
+        self.clock.jump(time_ms);
         self.disk.set_time_ms(self.now_ms());
     }
 

@@ -1,7 +1,5 @@
-//! Checkpoints and archives. Each copy is audited after a power cut.
+//! Checkpoints. Each copy is audited after a power cut.
 
-use logstead::Store;
-use logstead::archive::{Archive, ArchiveConfig, Directory, Restore};
 use logstead::testing::{FaultOp, SimDisk};
 
 use super::{Step, faults, reading, step};
@@ -11,9 +9,10 @@ use crate::outcome::{Outcome, Stop};
 use crate::plan::Dice;
 use crate::world::COPY_DIR;
 
-pub(super) const STEPS: &[Step] = &[step!(checkpoint, 1), step!(checkpoint_of_reader, 1), step!(archive, 1)];
+pub(super) const CHECKPOINT: Step = step!(checkpoint, 1);
+pub(super) const STEPS: &[Step] = &[CHECKPOINT, step!(checkpoint_of_reader, 1)];
 
-fn audit_copy(world: &mut World, dice: &mut Dice, disk: &SimDisk, dir: &str) -> Outcome {
+pub(super) fn audit_copy(world: &mut World, dice: &mut Dice, disk: &SimDisk, dir: &str) -> Outcome {
     let disk = disk.crash(dice.next());
     world.verify(&disk, dir)?;
     let copy = world.options_on(&disk).open(dir)?;
@@ -50,19 +49,4 @@ pub(super) fn checkpoint_of_reader(world: &mut World, dice: &mut Dice) -> Outcom
     }
     world.call("checkpoint", made)?;
     audit_copy(world, dice, &world.disk.clone(), &dir)
-}
-
-fn archive(world: &mut World, dice: &mut Dice) -> Outcome {
-    // An archiver repeats a failed round on its own thread, so a seed would not decide the run.
-    if !world.is_reliable() {
-        return Err(Stop::Impossible);
-    }
-    let objects = Directory::with_options("/archive", Store::options().disk(&world.archive_disk));
-    let config = ArchiveConfig::default().interval(None).take_over(true);
-    let round = world.store().archive_to(objects.clone(), config).and_then(|archiver| archiver.wait());
-    let round = world.call("round", round)?;
-    let disk = SimDisk::new(dice.next());
-    Archive::new(objects)
-        .restore(COPY_DIR, Restore::round(round.number).options(Store::options().disk(&disk)))?;
-    audit_copy(world, dice, &disk, COPY_DIR)
 }

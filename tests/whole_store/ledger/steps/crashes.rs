@@ -10,7 +10,7 @@ use crate::world::DIR;
 pub(super) const SOON: Step = step!(crash_soon, 4);
 pub(super) const STEPS: &[Step] = &[SOON, step!(crash_now, 1), step!(restart, 1)];
 
-pub(super) fn any_crash(dice: &mut Dice) -> Crash {
+pub(crate) fn any_crash(dice: &mut Dice) -> Crash {
     if dice.one_in(3) { Crash::Kill } else { Crash::PowerCut { seed: dice.next() } }
 }
 

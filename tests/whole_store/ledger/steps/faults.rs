@@ -1,9 +1,10 @@
 //! Errors and outages of the disk, and `Store::recover` under the handles that are kept.
 
 use logstead::Durability;
-use logstead::testing::{FaultKind, FaultOp};
+use logstead::testing::FaultOp;
 
 use super::{Step, cleaning, crashes, step, writing};
+use crate::ledger::mishap::{any_operation, any_read};
 use crate::ledger::plan::Switch;
 use crate::ledger::world::{Health, World, add};
 use crate::outcome::Outcome;
@@ -13,55 +14,9 @@ pub(super) const FAIL: Step = step!(fail_soon, 4);
 pub(super) const STEPS: &[Step] =
     &[FAIL, step!(fail_after_crash, 1), step!(fail_sync, 1), step!(heal, 2), step!(recover_any, 1)];
 
-const READS: [FaultOp; 5] = [FaultOp::Read, FaultOp::Read, FaultOp::Open, FaultOp::List, FaultOp::Metadata];
-const CHANGES: [FaultOp; 10] = [
-    FaultOp::Write,
-    FaultOp::Write,
-    FaultOp::SyncData,
-    FaultOp::SyncData,
-    FaultOp::SyncDir,
-    FaultOp::Rename,
-    FaultOp::Create,
-    FaultOp::Remove,
-    FaultOp::SetLen,
-    FaultOp::Any,
-];
-
-#[derive(Clone, Copy, Debug)]
-enum Outage {
-    Operations(u64),
-    UntilHealed,
-}
-
-/// Lets operations of one kind fail, beginning with one of the next `within`.
+/// Lets operations of one kind fail on the writer's disk, beginning with one of the next `within`.
 pub(super) fn plan_outage(world: &mut World, dice: &mut Dice, op: FaultOp, within: usize) {
-    const SHORT_WRITE_BYTES: usize = 30;
-    let kind = match op {
-        FaultOp::Write | FaultOp::SetLen | FaultOp::Rename => dice.pick(&[FaultKind::NoSpace, FaultKind::Io]),
-        FaultOp::Create => dice.pick(&[FaultKind::NoSpace, FaultKind::TooManyFiles]),
-        FaultOp::Open => dice.pick(&[FaultKind::TooManyFiles, FaultKind::Io]),
-        _ => FaultKind::Io,
-    };
-    let first = 1 + dice.below(within) as u64;
-    let outage = if dice.one_in(6) {
-        Outage::UntilHealed
-    } else {
-        Outage::Operations(dice.pick(&[1, 1, 1, 2, 3, 10]))
-    };
-    add!(world, "{op:?} {first} fails with {kind:?}, {outage:?}");
-    let is_sticky = matches!(outage, Outage::UntilHealed);
-    match outage {
-        Outage::Operations(1) if op == FaultOp::Write && dice.one_in(2) => {
-            add!(world, "short");
-            world.disk.fail_write_short(first, kind, SHORT_WRITE_BYTES);
-        }
-        Outage::Operations(count) => {
-            for nth in first..first + count {
-                world.disk.fail_nth(op, nth, kind, is_sticky);
-            }
-        }
-        Outage::UntilHealed => world.disk.fail_nth(op, first, kind, is_sticky),
-    }
+    world.fail_on(&world.disk.clone(), dice, op, within);
     world.may_have_lost_pages |= matches!(op, FaultOp::SyncData | FaultOp::SyncDir | FaultOp::Any);
     world.may_have_unpublished_end |= matches!(op, FaultOp::Write | FaultOp::Open | FaultOp::Any);
     world.failing_operations.push(op);
@@ -76,7 +31,7 @@ pub(super) fn plan_outage(world: &mut World, dice: &mut Dice, op: FaultOp, withi
 }
 
 fn fail_soon(world: &mut World, dice: &mut Dice) -> Outcome {
-    let op = if dice.one_in(3) { dice.pick(&READS) } else { dice.pick(&CHANGES) };
+    let op = any_operation(dice);
     let within = dice.pick(&[2, 4, 12]);
     plan_outage(world, dice, op, within);
     Ok(())
@@ -85,7 +40,7 @@ fn fail_soon(world: &mut World, dice: &mut Dice) -> Outcome {
 /// A device often stumbles just after a power cut.
 fn fail_after_crash(world: &mut World, dice: &mut Dice) -> Outcome {
     world.crash(crashes::any_crash(dice));
-    let op = dice.pick(&READS);
+    let op = any_read(dice);
     let within = dice.pick(&[8, 20, 80]);
     plan_outage(world, dice, op, within);
     Ok(())

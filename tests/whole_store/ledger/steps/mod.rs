@@ -1,6 +1,8 @@
 //! The steps. Each makes a few calls, and notes in the ledger what their answers promise.
 
+mod archives;
 mod cleaning;
+mod clock;
 mod copies;
 mod corruption;
 mod crashes;
@@ -9,11 +11,13 @@ mod events;
 mod faults;
 mod groups;
 mod reading;
+mod repairs;
 mod timers;
 mod topics;
 mod transactions;
 mod writing;
 
+pub(super) use crashes::any_crash;
 pub(super) use events::KeptEvents;
 pub(super) use groups::Member;
 pub(super) use reading::KeptReader;
@@ -31,8 +35,10 @@ pub(super) const ALWAYS: [&Step; 2] = [&topics::CREATE, &writing::SEND];
 
 pub(super) const LAST: &Step = &ending::FINISH;
 
-pub(super) const SUBJECTS: [&[Step]; 12] = [
+pub(super) const SUBJECTS: [&[Step]; 15] = [
+    archives::STEPS,
     cleaning::STEPS,
+    clock::STEPS,
     copies::STEPS,
     corruption::STEPS,
     crashes::STEPS,
@@ -40,6 +46,7 @@ pub(super) const SUBJECTS: [&[Step]; 12] = [
     faults::STEPS,
     groups::STEPS,
     reading::STEPS,
+    repairs::STEPS,
     timers::STEPS,
     topics::STEPS,
     transactions::STEPS,

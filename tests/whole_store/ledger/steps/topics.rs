@@ -15,13 +15,9 @@ use crate::outcome::{Outcome, Stop};
 use crate::plan::Dice;
 
 pub(super) const CREATE: Step = step!(create_topic, 4);
-pub(super) const STEPS: &[Step] = &[
-    CREATE,
-    step!(delete_topic, 2),
-    step!(add_partition, 2),
-    step!(change_durability, 1),
-    step!(change_setting, 1),
-];
+pub(super) const DELETE: Step = step!(delete_topic, 2);
+pub(super) const STEPS: &[Step] =
+    &[CREATE, DELETE, step!(add_partition, 2), step!(change_durability, 1), step!(change_setting, 1)];
 
 const MOST_PARTITIONS: u32 = 4;
 

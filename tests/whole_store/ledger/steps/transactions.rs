@@ -77,6 +77,16 @@ pub(super) fn end(world: &mut World, dice: &mut Dice, transaction: KeptTransacti
     Ok(fate)
 }
 
+/// Takes the transaction out of `slot`, or begins one.
+fn kept_or_new(world: &mut World, dice: &mut Dice, slot: usize) -> Outcome<KeptTransaction> {
+    let transaction = match world.handles.transactions.remove(&slot) {
+        Some(open) => open,
+        None => begin(world, dice)?,
+    };
+    add!(world, "t{}", transaction.number);
+    Ok(transaction)
+}
+
 /// Calls `work` with a transaction that is kept or new, and ends that at times.
 pub(super) fn within_any(
     world: &mut World,
@@ -84,11 +94,7 @@ pub(super) fn within_any(
     work: impl FnOnce(&mut World, &mut Dice, &KeptTransaction) -> Outcome,
 ) -> Outcome {
     let slot = dice.below(SLOTS);
-    let transaction = match world.handles.transactions.remove(&slot) {
-        Some(open) => open,
-        None => begin(world, dice)?,
-    };
-    add!(world, "t{}", transaction.number);
+    let transaction = kept_or_new(world, dice, slot)?;
     work(world, dice, &transaction)?;
     if dice.one_in(3) {
         end(world, dice, transaction)?;
@@ -108,6 +114,21 @@ fn send_in_transaction(world: &mut World, dice: &mut Dice) -> Outcome {
         }
         Ok(())
     })
+}
+
+/// Writes a record in the transaction of `slot`, or of any slot, and leaves it open. Returns the slot.
+pub(super) fn leave_open(world: &mut World, dice: &mut Dice, slot: Option<usize>) -> Outcome<usize> {
+    let topic = world.topic(dice)?;
+    let slot = slot.unwrap_or_else(|| dice.below(SLOTS));
+    let transaction = kept_or_new(world, dice, slot)?;
+    let (id, blank) = writing::draft_for(world, dice, &topic, Sender::Transaction(transaction.number));
+    let sent = world.with_record(id, blank, |record| transaction.handle.send(record));
+    world.handles.transactions.insert(slot, transaction);
+    match world.attempt("send", sent)? {
+        Ok(delivery) => writing::adopt_receipt(world, id, Acks::None, delivery.wait())?,
+        Err(_) => world.ledger.refuse(id)?,
+    }
+    Ok(slot)
 }
 
 fn end_transaction(world: &mut World, dice: &mut Dice) -> Outcome {
