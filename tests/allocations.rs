@@ -12,6 +12,8 @@ mod churn;
 mod kept;
 #[path = "allocations/peaks.rs"]
 mod peaks;
+#[path = "allocations/steps.rs"]
+mod steps;
 #[path = "allocations/views.rs"]
 mod views;
 

@@ -18,7 +18,8 @@ STORE = """
     store/checkpoint store/closed.rs store/archivers ops/archive features/timers
     features/encryption format/cipher log/encrypted store/key_rotation.rs
 """.split()
-PARTS = {"logs": LOGS, "store": STORE}
+POOLS = ["features/pool", "features/handlers", "features/events/process"]
+PARTS = {"logs": LOGS, "store": STORE, "pools": POOLS}
 # The functions that sync and return `Result<()>`.
 SYNCS = """
     sync sync_aborted sync_above sync_all sync_below sync_changes sync_data sync_dir sync_for_reuse sync_index
@@ -142,7 +143,7 @@ def files_of(part):
 
 def find_all():
     faults = []
-    for file in files_of(LOGS + STORE):
+    for file in files_of(LOGS + STORE + POOLS):
         for node in syntax.product_nodes(file):
             if node.type in FINDERS and syntax.function_around(node) is not None:
                 faults += [Fault(file, node, *found) for found in FINDERS[node.type](node)]

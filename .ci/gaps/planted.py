@@ -47,7 +47,10 @@ def changed_lines(commit):
 
 
 def choose(options, places, changed, unusable):
-    """Returns the faults of each option. In a draw, the next fault of its kind replaces an unusable one."""
+    """Returns the faults of each option. In a draw, the next fault of its kind replaces an unusable one.
+
+    If a kind has too few places, faults of any kind fill the draw.
+    """
     usable = [fault for fault in places if fault not in unusable]
     choices = {}
     if options.seed is not None:
@@ -56,6 +59,10 @@ def choose(options, places, changed, unusable):
             lots = [fault for fault in places if fault.kind == kind]
             random.Random(f"{options.seed} {kind}").shuffle(lots)
             drawn += [fault for fault in lots if fault not in unusable][:count]
+        lots = list(places)
+        random.Random(options.seed).shuffle(lots)
+        missing = sum(DRAW.values()) - len(drawn)
+        drawn += [fault for fault in lots if fault not in unusable and fault not in drawn][:missing]
     if options.syncs:
         choices["all syncs"] = [fault for fault in usable if fault.kind == "sync"]
     if options.diff is not None:

@@ -298,6 +298,7 @@ const FEATURES: &[Feature] = &[
     Feature { name: "events", figure: |_| INDEX, work: events },
     Feature { name: "subscription", figure: |_| POLL, work: subscription },
     Feature { name: "process manager", figure: |_| POOL, work: process_manager },
+    Feature { name: "concurrent process manager", figure: |_| POOL, work: concurrent_manager },
     Feature { name: "view", figure: |_| DATABASE + POLL + PRODUCER, work: view },
     Feature {
         name: "sending back",
@@ -392,6 +393,13 @@ fn subscription(at: &Backlog) {
 
 fn process_manager(at: &Backlog) {
     let pool = at.events().process_manager("manager", Query::all(), |_, _| Ok(())).start().unwrap();
+    assert!(pool.wait_caught_up(PATIENCE).unwrap());
+    assert_eq!(pool.progress().handled, at.shape.records as u64);
+}
+
+fn concurrent_manager(at: &Backlog) {
+    let manager = at.events().process_manager("concurrent", Query::all(), |_, _| Ok(()));
+    let pool = manager.concurrent(8, |event| Ok(event.stream().to_owned())).start().unwrap();
     assert!(pool.wait_caught_up(PATIENCE).unwrap());
     assert_eq!(pool.progress().handled, at.shape.records as u64);
 }

@@ -145,6 +145,7 @@ impl Life {
             StoreFull { .. } => self.plan.max_store_bytes.is_some(),
             // A recovery closes its partition.
             Closed | AppStopped { .. } | TransactionAborted { .. } => had_outage || is_closing,
+            CommitInterrupted { .. } => had_outage,
             StreamFailed { .. } => had_outage || (is_closing && says("was closed")),
             Io { .. } | Full { .. } | TooManyOpenFiles { .. } | Poisoned { .. } => had_outage,
             TransactionInDoubt { .. } | TimersUnknown { .. } | IndexBehind { .. } => had_outage,
