@@ -10,6 +10,8 @@ use std::cmp::Ordering;
 const BYTES_MAX: usize = 1_024;
 /// Blocks grow in steps of this size, because doubling them would waste too much memory.
 const GROWS_BY: usize = 64;
+/// Few blocks have more rows than this.
+const ROWS_USUAL: usize = 64;
 
 #[derive(Default)]
 pub(super) struct Block {
@@ -297,8 +299,8 @@ impl Block {
     /// start.
     pub(super) fn scan_backward(&self, visit: &mut dyn FnMut(&[u8], &[u8]) -> bool) -> bool {
         // A key can only be reconstructed from those before it, so all keys are collected first.
-        let mut keys = Vec::new();
-        let mut rows = Vec::new();
+        let mut keys = Vec::with_capacity(2 * BYTES_MAX);
+        let mut rows = Vec::with_capacity(ROWS_USUAL);
         let mut at = 0;
         let mut previous_key_start = 0;
         while at < self.bytes.len() {

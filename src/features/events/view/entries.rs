@@ -24,14 +24,13 @@ pub(super) fn write_terminated(index_key: &[u8], out: &mut Vec<u8>) {
 
 /// Returns the bytes that [`write_terminated`] has got.
 pub(super) fn unescape(terminated: &[u8]) -> Vec<u8> {
-    let mut bytes = terminated.strip_suffix(&TERMINATOR).unwrap_or(terminated).iter();
-    let mut index_key = Vec::with_capacity(bytes.len());
-    while let Some(byte) = bytes.next() {
-        index_key.push(*byte);
-        if *byte == 0 {
-            bytes.next();
-        }
-    }
+    let mut index_key = terminated.strip_suffix(&TERMINATOR).unwrap_or(terminated).to_vec();
+    let mut follows_zero = false;
+    index_key.retain(|byte| {
+        let is_escape = follows_zero;
+        follows_zero = *byte == 0;
+        !is_escape
+    });
     index_key
 }
 
