@@ -5,12 +5,17 @@
 //! - `small-scan`: the records of all events are scanned. Each is a batch of its own.
 //! - `replay`: all events are read and decoded, after the store was opened.
 //! - `projection`: a view with a row for each stream is built from them, and synced.
+//! - `page/by-key`, `page/by-index`: the last 20 orders of a customer, from a view whose keys begin with the customer,
+//!   and from an index on a view by order.
+//! - `derive`: three indexes are derived from the rows of that view.
 //! - `tasks`: the ratio of durable appends from 200 tasks on two threads to those from 200 threads.
 //! - `decisions`: how often `decide` is called when these writers run 1,000 commands on one stream.
 #![allow(missing_docs, clippy::unwrap_used, clippy::disallowed_methods, reason = "a benchmark")]
 
 #[path = "support/bank.rs"]
 mod bank;
+#[path = "support/shop.rs"]
+mod shop;
 mod support;
 #[path = "../tests/common/tasks.rs"]
 mod tasks;
@@ -23,6 +28,7 @@ use bank::{Account, Bank, CENTS, EVENTS_PER_STREAM, decide, deposit};
 use criterion::{Criterion, Throughput};
 use logstead::events::{Event, Events, Expected};
 use logstead::{Durability, Store};
+use shop::Shop;
 use support::{Side, iterate, rate, size};
 
 const WRITERS: u64 = 200;
@@ -66,6 +72,26 @@ fn reads(criterion: &mut Criterion) {
     measure("small-scan", |bank, store, _| bank.scan(store));
     measure("replay", |bank, _, events| bank.replay(events));
     measure("projection", Bank::project);
+    group.finish();
+}
+
+fn indexes(criterion: &mut Criterion) {
+    let orders = size(1_000, 50_000);
+    let shop = LazyCell::new(|| Shop::filled(orders));
+    let mut group = criterion.benchmark_group("events");
+    group.throughput(Throughput::Elements(shop::PAGE_ROWS as u64));
+    group.bench_function("page/by-key", |bencher| {
+        let mut customers = shop.customers();
+        bencher.iter(|| shop.page_by_key(customers.next().unwrap()));
+    });
+    group.bench_function("page/by-index", |bencher| {
+        let mut customers = shop.customers();
+        bencher.iter(|| shop.page_by_index(customers.next().unwrap()));
+    });
+    group.finish();
+    let mut group = support::long_group(criterion, "events", Duration::from_secs(5));
+    group.throughput(Throughput::Elements(shop::INDEXES * orders));
+    group.bench_function("derive", |bencher| iterate(bencher, || shop.derive()));
     group.finish();
 }
 
@@ -147,6 +173,7 @@ fn main() {
     let mut criterion = support::criterion();
     writes(&mut criterion);
     reads(&mut criterion);
+    indexes(&mut criterion);
     if support::wants("events/tasks") {
         Bank::new(Durability::Disk, 0).with_events(|_, events| tasks_beside_threads(events));
     }

@@ -256,6 +256,7 @@ pub const TABLES: &[Table] = &[
         row("`TypedView::update`, a projection of 25,000 rows from them", "events-projection", "/s", EVENTS),
         row("`TypedView::prefix`, 50 rows of a million, in memory", "view-page", "µs", EVENTS),
         row("the same in the database", "view-page", "µs", EVENTS).of("logstead-database"),
+        row("`ViewIndex::prefix`, 50 rows of a million by an index, in memory", "view-index", "µs", EVENTS),
     ] },
     Table { name: "streams", headings: &["Kafka Streams", "a loop by hand"], rows: &[
         row("q1: convert each bid", "nexmark-q1", "/s", STREAMS),

@@ -37,6 +37,7 @@ pub const GROUPS: &[Group] = &[
     events::READ,
     replay::GROUP,
     views::PAGES,
+    views::INDEX,
     views::UPDATE,
     count::GROUP,
     nexmark::GROUP,

@@ -1,4 +1,4 @@
-//! Views of an event store: pages in key order, and the first update.
+//! Views of an event store: pages in key order and by an index, and the first update.
 
 use std::hint::black_box;
 
@@ -15,11 +15,16 @@ pub const PAGES: Group = Group::of(&[Workload {
     run: pages,
 }]);
 
+pub const INDEX: Group =
+    Group::of(&[Workload { id: "view-index", sides: || vec!["logstead", "SQLite"], run: index_pages }]);
+
 pub const UPDATE: Group =
     Group::of(&[Workload { id: "view-update", sides: || vec!["logstead"], run: update }]);
 
 /// The cache of the database, and of SQLite.
 const MEMORY: usize = 64 << 20;
+/// With this cache SQLite has the rows and their index in memory, as the view has.
+const INDEX_MEMORY: usize = 512 << 20;
 const DAYS: u64 = 1_000;
 const PAGE: usize = 50;
 const READS: u64 = 20_000;
@@ -82,6 +87,89 @@ fn read_pages(rooms: u64, mut read: impl FnMut(&str, &str) -> Vec<Row>) {
     };
     read_from(0);
     report("view-page", 1e6 / rate_of(READS, || read_from(READS)));
+}
+
+/// The room and the day of a booking, and its key.
+type Entry = ((u32, u32), String);
+
+/// Returns a booking whose key says nothing about its room and its day.
+fn unordered_booking(room: u32, day: u32) -> (Entry, String) {
+    let key = format!("{:016x}", scatter(u64::from(room) * DAYS + u64::from(day)));
+    (((room, day), key), format!(r#"{{"guest":"guest-{day}","room":{room},"day":{day}}}"#))
+}
+
+#[derive(serde::Deserialize)]
+struct Place {
+    room: u32,
+    day: u32,
+}
+
+fn index_pages(step: &Step<'_>) {
+    let rooms = (step.size.records / DAYS) as u32;
+    let bookings = |room| (0..DAYS as u32).map(move |day| unordered_booking(room, day));
+    if step.side == "SQLite" {
+        let table =
+            "CREATE TABLE bookings (key TEXT PRIMARY KEY, room INT, day INT, value TEXT) WITHOUT ROWID";
+        let schema = format!("PRAGMA cache_size = -{}; {table}; BEGIN", INDEX_MEMORY >> 10);
+        let db = super::sqlite(step.dir, false, &schema);
+        let mut insert = db.prepare("INSERT INTO bookings VALUES (?1, ?2, ?3, ?4)").unwrap();
+        for (((room, day), key), value) in (0..rooms).flat_map(bookings) {
+            assert_eq!(insert.execute((key, room, day, value)), Ok(1));
+        }
+        db.execute_batch(
+            "CREATE INDEX by_room ON bookings (room, day); COMMIT; PRAGMA wal_checkpoint(TRUNCATE)",
+        )
+        .unwrap();
+        let sql = format!(
+            "SELECT room, day, key, value FROM bookings WHERE room = ?1 AND (day, key) > (?2, ?3) \
+             ORDER BY day, key LIMIT {PAGE}"
+        );
+        let mut select = db.prepare(&sql).unwrap();
+        return read_index_pages(rooms, |((room, day), key)| {
+            let rows = select.query_map((room, day, key), |row| {
+                Ok((((row.get(0)?, row.get(1)?), row.get(2)?), row.get(3)?))
+            });
+            let page = rows.unwrap().map(Result::unwrap).collect();
+            assert_eq!(
+                select.get_status(rusqlite::StatementStatus::Sort),
+                0,
+                "SQLite does not use its index"
+            );
+            page
+        });
+    }
+    let events = events(step, "hotel");
+    for room in 0..rooms {
+        let booked = bookings(room).map(|((_, key), value)| Event::new("booked", format!("{key}{value}")));
+        events.append("rooms", Expected::Any, booked).unwrap();
+    }
+    let view = events.view_with("rooms", Query::all(), ViewConfig::new(Plain), |event, rows| {
+        let text = str::from_utf8(event.data())?;
+        let (key, value) = text.split_at(text.find('{').unwrap());
+        Ok(rows.put(key, &value.to_owned())?)
+    });
+    let view: TypedView<String, String> = view.unwrap();
+    let by_room = view.index_by(|_, value| {
+        let Place { room, day } = serde_json::from_str(value).unwrap();
+        [(room, day)]
+    });
+    view.update().unwrap();
+    read_index_pages(rooms, |last @ ((room, _), _)| by_room.prefix((*room,)).after(last).take(PAGE).unwrap());
+}
+
+/// Like [`read_pages`]. `read` gets the last entry of the page before.
+fn read_index_pages(rooms: u32, mut read: impl FnMut(&Entry) -> Vec<(Entry, String)>) {
+    let mut read_from = |first| {
+        for number in (first..first + READS).map(scatter) {
+            let room = (number / DAYS % u64::from(rooms)) as u32;
+            let day = (number % (DAYS - PAGE as u64)) as u32;
+            let (last, _) = unordered_booking(room, day);
+            let page = black_box(read(&last));
+            assert_eq!(page[PAGE - 1], unordered_booking(room, day + PAGE as u32));
+        }
+    };
+    read_from(0);
+    report("view-index", 1e6 / rate_of(READS, || read_from(READS)));
 }
 
 /// Reports the events per second with which a new view counts four events of each stream.
