@@ -227,6 +227,12 @@ impl SavedBounds {
         }
     }
 
+    /// Like [`SavedBounds::check_read`], for a caller that knows the end of the log without `logstead-committed`.
+    pub(in crate::log) fn check_read_besides_end(&self) -> Result<()> {
+        let mut needed = self.unreadable.iter().filter(|(file, _)| *file != committed_file::FILE_NAME);
+        needed.find(|(_, error)| error.is_passing()).map_or(Ok(()), |(_, error)| Err(error.clone()))
+    }
+
     /// Returns the error of `logstead-committed` if the device could not read it. More may be committed than
     /// `proven_end` says then.
     pub(super) fn unread_end(&self) -> Option<&Error> {

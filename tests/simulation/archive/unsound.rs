@@ -272,6 +272,21 @@ fn failed_reads_do_not_hide_a_truncated_segment_from_a_repair() {
 }
 
 #[test]
+fn an_unreadable_committed_end_of_a_closed_store_does_not_stop_a_repair() {
+    let (site, store) = with_topic(TopicConfig::keep_all());
+    store.create_topic("u", TopicConfig::keep_all()).unwrap();
+    append_numbered(&store, 0..3);
+    append(&store, "u", "in the other topic");
+    store.checkpoint(COPY).unwrap();
+    store.close().unwrap();
+    site.rot("in the other topic");
+    site.disk.make_unreadable("/data/t-0/logstead-committed").unwrap();
+    assert!(!is_sound(&site, DATA));
+    from_copy(&site).execute(DATA).unwrap();
+    assert_eq!(values(&site.options().open(DATA).unwrap(), "u"), ["in the other topic"]);
+}
+
+#[test]
 fn a_repair_after_a_kill_syncs_all_segments_that_it_declares_committed() {
     let config = TopicConfig::keep_all().durability(Durability::PageCache).segment_bytes(1_000);
     let (site, store) = with_topic(config);
@@ -423,6 +438,23 @@ mod after_a_run {
         run_once(&site);
         from_copy(&site).accept_loss(true).execute(DATA).unwrap();
         assert_eq!(committed(&site), ["committed"; COMMITTED]);
+    }
+
+    #[test]
+    fn a_committed_transaction_that_a_run_has_aborted_for_its_corrupt_marker_is_listed() {
+        const LOG: &str = "/data/t-0/00000000000000000000.log";
+        let (site, store) = with_topic(TopicConfig::keep_all());
+        let producer = store.producer().unwrap();
+        commit(&store, &producer, "committed");
+        let marker_end = store.topic("t").unwrap().partition(0).unwrap().try_size_bytes().unwrap();
+        append(&store, "t", "after");
+        store.sync().unwrap();
+        let site = killed(&site);
+        site.disk.rot(LOG, marker_end - 3, 1).unwrap();
+        run_once(&site);
+        let report = Repair::default().options(site.options()).accept_loss(true).execute(DATA).unwrap();
+        let is_listed = report.lost.iter().any(|loss| loss.offsets.contains(&0));
+        assert_ne!(is_listed, committed(&site).contains(&"committed".to_owned()), "{report:?}");
     }
 
     #[test]
