@@ -1,5 +1,6 @@
 //! Indexes on views: what they cost, how they fail, and what they keep secret. `index_model` compares their answers.
 
+use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -535,4 +536,107 @@ fn an_index_is_right_after_a_recovery_has_dropped_rows() {
         assign_all(&events, &[("c", ""), ("a", "dan")]);
         assert_eq!(listed(|| index.rows()), ["b", "a"]);
     }
+}
+
+#[test]
+fn a_failed_index_recovers_without_an_update_when_there_is_space_for_the_deletion_of_its_row() {
+    let disk = SimDisk::new(1);
+    let (_store, events) = open(&disk);
+    let orders = orders(&events, StateStorage::memory());
+    let (failing, _) = failing_index(&orders);
+    assign_all(&events, &[("a", "secret-owner"), ("b", "bob")]);
+    orders.update().unwrap();
+    assign_all(&events, &[("a", ""), ("c", &"c".repeat(500_000))]);
+    disk.set_capacity(Some(0));
+    assert!(error_of(&failing).to_string().contains("the row a of"));
+    disk.set_capacity(None);
+    assert_eq!(listed(|| failing.rows()), ["b", "c"]);
+}
+
+#[test]
+fn a_count_does_not_need_the_key_of_a_row_outside_its_range() {
+    for is_one_batch in [false, true] {
+        let is_lost = Arc::new(AtomicBool::new(false));
+        let (_store, events) = open_encrypted(&SimDisk::new(1), Losing { is_lost: Arc::clone(&is_lost) });
+        let orders = orders(&events, StateStorage::memory());
+        for order in ["b", "a", "c"] {
+            assign(&events, order, "ann");
+            if !is_one_batch {
+                orders.update().unwrap();
+            }
+        }
+        orders.update().unwrap();
+        is_lost.store(true, Ordering::Relaxed);
+        assert_eq!(orders.range("b"..).take(10).unwrap().len(), 2);
+        assert_eq!(orders.range("b"..).count().unwrap(), 2);
+        assert!(matches!(orders.rows().count().unwrap_err().kind(), ErrorKind::KeyNotFound { .. }));
+    }
+}
+
+thread_local! {
+    static BEFORE_DECRYPTING: RefCell<Option<Box<dyn FnMut()>>> = RefCell::default();
+}
+
+/// Calls the thread's `BEFORE_DECRYPTING` each time that it is asked for its key to decrypt with.
+#[derive(Debug)]
+struct Interrupting(Key);
+
+impl Keyring for Interrupting {
+    fn key_for(&self, _: &str, _: Option<&[u8]>) -> Result<Key, KeyringError> {
+        Ok(self.0.clone())
+    }
+
+    fn find(&self, _: KeyId) -> Result<KeyLookup, KeyringError> {
+        BEFORE_DECRYPTING.with_borrow_mut(|hook| hook.as_mut().map(|hook| hook()));
+        Ok(KeyLookup::Key(self.0.clone()))
+    }
+}
+
+/// Calls `count` for an encrypted view, while another thread keeps changing rows and compacting.
+/// It must finish before that writer gives up. Of 30 rows, the writer replaces two and deletes one.
+fn check_count_beside_compactions(count: fn(&Orders) -> usize, expected: usize) {
+    const BATCHES: usize = 30;
+    const ROUNDS_MAX: usize = 30;
+    const READS_PER_ROUND: usize = 5;
+    for storage in storages() {
+        let (store, events) = open_encrypted(&SimDisk::new(1), Interrupting(Key::from_bytes([1; 32])));
+        let orders = orders(&events, storage);
+        // Each of these rows takes a read of its own.
+        for batch in 0..BATCHES {
+            assign(&events, &format!("{batch:02}"), &"o".repeat(20_000));
+            orders.update().unwrap();
+        }
+        let rounds = Arc::new(AtomicUsize::new(0));
+        let counted_rounds = Arc::clone(&rounds);
+        let written = orders.clone();
+        let mut reads = 0;
+        BEFORE_DECRYPTING.set(Some(Box::new(move || {
+            reads += 1;
+            if reads % READS_PER_ROUND != 0 || counted_rounds.fetch_add(1, Ordering::Relaxed) >= ROUNDS_MAX {
+                return;
+            }
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    assign_all(&events, &[("00", "replaced"), ("29", "replaced"), ("28", "")]);
+                    written.get("00").unwrap();
+                    store.compact_now("e.view.v").unwrap();
+                });
+            });
+        })));
+        let found = count(&orders);
+        let _writer = BEFORE_DECRYPTING.take();
+        let rounds = rounds.load(Ordering::Relaxed);
+        assert!((2..ROUNDS_MAX).contains(&rounds), "{rounds} rounds");
+        assert_eq!(found, expected);
+    }
+}
+
+#[test]
+fn an_encrypted_count_finishes_beside_a_writer_that_compacts() {
+    check_count_beside_compactions(|orders| orders.rows().count().unwrap(), 29);
+}
+
+#[test]
+fn an_encrypted_index_is_derived_beside_a_writer_that_compacts() {
+    check_count_beside_compactions(|orders| by_owner(orders).prefix("o").count().unwrap(), 27);
 }

@@ -7,9 +7,9 @@ use super::{Storing, Unstored, View};
 use crate::features::state::Overlay;
 use crate::{Error, Result};
 
-/// Reads from the replica and from the changes that shadow its rows or entries. Returns `None` if the replica refers to
-/// a record that is gone.
-type Read<'a, T> = dyn Fn(&Replica, &Overlay) -> Result<Option<T>> + 'a;
+/// Reads from the replica and from the changes that shadow its rows or entries. Returns `None` if it has to be
+/// repeated, such as when the replica referred to a record that is gone.
+type Read<'a, T> = dyn Fn(&mut Replica, &Overlay) -> Result<Option<T>> + 'a;
 
 /// The result of one attempt to read.
 enum Attempt<T> {
@@ -36,7 +36,11 @@ impl View {
                     },
                 )?;
             }
-            Ok((!is_outdated).then_some(page))
+            if is_outdated {
+                replica.repair()?;
+                return Ok(None);
+            }
+            Ok(Some(page))
         })
     }
 
@@ -50,13 +54,22 @@ impl View {
 
     /// Applies all committed events, and calls `read` until the replica and the changes in memory are consistent.
     fn read<T>(&self, index: Option<&Index>, read: &Read<'_, T>) -> Result<T> {
+        let mut has_tried_storing = false;
         loop {
-            let attempt = self.inner.retry_if_truncated(|_| {
+            let (attempt, has_unstored) = self.inner.retry_if_truncated(|_| {
                 let unstored = self.prepare_read()?;
-                self.inner.with_replica(|replica| self.attempt(replica, index, unstored.as_deref(), read))
+                let attempt = self
+                    .inner
+                    .with_replica(|replica| self.attempt(replica, index, unstored.as_deref(), read))?;
+                Ok((attempt, unstored.is_some()))
             })?;
             match attempt {
                 Attempt::Done(result) => return Ok(result),
+                // A change in memory may replace the row that has failed the index, and there may be space for it now.
+                Attempt::IndexFailed(_) if has_unstored && !has_tried_storing => {
+                    has_tried_storing = true;
+                    self.catch_up(Storing::Changes)?;
+                }
                 Attempt::IndexFailed(error) => return Err(error),
                 // Store the changes that are in memory, and try again.
                 Attempt::Outdated => drop(self.catch_up(Storing::Changes)?),
@@ -72,14 +85,15 @@ impl View {
         unstored: Option<&Unstored>,
         read: &Read<'_, T>,
     ) -> Result<Attempt<T>> {
-        let mut end = replica.follow()?;
+        replica.follow()?;
         if let Some(index) = index {
             replica.retry_failed(index)?;
-            end = replica.derive(&self.inner.live_indexes())?;
+            replica.derive(&self.inner.live_indexes())?;
         }
         // The changes in memory are based on the topic up to `unstored.end`. If the topic has grown since, it has newer
         // values.
-        if unstored.is_some_and(|unstored| unstored.end != end) {
+        let is_outdated = |replica: &Replica| unstored.is_some_and(|unstored| unstored.end != replica.end());
+        if is_outdated(replica) {
             return Ok(Attempt::Outdated);
         }
         let no_changes = Overlay::default();
@@ -90,8 +104,9 @@ impl View {
             Some(Err(error)) => return Ok(Attempt::IndexFailed(error)),
         };
         match result {
-            Some(result) => Ok(Attempt::Done(result)),
-            None => replica.repair().map(|()| Attempt::Outdated),
+            // A count can have followed the topic further.
+            Some(result) if !is_outdated(replica) => Ok(Attempt::Done(result)),
+            _ => Ok(Attempt::Outdated),
         }
     }
 }

@@ -6,7 +6,8 @@
 //!   unless the topic records that its last tombstone is before the gap.
 //! - For an encrypted topic it stores the offsets of the values instead of the values. So a row is unreadable as soon
 //!   as its key is deleted, and a database holds no plaintext value.
-//! - Each index that it lists has the entries of its rows, or has failed. A new or restarted replica lists none.
+//! - Each index that it lists has the entries of its rows, or has failed, except during [`Replica::derive`]. A new or
+//!   restarted replica lists none.
 
 mod scan;
 
@@ -132,6 +133,11 @@ impl Replica {
             closed_bytes: partition.closed_bytes()?,
             has_uncommitted_deletion: false,
         })
+    }
+
+    /// Returns the offset up to which the records of the topic are applied.
+    pub(super) fn end(&self) -> Offset {
+        self.next
     }
 
     pub(super) fn has_same_log(&self) -> Result<bool> {
@@ -265,15 +271,16 @@ impl Replica {
             }
             for index in &missing {
                 index.clear();
+                // The scan can apply newer records, which only a listed index gets.
+                self.indexes.add(index);
             }
             let mut buffer = KeyBuffer::default();
             if self.for_each_row(&mut |key, value| set_row(&missing, key, Some(value), &mut buffer))? {
+                // If the replica was restarted during the scan, it lists no index, and the loop derives them again.
                 for index in &missing {
                     index.sort()?;
-                    self.indexes.add(index);
                 }
             } else {
-                self.repair()?;
                 self.follow()?;
             }
         }

@@ -5,7 +5,7 @@ use crate::base::sorted;
 use crate::features::events::view::entries::split;
 use crate::features::events::view::indexer::Index;
 use crate::features::state::{KeyRange, Visit};
-use crate::{ErrorKind, Offset, Result};
+use crate::{ErrorKind, Offset, Records, Result};
 
 /// How much of an encrypted topic is read at once for the values at known offsets. A larger read would decrypt more
 /// records in vain if the offsets are far apart.
@@ -44,17 +44,24 @@ impl Replica {
         failure
     }
 
-    /// Counts the rows of a selection whose keys or entries pass `filter`. Returns `None` if a stored offset no longer
-    /// has a record in the topic.
+    /// Counts the rows of a selection whose keys or entries pass `filter`. It can apply newer records of the topic, and
+    /// then counts the rows after them. Returns `None` if the caller has to try again: see [`Replica::read_values`].
     pub(in super::super) fn count(
-        &self,
+        &mut self,
         selection: Selection<'_>,
         filter: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Option<usize>> {
         let mut count = 0;
         if self.stores_offsets {
-            let is_complete = self.read_values(selection, filter, &mut |_, _| count += 1)?;
-            return Ok(is_complete.then_some(count));
+            let Some(forgotten) = self.read_values(selection, filter, &mut |_, _| {})? else {
+                return Ok(None);
+            };
+            // The rows that were applied meanwhile need no second read, because applying them has decrypted them.
+            self.scan_stored(selection, &mut |key, offset| {
+                count += usize::from(filter(key) && !is_among(offset, &forgotten));
+                true
+            })?;
+            return Ok(Some(count));
         }
         let mut visit = |key: &[u8], _: &[u8]| {
             count += usize::from(filter(key));
@@ -67,10 +74,11 @@ impl Replica {
         Ok(Some(count))
     }
 
-    /// Calls `visit` with all rows, in any order. Returns `false` if a stored offset no longer has a record.
-    pub(super) fn for_each_row(&self, visit: &mut dyn FnMut(&[u8], &[u8])) -> Result<bool> {
+    /// Calls `visit` with all rows, in any order, except those that it replaces meanwhile by applying newer records of
+    /// the topic. Returns `false` if the caller has to try again: see [`Replica::read_values`].
+    pub(super) fn for_each_row(&mut self, visit: &mut dyn FnMut(&[u8], &[u8])) -> Result<bool> {
         if self.stores_offsets {
-            return self.read_values(Selection::default(), &|_| true, visit);
+            return Ok(self.read_values(Selection::default(), &|_| true, visit)?.is_some());
         }
         self.rows.scan(KeyRange::default(), &mut |key, value| {
             visit(key, value);
@@ -103,14 +111,68 @@ impl Replica {
     }
 
     /// Calls `visit` with the key and the value of the row for each key or entry of an encrypted selection that passes
-    /// `filter`, unless the row is forgotten. It reads them in the order of their offsets, so that each batch is
-    /// decrypted once, and not once for each of its rows. Returns `false` if an offset no longer has a record.
+    /// `filter`, and returns the sorted offsets of those that are forgotten instead. It reads them in the order of
+    /// their offsets, so that each batch is decrypted once, and not once for each of its rows.
+    ///
+    /// It follows the topic between its reads, and leaves out the rows that this replaces. A replica that stood still
+    /// for the whole scan would be overtaken by a compaction, and be rebuilt, each time that it tried.
+    ///
+    /// Returns `None` if the index of the selection is no longer usable, or if the replica had diverged from the topic
+    /// and was emptied.
     fn read_values(
-        &self,
+        &mut self,
         selection: Selection<'_>,
         filter: &dyn Fn(&[u8]) -> bool,
         visit: &mut dyn FnMut(&[u8], &[u8]),
-    ) -> Result<bool> {
+    ) -> Result<Option<Vec<Offset>>> {
+        let Some(offsets) = self.sorted_offsets(selection, filter)? else {
+            return self.restart().map(|()| None);
+        };
+        let end_at_start = self.next;
+        let mut offsets = offsets.into_iter().peekable();
+        let mut forgotten = Vec::new();
+        let mut missing = Vec::new();
+        let mut stored = Vec::new();
+        while let Some(&first) = offsets.peek() {
+            let records = self.read_from(first)?;
+            for record in &records {
+                if offsets.next_if_eq(&record.offset()).is_none() {
+                    continue;
+                }
+                let (Some(key), Some(value)) = (record.key(), record.value()) else {
+                    forgotten.push(record.offset());
+                    continue;
+                };
+                stored.clear();
+                let is_current = self.next == end_at_start
+                    || (self.rows.get(key, &mut stored)? && parse_offset(&stored) == Some(record.offset()));
+                if is_current {
+                    visit(key, value);
+                }
+            }
+            missing.extend(offsets.next_if_eq(&first));
+            if self.partition.opened()?.high_watermark() != self.next {
+                self.follow()?;
+            }
+        }
+        if selection.index.is_some_and(|index| !self.indexes.contains(index) || index.failed_row().is_some())
+        {
+            return Ok(None);
+        }
+        // A compaction removes only records that newer ones replace, and those are applied by now.
+        if self.refers_to_any(selection, &missing)? {
+            return self.restart().map(|()| None);
+        }
+        Ok(Some(forgotten))
+    }
+
+    /// Returns the distinct offsets for the keys or entries of a selection that pass `filter`, or `None` if the replica
+    /// has something other than an offset for one.
+    fn sorted_offsets(
+        &self,
+        selection: Selection<'_>,
+        filter: &dyn Fn(&[u8]) -> bool,
+    ) -> Result<Option<Vec<Offset>>> {
         let mut offsets = Vec::new();
         let mut is_valid = true;
         self.scan_stored(selection, &mut |key, offset| {
@@ -121,30 +183,37 @@ impl Replica {
             }
             is_valid
         })?;
-        if !is_valid {
-            return Ok(false);
-        }
         sorted::sort(&mut offsets);
-        let mut offsets = offsets.into_iter().peekable();
-        while let Some(&first) = offsets.peek() {
-            let records = match self.partition.read(first, VALUES_READ_BYTES) {
-                Err(error) if matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }) => return Ok(false),
-                records => records?,
-            };
-            for record in &records {
-                // A row with several entries has its offset several times.
-                while offsets.next_if_eq(&record.offset()).is_some() {
-                    if let (Some(key), Some(value)) = (record.key(), record.value()) {
-                        visit(key, value);
-                    }
-                }
-            }
-            if offsets.peek() == Some(&first) {
-                return Ok(false);
-            }
-        }
-        Ok(true)
+        // A row with several entries has its offset several times.
+        offsets.dedup();
+        Ok(is_valid.then_some(offsets))
     }
+
+    /// Reads some records from `first` on. There are none if the topic no longer has that offset.
+    fn read_from(&self, first: Offset) -> Result<Records> {
+        match self.partition.read(first, VALUES_READ_BYTES) {
+            Err(error) if matches!(error.kind(), ErrorKind::OffsetOutOfRange { .. }) => {
+                Ok(Records::default())
+            }
+            records => records,
+        }
+    }
+
+    /// Returns whether a row of a selection is stored with one of these sorted offsets.
+    fn refers_to_any(&self, selection: Selection<'_>, offsets: &[Offset]) -> Result<bool> {
+        let mut is_found = false;
+        if !offsets.is_empty() {
+            self.scan_stored(selection, &mut |_, offset| {
+                is_found = is_among(offset, offsets);
+                !is_found
+            })?;
+        }
+        Ok(is_found)
+    }
+}
+
+fn is_among(stored: &[u8], sorted_offsets: &[Offset]) -> bool {
+    parse_offset(stored).is_some_and(|offset| sorted_offsets.binary_search(&offset).is_ok())
 }
 
 fn parse_offset(bytes: &[u8]) -> Option<Offset> {
