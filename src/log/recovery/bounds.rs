@@ -193,6 +193,13 @@ impl SavedBounds {
         without_log(&self.entries, &self.bases(), self.highest_start(), self.cleaned.sparse_below)
     }
 
+    /// Returns true if this offset is committed, and neither a deletion nor a compaction can have removed its record.
+    pub(super) fn must_have_record_at(&self, offset: Offset) -> bool {
+        let is_kept =
+            self.highest_start().is_some_and(|start| offset >= start.max(self.cleaned.sparse_below));
+        self.hints.is_created_here && is_kept && self.proven_end.is_some_and(|end| offset < end)
+    }
+
     /// Returns how many segments an interrupted deletion has left below the start. In a broker's log they still count,
     /// until the broker or retention removes them.
     pub(crate) fn deleted_logs(&self) -> usize {

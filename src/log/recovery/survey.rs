@@ -93,8 +93,13 @@ impl Opening<'_> {
         let bases = self.bounds.bases();
         let lost = self.survey_compacted()?;
         let is_leftover = |base: &Offset| bases.binary_search(base).is_err() && !lost.contains(base);
-        leftovers
-            .extend(companion_files.into_iter().filter(|(base, _)| is_leftover(base)).map(|(_, name)| name));
+        for (base, name) in companion_files {
+            // A repair needs this file to tell which transactions of a lost segment were aborted.
+            let is_proof_of_aborts = name.ends_with(".txnindex") && self.bounds.must_have_record_at(base);
+            if is_leftover(&base) && !is_proof_of_aborts {
+                leftovers.push(name);
+            }
+        }
         self.remove_leftovers(leftovers)
     }
 

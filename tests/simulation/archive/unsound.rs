@@ -441,8 +441,21 @@ mod after_a_run {
     }
 
     #[test]
+    fn a_transaction_that_a_recovery_has_aborted_stays_aborted_when_its_lost_segment_is_restored() {
+        let (site, store) = with_topic(TopicConfig::keep_all());
+        let transaction = store.producer().unwrap().begin().unwrap();
+        transaction.send(Record::to("t").value("never committed")).unwrap().wait().unwrap();
+        store.checkpoint(COPY).unwrap();
+        let site = killed(&site);
+        run_once(&site);
+        site.disk.delete_file(FIRST_LOG).unwrap();
+        run_once(&site);
+        from_copy(&site).accept_loss(true).execute(DATA).unwrap();
+        assert_eq!(committed(&site), [""; 0]);
+    }
+
+    #[test]
     fn a_committed_transaction_that_a_run_has_aborted_for_its_corrupt_marker_is_listed() {
-        const LOG: &str = "/data/t-0/00000000000000000000.log";
         let (site, store) = with_topic(TopicConfig::keep_all());
         let producer = store.producer().unwrap();
         commit(&store, &producer, "committed");
@@ -450,7 +463,7 @@ mod after_a_run {
         append(&store, "t", "after");
         store.sync().unwrap();
         let site = killed(&site);
-        site.disk.rot(LOG, marker_end - 3, 1).unwrap();
+        site.disk.rot(FIRST_LOG, marker_end - 3, 1).unwrap();
         run_once(&site);
         let report = Repair::default().options(site.options()).accept_loss(true).execute(DATA).unwrap();
         let is_listed = report.lost.iter().any(|loss| loss.offsets.contains(&0));
