@@ -119,11 +119,10 @@ fn guides_and_examples_use_only_visible_paths_and_current_names() {
 }
 
 #[test]
-fn the_readme_lists_every_guide() {
-    let readme = read("README.md");
-    let (_, list) = readme.split_once("\n## Documentation\n").unwrap();
+fn the_index_lists_every_guide() {
+    let index = read("docs/README.md");
     for guide in guides() {
-        assert!(list.contains(&format!("(docs/{guide}.md)")), "README.md does not list docs/{guide}.md");
+        assert!(index.contains(&format!("({guide}.md)")), "docs/README.md does not list {guide}.md");
     }
 }
 

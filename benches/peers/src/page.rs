@@ -1,4 +1,4 @@
-//! Replaces the chart and the tables in `docs/benchmarks/` and in the README. A table is between two comments, such as
+//! Replaces the chart and the tables in `docs/benchmarks/`. A table is between two comments, such as
 //! `<!-- logs -->` and `<!-- end -->`. The text around them stays as it is.
 
 use std::fmt::Write;
@@ -7,7 +7,7 @@ use std::path::Path;
 use crate::figures::{Circumstances, Figures, median, short, spread};
 use crate::logs::peer;
 use crate::ratio::Ratio;
-use crate::tables::{Cell, README, Row, TABLES, Table, WORST_LOSS};
+use crate::tables::{Cell, Row, SUMMARY, TABLES, Table, WORST_LOSS};
 use crate::{ROUNDS, image};
 
 /// The directory of the page in the repository.
@@ -27,10 +27,10 @@ pub fn write(repository: &Path, figures: &Figures) -> Result<(), String> {
         replace(&page, table.name, &markdown(table, figures));
     }
     replace(&dir.join("notes.md"), "guarantees", &guarantees());
-    replace(&repository.join("README.md"), "speed", &summary(figures));
+    replace(&page, "speed", &summary(figures));
     crate::chart::draw(&dir, figures);
     warn_of_worse_losses(figures);
-    eprintln!("The tables in {DIR} and in the README are new. Check the text beside them.");
+    eprintln!("The tables in {DIR} are new. Check the text beside them, and the figures in the README.");
     Ok(())
 }
 
@@ -116,10 +116,10 @@ fn ranking<'f>(row: &Row, figures: &'f Figures) -> Vec<(&'f str, Ratio)> {
     ratios
 }
 
-/// Returns the table of the README.
+/// Returns the table of the summary.
 fn summary(figures: &Figures) -> String {
     let mut text = String::from("| what | SQLite | the best peer |\n|---|---:|---|\n");
-    for row in README {
+    for row in SUMMARY {
         let peers = ranking(row, figures);
         let sqlite = peers.iter().find(|(name, _)| *name == "SQLite").map(|(_, ratio)| ratio.in_words());
         let best = peers.first().map(|(name, ratio)| format!("{} ({name})", ratio.in_words()));
@@ -134,12 +134,12 @@ fn summary(figures: &Figures) -> String {
     text
 }
 
-/// The README calls one row the worst loss, which new figures can make untrue.
+/// The summary calls one row the worst loss, which new figures can make untrue.
 fn warn_of_worse_losses(figures: &Figures) {
     let loss = |row: &Row| ranking(row, figures).first().map(|(_, ratio)| ratio.median());
     let Some(worst) = loss(&WORST_LOSS) else { return };
     for row in rows().filter(|row| loss(row).is_some_and(|ratio| ratio < worst)) {
-        eprintln!("{} is a worse loss than the README's worst. Change WORST_LOSS in tables.rs.", row.figure);
+        eprintln!("{} is a worse loss than the summary's worst. Change WORST_LOSS in tables.rs.", row.figure);
     }
 }
 

@@ -47,7 +47,7 @@ impl Ratio {
         }
     }
 
-    /// Returns the form for the README, which has no spreads.
+    /// Returns the form for the summary, which has no spreads.
     pub fn in_words(&self) -> String {
         let median = short(self.median());
         if self.is_unsteady() {

@@ -1,4 +1,4 @@
-//! Defines the rows and columns of the tables in `docs/benchmarks/README.md`, and those of the README.
+//! Defines the rows and columns of the tables in `docs/benchmarks/README.md`.
 
 use crate::figures::{Figures, median};
 use crate::logs::peer::{self, Place};
@@ -142,7 +142,7 @@ const fn read(what: &'static str, figure: &'static str) -> Row {
     row(what, figure, "/s", READS).among(Among::ReadersOfFiles)
 }
 
-// The rows that the README or its chart has too.
+// The rows that the summary or the chart has too.
 pub const SEND: Row = buffered("`Producer::send` of 100 records, into process memory", "append-100");
 pub const APPEND: Row = written("`Partition::append` of 100 records, into the page cache", "append-100");
 pub const SYNCED_SEND_1: Row = row("`Producer::send` and `wait`, 1 thread", "durable-1", "/s", LOGS);
@@ -156,7 +156,7 @@ const COMMAND: Row = row("`Aggregates::execute`, durable, 1 thread", "events-com
 const OPEN: Row = row("`Store::open` of 64 MB", "open-closed", "ms", LOGS);
 pub const WORST_LOSS: Row = row("the same after a kill", "open-killed", "ms", LOGS);
 
-pub const README: &[Row] = &[
+pub const SUMMARY: &[Row] = &[
     SEND,
     APPEND,
     SYNCED_SEND_1.named("`Producer::send`, synced, 1 thread"),

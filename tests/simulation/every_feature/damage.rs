@@ -2,7 +2,7 @@
 //! reader in another process, is right or an error that names the damage.
 //!
 //! The table "what is lost with each file" in `docs/files.md` says for which files there must be no error either.
-//! [`Case::goes_unnoticed`] is the list of `docs/limits.md`.
+//! [`Case::goes_unnoticed`] is the list of `docs/failure-model.md`.
 
 use std::sync::{LazyLock, Mutex};
 
@@ -56,7 +56,7 @@ struct Case {
 }
 
 impl Case {
-    /// Returns true if the answer to this question may be wrong, by the list in `docs/limits.md`.
+    /// Returns true if the answer to this question may be wrong, by the list in `docs/failure-model.md`.
     fn goes_unnoticed(&self, question: &str) -> bool {
         let is_log_of =
             |topic: &str| self.file.starts_with(&format!("data/{topic}")) && self.file.ends_with(".log");
