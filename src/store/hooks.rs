@@ -68,11 +68,11 @@ impl StoreHooks for StoreInner {
     }
 
     fn check_opened_logs(&self) {
-        self.groups.check_opened_logs();
+        self.groups.moving_back().after_logs_opened();
     }
 
     fn unsettled_ends(&self, topic: &str, partition: i32) -> Result<Vec<UnsettledEnd>> {
-        self.groups.unsettled_ends(topic, partition)
+        self.groups.moving_back().unsettled_ends(topic, partition)
     }
 
     /// Creates an internal topic unless it exists. On a full disk this may use the reserve, because a commit needs the

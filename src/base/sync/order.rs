@@ -72,7 +72,9 @@ pub(crate) enum Rank {
     LogEnd,
     /// The producers that have written to a log: `log::producers`.
     LogProducers,
-    /// The pending work after offsets have expired or logs have lost records: `group::maintenance`.
+    /// The offsets that have to be moved back because logs have lost records: `group::moving_back`.
+    PendingMoves,
+    /// The times of the last maintenance of groups, and what it has found: `group::maintenance`.
     GroupUpkeep,
     /// The members of a group: `group::coordinator`.
     Coordinator,

@@ -95,7 +95,8 @@ impl GroupMetadata {
         self.groups.commit(&self.cell, &self.by, &self.named(offsets.iter().cloned()), CommitWait::Written)
     }
 
-    /// Prepares offsets that the program names for this consumer.
+    /// Converts offsets that the program has passed to a commit, in contrast to the consumer's own positions. They
+    /// refer to the topics and logs that the consumer has read, even if these were replaced since.
     pub(crate) fn named<'t, O: Into<OffsetAndMetadata>>(
         &self,
         offsets: impl IntoIterator<Item = (&'t str, i32, O)>,
@@ -326,10 +327,7 @@ impl Groups {
                 // There is nothing to write, but the caller must still learn if it is no longer a member.
                 return self.check_now(cell, by, must_own).map(|()| Appended { end: None, refused });
             }
-            self.compare_before_commit(&cell.id)?;
-            for accepted in &accepted {
-                self.update_unsettled_ends(&accepted.log)?;
-            }
+            self.moving_back().before_commit(&cell.id, accepted.iter().map(|accepted| &*accepted.log))?;
             let log = self.log_to_write(cell)?;
             // In a transaction, add the offsets log to it, and get the producer's next sequence number there.
             let sequence = match txn {
@@ -393,15 +391,14 @@ impl Groups {
             && remaining.iter().any(|new| new.is_position)
             && let Some(log) = self.log_of(&cell.id)?
         {
-            self.repeat_failed_comparisons(&cell.id)?;
+            let moves = self.moving_back().moves_of(&cell.id)?;
             let written = cell.commits.lock();
             // The offset of a deleted topic with the same name does not count.
             let durable = |new: &NewOffset| written.durable(&log, &new.at, new.instance?);
             // This spares each unchanged position a lock that all groups share.
-            let may_be_moving_back = self.may_have_offsets_beyond_ends();
-            let is_moving_back = |at: &TopicPartition| {
-                may_be_moving_back && self.moved_to(&cell.id, &at.topic, at.partition).is_some()
-            };
+            let may_be_moving_back = moves.may_exist();
+            let is_moving_back =
+                |at: &TopicPartition| may_be_moving_back && moves.moved_to(&at.topic, at.partition).is_some();
             let is_unchanged =
                 |new: &NewOffset| durable(new) == Some(new.offset.offset) && !is_moving_back(&new.at);
             remaining.retain(|new| !new.is_position || !is_unchanged(new));

@@ -122,8 +122,9 @@ pub(crate) struct JoinSettings {
     pub(crate) max_poll_interval: Duration,
     /// Whether `max_poll_interval` also applies while the group has no other member.
     pub(crate) expires_alone: bool,
-    /// It joins only an empty group, and no other consumer can join while it is a member.
-    pub(crate) is_exclusive: bool,
+    /// If this is set, the consumer joins only an empty group. While it is a member, each other consumer is refused
+    /// with this advice.
+    pub(crate) exclusion: Option<&'static str>,
     pub(crate) session_timeout: Duration,
     pub(crate) signal: Arc<Signal>,
 }
@@ -254,9 +255,10 @@ impl Coordinator {
         self.members.is_empty()
     }
 
-    /// Such a member is the only one, so the first one decides.
-    pub(super) fn has_exclusive_member(&self) -> bool {
-        self.members.values().next().is_some_and(|member| member.joining.is_exclusive)
+    /// Returns the advice of a member that excludes all others. Such a member is the only one, so the first one
+    /// decides.
+    pub(super) fn exclusion(&self) -> Option<&'static str> {
+        self.members.values().next()?.joining.exclusion
     }
 
     /// Adds a member. The next call of [`Coordinator::heartbeat`] returns what it has to do. A consumer whose

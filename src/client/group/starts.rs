@@ -151,7 +151,7 @@ impl Groups {
         awaited: &[Arc<str>],
     ) -> Result<()> {
         for log in starts.iter().filter_map(|(topic, partition, _)| topic.opened_log(*partition)) {
-            self.update_unsettled_ends(&log)?;
+            self.moving_back().before_start(&log)?;
         }
         let commit_ms = self.env.clock.now_ms();
         let decide = |group: &GroupOffsets, written: &Written, _: &Replay| {

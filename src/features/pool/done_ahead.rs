@@ -12,7 +12,8 @@
 //! In words of earlier versions, keys can follow as `;<hash>,<offset>`: their records from this offset on are not done.
 //!
 //! Invariant: the word never applies to other records with the same offsets. The group removes it when the partition
-//! has lost records (`client/group/ends.rs`). If the metadata is copied to another log, the checksum does not match.
+//! has lost records (`client/group/moving_back/`). If the metadata is copied to another log, the checksum does not
+//! match.
 
 use std::ops::Range;
 

@@ -87,7 +87,7 @@ impl Bench {
             assignors: Arc::new([NamedAssignor::new(Arc::new(AssignmentStrategy::CooperativeSticky))]),
             max_poll_interval: POLL,
             expires_alone: true,
-            is_exclusive: false,
+            exclusion: None,
             session_timeout: SESSION,
             signal: Arc::default(),
         }
