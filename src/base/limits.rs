@@ -1,4 +1,5 @@
-//! All limits of the crate. The relations between them are checked at compile time.
+//! The limits that several modules share. The relations between them are checked at compile time. A limit of one module
+//! stands beside its code.
 
 use std::time::Duration;
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::Path;
 
 use super::{File, Map};
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, Result, op};
 use crate::base::sync::Arc;
 
 /// A [`File`] that cannot be changed or mapped, and has no name that could be lost.
@@ -23,7 +23,7 @@ pub(crate) trait Contents: fmt::Debug + Send + Sync {
 fn refuse<T>() -> Result<T> {
     Err(Error::io(
         Path::new("a file that is only read"),
-        "write",
+        op::WRITE,
         &std::io::ErrorKind::PermissionDenied.into(),
     ))
 }

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 
 use super::retry::patiently;
 use super::writer::Writer;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, op};
 use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, Rank, RwLock, Weak};
 use crate::base::sys::access::AccessRules;
@@ -460,7 +460,7 @@ impl Descriptors {
 fn open_raw(path: &Path, mode: OpenMode) -> Result<File> {
     sys::fs::open(path, mode).map_err(|error| match sys::fs::wrong_kind(&error) {
         Some(why) => Error::bad_file(path, why),
-        None => Error::io(path, "open", &error),
+        None => Error::io(path, op::OPEN, &error),
     })
 }
 
@@ -472,7 +472,7 @@ fn rename_raw(from: &Path, to: &Path) -> Result<()> {
 /// if it was unlinked, or if it is `writable` and has several links: writing would change the file of another
 /// directory.
 fn check_file(path: &Path, file: &File, writable: bool) -> Result<((u64, u64), u64)> {
-    let info = sys::fs::info_of(file).map_err(|error| Error::io(path, "stat", &error))?;
+    let info = sys::fs::info_of(file).map_err(|error| Error::io(path, op::STAT, &error))?;
     if !info.is_file {
         return Err(Error::bad_file(path, "it is not a regular file"));
     }

@@ -6,7 +6,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{Entry, EntryKind, File, LockGuard, Open, SimDisk, Storage, forward, parent};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, op};
 use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, Mutex};
 
@@ -62,7 +62,7 @@ impl Storage for DryRun {
         match (how, changed) {
             (Open::Read, None) => self.disk.open(path, how),
             (Open::Read, Some(file)) => {
-                file.ok_or_else(|| Error::io(path, "open", &std::io::ErrorKind::NotFound.into()))
+                file.ok_or_else(|| Error::io(path, op::OPEN, &std::io::ErrorKind::NotFound.into()))
             }
             (Open::Truncate, _) => {
                 // The new file lives on a disk in memory of its own, where its name does not matter.

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::{parent, trash};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, op};
 use crate::base::sync::{AtomicU64, Mutex, OnceLock, Ordering, Process, Rank};
 use crate::base::sys::access::Access;
 use crate::base::sys::fs::{info_of, info_of_name, info_of_target};
@@ -203,7 +203,7 @@ pub(super) fn lock(path: &Path) -> Result<DirLock> {
     // The mutex stays locked during the whole call.
     let mut held = held().lock();
     let root = parent(path);
-    let root = info_of_target(root).map_err(|error| Error::io(root, "stat", &error))?.id;
+    let root = info_of_target(root).map_err(|error| Error::io(root, op::STAT, &error))?.id;
     if is_held(&held, root) {
         // The second field of the entry is the holder's note, a text that follows its name.
         return Err(locked(path, &format!("this process{}", held[&root].1)));
@@ -258,7 +258,7 @@ fn lock_directories(path: &Path) -> Result<Vec<Claim>> {
     let store_holder =
         "another store whose lock file was removed or replaced, or that has a partition in this directory";
     let mut claims = Vec::from_iter(Claim::take(root, DirUse::Store).map_err(in_use(path, store_holder))?);
-    let failed = |error| Error::io(root, "list", &error);
+    let failed = |error| Error::io(root, op::LIST, &error);
     for entry in read_dir(root).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         let link = entry.path();
@@ -297,10 +297,10 @@ fn open_and_lock(path: &Path, held: &Held) -> Result<LockFile> {
                 }
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-            Err(error) => return Err(Error::io(path, "stat", &error)),
+            Err(error) => return Err(Error::io(path, op::STAT, &error)),
         }
         let file = open(path, OpenMode::Create)?;
-        let info = info_of(&file).map_err(|error| Error::io(path, "stat", &error))?;
+        let info = info_of(&file).map_err(|error| Error::io(path, op::STAT, &error))?;
         let id = info.id;
         if is_held(held, id) {
             // The file was moved to this path after the check above. This descriptor is never closed, because
@@ -350,7 +350,7 @@ fn unshare_lock_file(path: &Path, shared: &LockFile) -> Result<LockFile> {
         _ => {}
     }
     let file = open(&tmp, OpenMode::CreateNew)?;
-    let info = info_of(&file).map_err(|error| Error::io(&tmp, "stat", &error))?;
+    let info = info_of(&file).map_err(|error| Error::io(&tmp, op::STAT, &error))?;
     try_lock(path, &file, &info)?;
     let mut renamed = std::fs::rename(&tmp, path);
     if sys::HAS_WINDOWS_RULES && renamed.is_err() {
@@ -366,7 +366,7 @@ fn unshare_lock_file(path: &Path, shared: &LockFile) -> Result<LockFile> {
 }
 
 fn open(path: &Path, mode: OpenMode) -> Result<File> {
-    sys::fs::open(path, mode).map_err(|error| Error::io(path, "open", &error))
+    sys::fs::open(path, mode).map_err(|error| Error::io(path, op::OPEN, &error))
 }
 
 /// Locks an open lock file without waiting. If another holder has the lock, the error names that holder.

@@ -3,7 +3,7 @@
 use std::io::ErrorKind::PermissionDenied;
 use std::time::Duration;
 
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, op};
 use crate::base::sys;
 
 /// The pauses begin with 1 ms and double, so this many take about a second.
@@ -13,14 +13,14 @@ pub(super) const PAUSES: u32 = 10;
 /// reports some of these cases as missing rights.
 pub(super) fn may_be_in_use(error: &Error) -> bool {
     match error.kind() {
-        ErrorKind::Io { kind: PermissionDenied, op, .. } => !matches!(*op, "list" | "open directory"),
+        ErrorKind::Io { kind: PermissionDenied, op, .. } => !matches!(*op, op::LIST | op::OPEN_DIRECTORY),
         _ => error.is_in_use() && !is_mapped(error),
     }
 }
 
 /// Returns true if a file could not be truncated because it is mapped. Maps last long, so waiting does not help.
 pub(super) fn is_mapped(error: &Error) -> bool {
-    error.is_in_use() && matches!(error.kind(), ErrorKind::Io { op: "set length", .. })
+    error.is_in_use() && matches!(error.kind(), ErrorKind::Io { op: op::SET_LENGTH, .. })
 }
 
 /// Retries `call` while its file is in use, at most `pauses` times, with exponential backoff.

@@ -8,7 +8,7 @@
 use std::path::{Path, PathBuf};
 
 use super::{Contents, Entry, File, LockGuard, Open, Storage, Watch, forward};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, op};
 use crate::base::sorted::SortedMap;
 use crate::base::sync::Arc;
 
@@ -67,7 +67,7 @@ impl SnapshotStorage {
 
 #[cold]
 fn gone(path: &Path) -> Error {
-    Error::io(path, "open", &std::io::ErrorKind::NotFound.into())
+    Error::io(path, op::OPEN, &std::io::ErrorKind::NotFound.into())
 }
 
 impl Storage for SnapshotStorage {

@@ -9,7 +9,8 @@
 //! Inside the folder, a module imports only from earlier lines of this list:
 //! 1. `codec`, which only converts bytes, and so imports nothing but `base`
 //! 2. `handlers`, `state` and `typed`
-//! 3. `pool`, `timers`, `events`, `encryption`, `stream` and `catch_up`
+//! 3. `pool`, `timers`, `encryption`, `stream` and `catch_up`
+//! 4. `events`, whose process managers run on a pool and on timers
 
 pub(crate) mod catch_up;
 pub mod codec;

@@ -234,7 +234,7 @@ impl StoreOptions {
     /// **Through a map, a block that the device cannot read kills the process** (SIGBUS). On Btrfs, one corrupt byte
     /// makes a block unreadable. Without maps the call returns [`ErrorKind::Io`](crate::ErrorKind::Io), so turn them
     /// off where the program must outlive its disk. Each read then copies its batches, and verifies them again.
-    /// `docs/limits.md` has the cost.
+    /// `docs/failure-model.md` has the cost.
     ///
     /// ```
     /// # use logstead::Store;

@@ -24,7 +24,7 @@ use std::fmt::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use crate::base::config::TopicConfig;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, op};
 use crate::base::sorted::SortedMap;
 use crate::base::types::TopicName;
 use crate::disk::{Ledger, Storage, read_small, remove_if_exists};
@@ -50,7 +50,7 @@ impl TopicId {
         loop {
             let mut bytes = [0; 16];
             getrandom::fill(&mut bytes)
-                .map_err(|error| Error::io(Path::new("getrandom"), "read", &error.into()))?;
+                .map_err(|error| Error::io(Path::new("getrandom"), op::READ, &error.into()))?;
             // The version and the variant bits of a random UUID.
             bytes[6] = (bytes[6] & 0x0f) | 0x40;
             bytes[8] = (bytes[8] & 0x3f) | 0x80;

@@ -273,7 +273,8 @@ impl Partition {
     }
 }
 
-/// Changes whenever committed records may have left a partition, other than at its start.
+/// A version of a partition's content. It changes when a recovery, a compaction or an erasure may have removed
+/// committed records, so a cache of records is outdated then. Appends and retention do not change it.
 #[cfg(feature = "events")]
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Generation {

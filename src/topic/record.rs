@@ -97,6 +97,7 @@ impl<'a> Record<'a> {
 
     /// Sets the value.
     #[must_use]
+    #[doc(alias = "payload")]
     pub fn value<V: AsRef<[u8]> + ?Sized>(self, value: &'a V) -> Self {
         Record { value: Some(value.as_ref()), ..self }
     }

@@ -80,7 +80,8 @@ fn stop_using(log: &Arc<Log>) {
     log.run_completions();
 }
 
-/// Notes the end of a retired log, and returns the state in which its next open runs a recovery.
+/// Returns the state of a partition whose `log` was retired, with hints that make its next open run a recovery. It also
+/// records the log's end offset, so that open handles can tell later whether that recovery has dropped records.
 fn to_be_recovered(env: &LogEnv, log: &Log) -> PartitionState {
     env.truncations.note_retired(log.topic(), log.partition(), log.instance(), log.log_end());
     let hints = OpenHints {

@@ -9,7 +9,7 @@
 
 use std::path::Path;
 
-use super::{Error, ErrorKind, Result};
+use super::{Error, ErrorKind, Result, op};
 use crate::base::sys::code;
 
 /// The policy for unreadable blocks that may hold the only copy of a record.
@@ -36,7 +36,7 @@ impl Error {
     /// Returns the file that the device could not read. That can be the result of a failed write.
     pub(crate) fn unreadable_file(&self) -> Option<&Path> {
         match self.kind() {
-            ErrorKind::Io { path, op: "read", code: Some(code), .. } if is_code_of_bad_block(*code) => {
+            ErrorKind::Io { path, op: op::READ, code: Some(code), .. } if is_code_of_bad_block(*code) => {
                 Some(path)
             }
             _ => None,

@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::op;
+
 /// The topics whose `cleanup.policy` cannot be changed.
 const STORE_TOPICS: [&str; 2] = ["__consumer_offsets", "__transaction_state"];
 
@@ -1069,16 +1071,16 @@ fn quoted(value: &str) -> Cow<'_, str> {
 fn in_words(op: &'static str) -> &'static str {
     match op {
         "resolve" => "find",
-        "stat" => "read the size and the times of",
+        op::STAT => "read the size and the times of",
         "flock" | "fcntl lock" => "lock",
-        "list" | "open directory" => "open the directory",
+        op::LIST | op::OPEN_DIRECTORY => "open the directory",
         "create directory" => "create the directory",
         "remove directory" => "remove the directory",
-        "sync directory" => "sync the directory",
-        "set length" => "change the length of",
+        op::SYNC_DIRECTORY => "sync the directory",
+        op::SET_LENGTH => "change the length of",
         "set time" => "change the time of",
         "drop cache" => "drop the cached pages of",
-        "start thread" => "start a thread for",
+        op::START_THREAD => "start a thread for",
         op => op,
     }
 }
@@ -1093,10 +1095,10 @@ fn io_advice(op: &str, kind: std::io::ErrorKind, code: Option<i32>) -> &'static 
             "; the file system is corrupt, so check it with fsck or chkdsk, and see \"Unreadable blocks\" in the guide \
              on backups"
         }
-        _ if op == "read" && has_device_failed => {
+        _ if op == op::READ && has_device_failed => {
             "; try again, and if it stays unreadable, see \"Unreadable blocks\" in the guide on backups"
         }
-        _ if op == "start thread" => "; raise the limit on threads (ulimit -u) or memory (ulimit -d, -v)",
+        _ if op == op::START_THREAD => "; raise the limit on threads (ulimit -u) or memory (ulimit -d, -v)",
         std::io::ErrorKind::FileTooLarge => "; raise the file size limit (ulimit -f), or lower segment.bytes",
         std::io::ErrorKind::OutOfMemory => "; raise the memory limit (ulimit -d, -v)",
         _ => "",

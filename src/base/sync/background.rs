@@ -19,7 +19,7 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use super::spawn::has_memory_for_thread;
 use super::thread_pool::{IDLE, Task};
 use super::{Process, callback};
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, Result, op};
 
 const TIMER: &str = "logstead-timer";
 const WORKER: &str = "logstead-worker";
@@ -197,7 +197,7 @@ impl TaskQueue {
         let queue = Arc::clone(self);
         let thread = super::spawn(name, move || run(&queue));
         state.threads.retain(|thread| !thread.is_finished());
-        state.threads.push(thread.map_err(|error| Error::io(name.as_ref(), "start thread", &error))?);
+        state.threads.push(thread.map_err(|error| Error::io(name.as_ref(), op::START_THREAD, &error))?);
         Ok(())
     }
 

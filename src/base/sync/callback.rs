@@ -14,7 +14,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, op};
 use crate::base::sync::{Arc, Mutex, thread_local};
 use crate::base::time::ClockFreeze;
 
@@ -174,7 +174,7 @@ pub(crate) fn when_idle(work: impl FnOnce() + Send + 'static) -> Result<()> {
         let name = "logstead-close";
         return super::spawn(name, work)
             .map(drop)
-            .map_err(|error| Error::io(name.as_ref(), "start thread", &error));
+            .map_err(|error| Error::io(name.as_ref(), op::START_THREAD, &error));
     }
     // `pending` is emptied if the work is deferred. If the thread is idle, or is exiting and has no list any more, the
     // work runs below.

@@ -17,7 +17,7 @@ use super::{
     DirStamp, Entry, EntryKind, File, HintMap, LockGuard, Map, Open, Storage, Watch, parent, sync_error,
     trash, watch,
 };
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, Result, op};
 use crate::base::sync::{Arc, AtomicI64, Mutex, OnceLock, Ordering, Weak};
 use crate::base::sys::transfer::{self, SendTarget};
 use crate::base::sys::{self, OpenMode, uninterrupted};
@@ -137,7 +137,7 @@ impl RawStorage for RawDisk {
             Ok(meta) if meta.is_file() => Ok(Some((EntryKind::File, meta.len()))),
             Ok(meta) => Ok(Some((if meta.is_dir() { EntryKind::Directory } else { EntryKind::Other }, 0))),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(Error::io(path, "stat", &error)),
+            Err(error) => Err(Error::io(path, op::STAT, &error)),
         }
     }
 
@@ -152,7 +152,7 @@ impl RawStorage for RawDisk {
 
 impl Storage for RawDisk {
     fn list(&self, dir: &Path) -> Result<Vec<Entry>> {
-        let err = |error: io::Error| Error::io(dir, "list", &error);
+        let err = |error: io::Error| Error::io(dir, op::LIST, &error);
         // Listing needs a descriptor. `with_spare` closes others and tries again if the process has none left.
         self.pool.with_spare(|| {
             let mut entries = Vec::new();
@@ -178,7 +178,7 @@ impl Storage for RawDisk {
                     }),
                     // The file was removed after it was listed.
                     Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                    Err(error) => return Err(Error::io(&entry.path(), "stat", &error)),
+                    Err(error) => return Err(Error::io(&entry.path(), op::STAT, &error)),
                 }
             }
             Ok(entries)
@@ -283,7 +283,7 @@ impl Storage for RawDisk {
         self.check_locks(&absolute(dir)?)?;
         // `with_spare` frees descriptors if the process has none left, and `patiently` retries while Windows refuses
         // the call.
-        let open = || sys::fs::open_dir(dir).map_err(|error| Error::io(dir, "open directory", &error));
+        let open = || sys::fs::open_dir(dir).map_err(|error| Error::io(dir, op::OPEN_DIRECTORY, &error));
         let handle = self.pool.with_spare(|| patiently(open))?;
         let is_unsupported = |error: &io::Error| {
             error.raw_os_error().is_some_and(|code| sys::code::NO_DIRECTORY_SYNC.contains(&code))
@@ -293,7 +293,7 @@ impl Storage for RawDisk {
             // The file system cannot sync directories. That is tolerated inside or above the target directory of a
             // backup or a restore (`copies`), which may be on a file server.
             Err(error) if is_unsupported(&error) && self.pool.access.copies.is_near(dir) => Ok(()),
-            synced => synced.map_err(|error| sync_error(dir, "sync directory", &error)),
+            synced => synced.map_err(|error| sync_error(dir, op::SYNC_DIRECTORY, &error)),
         }
     }
 
@@ -376,7 +376,7 @@ impl Storage for RawDisk {
 fn check_dir(dir: &Path) -> Result<()> {
     // With a trailing slash, the system would follow a dangling link.
     let name = dir.components().as_path();
-    let meta = std::fs::symlink_metadata(name).map_err(|error| Error::io(dir, "stat", &error))?;
+    let meta = std::fs::symlink_metadata(name).map_err(|error| Error::io(dir, op::STAT, &error))?;
     if meta.is_dir() || dir.is_dir() { Ok(()) } else { Err(Error::bad_file(dir, "it is not a directory")) }
 }
 
@@ -426,7 +426,7 @@ impl DiskFile {
 
 impl File for DiskFile {
     fn len(&self) -> Result<u64> {
-        self.with("stat", |file| Ok(sys::fs::size_and_names(file)?.0))
+        self.with(op::STAT, |file| Ok(sys::fs::size_and_names(file)?.0))
     }
 
     fn id(&self) -> (u64, u64) {
@@ -440,7 +440,7 @@ impl File for DiskFile {
     }
 
     fn is_unlinked(&self) -> Result<bool> {
-        self.with("stat", |file| Ok(sys::fs::size_and_names(file)?.1 == 0))
+        self.with(op::STAT, |file| Ok(sys::fs::size_and_names(file)?.1 == 0))
     }
 
     fn check_name(&self) -> Result<()> {
@@ -448,7 +448,7 @@ impl File for DiskFile {
     }
 
     fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
-        self.with("read", |file| {
+        self.with(op::READ, |file| {
             let mut done = 0;
             while done < into.len() {
                 match sys::fs::read_at(file, &mut into[done..], position + done as u64) {
@@ -464,7 +464,7 @@ impl File for DiskFile {
 
     fn write_at(&self, bytes: &[u8], position: u64) -> Result<()> {
         debug_assert!(position >= self.published(), "a write below the published end of a map");
-        self.with_write("write", |file| write_fully(file, bytes, position))
+        self.with_write(op::WRITE, |file| write_fully(file, bytes, position))
     }
 
     fn write_hint(&self, bytes: &[u8], position: u64) -> Result<()> {
@@ -474,7 +474,7 @@ impl File for DiskFile {
             self.hint_time.keep_current(sys::now_ms(), set)?;
         }
         // This does not count as an unsynced write, so the descriptor may be closed before a sync.
-        self.with("write", |file| write_fully(file, bytes, position))
+        self.with(op::WRITE, |file| write_fully(file, bytes, position))
     }
 
     fn map_hint(&self, len: usize) -> Option<HintMap> {
@@ -488,7 +488,7 @@ impl File for DiskFile {
 
     fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()> {
         debug_assert!(position >= self.published(), "a write below the published end of a map");
-        self.with_write("write", |file| {
+        self.with_write(op::WRITE, |file| {
             write_parts(parts, position, |iov, at| sys::fs::write_parts_at(file, iov, at))
         })
     }
@@ -496,9 +496,9 @@ impl File for DiskFile {
     fn set_len(&self, len: u64) -> Result<()> {
         if len < self.published() {
             let why = io::Error::new(io::ErrorKind::InvalidInput, "below the published end of a map");
-            return Err(self.error("set length", &why));
+            return Err(self.error(op::SET_LENGTH, &why));
         }
-        self.with_write("set length", |file| sys::fs::set_len(file, len))
+        self.with_write(op::SET_LENGTH, |file| sys::fs::set_len(file, len))
     }
 
     fn sync_data(&self) -> Result<()> {
@@ -510,7 +510,7 @@ impl File for DiskFile {
             // Windows syncs through a second, writable handle. If none can be opened, a writable file can use its own.
             let open_sync_handle = || {
                 sys::fs::handle_for_sync(file, slot.id())
-                    .map_err(|error| Error::io(&slot.path(), "open", &error))
+                    .map_err(|error| Error::io(&slot.path(), op::OPEN, &error))
             };
             let sync_handle = if slot.is_writable() {
                 open_sync_handle().unwrap_or(None)
@@ -520,7 +520,7 @@ impl File for DiskFile {
             // The data and the length are enough, as with `fdatasync`.
             let with_metadata = false;
             sys::fs::sync_once(sync_handle.as_ref().unwrap_or(file), with_metadata)
-                .map_err(|error| sync_error(&slot.path(), "sync", &error))?;
+                .map_err(|error| sync_error(&slot.path(), op::SYNC, &error))?;
             slot.record_sync(writes_before_sync);
             // If the number of links cannot be read, assume that the file still has its name.
             Ok(sys::fs::size_and_names(file).map_or(1, |(_, link_count)| link_count))
@@ -560,7 +560,7 @@ impl File for DiskFile {
     }
 
     fn modified_ms(&self) -> Result<i64> {
-        self.with("stat", |file| Ok(sys::fs::info_of(file)?.modified_ms()))
+        self.with(op::STAT, |file| Ok(sys::fs::info_of(file)?.modified_ms()))
     }
 
     fn set_modified_ms(&self, ms: i64) -> Result<()> {

@@ -10,7 +10,7 @@ use super::fault::{FaultKind, FaultOp};
 use super::image::Image;
 use super::inner::{SimInner, lock_for};
 use super::state::{Child, FileOp, fail, parts};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, op};
 use crate::base::sync::{Arc, AtomicUsize, Mutex, MutexGuard, Ordering};
 use crate::disk::tolerant::RawStorage;
 use crate::disk::{Entry, EntryKind, File, LockGuard, Map, Open, Storage, name_lost, sync_error};
@@ -23,8 +23,8 @@ const FILE_BYTES_MAX: u64 = 1 << 36;
 impl RawStorage for SimDisk {
     fn look_up(&self, path: &Path) -> Result<Option<(EntryKind, u64)>> {
         let mut inner = self.0.lock();
-        inner.begin_or_fail(FaultOp::Metadata, path, "stat")?;
-        Ok(inner.state.find(path, "stat")?.map(|child| match child {
+        inner.begin_or_fail(FaultOp::Metadata, path, op::STAT)?;
+        Ok(inner.state.find(path, op::STAT)?.map(|child| match child {
             Child::File(id) => (EntryKind::File, inner.image(id).map_or(0, Image::len)),
             Child::Dir(_) => (EntryKind::Directory, 0),
         }))
@@ -37,8 +37,8 @@ impl RawStorage for SimDisk {
 impl Storage for SimDisk {
     fn list(&self, dir: &Path) -> Result<Vec<Entry>> {
         let mut inner = lock_for(&self.0, FaultOp::Read);
-        inner.begin_or_fail(FaultOp::List, dir, "list")?;
-        let id = inner.state.find_dir(dir, "list")?;
+        inner.begin_or_fail(FaultOp::List, dir, op::LIST)?;
+        let id = inner.state.find_dir(dir, op::LIST)?;
         let names = inner.state.dirs.get(&id).map(|dir| &dir.now);
         let entry = |(name, child): (&Arc<str>, &Child)| {
             let name = name.to_string();
@@ -69,15 +69,15 @@ impl Storage for SimDisk {
         let op = if matches!(how, Open::New | Open::Truncate) { FaultOp::Create } else { FaultOp::Open };
         // `op` only informs the observer of a test. `begin_or_fail` below counts each step and injects its faults.
         let mut inner = lock_for(&self.0, op);
-        let found = inner.state.find(path, "open")?;
+        let found = inner.state.find(path, op::OPEN)?;
         let id = match (found, how) {
-            (Some(_), Open::New) => return Err(fail(path, "open", io::ErrorKind::AlreadyExists)),
+            (Some(_), Open::New) => return Err(fail(path, op::OPEN, io::ErrorKind::AlreadyExists)),
             (Some(Child::Dir(_)), _) => return Err(Error::bad_file(path, "it is not a regular file")),
             (Some(Child::File(id)), _) => {
                 open_existing(&mut inner, id, path, how)?;
                 id
             }
-            (None, Open::Read | Open::Write) => return Err(fail(path, "open", io::ErrorKind::NotFound)),
+            (None, Open::Read | Open::Write) => return Err(fail(path, op::OPEN, io::ErrorKind::NotFound)),
             (None, Open::New | Open::Truncate) => {
                 inner.begin_or_fail(FaultOp::Create, path, "create")?;
                 inner.create(path)?
@@ -169,7 +169,7 @@ impl Storage for SimDisk {
         }
         // As on a real disk, the lock file is opened or created, which can fail.
         match inner.state.find(path, "lock")? {
-            Some(Child::File(_)) => inner.begin_or_fail(FaultOp::Open, path, "open")?,
+            Some(Child::File(_)) => inner.begin_or_fail(FaultOp::Open, path, op::OPEN)?,
             Some(Child::Dir(_)) => return Err(Error::bad_file(path, "it is not a regular file")),
             None => {
                 inner.begin_or_fail(FaultOp::Create, path, "create")?;
@@ -184,17 +184,17 @@ impl Storage for SimDisk {
 /// Runs the checks and the injected faults for opening the existing file `id`, and empties it for `Open::Truncate`.
 fn open_existing(inner: &mut SimInner, id: u64, path: &Path, how: Open) -> Result<()> {
     match how {
-        Open::Read => inner.uses.check_open(id, path, "open")?,
-        _ => inner.uses.check_change(id, path, "open")?,
+        Open::Read => inner.uses.check_open(id, path, op::OPEN)?,
+        _ => inner.uses.check_change(id, path, op::OPEN)?,
     }
-    inner.begin_or_fail(FaultOp::Open, path, "open")?;
+    inner.begin_or_fail(FaultOp::Open, path, op::OPEN)?;
     let links = inner.state.file(id).links;
     if how != Open::Read && links > 1 {
         return Err(Error::bad_file(path, format!("it has {links} hard links, but must have exactly one")));
     }
     if how == Open::Truncate {
-        inner.uses.check_unmapped(id, path, "set length")?;
-        inner.begin_or_fail(FaultOp::SetLen, path, "set length")?;
+        inner.uses.check_unmapped(id, path, op::SET_LENGTH)?;
+        inner.begin_or_fail(FaultOp::SetLen, path, op::SET_LENGTH)?;
         inner.change(id, FileOp::SetLen(0));
     }
     Ok(())
@@ -244,7 +244,7 @@ impl SimFile {
     /// Locks the disk to read the metadata of this file.
     fn stat(&self) -> Result<MutexGuard<'_, SimInner>> {
         let mut inner = self.disk.lock();
-        inner.begin_or_fail(FaultOp::Metadata, &self.path, "stat")?;
+        inner.begin_or_fail(FaultOp::Metadata, &self.path, op::STAT)?;
         Ok(inner)
     }
 
@@ -285,12 +285,12 @@ impl File for SimFile {
 
     fn read_at(&self, into: &mut [u8], position: u64) -> Result<usize> {
         let mut inner = lock_for(&self.disk, FaultOp::Read);
-        inner.begin_or_fail(FaultOp::Read, &self.path, "read")?;
+        inner.begin_or_fail(FaultOp::Read, &self.path, op::READ)?;
         // A read of no bytes fails too.
         let end = position.saturating_add(into.len().max(1) as u64);
         let unreadable = inner.state.files.get(&self.id).map(|file| &file.unreadable);
         if unreadable.is_some_and(|bad| position < bad.end && bad.start < end) {
-            return Err(Error::io(&self.path, "read", &FaultKind::Io.error()));
+            return Err(Error::io(&self.path, op::READ, &FaultKind::Io.error()));
         }
         let read = inner.image(self.id).map_or(0, |image| image.read(into, position));
         inner.counts.bytes_read += read as u64;
@@ -299,7 +299,7 @@ impl File for SimFile {
 
     fn write_all_at(&self, parts: &[&[u8]], position: u64) -> Result<()> {
         let total_bytes: usize = parts.iter().map(|part| part.len()).sum();
-        let end = self.check("write", position.checked_add(total_bytes as u64))?;
+        let end = self.check(op::WRITE, position.checked_add(total_bytes as u64))?;
         let mut inner = lock_for(&self.disk, FaultOp::Write);
         let fault = inner.begin(FaultOp::Write);
         // An injected fault or a full disk makes the write short: only `bytes_to_write` bytes are written before it
@@ -331,24 +331,24 @@ impl File for SimFile {
             }
         }
         match fault {
-            Some(fault) => Err(Error::io(&self.path, "write", &fault.kind.error())),
+            Some(fault) => Err(Error::io(&self.path, op::WRITE, &fault.kind.error())),
             None if bytes_to_write < total_bytes => {
-                Err(Error::io(&self.path, "write", &FaultKind::NoSpace.error()))
+                Err(Error::io(&self.path, op::WRITE, &FaultKind::NoSpace.error()))
             }
             None => Ok(()),
         }
     }
 
     fn set_len(&self, len: u64) -> Result<()> {
-        self.check("set length", Some(len))?;
+        self.check(op::SET_LENGTH, Some(len))?;
         let mut inner = lock_for(&self.disk, FaultOp::SetLen);
         let old_len = inner.image(self.id).map_or(0, Image::len);
         if len < old_len {
-            inner.uses.check_unmapped(self.id, &self.path, "set length")?;
+            inner.uses.check_unmapped(self.id, &self.path, op::SET_LENGTH)?;
         }
-        inner.begin_or_fail(FaultOp::SetLen, &self.path, "set length")?;
+        inner.begin_or_fail(FaultOp::SetLen, &self.path, op::SET_LENGTH)?;
         if inner.len_that_fits(old_len, len) < len {
-            return Err(Error::io(&self.path, "set length", &FaultKind::NoSpace.error()));
+            return Err(Error::io(&self.path, op::SET_LENGTH, &FaultKind::NoSpace.error()));
         }
         inner.change(self.id, FileOp::SetLen(len));
         Ok(())
@@ -387,7 +387,7 @@ impl File for SimFile {
             // program has deleted it, and `Ok` if the store itself has.
             None if is_unlinked => self.check_name(),
             None => Ok(()),
-            Some(kind) => Err(sync_error(&self.path, "sync", &kind.error())),
+            Some(kind) => Err(sync_error(&self.path, op::SYNC, &kind.error())),
         }
     }
 

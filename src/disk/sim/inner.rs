@@ -11,7 +11,7 @@ use super::image::Image;
 use super::limits::Limits;
 use super::state::{Child, DiskState, FileOp, NameOp, ROOT, fail, parts};
 use super::windows::Uses;
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, Result, op};
 use crate::base::sync::{Arc, Mutex, MutexGuard};
 use crate::base::time::{Clock, SystemClock};
 use crate::disk::{EntryKind, parent, sync_error};
@@ -161,9 +161,9 @@ impl SimInner {
     }
 
     pub(super) fn sync_dir(&mut self, dir: &Path) -> Result<()> {
-        let id = self.state.find_dir(dir, "sync directory")?;
+        let id = self.state.find_dir(dir, op::SYNC_DIRECTORY)?;
         if let Some(fault) = self.begin(FaultOp::SyncDir) {
-            return Err(sync_error(dir, "sync directory", &fault.kind.error()));
+            return Err(sync_error(dir, op::SYNC_DIRECTORY, &fault.kind.error()));
         }
         if self.state.can_crash {
             self.state.dir(id).sync();

@@ -33,7 +33,7 @@ use self::image::Image;
 use self::inner::SimInner;
 use self::state::{Child, DiskState, NameOp, ROOT, fail, parts};
 use self::windows::Uses;
-use crate::base::error::Result;
+use crate::base::error::{Result, op};
 use crate::base::sorted::sort;
 use crate::base::sync::{Arc, Mutex};
 
@@ -272,7 +272,7 @@ impl SimDisk {
     /// Returns the content of a file, as a program would read it.
     pub fn read_file(&self, path: impl AsRef<Path>) -> Result<Vec<u8>> {
         let inner = self.0.lock();
-        let id = inner.find_file(path.as_ref(), "read")?;
+        let id = inner.find_file(path.as_ref(), op::READ)?;
         Ok(inner.image(id).map(Image::to_vec).unwrap_or_default())
     }
 

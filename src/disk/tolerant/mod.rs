@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use super::retry::{PAUSES, is_mapped, may_be_in_use, while_in_use};
 use super::{Entry, EntryKind, File, LockGuard, Open, Storage, Watch, detach, forward, parent, trash};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, op};
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, Rank, Weak};
 
 /// How often a rename over a file is retried before it falls back to two steps. Readers have small files open only for
@@ -162,7 +162,7 @@ impl<S: RawStorage> Tolerant<S> {
         // The file is replaced, so only a failed sync is the caller's concern. After any other error, the next change
         // of this name removes the backup first.
         match self.end_replacement(to) {
-            Err(error) if matches!(error.kind(), ErrorKind::Io { op: "sync directory", .. }) => Err(error),
+            Err(error) if matches!(error.kind(), ErrorKind::Io { op: op::SYNC_DIRECTORY, .. }) => Err(error),
             _ => Ok(()),
         }
     }

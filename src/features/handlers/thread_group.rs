@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::thread::JoinHandle;
 
+use crate::base::error::op;
 use crate::base::sync::Process;
 use crate::{Error, ErrorKind, Result};
 
@@ -109,7 +110,7 @@ impl<C: Stoppable> ThreadGroup<C> {
             let _stop = StopOnDrop(&*context);
             work(&context);
         });
-        self.threads.push(spawned.map_err(|error| Error::io(name.as_ref(), "start thread", &error))?);
+        self.threads.push(spawned.map_err(|error| Error::io(name.as_ref(), op::START_THREAD, &error))?);
         Ok(())
     }
 

@@ -16,6 +16,7 @@ use redb::{Durability, ReadOnlyTable, ReadableDatabase, ReadableTable, TableDefi
 use super::file::FileLease;
 use super::overlay::Overlay;
 use super::{KeyRange, OrderedStore, Usage, Visit, position};
+use crate::base::error::op;
 use crate::disk::Open;
 use crate::{Error, ErrorKind, Offset, Partition, Result};
 
@@ -56,7 +57,9 @@ pub(super) struct Database {
 fn discards_file(error: &Error) -> bool {
     match error.kind() {
         ErrorKind::TooManyOpenFiles { .. } => false,
-        ErrorKind::Io { op: "open" | "read" | "stat", .. } => error.discards_hint() || !error.is_passing(),
+        ErrorKind::Io { op: op::OPEN | op::READ | op::STAT, .. } => {
+            error.discards_hint() || !error.is_passing()
+        }
         _ => !error.is_full(),
     }
 }
@@ -224,6 +227,16 @@ impl Database {
             }
         }
     }
+
+    /// Commits the changes if the file is clean, and returns whether it is clean afterwards. Only writing the changes
+    /// shows whether they replace rows, which leaves old values in free pages.
+    #[cfg(feature = "events")]
+    fn commit_if_clean(&mut self, position: Offset) -> Result<bool> {
+        if self.is_clean {
+            self.commit(position)?;
+        }
+        Ok(self.is_clean)
+    }
 }
 
 impl OrderedStore for Database {
@@ -283,19 +296,13 @@ impl OrderedStore for Database {
     /// the old generation.
     #[cfg(feature = "events")]
     fn renew(&mut self, position: Offset, generation: u64) -> Result<bool> {
-        // Only writing the changes shows whether they replace rows.
-        if self.is_clean {
-            self.commit(position)?;
+        if !self.commit_if_clean(position)? {
+            return Ok(false);
         }
-        // `commit` may have cleared `is_clean`.
-        if self.is_clean {
-            self.usage.generation = Some(generation);
-            // Forget the position, so that `commit` writes the new generation to the file even though no row has
-            // changed.
-            self.position = None;
-            self.commit(position)?;
-        }
-        Ok(self.is_clean)
+        self.usage.generation = Some(generation);
+        // Forget the position, so that the new generation is written to the file even though no row has changed.
+        self.position = None;
+        self.commit_if_clean(position)
     }
 
     fn commit(&mut self, position: Offset) -> Result<()> {

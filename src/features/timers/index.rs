@@ -48,7 +48,8 @@ pub(super) struct DueTimers {
     pub(super) entries: Vec<Entry>,
     /// Whether more timers may be due.
     pub(super) has_more: bool,
-    /// Whether a due timer was left out, or may have been, because records are not read yet.
+    /// Whether `entries` may lack a due timer, because a record that can cancel or replace it is written, but the index
+    /// has not read that record yet. The caller must commit the written records, and ask again.
     pub(super) has_held: bool,
 }
 

@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use super::format::{self, ALIGNMENT, Entry, FIRST_FRAME, Frame, FrameBuilder, Header, Salt};
-use crate::base::error::{Error, ErrorKind, Result, Unreadable};
+use crate::base::error::{Error, ErrorKind, Result, Unreadable, op};
 use crate::base::limits::JOURNAL_FILE_BYTES_MAX;
 use crate::base::sync::Arc;
 use crate::disk::{
@@ -42,7 +42,7 @@ pub(super) fn paths(root: &Path) -> [PathBuf; 2] {
 
 pub(super) fn new_salt() -> Result<Salt> {
     let mut salt = Salt::default();
-    getrandom::fill(&mut salt).map_err(|error| Error::io(Path::new("getrandom"), "read", &error.into()))?;
+    getrandom::fill(&mut salt).map_err(|error| Error::io(Path::new("getrandom"), op::READ, &error.into()))?;
     // Neither zeros nor the trailer may look like a frame.
     salt[0] |= 1;
     Ok(salt)

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use super::files::{self, Content, DIR_NAME};
 use super::format::{self, Entry, TopicTag};
-use crate::base::error::{Error, ErrorKind, Result, Unreadable, is_code_of_bad_block};
+use crate::base::error::{Error, ErrorKind, Result, Unreadable, is_code_of_bad_block, op};
 use crate::base::sync::{Mutex, in_parallel};
 use crate::disk::{self, File, Open, Storage, detach, detach_without, find_bad_blocks, read_small};
 use crate::format::segment::name::{self, SegmentFile};
@@ -117,7 +117,7 @@ fn write_despite_bad_blocks(
 }
 
 fn has_device_failed_in_segment(error: &Error) -> bool {
-    let ErrorKind::Io { path, op: "read" | "write", code: Some(code), .. } = error.kind() else {
+    let ErrorKind::Io { path, op: op::READ | op::WRITE, code: Some(code), .. } = error.kind() else {
         return false;
     };
     is_code_of_bad_block(*code) && path.to_string_lossy().ends_with(name::LOG_SUFFIX)

@@ -25,7 +25,7 @@ use std::collections::{HashMap, HashSet};
 use std::fmt::Write as _;
 use std::path::Path;
 
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, op};
 use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, Mutex, Process, Rank};
 use crate::disk::{Ledger, Storage, TextFile};
@@ -64,7 +64,7 @@ impl Identity {
     fn random() -> Result<Self> {
         let mut bytes = [0; 8];
         getrandom::fill(&mut bytes)
-            .map_err(|error| Error::io(Path::new("getrandom"), "read", &error.into()))?;
+            .map_err(|error| Error::io(Path::new("getrandom"), op::READ, &error.into()))?;
         // Keep 62 random bits, and set the bit above them.
         let id = i64::from_ne_bytes(bytes) & (i64::MAX >> 1) | FIRST_ID;
         Ok(Identity { id, epoch: 0, earlier_ids: Vec::new(), open: None })

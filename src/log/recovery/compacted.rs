@@ -20,7 +20,9 @@ impl Opening<'_> {
     /// the `.log` files with their digests, which have the length that a compaction wrote, and with their indexes.
     /// Records missing or changed segments in `compacted`. Returns the bases of the segments that have lost their
     /// `.log`, whose other files must be kept.
-    pub(super) fn survey_compacted(&mut self) -> Result<SortedSet<Offset>> {
+    ///
+    /// A writable store also removes an outdated digest of the last segment.
+    pub(super) fn reconcile_compacted(&mut self) -> Result<SortedSet<Offset>> {
         if !self.hints.is_created_here {
             return Ok(SortedSet::new());
         }
@@ -94,8 +96,8 @@ impl Opening<'_> {
         Ok(lost)
     }
 
-    /// Marks the segments in which `survey_compacted` has found losses, so that reads return errors there, and reports
-    /// each as damage to committed records (`Rot`). Such a segment has another length than a compaction gave it
+    /// Marks the segments in which `reconcile_compacted` has found losses, so that reads return errors there, and
+    /// reports each as damage to committed records (`Rot`). Such a segment has another length than a compaction gave it
     /// (`changed`), or is followed by a segment whose `.log` is gone (`missing`).
     pub(super) fn record_losses(&mut self, segments: &[Arc<Segment>]) -> Result<()> {
         for (segment, next) in segments.iter().zip(segments.iter().skip(1)) {

@@ -91,7 +91,7 @@ impl Opening<'_> {
         }
         // Indexes and digests without a `.log` are leftovers too, unless they are the evidence of a lost segment.
         let bases = self.bounds.bases();
-        let lost = self.survey_compacted()?;
+        let lost = self.reconcile_compacted()?;
         let is_leftover = |base: &Offset| bases.binary_search(base).is_err() && !lost.contains(base);
         for (base, name) in companion_files {
             // A repair needs this file to tell which transactions of a lost segment were aborted.

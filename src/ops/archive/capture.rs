@@ -7,7 +7,7 @@ use std::hash::Hasher as _;
 use std::path::Path;
 
 use super::state::{ArchivedSegment, Files, LastBatch, PartitionId, RoundState, Summary, Version};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, op};
 use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, Weak};
 use crate::base::types::Offset;
@@ -56,7 +56,7 @@ impl CapturedSegment {
     /// space. Keep the result only for one read, because it pins the file.
     pub(super) fn segment(&self) -> Result<Arc<Segment>> {
         let not_found =
-            || Error::io(name::log(self.base).as_ref(), "read", &std::io::ErrorKind::NotFound.into());
+            || Error::io(name::log(self.base).as_ref(), op::READ, &std::io::ErrorKind::NotFound.into());
         self.segment.upgrade().ok_or_else(not_found)
     }
 

@@ -4,6 +4,8 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
+use crate::base::error::op;
+
 /// Named objects that never change, such as the files of a [`Directory`](super::Directory) or the objects of a bucket.
 ///
 /// A name is a folder, a slash, and lowercase letters, digits and dashes: `rounds/00000000000000000001`. The methods
@@ -69,7 +71,7 @@ impl<T: Objects + ?Sized> Objects for Arc<T> {
 
 /// Returns a random id for the name of an object, so that concurrent writers do not collide.
 pub(super) fn random_id() -> crate::Result<u64> {
-    getrandom::u64().map_err(|error| crate::Error::io("getrandom".as_ref(), "read", &error.into()))
+    getrandom::u64().map_err(|error| crate::Error::io("getrandom".as_ref(), op::READ, &error.into()))
 }
 
 /// Returns whether `name` is a [`random_id`] as it appears in names: 16 hexadecimal digits.

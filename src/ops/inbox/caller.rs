@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use super::format::{self, ANSWER, Answer, Op, Outcome, REQUEST, Request, Ticket, refused};
 use super::{apply, records};
 use crate::admin::Maintenance;
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, op};
 use crate::base::limits::{INBOX_FILES_MAX, REQUEST_BYTES_MAX};
 use crate::base::sync::{Mutex, callback};
 use crate::base::sys::now_ms;
@@ -418,6 +418,7 @@ fn store_id(dir: &InboxDir) -> Result<Option<(u64, u64)>> {
 
 fn random() -> Result<[u8; 16]> {
     let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes).map_err(|error| Error::io(Path::new("getrandom"), "read", &error.into()))?;
+    getrandom::fill(&mut bytes)
+        .map_err(|error| Error::io(Path::new("getrandom"), op::READ, &error.into()))?;
     Ok(bytes)
 }

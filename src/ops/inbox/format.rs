@@ -475,7 +475,7 @@ structs! {
     Ticket { running, request }
     SeenTopic { name, partitions }
     SeenCatalog { has_topic, deletions }
-    Setting { name, value, is_named, is_set }
+    Setting { name, value, is_specified, is_set }
     TargetPartition { topic, partition }
     NewOffset { place, offset }
     OffsetAdvance { place, seen, position }

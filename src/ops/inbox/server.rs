@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use super::format::{self, ANSWER, Op, Outcome, REQUEST, Request};
 use super::{apply, records};
-use crate::base::error::{Error, ErrorKind, Result};
+use crate::base::error::{Error, ErrorKind, Result, op};
 use crate::base::failures::Work;
 use crate::base::limits::{INBOX_KEEP_TIME, REQUEST_BYTES_MAX};
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, spawn};
@@ -91,7 +91,7 @@ fn start(store: &Store) -> Result<Arc<dyn InboxServer>> {
     if server.watch.is_some() {
         let serving = Arc::clone(&server);
         let thread = spawn("logstead-inbox", move || serving.run());
-        let failed = |error| Error::io(&server.dir.path, "start thread", &error);
+        let failed = |error| Error::io(&server.dir.path, op::START_THREAD, &error);
         server.threads.lock().push(thread.map_err(failed).inspect_err(|_| server.dir.delete())?);
     }
     // Attach the server to the store, which can then call its `maintain`. A store has only one server, so the key is

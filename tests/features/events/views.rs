@@ -277,6 +277,22 @@ fn a_view_continues_where_it_was_and_is_built_from_the_first_event_under_another
 }
 
 #[test]
+fn a_view_that_meets_an_event_of_another_type_is_named_with_the_advice_to_narrow_its_query() {
+    #[derive(serde::Serialize, serde::Deserialize)]
+    struct Booked {
+        guest: String,
+    }
+    impl logstead::events::EventType for Booked {}
+
+    let events = Events::open(&Store::in_memory().unwrap(), "events").unwrap();
+    events.append("team-1", Expected::Any, [Event::new("Founded", "{}")]).unwrap();
+    let view = events.view("guests", Query::all(), |event, _| Ok(event.decode::<Booked>().map(drop)?));
+    let error = view.unwrap().update().unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::UnknownEvent { .. }), "{error}");
+    assert!(error.to_string().contains("narrow the query of view \"guests\""), "{error}");
+}
+
+#[test]
 fn a_view_whose_function_fails_stays_before_that_event() {
     let store = Store::in_memory().unwrap();
     let events = Events::open(&store, "events").unwrap();

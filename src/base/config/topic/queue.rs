@@ -63,7 +63,7 @@ impl TopicConfig {
         let mut config = TopicConfig::keep_all().retention_bytes(0).hold_for([group]);
         config.retention.queue_bytes = Some(within_range(max_bytes));
         // An update must remove the limits that the hold had before.
-        config.named.compared.extend([table::HOLD_MAX_BYTES, table::HOLD_MAX_MS]);
+        config.named.specified.extend([table::HOLD_MAX_BYTES, table::HOLD_MAX_MS]);
         config.name(Self::QUEUE_MAX_BYTES)
     }
 

@@ -11,7 +11,7 @@ pub(crate) struct Setting {
     pub(crate) name: String,
     pub(crate) value: String,
     /// The program has set or unset it, so an update applies it.
-    pub(crate) is_named: bool,
+    pub(crate) is_specified: bool,
     /// The program has set it: see [`TopicConfig::is_set`].
     pub(crate) is_set: bool,
 }
@@ -40,7 +40,7 @@ impl TopicConfig {
             defaults.into_iter().find(|(known, _)| *known == name).ok_or_else(|| unknown(name))?;
         self.set(name, &value)?;
         self.named.set.remove(name);
-        self.named.compared.insert(name);
+        self.named.specified.insert(name);
         Ok(self)
     }
 
@@ -67,7 +67,7 @@ impl TopicConfig {
         changes.index.validate()?;
         let mut new = self.clone();
         for (name, value) in changes.every_property() {
-            if changes.named.compared.contains(name) {
+            if changes.named.specified.contains(name) {
                 new.set(name, &value)?;
                 if changes.named.set.contains(name) {
                     new.named.set.insert(name);
@@ -81,7 +81,7 @@ impl TopicConfig {
             new.retention.ms = None;
         }
         let keeps_limit_unasked =
-            new.deletes_read_records() && !changes.named.compared.contains(table::RETENTION_BYTES);
+            new.deletes_read_records() && !changes.named.specified.contains(table::RETENTION_BYTES);
         if self.deletes_read_records() && keeps_limit_unasked {
             let why = "the topic is a buffer or a queue, whose retention.bytes=0 would still delete each record once it \
                        is read; name retention.bytes too";
@@ -120,12 +120,12 @@ impl TopicConfig {
         let defaults = TopicConfig::default().every_property();
         let mut properties = self.every_property();
         properties.retain(|property @ (name, _)| {
-            self.named.compared.contains(name) || !defaults.contains(property)
+            self.named.specified.contains(name) || !defaults.contains(property)
         });
         let setting = |(name, value): (&'static str, String)| Setting {
             name: name.to_owned(),
             value,
-            is_named: self.named.compared.contains(name),
+            is_specified: self.named.specified.contains(name),
             is_set: self.named.set.contains(name),
         };
         Ok(properties.into_iter().map(setting).collect())
@@ -135,13 +135,13 @@ impl TopicConfig {
     pub(crate) fn from_settings(settings: &[Setting]) -> Result<TopicConfig> {
         let mut config = TopicConfig::default();
         let all_properties = config.every_property();
-        for Setting { name, value, is_named, is_set } in settings {
+        for Setting { name, value, is_specified, is_set } in settings {
             // Look the name up to get it as a `&'static str`.
             let (name, _) =
                 all_properties.iter().find(|(known, _)| known == name).ok_or_else(|| unknown(name))?;
             config.set(name, value)?;
-            if *is_named {
-                config.named.compared.insert(*name);
+            if *is_specified {
+                config.named.specified.insert(*name);
             }
             if *is_set {
                 config.named.set.insert(*name);

@@ -15,7 +15,7 @@ use rustix::fs::{Gid, Mode, Uid};
 use rustix::io::Errno;
 
 use super::acl::Acl;
-use crate::base::error::{Error, Result};
+use crate::base::error::{Error, Result, op};
 use crate::base::sorted::SortedMap;
 use crate::base::sync::{OnceLock, RwLock};
 use crate::base::sys::{Copies, OpenMode, uninterrupted};
@@ -152,7 +152,7 @@ impl AccessRules {
     /// Returns the store's regular files in a directory.
     fn own_files_of(&self, dir: &Path) -> Result<Vec<(PathBuf, Metadata)>> {
         let is_own = |name: &str| self.is_own_file.get().is_none_or(|is_own_file| is_own_file(name));
-        let failed = |error| Error::io(dir, "list", &error);
+        let failed = |error| Error::io(dir, op::LIST, &error);
         let mut files = Vec::new();
         for entry in super::fs::read_dir(dir).map_err(failed)? {
             let entry = entry.map_err(failed)?;
@@ -175,7 +175,7 @@ impl Access {
     /// the owner is ignored. A missing permission to set the mode is an error only if `strict` is set.
     pub(crate) fn give(&self, path: &Path, file: &File, strict: bool) -> Result<()> {
         let failed = |op, errno: Errno| Error::io(path, op, &errno.into());
-        let meta = file.metadata().map_err(|error| Error::io(path, "stat", &error))?;
+        let meta = file.metadata().map_err(|error| Error::io(path, op::STAT, &error))?;
         // The group comes first, so that no other group gets its rights.
         if let Some((_, gid)) = self.owner
             && gid != meta.gid()
@@ -225,7 +225,7 @@ impl Access {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(()),
             // The root and the directory of a partition may be symbolic links. A file may not.
             Err(_) if path.is_dir() => open_dir(path)?,
-            Err(error) => return Err(Error::io(path, "open", &error)),
+            Err(error) => return Err(Error::io(path, op::OPEN, &error)),
         };
         let kept_rights = if path == root { permissions_of(path, &file)? } else { 0 };
         let strict = true;
@@ -259,7 +259,7 @@ fn chown_if_permitted(file: &File, uid: Option<Uid>, gid: Option<Gid>) -> std::r
 }
 
 fn permissions_of(path: &Path, file: &File) -> Result<u32> {
-    let meta = file.metadata().map_err(|error| Error::io(path, "stat", &error))?;
+    let meta = file.metadata().map_err(|error| Error::io(path, op::STAT, &error))?;
     Ok(meta.mode() & PERMISSIONS)
 }
 
@@ -279,7 +279,7 @@ fn dir_mode(mode: u32) -> u32 {
 }
 
 fn open_dir(dir: &Path) -> Result<File> {
-    super::fs::open_dir(dir).map_err(|error| Error::io(dir, "open directory", &error))
+    super::fs::open_dir(dir).map_err(|error| Error::io(dir, op::OPEN_DIRECTORY, &error))
 }
 
 /// Returns the most common combination of owner, mode and ACL among `files`, some of which other accounts may have

@@ -119,11 +119,15 @@ struct Start<'s> {
 }
 
 impl<'s> Start<'s> {
-    /// Returns the first row for which `accepts` is true, among those that can be the start of the table.
+    /// Returns the first row for which `accepts` is true, among those that can be the start of the table. A title can
+    /// precede only a header, and `--skip-lines` says where the title ends. In the other cases the first row is the
+    /// start.
     fn first(split: &'s Split, reading: &Reading, accepts: impl Fn(&HeadRow) -> bool) -> Option<Start<'s>> {
         let has_header = reading.dialect.has_header != Some(false);
-        let row_limit = if has_header && reading.skip_lines.is_none() { HEADER_WITHIN } else { 1 };
-        let (above, rest) = split.rows.split_at(split.rows.iter().take(row_limit).position(accepts)?);
+        let may_have_title = has_header && reading.skip_lines.is_none();
+        let row_limit = if may_have_title { HEADER_WITHIN } else { 1 };
+        let index = split.rows.iter().take(row_limit).position(accepts)?;
+        let (above, rest) = split.rows.split_at(index);
         let (row, below) = rest.split_first()?;
         let width = if has_header { row.filled() } else { row.fields.len() };
         Some(Start { separator: split.separator, above, row, below, width })

@@ -393,6 +393,7 @@ impl View {
     }
 
     /// Selects the rows whose keys begin with this text.
+    #[doc(alias = "scan_prefix")]
     pub fn prefix(&self, prefix: impl AsRef<str>) -> RowRange<String, Vec<u8>> {
         RowRange::with_prefix(self, self.text_codecs(), &prefix)
     }
@@ -775,6 +776,10 @@ impl Projector {
         let mut applied = Err("it panicked".into());
         callback::run(|| applied = (self.apply)(event, &mut self.rows));
         applied.map_err(|why| match why.downcast::<Error>() {
+            Ok(error) if matches!(error.kind(), ErrorKind::UnknownEvent { .. }) => error.into_advised(format!(
+                "if the event is of another type, narrow the query of view {:?} to the kinds or streams that it decodes",
+                view.topic.name()
+            )),
             Ok(error) => *error,
             Err(why) => {
                 let why = codec::reason(&*why, view.events.is_encrypted());

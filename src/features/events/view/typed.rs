@@ -169,6 +169,7 @@ impl<K: 'static, V: 'static> TypedView<K, V> {
     }
 
     /// Selects the rows whose keys begin with this text, or with these first parts of a tuple.
+    #[doc(alias = "scan_prefix")]
     pub fn prefix(&self, prefix: impl Prefix<K>) -> RowRange<K, V> {
         RowRange::with_prefix(&self.view, Arc::clone(&self.codecs), &prefix)
     }

@@ -18,6 +18,7 @@ use super::outbox::{self, Outbox, is_refusal};
 use super::router::{Route, Router};
 use super::routes::Routes;
 use super::unit::{Failure, Order, Unit};
+use crate::base::error::op;
 use crate::base::sorted::sort_by_key;
 use crate::features::handlers::{FailureReport, Stoppable};
 use crate::features::stream::fault::{Fault, StepResult};
@@ -132,7 +133,7 @@ impl<'a> Engine<'a> {
             };
             let name = format!("logstead-stream-{number}");
             let spawned = std::thread::Builder::new().name(name.clone()).spawn_scoped(scope, work);
-            spawned.map_err(|error| Error::io(name.as_ref(), "start thread", &error))?;
+            spawned.map_err(|error| Error::io(name.as_ref(), op::START_THREAD, &error))?;
         }
         Ok(())
     }

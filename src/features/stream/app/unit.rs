@@ -278,6 +278,23 @@ impl Unit {
         }
     }
 
+    /// For an application that skips input records that fail, and rolls back their changes: lists the task among those
+    /// that the current input record has changed, and takes its faults.
+    #[inline(always)]
+    fn note_for_rollback(&mut self, slot: usize) {
+        let UnitTask { task, is_changed, .. } = &mut self.tasks[slot];
+        if !*is_changed {
+            *is_changed = true;
+            self.changed.push(slot);
+        }
+        // These faults come from timers or held-back results, and do not fail the current input record.
+        let failure = |fault| Failure { input: self.input, is_detached: true, fault: Box::new(fault) };
+        // These failures are inserted at the front, because `run` checks only the last one for being fatal.
+        if !task.faults.is_empty() {
+            self.failures.splice(..0, task.faults.drain(..).map(failure));
+        }
+    }
+
     /// Takes the output of the task `self.tasks[slot]`: its count of late records, its faults and the messages that it
     /// has sent. Each message gets its sort key (`order`) and its partition.
     ///
@@ -286,23 +303,13 @@ impl Unit {
     /// for the store.
     #[inline(always)]
     fn route(&mut self, routes: &Routes<'_>, slot: usize) {
-        let UnitTask { task, partition: from, is_changed, .. } = &mut self.tasks[slot];
+        let task = &mut self.tasks[slot].task;
         self.late += std::mem::take(&mut task.late);
         self.is_full |= std::mem::take(&mut task.is_full);
         if routes.skips {
-            // The application skips input records that fail, and rolls back their changes. So list the task in
-            // `changed`, the tasks that the current input record has changed.
-            if !*is_changed {
-                *is_changed = true;
-                self.changed.push(slot);
-            }
-            // These faults come from timers or held-back results, and do not fail the current input record.
-            let failure = |fault| Failure { input: self.input, is_detached: true, fault: Box::new(fault) };
-            // These failures are inserted at the front, because `run` checks only the last one for being fatal.
-            if !task.faults.is_empty() {
-                self.failures.splice(..0, task.faults.drain(..).map(failure));
-            }
+            self.note_for_rollback(slot);
         }
+        let UnitTask { task, partition: from, .. } = &mut self.tasks[slot];
         if task.sent.is_empty() {
             return;
         }
