@@ -137,16 +137,19 @@ fn a_refresh_fails_for_lost_records_that_the_copy_never_had() {
 #[test]
 fn a_refresh_that_leaves_out_a_damaged_partition_keeps_the_earlier_offsets_of_groups() {
     let (site, store) = with_topic(TopicConfig::keep_all());
+    // A read-only store limits an offset to the end of its partition, so only that of a sound topic shows the state.
+    store.create_topic("sound", TopicConfig::keep_all()).unwrap();
+    append(&store, "sound", "read later");
     append_numbered(&store, 0..1);
-    store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
+    store.group("g").commit_offsets([("sound", 0, 0), ("t", 0, 1)]).unwrap();
     store.checkpoint(COPY).unwrap();
     append_numbered(&store, 1..3);
-    store.group("g").commit_offsets([("t", 0, 3)]).unwrap();
+    store.group("g").commit_offsets([("sound", 0, 1), ("t", 0, 3)]).unwrap();
     store.close().unwrap();
     site.rot("record number 001");
     assert!(site.options().open(DATA).unwrap().checkpoint(COPY).unwrap_err().is_corrupt());
     let committed = site.options().open_read_only(COPY).unwrap().group("g").committed().unwrap();
-    assert_eq!(committed[0].1.offset, 1);
+    assert_eq!(Vec::from_iter(committed.iter().map(|(_, stored)| stored.offset)), [0, 1]);
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! Cuts the power at each operation of a short workload, and keeps only what is synced. That state shows a missing sync
 //! most surely, and is cheap enough for a sweep without sampling.
 
+use std::cell::Cell;
 use std::collections::HashSet;
 
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
@@ -87,39 +88,61 @@ fn a_refresh_after_a_compaction_leaves_the_old_records_or_the_new_ones() -> Resu
     append(&store, "a", &padded("new"))?;
     store.compact_now("t")?;
     let after = values(&store)?;
+    let has_listed_renames = Cell::new(false);
     let is_old_or_new = |disk: &SimDisk| {
+        // An open skips the renames of missing files, so each file must be durable before the marker lists it.
+        let marker = String::from_utf8(disk.read_file("/copy/logstead-checkpoint")?).unwrap();
+        let to_rename = Vec::from_iter(marker.split_whitespace().filter(|word| word.starts_with("t-0/")));
+        if !to_rename.is_empty() && !has_listed_renames.replace(true) {
+            for file in to_rename {
+                disk.read_file(format!("{COPY}/{file}"))?;
+            }
+        }
         let found = values(&options(disk).open(COPY)?)?;
         assert!(found == before || found == after, "{found:?}");
         Ok(())
     };
     let last = sweep(&disk, || store.checkpoint(COPY), is_old_or_new)?;
+    assert!(has_listed_renames.get());
     assert_eq!(values(&options(&last).open(COPY)?)?, after);
     Ok(())
 }
 
-/// The deletion first removes the values that the records of its partition replace, also the unsynced ones.
+/// To make space, the store removes the values that the records of another partition replace, also the unsynced ones.
 #[test]
-fn a_deletion_in_a_grown_table_leaves_a_value_of_each_other_key() -> Result<()> {
-    let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT_DELETE);
-    let (disk, store) = store_with(config.durability(Durability::PageCache))?;
+fn a_grown_table_in_a_full_store_keeps_a_value_of_each_key() -> Result<()> {
+    const STORE_BYTES: u64 = 1 << 20;
+    const VALUE_BYTES: usize = 40_000;
+    let disk = crash_disk(seed());
+    let store = options(&disk).max_store_bytes(STORE_BYTES).open(DIR)?;
+    let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT);
+    let topic = store.create_topic("t", config.durability(Durability::PageCache))?;
     let keys = Vec::from_iter((0..8).map(|number| format!("key {number}")));
-    let set = |key: &String, value| store.producer()?.send_all([Record::to("t").key(key).value(value)]);
+    let producer = store.producer()?;
+    let set = |key: &String, bytes| {
+        let value = format!("{key}:{}", "v".repeat(bytes));
+        producer.send_all([Record::to("t").key(key).value(&value)])
+    };
     for key in &keys {
-        set(key, "old")?;
+        set(key, VALUE_BYTES)?;
     }
     store.update_topic("t", TopicConfig::default().partitions(2))?;
-    let topic = store.topic("t")?;
-    let mut moved = keys.iter().filter(|key| topic.partition_for_key(key) == 1);
-    set(moved.next().unwrap(), "deleted")?;
     store.sync()?;
-    set(moved.next().unwrap(), "new")?;
-    let has_other_keys = |disk: &SimDisk| {
-        let mut found = values(&options(disk).open(DIR)?)?;
-        found.retain(|value| value != "deleted");
-        assert!(found.len() >= keys.len() - 1, "{found:?}");
+    for key in keys.iter().filter(|key| topic.partition_for_key(key) == 1) {
+        set(key, 1)?;
+    }
+    let exceed_limit = || {
+        assert!(set(&keys[0], STORE_BYTES as usize - 2 * VALUE_BYTES).unwrap_err().is_full());
         Ok(())
     };
-    sweep(&disk, || store.delete_records("t", 1, 1), has_other_keys).map(drop)
+    let has_each_key = |disk: &SimDisk| {
+        let found = values(&options(disk).open(DIR)?)?;
+        for key in &keys {
+            assert!(found.iter().any(|value| value.starts_with(key)), "{key}");
+        }
+        Ok(())
+    };
+    sweep(&disk, exceed_limit, has_each_key).map(drop)
 }
 
 /// Otherwise a later row could take the offset of a lost one, which the database would keep.
