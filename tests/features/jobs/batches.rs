@@ -159,3 +159,12 @@ fn a_partition_that_moves_to_another_member_leaves_its_batch_and_its_pause() {
     world.clock.advance(SECOND);
     assert_eq!(of_first.recv_timeout(PATIENCE).unwrap(), [1 - moved]);
 }
+
+#[test]
+fn a_batch_with_exactly_its_bytes_is_full() {
+    let world = World::new();
+    world.send("t", [0, 1]);
+    let config = PoolConfig::default().batch_bytes(4).batch_wait(Duration::MAX);
+    let (_pool, batches) = start(&world, config, |_| Ok(()));
+    assert_eq!(batches.recv_timeout(PATIENCE).unwrap(), [0, 1]);
+}

@@ -1,13 +1,13 @@
 //! Records whose handler ends the process. A handler does that here by keeping a copy of the disk.
 
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use logstead::{
     HandlerError, OnError, OrderBy, PoolConfig, Record, RecordRef, SimDisk, TopicConfig, WorkerPool,
 };
 
-use super::{PATIENCE, World, committed, number, until};
+use super::{PATIENCE, World, committed, next, number, ready, until, until_buffered};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Kind {
@@ -143,7 +143,7 @@ fn kills_just_before_or_after_the_call_of_a_transactional_handler_do_not_count()
     for operations in [-3, 3] {
         let mut world = with_records(1);
         for _ in 0..6 {
-            let (disk, (sender, calls)) = (world.disk.clone(), std::sync::mpsc::channel());
+            let (disk, (sender, calls)) = (world.disk.clone(), mpsc::channel());
             disk.record_states(true);
             let (pool, _) = start(&world, (Kind::Transactions, dead_letters()), move |numbers| {
                 sender.send((numbers[0], disk.op_count())).unwrap();
@@ -182,4 +182,30 @@ fn without_a_crash_a_pool_writes_one_note_for_many_records() {
     let written =
         world.store.topic("__consumer_offsets").unwrap().partition(0).unwrap().try_log_end_offset().unwrap();
     assert!(written < 10, "{written}");
+}
+
+#[test]
+fn a_suspect_does_not_begin_while_another_record_is_being_handled() {
+    let config = || dead_letters().order_by(OrderBy::Key);
+    let mut world = World::new();
+    world.send("t", 0..2);
+    // The first record is not finished, and is not in the handler when the second one ends the process.
+    for _ in 0..2 {
+        let (group, consumer) = world.member("g", &["t"]);
+        let (sender, disks) = mpsc::channel();
+        let disk = world.disk.clone();
+        let pool = group.run_with(consumer, config().threads(1), move |record| match number(record) {
+            0 => Err(HandlerError::retry_after(Duration::ZERO, "busy")),
+            _ => Ok(sender.send(disk.kill())?),
+        });
+        let _pool = pool.unwrap();
+        world = World::on(disks.recv_timeout(PATIENCE).unwrap(), world.clock.clone());
+    }
+    let jobs = world.jobs(config());
+    let innocent = next(&jobs);
+    until_buffered(&jobs, 2);
+    assert_eq!(number(innocent.record()), 0);
+    assert!(ready(&jobs).is_none());
+    innocent.ack();
+    assert_eq!(number(next(&jobs).record()), 1);
 }

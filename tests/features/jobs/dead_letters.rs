@@ -2,7 +2,10 @@
 
 use std::time::Duration;
 
-use logstead::{Acks, ErrorKind, HandlerError, OnError, PoolConfig, Record, RecordRef, TopicConfig, header};
+use logstead::testing::{FaultKind, FaultOp};
+use logstead::{
+    Acks, CleanupPolicy, ErrorKind, HandlerError, OnError, PoolConfig, Record, RecordRef, TopicConfig, header,
+};
 
 use super::{World, committed, until};
 use crate::common::sample;
@@ -13,6 +16,12 @@ fn fail_all(world: &World) {
     let config = PoolConfig::default().on_error(OnError::dead_letter("dead"));
     let pool = group.run_with(consumer, config, |_| Err(HandlerError::permanent("bad"))).unwrap();
     until(|| pool.wait_caught_up(Duration::ZERO).unwrap());
+}
+
+/// Creates the journal of `dead` with one entry.
+fn write_journal(world: &World, entry: &str) {
+    let journal = world.store.create_topic("dead.sent-back", TopicConfig::keep_all()).unwrap();
+    journal.partition(0).unwrap().append([Record::to(&journal).value(entry)], None, Acks::All).unwrap();
 }
 
 #[test]
@@ -91,8 +100,7 @@ fn an_interrupted_call_is_continued_by_sequence_numbers_or_by_offsets_if_an_earl
         let records =
             (0..3).map(|offset| format!("[{offset},{}]", world.at(0))).collect::<Vec<_>>().join(",");
         let entry = format!(r#"{{"end":3,"partition":0,"records":[{records}],{sequence}"topic":"t"}}"#);
-        let journal = world.store.create_topic("dead.sent-back", TopicConfig::keep_all()).unwrap();
-        journal.partition(0).unwrap().append([Record::to(&journal).value(&entry)], None, Acks::All).unwrap();
+        write_journal(&world, &entry);
         world.send("t", vec![0; others]);
         let named = logstead::ProducerConfig::default().producer_name("dead.sent-back");
         world.store.producer_with(named).unwrap().send_all([Record::to("t").value("1")]).unwrap();
@@ -146,4 +154,70 @@ fn a_handle_for_some_partitions_lists_and_sends_back_only_their_letters() -> log
     let error = second.only_partitions([2]).unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::UnknownPartition { partition: 2, .. }), "{error}");
     Ok(())
+}
+
+#[test]
+fn a_call_that_refuses_all_its_letters_does_not_hinder_the_next_one() {
+    let world = World::new();
+    world.store.update_topic("t", TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
+    world.send("t", [1]);
+    fail_all(&world);
+    // The key gets a newer value, which its letter must not replace.
+    world.send("t", [1]);
+    let letters = world.store.dead_letters("dead").unwrap();
+    for _ in 0..2 {
+        let report = letters.send_back().unwrap();
+        assert_eq!((report.sent, report.refused.len()), (0, 1));
+    }
+}
+
+#[test]
+fn nothing_is_sent_back_if_an_entry_of_the_journal_is_not_understood() {
+    let world = World::new();
+    world.send("t", [1]);
+    fail_all(&world);
+    write_journal(&world, "no entry");
+    let letters = world.store.dead_letters("dead").unwrap();
+    for error in [letters.list().err(), letters.send_back().err()] {
+        assert!(matches!(error.unwrap().kind(), ErrorKind::Undecodable { offset: 0, .. }));
+    }
+    assert_eq!(world.numbers("t"), [1]);
+}
+
+/// An interrupted call has sent the first of the two letters.
+#[test]
+fn a_failed_write_neither_repeats_a_letter_nor_counts_one_that_was_not_stored() {
+    const WRITES: u64 = 8;
+    let start = World::new();
+    start.send("t", [1, 2]);
+    fail_all(&start);
+    let records = format!("[[0,{}]]", start.at(0));
+    write_journal(
+        &start,
+        &format!(r#"{{"end":2,"partition":0,"records":{records},"sequence":0,"topic":"t"}}"#),
+    );
+    let named = logstead::ProducerConfig::default().producer_name("dead.sent-back");
+    start.store.producer_with(named).unwrap().send_all([Record::to("t").value("1")]).unwrap();
+    for nth in 1..=WRITES {
+        let world = start.killed();
+        let letters = world.store.dead_letters("dead").unwrap();
+        world.disk.fail_nth(FaultOp::Write, nth, FaultKind::Io, false);
+        let has_succeeded = letters.send_back().is_ok();
+        let next = world.killed();
+        if !has_succeeded {
+            assert!(next.store.dead_letters("dead").unwrap().send_back().unwrap().refused.is_empty());
+        }
+        assert_eq!(next.numbers("t"), [1, 2, 1, 2], "after the failure of write {nth}");
+    }
+}
+
+#[test]
+fn a_list_has_no_letter_that_came_after_the_call() {
+    let world = World::new();
+    world.send("t", [1]);
+    fail_all(&world);
+    let listed = world.store.dead_letters("dead").unwrap().list().unwrap();
+    world.send("t", [2]);
+    fail_all(&world);
+    assert_eq!(listed.count(), 1);
 }

@@ -68,3 +68,17 @@ fn keys_keep_their_order_through_several_growths_with_any_members_and_buffers() 
         }
     }
 }
+
+#[test]
+fn a_moved_key_does_not_wait_for_another_key_at_the_end_of_its_old_partition() {
+    let world = World::new();
+    let two = world.store.create_topic("two", TopicConfig::keep_all().partitions(2)).unwrap();
+    world.send("two", 1..10);
+    let moving = number(two.partition(1).unwrap().get(0).unwrap().unwrap().record());
+    world.send("t", [0]);
+    world.store.update_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
+    let jobs = world.jobs(by_key());
+    let _unfinished = next(&jobs);
+    world.send("t", [moving]);
+    assert_eq!(number(next(&jobs).record()), moving);
+}

@@ -1,8 +1,10 @@
 //! Pools with full queues, and what the store says about pools that fail.
 
+use std::time::Duration;
+
 use logstead::{OnError, OrderBy, PoolConfig, ProducerConfig, Record, TopicConfig};
 
-use super::{SECOND, World, next, number, until};
+use super::{World, next, number, until};
 
 /// Creates a full queue of the group `g`, and returns the number of its records.
 fn fill(world: &World, value: &[u8]) -> usize {
@@ -22,7 +24,8 @@ fn a_batch_does_not_wait_for_records_that_its_queue_refuses() {
     let world = World::new();
     world.store.create_topic("q", TopicConfig::queue_for("g", 100_000)).unwrap();
     let (group, consumer) = world.member("g", &["q"]);
-    let pool = group.run_batches(consumer, PoolConfig::default().batch_wait(SECOND), |_| Ok(())).unwrap();
+    let config = PoolConfig::default().batch_wait(Duration::MAX);
+    let pool = group.run_batches(consumer, config, |_| Ok(())).unwrap();
     let producer = world.store.producer_with(ProducerConfig::default().max_block_ms(0)).unwrap();
     producer.send_all([Record::to("q").value(&[0; 30_000])]).unwrap();
     until(|| pool.progress().partitions.iter().any(|partition| partition.buffered == 1));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use logstead::pool::{Jobs, OnError, OrderBy, PoolConfig, Received};
 use logstead::{Clock, ManualClock, Record, SimDisk, TopicConfig};
 
-use super::{DIR, SECOND, World, next, number, until};
+use super::{DIR, SECOND, World, next, number, ready, until, until_buffered};
 use crate::common::manual;
 use crate::tasks::{Task, block_on};
 
@@ -216,4 +216,19 @@ fn a_receiver_that_asks_for_a_job_is_woken_when_the_pool_has_read() {
     let asking = Task::pending(jobs.try_recv_async());
     drop(hold);
     assert!(matches!(asking.finish().unwrap(), Received::NoneNow));
+}
+
+#[test]
+fn new_records_wait_for_the_doubled_pause_after_a_new_record_has_failed_as_the_trial() {
+    let world = World::new();
+    world.send("t", 0..3);
+    let jobs = world.jobs(PoolConfig::default().order_by(OrderBy::Key).breaker_failures(1));
+    until_buffered(&jobs, 3);
+    for _ in 0..2 {
+        next(&jobs).fail("down");
+        world.clock.advance(SECOND);
+    }
+    assert!(ready(&jobs).is_none());
+    world.clock.advance(SECOND);
+    next(&jobs).ack();
 }

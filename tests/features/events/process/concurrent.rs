@@ -407,3 +407,14 @@ fn a_deadline_counts_from_its_event_and_the_longest_delay_never_comes() {
         assert_eq!(manager.catch_up().unwrap(), calls);
     }
 }
+
+#[test]
+fn a_round_that_fails_leaves_the_position_at_the_last_event_that_it_has_passed_over() {
+    let shop = Shop::new();
+    shop.add(&["noted a", "noted b", "noted c"]);
+    let script = Script::failing(["noted a", "noted c"]);
+    run_until_done(script.concurrent(&shop), &script, 1);
+    script.mend("noted a");
+    assert_says(script.concurrent(&shop).catch_up(), "noted c fails");
+    assert_eq!(shop.events.subscription_position(NAME).unwrap(), Some(1));
+}

@@ -1,6 +1,6 @@
 //! What a manager costs in syncs, writes and reads.
 
-use std::sync::mpsc;
+use std::sync::{Arc, RwLock, mpsc};
 
 use logstead::admin::Maintenance;
 use logstead::codec::Json;
@@ -162,4 +162,24 @@ fn concurrent_reactions_share_their_syncs() {
     run_in_pool(manager);
     let syncs = shop.disk.counts().syncs - before;
     assert!(syncs < ORDERS, "{syncs} syncs, where one thread needs two for each order");
+}
+
+#[test]
+fn a_pool_holds_only_a_part_of_a_backlog_that_it_finds_in_the_index() {
+    const BACKLOG: usize = 4_000;
+    let shop = shop_without_threads();
+    shop.append_many("foreign", "noted", BACKLOG);
+    shop.append_many("own", "placed", BACKLOG);
+    let gate = Arc::new(RwLock::new(()));
+    let closed = gate.write().unwrap();
+    let shared = Arc::clone(&gate);
+    let manager = shop.events.process_manager(NAME, Query::stream("own"), move |_, _| {
+        drop(shared.read());
+        Ok(())
+    });
+    let pool = manager.start().unwrap();
+    until(|| !pool.progress().in_hand.is_empty());
+    let buffered = pool.progress().partitions[0].buffered;
+    drop(closed);
+    assert!(buffered < BACKLOG / 2, "{buffered} events");
 }

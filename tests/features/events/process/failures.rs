@@ -2,7 +2,7 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
-use std::sync::{Arc, Barrier};
+use std::sync::{Arc, Barrier, mpsc};
 
 use logstead::ErrorKind;
 use logstead::testing::{FaultKind, FaultOp};
@@ -237,5 +237,24 @@ fn a_kill_or_a_power_loss_at_any_step_of_a_pool_neither_loses_nor_repeats_a_reac
             };
             telling(|| format!("after a {crash} at point {number}"), finish);
         }
+    }
+}
+
+#[test]
+fn a_round_ends_with_an_error_at_the_first_position_that_it_cannot_commit() {
+    const EVENTS_PER_COMMIT: usize = 500;
+    for (events, expected_calls) in [(1, 1), (EVENTS_PER_COMMIT + 1, EVENTS_PER_COMMIT)] {
+        let shop = Shop::new();
+        shop.append_many("a", "noted", events);
+        let disk = shop.disk.clone();
+        let (sender, calls) = mpsc::channel();
+        let manager = shop.events.process_manager(NAME, Query::all(), move |event, _| {
+            if event.position() == 0 {
+                disk.fail_nth(FaultOp::Write, 1, FaultKind::NoSpace, true);
+            }
+            Ok(sender.send(())?)
+        });
+        manager.catch_up().unwrap_err();
+        assert_eq!(calls.try_iter().count(), expected_calls);
     }
 }

@@ -140,3 +140,27 @@ fn events_in_the_page_cache_are_refused_as_causes_and_as_reactions() {
     shop.place("b");
     until(|| shop.failing() == ["b: handling shop"]);
 }
+
+#[test]
+fn deadlines_are_refused_if_they_or_their_events_are_in_the_page_cache() {
+    let in_page_cache = || TopicConfig::default().durability(Durability::PageCache);
+    for topic in ["shop", DEADLINES] {
+        let shop = Shop::new();
+        settle(shop.manager());
+        shop.store.update_topic(topic, in_page_cache()).unwrap();
+        let manager = shop.events.process_manager(NAME, Query::all(), |_, _| Ok(()));
+        assert_says(manager.on_deadline(|_, _| Ok(())), topic);
+    }
+}
+
+#[test]
+fn a_round_is_refused_in_a_hook_that_must_not_block_even_if_nothing_waits() {
+    let shop = Shop::new();
+    shop.store.create_topic("other", TopicConfig::keep_all()).unwrap();
+    let manager = shop.events.process_manager(NAME, Query::all(), |_, _| Ok(()));
+    let (sender, rounds) = std::sync::mpsc::channel();
+    let producer = shop.store.producer().unwrap();
+    producer.on_delivery(move |_| sender.send(manager.catch_up()).unwrap()).unwrap();
+    producer.send_all([logstead::Record::to("other").value("1")]).unwrap();
+    assert_says(rounds.recv_timeout(PATIENCE).unwrap(), "ProcessManager::catch_up");
+}
