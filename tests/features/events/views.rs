@@ -289,7 +289,7 @@ fn a_view_that_meets_an_event_of_another_type_is_named_with_the_advice_to_narrow
     let view = events.view("guests", Query::all(), |event, _| Ok(event.decode::<Booked>().map(drop)?));
     let error = view.unwrap().update().unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::UnknownEvent { .. }), "{error}");
-    assert!(error.to_string().contains("narrow the query of view \"guests\""), "{error}");
+    assert!(error.to_string().contains("narrow the query of view \"events.view.guests\""), "{error}");
 }
 
 #[test]
