@@ -180,7 +180,7 @@ fn opening_with_a_journal() {
     let site = journaled();
     send_to_both(&site, "c").unwrap();
     let disk = after_power_cut(&site.disk);
-    Sweep::on(disk.kill()).with_optional(20).run_closed(open);
+    Sweep::on(disk.kill()).with_optional(24).run_closed(open);
     Sweep::on(disk).run_closed(read);
 }
 
