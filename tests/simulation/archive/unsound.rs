@@ -111,6 +111,26 @@ fn zeros_at_the_end_of_a_compacted_segment_fail_each_new_backup_and_survive_a_co
 }
 
 #[test]
+fn an_outdated_committed_end_does_not_make_a_merged_segment_count_as_lost() {
+    const COMMITTED: &str = "/data/t-0/logstead-committed";
+    let (site, store) = with_topic(TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT));
+    let set = |key| store.producer().unwrap().send_all([Record::to("t").key(key).value(key)]).unwrap();
+    set("first");
+    store.compact_now("t").unwrap();
+    set("second");
+    // This file is not synced, so a power cut can leave it as it was before the merge.
+    let outdated = site.disk.read_file(COMMITTED).unwrap();
+    store.compact_now("t").unwrap();
+    store.checkpoint(COPY).unwrap();
+    let site = killed(&site);
+    site.disk.write_file(COMMITTED, outdated).unwrap();
+    site.rot("second");
+    let report = from_copy(&site).accept_loss(true).execute(DATA).unwrap();
+    assert_eq!(report.lost, []);
+    assert_eq!(site.values(), ["first", "second"]);
+}
+
+#[test]
 fn a_refresh_replaces_zeros_at_the_end_of_the_copy() {
     let (site, store) = with_topic(TopicConfig::keep_all());
     append_numbered(&store, 0..3);
