@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use logstead::events::{Event, Events, Expected};
-use logstead::testing::SimDisk;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
     Acks, ConsumerConfig, Durability, IsolationLevel, ManualClock, Record, Result, Store, TopicConfig,
 };
@@ -122,5 +122,31 @@ fn aborted_records_stay_hidden_when_later_starts_skip_their_markers() -> Result<
             }
         }
     }
+    Ok(())
+}
+
+/// After the truncation of the failed write, no unproven byte shows that the sync has lost the last page.
+#[test]
+fn records_after_a_failed_write_and_a_failed_sync_reach_the_device() -> Result<()> {
+    const WRITTEN_BYTES: usize = 20;
+    let open = |disk: &SimDisk| manual(&ManualClock::new(1_800_000_000_000)).disk(disk).open("/data");
+    let append = |store: &Store, value: &str| {
+        store.topic("t")?.partition(0)?.append([Record::to("t").value(value)], None, Acks::All).map(drop)
+    };
+    let disk = SimDisk::new(1);
+    let store = open(&disk)?;
+    store.create_topic("t", TopicConfig::keep_all())?;
+    append(&store, "before")?;
+    disk.fail_write_short(1, FaultKind::NoSpace, WRITTEN_BYTES);
+    disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+    append(&store, "refused").unwrap_err();
+    store.sync().unwrap_err();
+
+    let disk = disk.kill();
+    let store = open(&disk)?;
+    append(&store, "after")?;
+    store.close()?;
+    let report = Store::options().disk(&after_power_cut(&disk)).verify("/data")?;
+    assert!(report.is_sound(), "{report}");
     Ok(())
 }
