@@ -72,7 +72,7 @@ fn common_prefix_len(a: &[u8], b: &[u8]) -> usize {
 }
 
 impl Block {
-    /// Fills a block with the first of these ascending keys, and with empty values. It leaves room for later rows.
+    /// Fills a block with the first of these ascending keys, and with empty values. The block keeps spare capacity.
     #[cfg(feature = "events")]
     pub(super) fn of_sorted_keys<'a>(
         keys: &mut impl Iterator<Item = &'a [u8]>,

@@ -249,7 +249,7 @@ impl Handle {
     }
 }
 
-/// What stays from one start of the program to the next.
+/// The state of the model, which is kept across restarts of the store.
 struct Model {
     random: Random,
     disk: SimDisk,

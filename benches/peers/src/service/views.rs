@@ -89,10 +89,10 @@ fn read_pages(rooms: u64, mut read: impl FnMut(&str, &str) -> Vec<Row>) {
     report("view-page", 1e6 / rate_of(READS, || read_from(READS)));
 }
 
-/// The room and the day of a booking, and its key.
+/// An index entry: the index key `(room number, day)`, and the primary key of the booking.
 type Entry = ((u32, u32), String);
 
-/// Returns a booking whose key says nothing about its room and its day.
+/// Returns a booking whose primary key is not ordered by room number or day.
 fn unordered_booking(room: u32, day: u32) -> (Entry, String) {
     let key = format!("{:016x}", scatter(u64::from(room) * DAYS + u64::from(day)));
     (((room, day), key), format!(r#"{{"guest":"guest-{day}","room":{room},"day":{day}}}"#))

@@ -16,19 +16,21 @@ fn the_old_value_of_a_moved_offset_is_never_returned_during_the_write() {
     let records = (0..9).map(|_| Record::to(&topic).value("v"));
     topic.partition(0).unwrap().append(records, None, Acks::All).unwrap();
     let groups = ["a", "b"].map(|id| store.group(id));
-    groups.iter().for_each(|group| group.commit_offsets([("t", 0, 9)]).unwrap());
+    for group in &groups {
+        group.commit_offsets([("t", 0, 9)]).unwrap();
+    }
     let moved = |id: &str| {
-        let (group, topic) = (id.into(), "t".into());
         let compared_to = groups[0].groups.log_of(id).unwrap().unwrap().log_end();
         let end = UnsettledEnd { offsets_partition: 0, offset: 5, compared_to: Some(compared_to) };
-        Arc::new(MovedOffset { group, topic, partition: 0, from: 9, to: 5, end })
+        Arc::new(MovedOffset { group: id.into(), topic: "t".into(), partition: 0, from: 9, to: 5, end })
     };
     let moves = [moved("b"), moved("a")];
     let [a, b] = groups;
     a.groups.moving_back().pending().unwritten.extend(moves);
 
     let told = |group: &crate::Group| group.committed().unwrap().first().map(|(_, told)| told.offset);
-    let (of_b, seen) = (b.clone(), Arc::new(crate::base::sync::Mutex::new(None)));
+    let of_b = b.clone();
+    let seen = Arc::new(crate::base::sync::Mutex::new(None));
     let see = Arc::clone(&seen);
     // While the offset of `a` is being written.
     clock.interrupt(1, move || *see.lock() = of_b.committed().unwrap().first().map(|(_, told)| told.offset));

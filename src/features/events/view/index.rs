@@ -16,8 +16,8 @@ use crate::Result;
 use crate::base::sync::Arc;
 use crate::features::codec::{Key, Prefix};
 
-/// What the function of an index can return. `IntoIterator` alone would admit a `Result`, whose errors would drop rows
-/// silently.
+/// The allowed return types of an index function. A plain `IntoIterator` bound would also accept a `Result`, and a row
+/// for which the function returns an error would then be missing from the index without notice.
 #[diagnostic::on_unimplemented(
     message = "the function of an index cannot return `{Self}`",
     note = "return `[key]` for one index key, an `Option` to leave rows out, or a `Vec` for several keys"

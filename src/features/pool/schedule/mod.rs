@@ -545,7 +545,7 @@ impl Schedule {
         progress.and_then(PartitionState::done).is_some_and(|done| done >= end)
     }
 
-    /// Returns for how many records the queues and the waiting tasks have room.
+    /// Returns the allocated capacity of the queues and the waiting tasks, in records.
     #[cfg(test)]
     pub(super) fn capacity(&self) -> usize {
         let of_queues: usize = self.queues.values().map(|queue| queue.items.capacity()).sum();
