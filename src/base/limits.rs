@@ -6,6 +6,9 @@ use std::time::Duration;
 /// The size of a record batch's header.
 pub(crate) const BATCH_HEADER_BYTES: usize = 61;
 
+/// The smallest size of a page of memory. Every larger page size is a multiple of it.
+pub(crate) const PAGE_BYTES: u64 = 4_096;
+
 /// The largest batch that is accepted from a file or a caller. As in Kafka, `max.message.bytes` cannot exceed
 /// it.
 pub(crate) const BATCH_BYTES_MAX: usize = i32::MAX as usize;

@@ -8,11 +8,10 @@ use std::ops::Range;
 
 use super::read::Table;
 use super::{Segment, offset_index};
+use crate::base::limits::PAGE_BYTES;
 use crate::base::sync::{AtomicU64, Ordering};
 use crate::base::types::Offset;
 use crate::disk::Open;
-
-const PAGE_BYTES: u64 = 4_096;
 
 /// If two index entries are closer than this, several batches can lie between them.
 const SMALL_BATCHES_BYTES: u64 = 8 << 10;

@@ -17,6 +17,7 @@ use std::ops::Range;
 use siphasher::sip128::SipHasher24;
 
 use super::fates::{Fate, Fates};
+use crate::base::limits::PAGE_BYTES;
 use crate::base::types::Offset;
 use crate::disk::Buffer;
 
@@ -33,10 +34,8 @@ type Slot = [[u8; 8]; 3];
 const TABLE_SLOTS_MIN: usize = 1 << 16;
 const TABLES_MAX: usize = 32;
 
-const PAGE_BYTES: usize = 4_096;
-
 /// A table begins with one page of memory.
-const FIRST_SLOTS: usize = PAGE_BYTES / ENTRY_BYTES;
+const FIRST_SLOTS: usize = PAGE_BYTES as usize / ENTRY_BYTES;
 
 /// The [`Fates`] take at most the size of the map divided by this, in addition to the map.
 const FATES_PART: usize = 32;
@@ -221,7 +220,7 @@ impl Table {
     fn grow(&mut self, slots: usize) -> bool {
         let Some(mut larger) = Buffer::try_zeroed(slots * ENTRY_BYTES) else { return false };
         // Write to each page first: a new page that is read before it is written causes two page faults instead of one.
-        for page in larger.chunks_mut(PAGE_BYTES) {
+        for page in larger.chunks_mut(PAGE_BYTES as usize) {
             page[0] = 0;
         }
         let old = std::mem::replace(self, Table { slots: larger, len: 0 });

@@ -228,16 +228,19 @@ impl SavedBounds {
 
     /// Returns the error of a file that the device could not read.
     pub(crate) fn check_read(&self) -> Result<()> {
-        match self.unreadable.iter().find(|(_, error)| error.is_passing()) {
-            Some((_, error)) => Err(error.clone()),
-            None => Ok(()),
-        }
+        self.check_read_of(|_| true)
     }
 
     /// Like [`SavedBounds::check_read`], for a caller that knows the end of the log without `logstead-committed`.
     pub(in crate::log) fn check_read_besides_end(&self) -> Result<()> {
-        let mut needed = self.unreadable.iter().filter(|(file, _)| *file != committed_file::FILE_NAME);
-        needed.find(|(_, error)| error.is_passing()).map_or(Ok(()), |(_, error)| Err(error.clone()))
+        self.check_read_of(|file| file != committed_file::FILE_NAME)
+    }
+
+    fn check_read_of(&self, is_needed: impl Fn(&str) -> bool) -> Result<()> {
+        match self.unreadable.iter().find(|(file, error)| is_needed(file) && error.is_passing()) {
+            Some((_, error)) => Err(error.clone()),
+            None => Ok(()),
+        }
     }
 
     /// Returns the error of `logstead-committed` if the device could not read it. More may be committed than

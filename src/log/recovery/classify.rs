@@ -16,6 +16,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use crate::base::error::Result;
+use crate::base::limits::PAGE_BYTES;
 use crate::base::types::Offset;
 use crate::disk::{File, Open, Storage};
 use crate::format::record::BatchHeader;
@@ -230,8 +231,6 @@ pub(in crate::log) fn crash_window(
 /// Returns true if the batch at the start of `bad` looks like the result of a power loss: the file ends inside it at a
 /// page boundary, or its part of some page is all zeros.
 fn lacks_page(file: &dyn File, bad: Range<u64>, expected: Offset) -> Result<bool> {
-    /// Every larger page size is a multiple of this one.
-    const PAGE_BYTES: u64 = 4_096;
     /// The base offset and the length, which does not count these bytes.
     const PREFIX_BYTES: usize = 12;
     // No bytes at all: the file ends where the batch should begin.
