@@ -5,7 +5,8 @@ use std::process::Command;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
-use logstead::events::{Aggregates, Events, Query};
+use logstead::codec::Json;
+use logstead::events::{Aggregates, Events, Query, ViewConfig, ViewIndex};
 use logstead::pool::{PoolConfig, PoolProgress};
 use logstead::stream::{AppConfig, Builder};
 use logstead::{
@@ -81,6 +82,14 @@ pub(crate) static ALL: &[Reader] = &[
         returns: Returns::Rows,
         needs_writer: true,
         begin: view_rows,
+        ..OF_EVENTS
+    },
+    Reader { name: "view index", returns: Returns::Rows, needs_writer: true, begin: view_index, ..OF_EVENTS },
+    Reader {
+        name: "view index iterator",
+        returns: Returns::Rows,
+        needs_writer: true,
+        begin: view_index_rows,
         ..OF_EVENTS
     },
 ];
@@ -496,4 +505,46 @@ fn view(place: &Place) -> Result<Rest> {
         }
         Ok(())
     })
+}
+
+/// The index keys are the values of the rows, so an entry that outlives its row shows the deleted value.
+fn open_index(place: &Place, kind: &str) -> Result<ViewIndex<String, String, String>> {
+    let name = format!("{}{kind}", place.name_of_rows());
+    let config = ViewConfig::<String, String>::new(Json);
+    let view = place.events()?.view_with(&name, Query::all(), config, |event, rows| {
+        if let Note::Written(text) = event.decode()? {
+            rows.put(event.stream(), &text)?;
+        }
+        Ok(())
+    })?;
+    Ok(view.index_by(|_, text| [text.clone()]))
+}
+
+fn add_entry(seen: &Seen, entry: Result<((String, String), String)>) -> Result<()> {
+    let ((index_key, _), value) = entry?;
+    seen.add(Some(index_key.as_bytes()));
+    seen.add(Some(value.as_bytes()));
+    Ok(())
+}
+
+fn view_index(place: &Place) -> Result<Rest> {
+    let index = open_index(place, "-index")?;
+    place.twice(move |seen| {
+        let mut entries = 0;
+        for entry in index.rows() {
+            add_entry(seen, entry)?;
+            entries += 1;
+        }
+        assert_eq!(index.rows().count()?, entries);
+        Ok(())
+    })
+}
+
+fn view_index_rows(place: &Place) -> Result<Rest> {
+    let mut entries = open_index(place, "-index-rows")?.rows().into_iter();
+    let seen = place.seen.clone();
+    if let Some(first) = entries.next() {
+        add_entry(&seen, first)?;
+    }
+    Ok(Box::new(move || entries.try_for_each(|entry| add_entry(&seen, entry))))
 }
