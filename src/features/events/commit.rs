@@ -1,9 +1,9 @@
 //! Conditional appends: checks the expected versions and the conditions, and writes the events.
 //!
 //! The versions are compared while [`Heads`] is locked, and the batch is written only if the log still ends where it
-//! did for these versions (compare-and-append). So a program with several handles for one event store misses no
-//! conflict. Nothing is read from the log and nothing is synced under the lock: cache misses are looked up before, and
-//! the writers wait for a group commit afterwards.
+//! did for these versions (compare-and-append). So no conflict is missed if a producer writes to the topic too.
+//! Nothing is read from the log and nothing is synced under the lock: cache misses are looked up before, and the
+//! writers wait for a group commit afterwards.
 //!
 //! Invariants:
 //! - The log end is compared before the versions. Otherwise a stale cached version would cause the same false conflict
@@ -169,7 +169,7 @@ impl Events {
     /// none: those that were written are not taken back, and those that were not written never will be.
     ///
     /// The task blocks its thread for a sync if the append starts a new segment, finds 16 MiB unsynced, has to free
-    /// space, collides with an append of another handle, or makes a new encryption key.
+    /// space, collides with an erasure or a producer, or makes a new encryption key.
     ///
     /// # Errors
     /// Returns the errors of [`Events::commit`].
@@ -368,7 +368,7 @@ impl Events {
             return Ok(AppendAttempt::MustGiveWay);
         };
         match self.write(locked, append, &stream_heads, keys, admission) {
-            // Another handle or producer has appended since the log end was compared.
+            // An erasure or a producer has appended since the log end was compared.
             Err(error) if matches!(error.kind(), ErrorKind::OffsetMismatch { .. }) => {
                 Ok(AppendAttempt::Retry)
             }

@@ -2,10 +2,11 @@
 //! recently written streams, and the latest events.
 //!
 //! Invariants:
-//! - `end` is the log end after this handle's last write. If the log ends elsewhere, another handle has written or the
+//! - All handles of an event store share one cache. A reset needs a log without uncommitted events, so steady appends
+//!   would starve a handle with a cache of its own.
+//! - `end` is the log end after the last append. If the log ends elsewhere, an erasure or a producer has written or the
 //!   log was recovered, and the cache is invalid until [`Heads::reset`].
-//! - All uncommitted events that this handle has written are in the cache, because the index and readers cannot see
-//!   them yet.
+//! - All uncommitted events are in the cache, because the index and readers cannot see them yet.
 //! - `generation` changes on each reset and each eviction of streams. The results that a thread has looked up in the
 //!   log stay valid while the generation is the same.
 //! - Each cached event has the kinds to which the first `types` known types convert it.
@@ -15,7 +16,8 @@ use std::collections::VecDeque;
 use super::cache::RecentCache;
 use super::query::{EventFields, Query, WithKind};
 use crate::Offset;
-use crate::base::sync::Arc;
+use crate::base::sync::{Arc, Mutex};
+use crate::store::Attachment;
 
 /// The capacity of the stream cache. The streams with uncommitted events can exceed it.
 const CACHED_STREAMS: usize = 1 << 16;
@@ -36,7 +38,7 @@ pub(super) struct Head {
     pub(super) version: u64,
     /// The end of the batch with this event. 0 if the stream has no events.
     pub(super) end: Offset,
-    /// The id of the key with which this handle has encrypted the event.
+    /// The id of the key with which the event was encrypted.
     pub(super) key: Option<[u8; 8]>,
 }
 
@@ -66,6 +68,8 @@ pub(super) struct Heads {
     recent: VecDeque<RecentEvent>,
     recent_from: Offset,
 }
+
+impl Attachment for Mutex<Heads> {}
 
 impl Heads {
     /// Creates an empty cache, which is invalid until `reset` gives it a log end.
@@ -197,6 +201,6 @@ mod tests {
             assert!(heads.rules_out_events_of(stream, first_ruled_out, end_at(13)), "{stream}");
             assert!(!heads.rules_out_events_of(stream, first_ruled_out - 1, end_at(13)), "{stream}");
         }
-        assert!(!heads.rules_out_events_of("a", 13, end_at(14)), "another handle has appended");
+        assert!(!heads.rules_out_events_of("a", 13, end_at(14)), "a producer has appended");
     }
 }

@@ -38,6 +38,24 @@ fn no_task_syncs_and_one_sync_completes_them_all() {
     assert_eq!(open_manual(&disk.crash(1)).1.last_position().unwrap(), Some(51));
 }
 
+/// If it waited for a moment without uncommitted events, steady appends through the other handle would starve it.
+#[test]
+fn an_append_does_not_wait_for_the_commit_of_a_handle_that_was_opened_separately() {
+    let disk = SimDisk::new(1);
+    let (store, events) = open_manual(&disk);
+    let other = Events::open(&store, events.name()).unwrap();
+    let mut first = Task::pending(events.append_async("a", 0, happened()));
+    let mut second = Task::pending(other.append_async("a", 1, happened()));
+    let mut third = Task::pending(events.append_async("b", 0, happened()));
+    let mut late = Task::pending(other.append_async("b", 0, happened()));
+
+    store.maintain().unwrap();
+    assert_eq!(first.run().unwrap().unwrap(), 0..1);
+    assert_eq!(second.run().expect("it was written before the commit").unwrap(), 1..2);
+    assert_eq!(third.run().unwrap().unwrap(), 2..3);
+    assert!(late.run().unwrap().unwrap_err().is_conflict());
+}
+
 #[test]
 fn a_dropped_append_is_committed_if_it_was_polled_and_never_otherwise() {
     let (_store, events) = open_threaded();

@@ -42,6 +42,7 @@ pub(super) const CALLS: &[Call] = &[
     },
     Call { name: "command", make: command },
     Call { name: "process manager", make: process_manager },
+    Call { name: "concurrent manager", make: concurrent_manager },
     Call { name: "fire due", make: fire_due },
     Call { name: "close", make: |world| Ok(world.store.clone().close()?) },
 ];
@@ -154,6 +155,18 @@ fn process_manager(world: &World) -> Outcome {
         Ok(reaction.execute(&counters, "reactions", |_| [()])?)
     });
     Ok(manager.catch_up().map(drop)?)
+}
+
+/// The handler is slower than the load of events, so the manager would never reach their end.
+fn concurrent_manager(world: &World) -> Outcome {
+    let events = Events::open(&world.store, "events")?;
+    let counters = events.aggregates::<Counter>();
+    let manager = events.process_manager("manager", Query::stream("busy"), move |_, reaction| {
+        Ok(reaction.execute(&counters, "reactions", |_| [()])?)
+    });
+    let pool = manager.concurrent(4, |event| Ok(event.stream().to_owned())).start()?;
+    assert!(pool.wait_caught_up(LONG)?);
+    Ok(pool.stop()?)
 }
 
 fn fire_due(world: &World) -> Outcome {

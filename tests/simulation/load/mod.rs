@@ -41,7 +41,7 @@ const SHORT_TABLE: [(&str, &[&str]); 8] = [
     ("durable appends", &["checkpoint", "caught up", "range", "consume", "catch up"]),
     ("overwrites", &["compact now", "overdue compaction"]),
     ("turnover", &["archive"]),
-    ("events", &["command", "process manager"]),
+    ("events", &["command", "process manager", "concurrent manager"]),
     ("timers", &["fire due"]),
 ];
 
