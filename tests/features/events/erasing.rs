@@ -8,7 +8,10 @@ use logstead::codec::{Json, Plain};
 use logstead::encryption::{Key, SubjectKeys};
 use logstead::events::{Append, Event, EventType, Events, Query, TypedAggregate, TypedView, ViewConfig};
 use logstead::state::StateStorage;
-use logstead::{Error, ErrorKind, HandlerError, OnError, PoolConfig, Record, SimDisk, Store, TopicConfig};
+use logstead::{
+    Error, ErrorKind, FaultKind, FaultOp, HandlerError, OnError, PoolConfig, Record, SimDisk, Store,
+    TopicConfig,
+};
 use serde::{Deserialize, Serialize};
 
 use super::room::open_manual;
@@ -262,7 +265,7 @@ fn an_erasure_succeeds_only_when_no_file_has_the_data_whichever_removal_fails() 
         let events = Events::open(&store, "shop").unwrap();
         let customers = events.aggregates::<Addresses>().snapshots_with("customers", 1, Json).unwrap();
         customers.execute("ada", moved("SECRET")).unwrap();
-        disk.fail_nth(logstead::FaultOp::Remove, nth, logstead::FaultKind::Io, is_lasting);
+        disk.fail_nth(FaultOp::Remove, nth, FaultKind::Io, is_lasting);
         let erased = events.erase(["ada"]);
         assert!(erased.is_err() || !has_traces(&disk), "removal {nth}");
         failures += usize::from(erased.is_err());
@@ -271,6 +274,30 @@ fn an_erasure_succeeds_only_when_no_file_has_the_data_whichever_removal_fails() 
         assert!(!has_traces(&disk), "removal {nth}, second call");
     }
     assert!(failures > 0);
+}
+
+#[test]
+fn an_erased_stream_begins_at_version_1_whichever_write_of_the_erasure_fails() {
+    let placed = || [Event::new("placed", "")];
+    let mut failures_after_the_removal = 0;
+    for nth in 1.. {
+        let disk = SimDisk::new(1);
+        let (store, events) = open_manual(&disk);
+        events.append("ada", 0, placed()).unwrap();
+        disk.fail_nth(FaultOp::Write, nth, FaultKind::NoSpace, true);
+        let has_failed = events.erase(["ada"]).is_err();
+        disk.clear_faults();
+        let version = events.version("ada").unwrap();
+
+        let other = Events::open(&store, events.name()).unwrap();
+        other.append("ada", version, placed()).unwrap();
+        assert_eq!(events.version("ada").unwrap(), version + 1, "write {nth}");
+        if !has_failed {
+            break;
+        }
+        failures_after_the_removal += u32::from(version == 0);
+    }
+    assert!(failures_after_the_removal > 0);
 }
 
 #[test]
@@ -293,13 +320,13 @@ fn an_erasure_removes_what_can_no_longer_be_read() {
         ("a segment could not be removed", |store, disk| {
             send(store, "letters", &"SECRET".repeat(100));
             send(store, "letters", &"x".repeat(900));
-            disk.fail_nth(logstead::FaultOp::Remove, 1, logstead::FaultKind::Io, true);
+            disk.fail_nth(FaultOp::Remove, 1, FaultKind::Io, true);
             store.delete_records("letters", 0, 1).unwrap_err();
         }),
         ("a topic could not be removed", |store, disk| {
             store.create_topic("old", TopicConfig::keep_all()).unwrap();
             send(store, "old", "SECRET");
-            disk.fail_nth(logstead::FaultOp::Remove, 1, logstead::FaultKind::Io, true);
+            disk.fail_nth(FaultOp::Remove, 1, FaultKind::Io, true);
             store.delete_topic("old").unwrap();
         }),
         ("not committed", |store, _| {
