@@ -12,7 +12,7 @@ mod cases;
 
 use std::io::Read;
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
@@ -346,6 +346,17 @@ pub(crate) fn run_and_kill(
     bytes: usize,
     more: Duration,
 ) -> Said {
+    run_and_kill_by(writer, variables, bytes, more, |child| child.kill().unwrap())
+}
+
+/// Like [`run_and_kill`], but `kill` ends the process.
+pub(crate) fn run_and_kill_by(
+    writer: impl Fn(),
+    variables: &[(&str, String)],
+    bytes: usize,
+    more: Duration,
+    kill: impl FnOnce(&mut Child),
+) -> Said {
     let mut child = only(writer)
         .envs(variables.iter().map(|(name, value)| (name, value)))
         .stdin(Stdio::null())
@@ -364,7 +375,7 @@ pub(crate) fn run_and_kill(
     while Instant::now() < until {
         std::hint::spin_loop();
     }
-    child.kill().unwrap();
+    kill(&mut child);
     // The output from before the kill is still in the pipe.
     out.read_to_end(&mut words).unwrap();
     let ended = child.wait().unwrap().success() || ended;

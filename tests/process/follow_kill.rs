@@ -3,13 +3,14 @@
 //!
 //! The writer is this test program, started as a child process. It reports acknowledged records over a pipe.
 //! Each record names the run of the writer that sent it, so a lost record can be distinguished from the one
-//! that later got its offset. After a kill, the uncommitted end of a `Disk` topic is cut off at a random
+//! that later got its offset. With most kills, the uncommitted end of a `Disk` topic is cut off at a random
 //! byte, as a power cut would do.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
 use std::path::Path;
+use std::process::Child;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,7 @@ use logstead::{
     Acks, AutoOffsetReset, ConsumerConfig, Durability, ErrorKind, Record, Store, TopicConfig, Waker,
 };
 
-use crate::common::{CHILD_BEGINS, Random, run_and_kill, seed};
+use crate::common::{CHILD_BEGINS, Random, run_and_kill_by, seed};
 
 const PARTITIONS: usize = 2;
 const DIR: &str = "LOGSTEAD_FOLLOW_DIR";
@@ -90,16 +91,47 @@ fn write_and_kill(
     records: u64,
     more: Duration,
     acked: &mut [BTreeMap<i64, Name>],
+    kill: impl FnOnce(&mut Child),
 ) {
     let variables =
         [(DIR, dir.display().to_string()), (LIFE, life.to_string()), (DURABILITY, durability.to_string())];
-    let said = run_and_kill(writer, &variables, records as usize * 32, more);
+    let said = run_and_kill_by(writer, &variables, records as usize * 32, more, kill);
     assert!(!said.ended, "the writer goes on until it is killed");
     for words in said.words.chunks_exact(32) {
         let word = |i: usize| u64::from_be_bytes(words[i * 8..][..8].try_into().unwrap());
         let before = acked[word(0) as usize].insert(word(1) as i64, (word(2), word(3)));
         assert_eq!(before, None, "an offset was acknowledged twice");
     }
+}
+
+fn kill(writer: &mut Child) {
+    writer.kill().unwrap();
+}
+
+/// Ends all activity of the writer, which keeps the lock of the store.
+#[cfg(unix)]
+fn halt(writer: &mut Child) {
+    use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
+    let pid = Pid::from_child(writer);
+    kill_process(pid, Signal::STOP).unwrap();
+    waitpid(Some(pid), WaitOptions::UNTRACED).unwrap();
+}
+
+/// Without a signal that stops a process, the lock is released too.
+#[cfg(not(unix))]
+fn halt(writer: &mut Child) {
+    kill(writer);
+    writer.wait().unwrap();
+}
+
+/// The records are lost while the writer still has the lock. Once a reader finds the store crashed, it syncs the
+/// uncommitted records and returns them, so that no power cut could take them any more.
+fn cut_power(writer: &mut Child, dir: &Path, random: &mut Random) {
+    halt(writer);
+    for partition in 0..PARTITIONS {
+        lose_uncommitted(dir, partition, random);
+    }
+    kill(writer);
 }
 
 /// Cuts off a part of the uncommitted records, as a power cut may do.
@@ -172,7 +204,7 @@ fn kills(count: u64, durability: Durability) {
     let dir = home.path().join("s");
     let mut acked = vec![BTreeMap::new(); PARTITIONS];
     // This first run creates the topic.
-    write_and_kill(&dir, durability, 0, 1, Duration::ZERO, &mut acked);
+    write_and_kill(&dir, durability, 0, 1, Duration::ZERO, &mut acked, kill);
     let reader = Store::open_read_only(&dir).unwrap();
     let (wakers, woken) = channel();
     let (seen, sees): (_, Receiver<(usize, Name)>) = channel();
@@ -181,10 +213,11 @@ fn kills(count: u64, durability: Durability) {
         let following = scope.spawn(|| follow(&reader, &wakers, &seen));
         for life in 1..=count {
             let more = Duration::from_micros(random.below(2_000));
-            write_and_kill(&dir, durability, life, 1 + random.below(150), more, &mut acked);
-            if durability == Durability::Disk && !random.one_in(3) {
-                (0..PARTITIONS).for_each(|p| lose_uncommitted(&dir, p, &mut random));
-            }
+            let records = 1 + random.below(150);
+            let loses_power = durability == Durability::Disk && !random.one_in(3);
+            write_and_kill(&dir, durability, life, records, more, &mut acked, |writer| {
+                if loses_power { cut_power(writer, &dir, &mut random) } else { kill(writer) }
+            });
         }
         let log = final_log(&dir);
         let until = Instant::now() + LONG;
