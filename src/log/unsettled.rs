@@ -2,8 +2,13 @@
 //!
 //! The next open compares these offsets with the end of the log (`group::moving_back`). After an append, that end no
 //! longer shows that they refer to lost records. `logstead-unsettled` has one line for each [`UnsettledEnd`]: the
-//! partition of the offsets topic, the end, and `compared_to` if it is known. ```text logstead-unsettled 1 0 33 120 1
-//! 33 crc32 0a1b2c3d ```
+//! partition of the offsets topic, the end, and `compared_to` if it is known.
+//! ```text
+//! logstead-unsettled 1
+//! 0 33 120
+//! 1 33
+//! crc32 0a1b2c3d
+//! ```
 //!
 //! Invariants:
 //! - No record is appended beyond an unsettled end before the file durably has that end. Markers are exempt, because a
