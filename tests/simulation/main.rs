@@ -13,6 +13,8 @@ mod common;
 mod settings;
 #[path = "../common/tasks.rs"]
 mod tasks;
+#[path = "../common/waiting.rs"]
+mod waiting;
 
 mod archive;
 mod beside;

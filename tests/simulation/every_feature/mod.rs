@@ -2,8 +2,11 @@
 //! snapshots and erasure, a stream application, groups, named producers, and encryption with a key for each customer.
 
 mod archive;
+mod billing;
 mod damage;
+mod jobs;
 mod kill;
+mod policy;
 mod program;
 mod questions;
 mod upgrade;

@@ -26,6 +26,9 @@ pub(super) const SECRET: &str = "secret";
 /// The files of both stores, by paths that begin with `data/` or `vault/`.
 pub(super) type Files = BTreeMap<String, Vec<u8>>;
 
+/// The answer to each question.
+pub(super) type Texts = BTreeMap<String, String>;
+
 pub(super) fn files_of(disk: &SimDisk, root: &str) -> Files {
     let inside = |path: &Path| Some(path.strip_prefix(root).ok()?.to_str().unwrap().to_owned());
     let files = disk.files().into_iter().filter_map(|path| Some((inside(&path)?, path)));

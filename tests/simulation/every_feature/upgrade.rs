@@ -7,9 +7,11 @@ use std::time::Duration;
 use logstead::IsolationLevel;
 use logstead::admin::RecoveryEvent;
 use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
 
-use super::program::{Files, NOW_MS, disk_of, importer, options};
+use super::program::{Files, NOW_MS, Texts, disk_of, files_of, importer, options};
 use super::questions::ask;
+use super::{billing, jobs, policy};
 
 const OF_0CEDBFD: &[u8] = include_bytes!("../../fixtures/every-feature-0cedbfd.tar.zst");
 const OF_54085A6: &[u8] = include_bytes!("../../fixtures/every-feature-54085a6.tar.zst");
@@ -30,6 +32,8 @@ const OF_746D01F7: &[u8] = include_bytes!("../../fixtures/every-feature-746d01f7
 const OF_43FBD3D9: &[u8] = include_bytes!("../../fixtures/every-feature-43fbd3d9.tar.zst");
 /// The store in `unsettled` has a `logstead-unsettled`. `tests/features/events/process/stored.rs` has its deadlines.
 const OF_76EEF8A2: &[u8] = include_bytes!("../../fixtures/every-feature-76eef8a2.tar.zst");
+/// Version 0.1.12. It also has what [`billing`], [`jobs`] and [`policy`] have left, in folders with these names.
+const OF_203338B9: &[u8] = include_bytes!("../../fixtures/every-feature-203338b9.tar.zst");
 
 /// Returns the files below a folder of an archive.
 fn unpacked(archive: &[u8], folder: &str) -> Files {
@@ -98,6 +102,63 @@ fn stores_of_43fbd3d9_give_the_same_answers() {
 #[test]
 fn stores_of_76eef8a2_give_the_same_answers() {
     check_answers(OF_76EEF8A2);
+}
+
+#[test]
+fn stores_of_203338b9_give_the_same_answers() {
+    check_answers(OF_203338B9);
+}
+
+#[test]
+fn views_snapshots_deadlines_and_tables_of_203338b9_continue() {
+    let today = SimDisk::new(7);
+    billing::work(&today).unwrap().close().unwrap();
+    check_program("billing", &billing::DIRS, &today, billing::answers);
+}
+
+#[test]
+fn queues_timers_windows_and_the_archive_of_203338b9_continue() {
+    let today = SimDisk::new(7);
+    for run in 0..2 {
+        jobs::work(&today, run).unwrap().close().unwrap();
+    }
+    check_program("jobs", &[jobs::DIR], &today, jobs::answers);
+}
+
+/// Checks that the stores of a program give the recorded answers: the closed and the killed ones of 0.1.12, and those
+/// that it has left on the disk `today`.
+fn check_program(
+    name: &str,
+    dirs: &[&str],
+    today: &SimDisk,
+    answers: fn(&SimDisk) -> logstead::Result<Texts>,
+) {
+    let recorded = unpacked(OF_203338B9, name).remove("/answers.txt").unwrap();
+    let recorded = String::from_utf8(recorded).unwrap();
+    let recorded = recorded.lines().map(|line| line.split_once('\t').unwrap());
+    let recorded = Texts::from_iter(recorded.map(|(question, answer)| (question.into(), answer.into())));
+    let stores = [
+        ("closed", unpacked(OF_203338B9, &format!("{name}/closed/"))),
+        ("killed", unpacked(OF_203338B9, &format!("{name}/killed/"))),
+        ("today", files_of(today, "/home")),
+    ];
+    for (state, files) in stores {
+        let disk = disk_of(&files);
+        assert_eq!(answers(&disk).unwrap(), recorded, "{state}");
+        for dir in dirs {
+            let report = options(&disk).verify(dir).unwrap();
+            assert!(report.is_sound(), "{state}: {report}");
+        }
+    }
+}
+
+/// The plain program does not call `Timers::repeat`, so it gets one more run of the timer.
+#[test]
+fn the_failing_record_and_the_repeating_timer_of_203338b9_continue() {
+    let (files, handled, reports) = policy::run_plainly(&unpacked(OF_203338B9, "policy/"), 2);
+    assert_eq!((handled, reports), (vec![0], 2));
+    let (_, reports) = policy::run_as_service(&files, 5);
+    assert_eq!(reports, 3);
 }
 
 /// A power cut has left one of three records that the group had read. While the offsets were unreadable, the program

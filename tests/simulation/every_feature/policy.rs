@@ -1,4 +1,4 @@
-//! A pool with the policy of a service and a repeating timer, which an ordinary pool continues.
+//! A pool with the policy of a service and a repeating timer, and an ordinary pool that continues them.
 
 use std::sync::mpsc;
 use std::time::Duration;
@@ -6,8 +6,7 @@ use std::time::Duration;
 use logstead::pool::{OrderBy, PoolConfig, Received};
 use logstead::{ManualClock, Record, SimDisk, Store, TopicConfig};
 
-use crate::Files;
-use crate::program::{NOW_MS, PATIENCE, disk_of, files_of, options};
+use super::program::{Files, NOW_MS, PATIENCE, disk_of, files_of, options};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const WORD: &str = "logstead-failing=";
@@ -28,7 +27,7 @@ fn reports(store: &Store) -> usize {
 
 /// Handles three new jobs, of which the first fails, and fires the repeating timer an hour after the start. Returns the
 /// files after a kill, and how many reports there are.
-pub fn run_as_service(files: &Files, hours: u32) -> (Files, usize) {
+pub(super) fn run_as_service(files: &Files, hours: u32) -> (Files, usize) {
     let disk = disk_of(files);
     let (store, clock) = open(&disk, hours);
     for topic in ["jobs", "reports"] {
@@ -60,7 +59,7 @@ pub fn run_as_service(files: &Files, hours: u32) -> (Files, usize) {
 
 /// Lets an ordinary pool finish the jobs, and fires the timers of two hours. Returns the files, the offsets that the
 /// handler has got, and how many reports there are.
-pub fn run_plainly(files: &Files, hours: u32) -> (Files, Vec<i64>, usize) {
+pub(super) fn run_plainly(files: &Files, hours: u32) -> (Files, Vec<i64>, usize) {
     let disk = disk_of(files);
     let (store, clock) = open(&disk, hours);
     assert!(metadata(&store).contains(WORD));

@@ -11,21 +11,20 @@ use logstead::{
     StoreOptions, TopicConfig,
 };
 
-use crate::Answers;
-use crate::program::{CUSTOMERS, NOW_MS, PATIENCE};
+use super::program::{CUSTOMERS, NOW_MS, PATIENCE, Texts};
 
-pub(crate) const DIR: &str = "/home/jobs";
+pub(super) const DIR: &str = "/home/jobs";
 const TOPICS: [&str; 7] = ["queue", "buffer", "dead", "reminders", "wal", "states", "cards"];
 const LIMIT_BYTES: u64 = 10 << 20;
 const JOURNAL_BYTES: usize = 24 * 1024;
 const BETWEEN_RUNS_MS: i64 = 4_000;
 
 fn options(disk: &SimDisk, run: i64) -> StoreOptions {
-    crate::program::options(disk).clock(ManualClock::new((NOW_MS + run * BETWEEN_RUNS_MS) as u64))
+    super::program::options(disk).clock(ManualClock::new((NOW_MS + run * BETWEEN_RUNS_MS) as u64))
 }
 
 /// Returns the store while it is still open.
-pub(crate) fn work(disk: &SimDisk, run: i64) -> Result<Store> {
+pub(super) fn work(disk: &SimDisk, run: i64) -> Result<Store> {
     let store = options(disk, run).inbox(true).eager_journal(JOURNAL_BYTES, true).open(DIR)?;
     queues(&store, run)?;
     timers(&store, run)?;
@@ -120,11 +119,11 @@ fn count_payments(store: &Store) -> Result<RunningApp> {
 }
 
 /// Returns the content of the store, and that of the last round of its archive.
-pub(crate) fn answers(disk: &SimDisk) -> Result<Answers> {
+pub(super) fn answers(disk: &SimDisk) -> Result<Texts> {
     let restored = SimDisk::new(1);
     let restore = Restore::latest().options(options(&restored, 0));
     Archive::new(archive_directory(disk)).restore(DIR, restore)?;
-    let mut answers = Answers::new();
+    let mut answers = Texts::new();
     for (name, disk) in [("store", disk), ("archive", &restored)] {
         let store = options(disk, 0).open(DIR)?;
         for (question, answer) in content(&store)? {
@@ -135,8 +134,8 @@ pub(crate) fn answers(disk: &SimDisk) -> Result<Answers> {
     Ok(answers)
 }
 
-fn content(store: &Store) -> Result<Answers> {
-    let mut answers = Answers::new();
+fn content(store: &Store) -> Result<Texts> {
+    let mut answers = Texts::new();
     for name in TOPICS {
         let topic = store.topic(name)?;
         for number in 0..topic.partitions() as i32 {
