@@ -134,8 +134,6 @@ format() {
   while read -r manifest; do
     ! grep -q '^\[package\]' "$manifest" || cargo fmt --check --manifest-path "$manifest"
   done < <(git ls-files '*Cargo.toml')
-  # No manifest has these.
-  rustfmt --check --edition 2024 tests/versions/{going_back,service}.rs
 }
 
 lint() {

@@ -18,9 +18,6 @@ jobs:
     timeout-minutes: 90
     steps:
       - uses: actions/checkout@v4
-        with:
-          # .ci/old-programs needs the commits of earlier versions.
-          fetch-depth: 0
       - run: git config --global --add safe.directory "$PWD"
       - run: cargo install --locked cargo-deny@0.19.0
       - run: .ci/run
