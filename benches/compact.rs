@@ -12,7 +12,8 @@ mod support;
 use std::time::{Duration, Instant};
 
 use criterion::Throughput;
-use logstead::{Acks, CleanupPolicy, Maintenance, Record, Store};
+use logstead::admin::Maintenance;
+use logstead::{Acks, CleanupPolicy, Record, Store};
 use support::{Bench, MIB, Payload, Side, TOPIC, limits, page_cache, plain, rate};
 
 /// The records of a log. Their keys take turns.

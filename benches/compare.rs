@@ -224,7 +224,7 @@ fn drain_queue(dir: &Path, senders: u64) -> f64 {
     const QUEUE_BYTES: u64 = 200_000;
     const JOBS_PER_SENDER: u64 = 500;
     let (store, topic) = create(dir, TopicConfig::queue_for("workers", QUEUE_BYTES));
-    let filler = store.producer_with(ProducerConfig::default().max_block_ms(0)).unwrap();
+    let filler = store.producer_with(ProducerConfig::default().max_block(Duration::ZERO)).unwrap();
     let capacity = std::iter::from_fn(|| filler.send(Record::to(&topic).value(&VALUE)).ok()).count();
     filler.close().unwrap();
     let config = ConsumerConfig::default().max_poll_records(senders as usize);

@@ -74,7 +74,7 @@ fn fill(store: &Store, sizes: &Sizes, batched: bool) -> Topic {
 }
 
 fn config() -> TopicConfig {
-    page_cache().retention_ms(None).index_keys(true)
+    page_cache().retention(None).index_keys(true)
 }
 
 /// The median time of a search for each of `count` keys, after each was searched once.

@@ -17,9 +17,9 @@ use std::time::{Duration, Instant};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use heap::{Counting, held};
+use logstead::admin::Maintenance;
 use logstead::{
-    Acks, ConsumerConfig, IsolationLevel, Maintenance, ProducerConfig, Record, Store, StoreOptions,
-    TopicConfig,
+    Acks, ConsumerConfig, IsolationLevel, ProducerConfig, Record, Store, StoreOptions, TopicConfig,
 };
 use support::{Bench, Side, rate};
 
@@ -39,8 +39,9 @@ fn timed<T>(work: impl FnOnce() -> T) -> (T, Duration) {
 /// Sends one record to each partition and flushes. Returns the time of the flush.
 fn flush(store: &Store, partitions: u32) -> Duration {
     let topic = store.topic("flushed").unwrap();
-    let producer =
-        store.producer_with(ProducerConfig::default().acks(Acks::Leader).linger_ms(60_000)).unwrap();
+    let producer = store
+        .producer_with(ProducerConfig::default().acks(Acks::Leader).linger(Duration::from_secs(60)))
+        .unwrap();
     for p in 0..partitions as i32 {
         producer.send(Record::to(&topic).partition(p).value(&[42; 1_000][..])).unwrap();
     }
@@ -202,7 +203,7 @@ fn main() {
     // same time.
     #[cfg(feature = "testing")]
     flushes("flush-1ms", dirty, Path::new("/"), || {
-        let disk = logstead::SimDisk::in_memory();
+        let disk = logstead::testing::SimDisk::in_memory();
         disk.set_sync_time(Duration::from_millis(1));
         Store::options().disk(&disk)
     });

@@ -9,8 +9,9 @@ mod support;
 use std::time::{Duration, Instant};
 
 use criterion::Throughput;
+use logstead::admin::Maintenance;
 use logstead::clock::ManualClock;
-use logstead::{Acks, Maintenance, Record, Store, TopicConfig};
+use logstead::{Acks, Record, Store, TopicConfig};
 use support::{Bench, MIB, TOPIC, page_cache};
 
 const HOUR: Duration = Duration::from_secs(3_600);

@@ -13,9 +13,10 @@ use std::time::{Duration, Instant};
 
 use heap::{Counting, held};
 use logstead::codec::{self, Codec, CodecError, Plain};
-use logstead::stream::{Builder, Json, Running, Serde, Tumbling};
+use logstead::pool::HandlerError;
+use logstead::stream::{Builder, Json, RunningApp, Serde, Tumbling};
 use logstead::typed::TypedTopic;
-use logstead::{Acks, Durability, HandlerError, ProducerConfig, Record, Store, TopicConfig};
+use logstead::{Acks, Durability, ProducerConfig, Record, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 use support::Side;
 
@@ -28,7 +29,8 @@ const PATIENCE: Duration = Duration::from_secs(600);
 fn write(store: &Store, topic: &str, records: u64, key: impl Fn(u64) -> u64) {
     let config = TopicConfig::keep_all().durability(Durability::PageCache);
     let topic = store.create_topic(topic, config).unwrap();
-    let config = ProducerConfig::default().acks(Acks::Leader).batch_size(1 << 16).linger_ms(1_000);
+    let config =
+        ProducerConfig::default().acks(Acks::Leader).batch_size(1 << 16).linger(Duration::from_secs(1));
     let producer = store.producer_with(config).unwrap();
     for at in 0..records {
         let key = key(at).to_be_bytes();
@@ -40,7 +42,7 @@ fn write(store: &Store, topic: &str, records: u64, key: impl Fn(u64) -> u64) {
 }
 
 /// Waits until the application has processed everything. Returns the time since the start.
-fn caught_up(running: &Running, start: Instant) -> Duration {
+fn caught_up(running: &RunningApp, start: Instant) -> Duration {
     assert!(running.wait_caught_up(PATIENCE).unwrap());
     start.elapsed()
 }

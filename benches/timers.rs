@@ -12,8 +12,9 @@ mod support;
 use std::time::{Duration, Instant, SystemTime};
 
 use heap::{Counting, held};
+use logstead::admin::Maintenance;
 use logstead::timers::Timers;
-use logstead::{ConsumerConfig, IsolationLevel, Maintenance, Record, Store, TopicConfig};
+use logstead::{ConsumerConfig, IsolationLevel, Record, Store, TopicConfig};
 use support::{Random, is_quick, rate, temp_dir, wants};
 
 #[global_allocator]

@@ -135,6 +135,8 @@ pub fn kafka_settings(config: &TopicConfig) -> Vec<(&'static str, String)> {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use super::*;
 
     #[test]
@@ -142,7 +144,11 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let dir = dir.path().join("data");
         let store = Store::open(&dir)?;
-        let config = TopicConfig::default().partitions(7).segment_ms(5_000).segment_bytes(10_000).flush_ms(3);
+        let config = TopicConfig::default()
+            .partitions(7)
+            .segment_duration(Duration::from_secs(5))
+            .segment_bytes(10_000)
+            .flush_interval(Duration::from_millis(3));
         store.create_topic("orders", config)?;
         store.close()?;
         let plan = plan(&dir, "orders")?;

@@ -121,8 +121,10 @@ fn per_record(durability: Durability, acks: Acks, count: u64) -> (f64, f64) {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path().join("store")).unwrap();
     let topic = store.create_topic("t", TopicConfig::keep_all().durability(durability)).unwrap();
-    let config =
-        ProducerConfig::default().acks(acks).compression(Compression::None).linger_ms(LONG_LINGER_MS);
+    let config = ProducerConfig::default()
+        .acks(acks)
+        .compression(Compression::None)
+        .linger(Duration::from_millis(LONG_LINGER_MS));
     let producer = store.producer_with(config).unwrap();
     let send = |count| {
         for i in 0..count {
@@ -172,7 +174,7 @@ fn a_small_batch_gets_a_small_buffer() {
     const PARTITIONS: i32 = 64;
     let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::options().maintenance(logstead::Maintenance::Manual).open(dir.path()).unwrap();
+    let store = Store::options().maintenance(logstead::admin::Maintenance::Manual).open(dir.path()).unwrap();
     let config = TopicConfig::keep_all().partitions(PARTITIONS as u32).durability(Durability::PageCache);
     let (topic, producer) = (store.create_topic("t", config).unwrap(), store.producer().unwrap());
     let flush = || {
@@ -193,7 +195,7 @@ fn a_small_batch_gets_a_small_buffer() {
 fn an_index_by_key_takes_no_large_block_from_the_allocator() {
     let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::options().maintenance(logstead::Maintenance::Manual).open(dir.path()).unwrap();
+    let store = Store::options().maintenance(logstead::admin::Maintenance::Manual).open(dir.path()).unwrap();
     let config = TopicConfig::keep_all().index_keys(true).durability(Durability::PageCache);
     let (topic, producer) = (store.create_topic("t", config).unwrap(), store.producer().unwrap());
     // The first 65,536 entries are written to a file.
@@ -210,7 +212,7 @@ fn an_index_by_key_takes_no_large_block_from_the_allocator() {
 fn indexing_many_markers_without_records_takes_no_large_block_from_the_allocator() {
     let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::options().maintenance(logstead::Maintenance::Manual).open(dir.path()).unwrap();
+    let store = Store::options().maintenance(logstead::admin::Maintenance::Manual).open(dir.path()).unwrap();
     let config = TopicConfig::default().cleanup_policy(logstead::CleanupPolicy::COMPACT).index_keys(true);
     let (topic, producer) = (store.create_topic("t", config).unwrap(), store.producer().unwrap());
     for _ in 0..1_200 {
@@ -228,7 +230,8 @@ fn indexing_many_markers_without_records_takes_no_large_block_from_the_allocator
 fn reading_many_commits_of_offsets_takes_no_large_block_from_the_allocator() {
     let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
-    let open = || Store::options().maintenance(logstead::Maintenance::Manual).open(dir.path()).unwrap();
+    let open =
+        || Store::options().maintenance(logstead::admin::Maintenance::Manual).open(dir.path()).unwrap();
     let store = open();
     store.create_topic("t", TopicConfig::keep_all()).unwrap();
     store.producer().unwrap().send_all((0..2_500).map(|_| Record::to("t").value("v"))).unwrap();
@@ -255,7 +258,7 @@ fn reading_many_commits_of_offsets_takes_no_large_block_from_the_allocator() {
 fn compacting_a_segment_that_is_not_cached_takes_no_large_block_from_the_allocator() {
     let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let dir = tempfile::tempdir().unwrap();
-    let store = Store::options().maintenance(logstead::Maintenance::Manual).open(dir.path()).unwrap();
+    let store = Store::options().maintenance(logstead::admin::Maintenance::Manual).open(dir.path()).unwrap();
     let config = TopicConfig::default().cleanup_policy(logstead::CleanupPolicy::COMPACT);
     let topic = store.create_topic("t", config.segment_bytes(8 << 20)).unwrap();
     let records = (0..300).map(|_| Record::to("t").key("k").value(&[7; 10_000][..]));
@@ -269,17 +272,18 @@ fn compacting_a_segment_that_is_not_cached_takes_no_large_block_from_the_allocat
 
 #[test]
 fn calls_to_the_disk_are_per_batch() {
-    use logstead::SimDisk;
+    use logstead::testing::SimDisk;
 
     const RECORDS: u64 = 200_000;
     let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     for (durability, acks) in [(Durability::PageCache, Acks::Leader), (Durability::Disk, Acks::All)] {
         let disk = SimDisk::in_memory();
-        let options = Store::options().disk(&disk).maintenance(logstead::Maintenance::Manual);
+        let options = Store::options().disk(&disk).maintenance(logstead::admin::Maintenance::Manual);
         let store = options.open("/store").unwrap();
         let topic = store.create_topic("t", TopicConfig::default().durability(durability)).unwrap();
-        let producer =
-            store.producer_with(ProducerConfig::default().acks(acks).linger_ms(LONG_LINGER_MS)).unwrap();
+        let producer = store
+            .producer_with(ProducerConfig::default().acks(acks).linger(Duration::from_millis(LONG_LINGER_MS)))
+            .unwrap();
         let before = disk.counts();
         for _ in 0..RECORDS {
             producer.send(Record::to(&topic).value(&VALUE)).unwrap();
@@ -326,8 +330,8 @@ fn a_reader_lists_the_segments_of_a_partition_only_after_a_change() {
     for segments in [100, 1_000] {
         // This file system is known to be local, also in a container.
         let dir = tempfile::tempdir_in("/dev/shm").unwrap();
-        let clock = logstead::ManualClock::new(0);
-        let options = Store::options().maintenance(logstead::Maintenance::Manual).clock(clock.clone());
+        let clock = logstead::clock::ManualClock::new(0);
+        let options = Store::options().maintenance(logstead::admin::Maintenance::Manual).clock(clock.clone());
         let store = options.clone().open(dir.path()).unwrap();
         let topic = store.create_topic("t", TopicConfig::keep_all().segment_bytes(1_000)).unwrap();
         for _ in 0..segments {
@@ -357,8 +361,10 @@ fn a_reader_lists_the_segments_of_a_partition_only_after_a_change() {
 fn maintenance_without_due_work_does_not_visit_the_groups() {
     let _alone = ALONE.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
     let [few, many] = [30, 300].map(|groups| {
-        let options = Store::options().maintenance(logstead::Maintenance::Manual);
-        let options = options.clock(logstead::ManualClock::new(0)).disk(&logstead::SimDisk::in_memory());
+        let options = Store::options().maintenance(logstead::admin::Maintenance::Manual);
+        let options = options
+            .clock(logstead::clock::ManualClock::new(0))
+            .disk(&logstead::testing::SimDisk::in_memory());
         let store = options.open("/s").unwrap();
         store.create_topic("t", TopicConfig::keep_all()).unwrap();
         let join = |number| {

@@ -1,5 +1,5 @@
 //! Checks that the Markdown files read well in a Markdown viewer, and those that `src/lib.rs` includes also in
-//! rustdoc, and that they and the examples use the current names of the API and of the commands. `CONTRIBUTING.md` has
+//! rustdoc, and that they and the examples use the current names of the commands. `CONTRIBUTING.md` has
 //! the rules. Each failure names the file, the line and the fault.
 //!
 //! The reader below knows the part of Markdown that these files use: fenced code, code spans, headings, inline
@@ -100,20 +100,6 @@ fn the_api_names_in_the_guides_occur_in_the_source() {
                 found.push(format!("{name}:{line}: src has no {path}"));
             }
         }
-    }
-    assert!(found.is_empty(), "\n{}", found.join("\n"));
-}
-
-/// The compiler accepts hidden paths and old names, and rustdoc does not report deprecated calls in the guides.
-#[test]
-fn guides_and_examples_use_only_visible_paths_and_current_names() {
-    let api = Api::read();
-    let sources = [("docs", "md"), ("examples", "md"), ("examples", "rs")];
-    let paths = sources.into_iter().flat_map(|(folder, extension)| files(&root().join(folder), extension));
-    let mut found = Vec::new();
-    for path in paths.chain([root().join("README.md")]) {
-        let name = path.strip_prefix(root()).unwrap().to_str().unwrap();
-        found.extend(api.faults(name, &read(name)).iter().map(|fault| format!("{name}:{fault}")));
     }
     assert!(found.is_empty(), "\n{}", found.join("\n"));
 }
@@ -235,110 +221,6 @@ fn dead(name: &str, page: &Page, target: &str) -> Option<&'static str> {
         if file.ends_with(".md") { Page::read(&read(path)).anchors } else { BTreeSet::new() }
     };
     (!anchor.is_empty() && !anchors.contains(anchor)).then_some("names no heading")
-}
-
-// ───────── the names of the API
-
-/// What the source says about the names that users should and should not write.
-#[derive(Default)]
-struct Api {
-    /// The modules and items that rustdoc shows in the root of the crate.
-    visible: BTreeSet<String>,
-    /// The current name for each old one.
-    renamed: BTreeMap<String, String>,
-    /// The names of deprecated functions.
-    deprecated: BTreeSet<String>,
-}
-
-impl Api {
-    fn read() -> Api {
-        let mut api = Api::default();
-        for file in files(&root().join("src"), "rs") {
-            let (text, is_root) = (read(&file), file.ends_with("src/lib.rs"));
-            for rest in text.split("#[deprecated").skip(1) {
-                let item = rest.split_once("pub ").map_or("", |(_, item)| item);
-                api.deprecated.extend(item.strip_prefix("fn ").map(|name| first_name(name).to_owned()));
-            }
-            for (at, _) in text.match_indices("\npub ") {
-                let mut attributes = text[..at].lines().rev().take_while(|line| line.starts_with("#["));
-                let is_hidden = attributes.any(|line| line == "#[doc(hidden)]");
-                let item = &text[at + "\npub ".len()..];
-                if let Some(module) = item.strip_prefix("mod ").filter(|_| is_root && !is_hidden) {
-                    api.visible.insert(first_name(module).to_owned());
-                }
-                let Some(tree) = item.strip_prefix("use ") else { continue };
-                let tree = tree.split(';').next().unwrap();
-                if is_hidden {
-                    for (new, old) in tree.split(['{', ',', '}']).filter_map(|part| part.split_once(" as ")) {
-                        api.renamed.insert(old.trim().to_owned(), new.trim().to_owned());
-                    }
-                } else if is_root {
-                    api.visible.extend(paths(tree).iter().map(|path| path[path.len() - 1].to_owned()));
-                }
-            }
-        }
-        api
-    }
-
-    /// The hidden paths and outdated names in a page or a program, each as `line: fault`.
-    fn faults(&self, name: &str, text: &str) -> Vec<String> {
-        let line = |at: usize| text[..at].matches('\n').count() + 1;
-        let old = |name: &str| self.renamed.get(name).map(|new| format!("{name} is now {new}"));
-        let mut found = Vec::new();
-        for (at, prefix) in text.match_indices("logstead::") {
-            for path in paths(&text[at + prefix.len()..]) {
-                let hidden = || format!("rustdoc hides logstead::{}: name its module", path[0]);
-                let is_visible = path[0] == "self" || self.visible.contains(path[0]);
-                // After a type comes a variant or a method, which may be named like an old type.
-                let item = path.iter().find(|part| part.starts_with(char::is_uppercase));
-                let fault = item.and_then(|item| old(item)).or_else(|| (!is_visible).then(hidden));
-                found.extend(fault.map(|fault| format!("{}: {fault}", line(at))));
-            }
-        }
-        if name.ends_with(".md") {
-            for (line, span) in Page::read(text).spans {
-                let fault = span.split_once("::").and_then(|(first, _)| old(first));
-                found.extend(fault.map(|fault| format!("{line}: {fault}")));
-            }
-            for call in &self.deprecated {
-                let uses = text.match_indices(call.as_str()).filter(|(at, _)| {
-                    let (before, rest) = text.split_at(*at);
-                    let is_call = before.ends_with('.') && rest[call.len()..].starts_with('(');
-                    is_call || before.ends_with("::") && first_name(rest) == call
-                });
-                found.extend(uses.map(|(at, _)| format!("{}: {call} is deprecated", line(at))));
-            }
-        }
-        found
-    }
-}
-
-fn first_name(text: &str) -> &str {
-    text.split(|c: char| !c.is_alphanumeric() && c != '_' && c != '*').next().unwrap()
-}
-
-/// The paths at the start of the text: `a::{b, c::d}` has `a::b` and `a::c::d`.
-fn paths(text: &str) -> Vec<Vec<&str>> {
-    let Some(list) = text.strip_prefix('{') else {
-        let name = first_name(text);
-        if name.is_empty() {
-            return Vec::new();
-        }
-        let tails = text[name.len()..].strip_prefix("::").map(paths).filter(|tails| !tails.is_empty());
-        let tails = tails.unwrap_or_else(|| vec![Vec::new()]);
-        return tails.into_iter().map(|tail| [vec![name], tail].concat()).collect();
-    };
-    let (mut found, mut depth) = (paths(list.trim_start()), 0);
-    for (at, c) in list.char_indices() {
-        match c {
-            '{' => depth += 1,
-            '}' if depth == 0 => break,
-            '}' => depth -= 1,
-            ',' if depth == 0 => found.extend(paths(list[at + 1..].trim_start())),
-            _ => {}
-        }
-    }
-    found
 }
 
 // ───────── reading Markdown
@@ -481,30 +363,4 @@ fn what_works_in_both_places_is_accepted() {
     ] {
         assert_eq!(faults(name, text, &guides()), [""; 0], "{text:?}");
     }
-}
-
-#[test]
-fn hidden_paths_and_outdated_names_are_found_with_their_line() {
-    let api = Api::read();
-    for (name, text, expected) in [
-        ("a.rs", "\nuse logstead::PoolConfig;", "2: rustdoc hides logstead::PoolConfig"),
-        (
-            "a.rs",
-            "use logstead::{\n    pool::{OnError, OrderBy},\n    ResetTo,\n};",
-            "1: rustdoc hides logstead::ResetTo",
-        ),
-        ("a.rs", "use logstead::*;", "1: rustdoc hides logstead::*"),
-        ("a.rs", "logstead::inspect::f()", "1: rustdoc hides logstead::inspect"),
-        ("a.rs", "use logstead::{Cleanup, Store};", "1: Cleanup is now CleanupPolicy"),
-        ("a.rs", "use logstead::stream::{Builder, Running as App};", "1: Running is now RunningApp"),
-        (GUIDE, "`Fate::Keep`", "1: Fate is now RetentionDecision"),
-        (GUIDE, "`Partition::high_watermark`", "1: high_watermark is deprecated"),
-        (GUIDE, "```rust\npartition.log_end_offset();\n```", "2: log_end_offset is deprecated"),
-    ] {
-        let found = api.faults(name, text);
-        assert!(found.len() == 1 && found[0].starts_with(expected), "{text:?}: {found:?}");
-    }
-    let current = "use logstead::{self, Store, pool::{OnError, PoolConfig}}; logstead::Result::<()>::Ok(()) \
-        logstead::encryption::KeyLookup::Found `Partition::try_high_watermark` stats.high_watermark";
-    assert_eq!(api.faults(GUIDE, current), [""; 0]);
 }

@@ -252,7 +252,7 @@ impl Bench {
         let dir = temp_dir();
         let store = options.open(dir.path().join("store")).unwrap();
         // The generated timestamps can be old, and retention must not delete these records.
-        let topic = store.create_topic(TOPIC, config.retention_ms(None)).unwrap();
+        let topic = store.create_topic(TOPIC, config.retention(None)).unwrap();
         Bench { topic, store, dir }
     }
 

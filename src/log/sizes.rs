@@ -291,11 +291,21 @@ mod tests {
     fn a_segment_is_written_for_a_quarter_of_the_retention_unless_its_time_is_set() {
         assert_eq!(span_ms(&TopicConfig::keep_all()), None);
         assert_eq!(span_ms(&TopicConfig::default()), Some(TopicConfig::WEEK_MS / 4));
-        assert_eq!(span_ms(&TopicConfig::default().retention_ms(8_000).segment_bytes(MIB)), Some(2_000));
-        assert_eq!(span_ms(&TopicConfig::default().retention_ms(0)), Some(SPAN_MS_MIN));
-        assert_eq!(span_ms(&TopicConfig::default().retention_ms(4_000).segment_ms(9_000)), Some(9_000));
+        assert_eq!(
+            span_ms(&TopicConfig::default().retention(Duration::from_secs(8)).segment_bytes(MIB)),
+            Some(2_000)
+        );
+        assert_eq!(span_ms(&TopicConfig::default().retention(Duration::ZERO)), Some(SPAN_MS_MIN));
+        assert_eq!(
+            span_ms(
+                &TopicConfig::default()
+                    .retention(Duration::from_secs(4))
+                    .segment_duration(Duration::from_secs(9))
+            ),
+            Some(9_000)
+        );
         let compacted = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
         assert_eq!(span_ms(&compacted), Some(TopicConfig::WEEK_MS));
-        assert_eq!(span_ms(&compacted.max_compaction_lag_ms(7_000)), Some(7_000));
+        assert_eq!(span_ms(&compacted.max_compaction_lag(Duration::from_secs(7))), Some(7_000));
     }
 }

@@ -51,12 +51,6 @@ pub fn topic_setting_names() -> Vec<&'static str> {
     TopicConfig::default().every_property().into_iter().map(|(name, _)| name).collect()
 }
 
-/// Returns an error if no topic can have these settings.
-#[deprecated(note = "use `check_new_topic`")]
-pub fn check_topic_config(config: &TopicConfig) -> crate::Result<()> {
-    config.validate()
-}
-
 /// Returns an error if no topic can have this name or these settings.
 pub fn check_new_topic(name: &str, config: &TopicConfig) -> crate::Result<()> {
     crate::base::types::TopicName::new(name).and_then(|_| config.validate())

@@ -2,8 +2,9 @@
 
 use std::sync::PoisonError;
 
+use logstead::admin::Maintenance;
 use logstead::encryption::Key;
-use logstead::{Acks, CleanupPolicy, Durability, Maintenance, Record, Store, TopicConfig};
+use logstead::{Acks, CleanupPolicy, Durability, Record, Store, TopicConfig};
 
 use super::peaks::add_letters;
 use super::{ALONE, live_bytes, peak_of};

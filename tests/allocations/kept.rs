@@ -2,10 +2,10 @@
 
 use std::sync::PoisonError;
 
+use logstead::admin::Maintenance;
 use logstead::encryption::Key;
-use logstead::{
-    Compression, Durability, Maintenance, ProducerConfig, Record, Records, SharedRecord, Store, TopicConfig,
-};
+use logstead::reading::SharedRecord;
+use logstead::{Compression, Durability, ProducerConfig, Record, Records, Store, TopicConfig};
 
 use super::{ALONE, VALUE, live_bytes};
 

@@ -9,7 +9,9 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, PoisonError};
 use std::time::{Duration, Instant};
 
+use logstead::admin::Maintenance;
 use logstead::archive::{ArchiveConfig, Directory};
+use logstead::clock::ManualClock;
 use logstead::codec::Plain;
 use logstead::encryption::Key;
 use logstead::events::{Event, Events, Expected, Query, ViewConfig};
@@ -17,8 +19,8 @@ use logstead::pool::{HandlerError, OnError, OrderBy, PoolConfig, PoolProgress, W
 use logstead::state::StateStorage;
 use logstead::stream::{AppConfig, Builder};
 use logstead::{
-    Acks, CleanupPolicy, Compression, Durability, Maintenance, ManualClock, ProducerConfig, Record, Store,
-    StoreOptions, Topic, TopicConfig, header,
+    Acks, CleanupPolicy, Compression, Durability, ProducerConfig, Record, Store, StoreOptions, Topic,
+    TopicConfig, header,
 };
 
 use super::{ALONE, peak_of};

@@ -3,7 +3,8 @@
 use std::sync::PoisonError;
 use std::time::Duration;
 
-use logstead::{Maintenance, Store, TopicConfig};
+use logstead::admin::Maintenance;
+use logstead::{Store, TopicConfig};
 
 use super::{ALONE, allocations_of};
 
@@ -42,8 +43,12 @@ fn a_write_of_the_catalog_formats_the_settings_of_each_topic_once() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let store = store();
     store.create_topic("changed", TopicConfig::keep_all()).unwrap();
-    let update = |ms| {
-        allocations_of(|| store.update_topic("changed", TopicConfig::default().retention_ms(ms)).unwrap())
+    let update = |ms: Option<u64>| {
+        allocations_of(|| {
+            store
+                .update_topic("changed", TopicConfig::default().retention(ms.map(Duration::from_millis)))
+                .unwrap()
+        })
     };
     let alone = update(1_000_000);
     for number in 0..TOPICS {

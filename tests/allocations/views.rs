@@ -2,9 +2,10 @@
 
 use std::sync::PoisonError;
 
+use logstead::Store;
+use logstead::admin::Maintenance;
 use logstead::codec::Plain;
 use logstead::events::{Event, Events, Expected, Query, ViewConfig};
-use logstead::{Maintenance, Store};
 
 use super::{ALONE, largest_allocation_of, live_bytes, peak_of};
 

@@ -5,15 +5,15 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use logstead::{
-    Acks, Compression, Durability, FaultKind, FaultOp, Maintenance, ManualClock, Record, SimDisk, Store,
-    Topic, TopicConfig,
-};
+use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Acks, Compression, Durability, Record, Store, Topic, TopicConfig};
 use metrics::{
     Counter, CounterFn, Gauge, GaugeFn, Histogram, HistogramFn, Key, KeyName, Metadata, SharedString, Unit,
 };
 
-use crate::common::ran_alone;
+use crate::common::{ran_alone, start_pool};
 
 fn store(disk: &SimDisk, clock: &ManualClock) -> Store {
     Store::options().maintenance(Maintenance::Manual).clock(clock.clone()).disk(disk).open("/s").unwrap()
@@ -80,7 +80,7 @@ fn stats_are_right_after_a_clean_restart_before_any_partition_is_used() {
         writer.delete_records("t", 0, 50).unwrap();
         let places = |store: &Store| {
             let stats = store.stats();
-            let of = |p: &logstead::PartitionStats| {
+            let of = |p: &logstead::stats::PartitionStats| {
                 let figures = &p.figures;
                 (p.log_start, p.high_watermark, p.log_end, figures.records, figures.bytes, figures.segments)
             };
@@ -358,8 +358,8 @@ fn the_recorded_metrics_are_exactly_the_documented_ones() {
         assert!(topic.last_of("key").unwrap().is_some());
         let place = logstead::archive::Directory::with_options("/archive", Store::options().disk(&disk));
         store.archive_to(place, logstead::archive::ArchiveConfig::default()).unwrap().wait().unwrap();
-        let fails = |_: logstead::RecordRef<'_>| Err(logstead::HandlerError::permanent("bad"));
-        store.group("g").from_beginning().run(["t"], 1, fails).unwrap().join().unwrap_err();
+        let fails = |_: logstead::RecordRef<'_>| Err(logstead::pool::HandlerError::permanent("bad"));
+        start_pool(&store.group("g"), ["t"], 1, fails).unwrap().join().unwrap_err();
         store.close().unwrap();
     });
     let told = memory.0.lock().unwrap();

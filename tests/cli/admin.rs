@@ -62,7 +62,7 @@ fn topics_are_created_changed_and_deleted() {
 #[test]
 fn of_the_commands_that_change_a_store_only_those_that_write_records_apply_retention() {
     let shell = Shell::new();
-    let clock = logstead::ManualClock::new(1_000_000_000_000);
+    let clock = logstead::clock::ManualClock::new(1_000_000_000_000);
     let store = crate::common::manual(&clock).open(shell.store()).unwrap();
     store.create_topic("old", logstead::TopicConfig::default()).unwrap();
     store.producer().unwrap().send(Record::to("old").value("v")).unwrap().wait().unwrap();
@@ -179,7 +179,7 @@ fn commands_that_write_wait_for_the_store_if_they_are_told_to() {
 fn open_transactions_are_listed_and_ended() {
     let shell = orders();
     assert_eq!(shell.json(&["transactions"]), serde_json::json!([]));
-    let options = Store::options().maintenance(logstead::Maintenance::Manual);
+    let options = Store::options().maintenance(logstead::admin::Maintenance::Manual);
     let store = options.open(shell.store()).unwrap();
     let producer = store.producer_with(ProducerConfig::default().producer_name("billing")).unwrap();
     let txn = producer.begin().unwrap();

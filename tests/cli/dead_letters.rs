@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use logstead::encryption::Key;
-use logstead::{HandlerError, IsolationLevel, OnError, PoolConfig, Record, Store, TopicConfig, header};
+use logstead::pool::{HandlerError, OnError, PoolConfig};
+use logstead::{IsolationLevel, Record, Store, TopicConfig, header};
 
 use crate::shell::{KEY, Shell, assert_has, orders, stored, words};
 

@@ -3,9 +3,8 @@
 use std::io::Write as _;
 use std::time::Duration;
 
-use logstead::inbox::Inbox;
-use logstead::inbox::command::Stay;
-use logstead::{HandlerError, Maintenance, OnError, PoolConfig, Record, Store, TopicConfig};
+use logstead::pool::{HandlerError, OnError, PoolConfig};
+use logstead::{Record, Store, TopicConfig};
 
 use crate::common::{Random, cases, fewer, seed};
 use crate::shell::{Shell, assert_has, words};
@@ -201,7 +200,8 @@ fn a_refused_command_leaves_no_file() {
         assert_eq!(shell.store().read_dir().unwrap().count(), 0, "{line}");
     }
     if cfg!(unix) {
-        let _store = Store::options().maintenance(logstead::Maintenance::Manual).open(shell.store()).unwrap();
+        let _store =
+            Store::options().maintenance(logstead::admin::Maintenance::Manual).open(shell.store()).unwrap();
         std::fs::remove_file(shell.path("data/.lock")).unwrap();
         assert_has(&shell.bad(2, &words("create t")), &["is in use by"]);
         assert!(!shell.path("data/.lock").exists());
@@ -253,21 +253,4 @@ fn an_acl_for_one_account_passes_to_new_files_and_opens_nothing_to_the_group() {
             assert_eq!(shell.script(&format!("getfacl -acn data/{name}")).out.trim(), expected);
         }
     }
-}
-
-#[test]
-#[expect(deprecated, reason = "the command of an earlier version makes these calls")]
-fn the_former_calls_of_the_command_check_settings_and_reach_a_store() {
-    use logstead::inspect::check_topic_config;
-    check_topic_config(&TopicConfig::default()).unwrap();
-    check_topic_config(&TopicConfig::default().partitions(0)).unwrap_err();
-
-    let shell = Shell::new();
-    let open =
-        || Inbox::for_command(Store::options(), &shell.store(), Maintenance::Manual, Stay::Short).unwrap();
-    let alone = open();
-    assert!(!alone.is_beside());
-    alone.close().unwrap();
-    let _store = service(&shell);
-    assert!(open().is_beside());
 }

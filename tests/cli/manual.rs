@@ -9,12 +9,12 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use logstead::archive::{ArchiveConfig, Directory};
+use logstead::clock::ManualClock;
 use logstead::codec::Plain;
 use logstead::events::{Event, Events, Expected, Query, ViewConfig};
+use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::stream::{Builder, Tumbling};
-use logstead::{
-    CleanupPolicy, HandlerError, ManualClock, OnError, PoolConfig, ProducerConfig, Record, Store, TopicConfig,
-};
+use logstead::{CleanupPolicy, ProducerConfig, Record, Store, TopicConfig};
 
 use crate::common::copy_dir;
 use crate::shell::{KEY, Shell, ran};
@@ -192,8 +192,10 @@ fn run(script: &Script, fixture: &Shell) -> Result<(), String> {
 /// Replaces the store by what a kill during a transaction leaves.
 fn leave_transaction_open(shell: &Shell) {
     fs::rename(shell.store(), shell.path("running")).unwrap();
-    let store =
-        Store::options().maintenance(logstead::Maintenance::Manual).open(shell.path("running")).unwrap();
+    let store = Store::options()
+        .maintenance(logstead::admin::Maintenance::Manual)
+        .open(shell.path("running"))
+        .unwrap();
     let producer = store.producer_with(ProducerConfig::default().producer_name("billing")).unwrap();
     let transaction = producer.begin().unwrap();
     transaction.send(Record::to("orders").value("unsure")).unwrap().wait().unwrap();

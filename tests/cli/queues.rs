@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use logstead::{Record, Store, TopicConfig};
 
+use crate::common::start_pool;
 use crate::shell::{Shell, words};
 
 fn service(shell: &Shell) -> Store {
@@ -58,7 +59,7 @@ fn a_file_that_is_larger_than_its_queue_is_written_while_the_program_reads() {
     let shell = Shell::new();
     let store = service(&shell);
     store.create_topic("q", TopicConfig::queue_for("g", 50_000)).unwrap();
-    let pool = store.group("g").run(["q"], 1, |_| Ok(())).unwrap();
+    let pool = start_pool(&store.group("g"), ["q"], 1, |_| Ok(())).unwrap();
     shell.file("jobs.txt", format!("{}\n", "x".repeat(200)).repeat(700));
     shell.good(&words("write q jobs.txt"));
     assert!(pool.wait_caught_up(Duration::from_secs(120)).unwrap());

@@ -2,6 +2,7 @@
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::Stdio;
+use std::time::Duration;
 
 use logstead::{Acks, ProducerConfig, Record, Store, TopicConfig};
 use serde_json::json;
@@ -110,8 +111,9 @@ fn records_that_are_not_committed_are_printed_only_with_a_mark() {
     let shell = Shell::new();
     let store = Store::open(shell.store()).unwrap();
     store.create_topic("t", TopicConfig::keep_all()).unwrap();
-    let producer =
-        store.producer_with(ProducerConfig::default().transaction_timeout_ms(i32::MAX as u64)).unwrap();
+    let producer = store
+        .producer_with(ProducerConfig::default().transaction_timeout(Duration::from_millis(i32::MAX as u64)))
+        .unwrap();
     let begin = |value: &str| {
         let txn = producer.begin().unwrap();
         txn.send(Record::to("t").value(value)).unwrap().wait().unwrap();

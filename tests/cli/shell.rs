@@ -6,7 +6,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStdout, Command, Output, Stdio};
 use std::time::Duration;
 
-use logstead::{Acks, IsolationLevel, Maintenance, Record, Store, TopicConfig, header};
+use logstead::admin::Maintenance;
+use logstead::{Acks, IsolationLevel, Record, Store, TopicConfig, header};
 use serde_json::Value;
 
 /// A directory with a store, in which the command runs.

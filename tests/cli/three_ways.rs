@@ -6,9 +6,11 @@ use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
 use logstead::groups::ResetTo;
 use logstead::inbox::Inbox;
-use logstead::{CleanupPolicy, HandlerError, Maintenance, OnError, PoolConfig, Record, Store, TopicConfig};
+use logstead::pool::{HandlerError, OnError, PoolConfig};
+use logstead::{CleanupPolicy, Record, Store, TopicConfig};
 
 use crate::common::copy_dir;
 use crate::shell::{Shell, flip_last_byte, words};
@@ -37,8 +39,9 @@ const fn conflicting(change: fn(&Store)) -> Later {
     Later { change, leaves_doubt: true }
 }
 
-const OTHER_SETTING: Later =
-    harmless(|store| store.update_topic("t", TopicConfig::default().flush_ms(7)).unwrap());
+const OTHER_SETTING: Later = harmless(|store| {
+    store.update_topic("t", TopicConfig::default().flush_interval(Duration::from_millis(7))).unwrap()
+});
 const GROWTH: Later =
     harmless(|store| store.update_topic("t", TopicConfig::default().partitions(5)).unwrap());
 const SAME_NAME: Later = harmless(|store| drop(store.create_topic("c", TopicConfig::keep_all()).unwrap()));

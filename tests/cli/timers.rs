@@ -1,6 +1,7 @@
 //! The command `timers`.
 
-use logstead::{Maintenance, Record, Store, TopicConfig};
+use logstead::admin::Maintenance;
+use logstead::{Record, Store, TopicConfig};
 use serde_json::json;
 
 use crate::shell::{Shell, assert_has, words};

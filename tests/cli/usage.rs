@@ -1,5 +1,7 @@
 //! Help, errors in what was typed, and what reaches the terminal.
 
+use std::time::Duration;
+
 use crate::shell::{Shell, assert_has, orders, words};
 
 /// The text of the system.
@@ -129,7 +131,10 @@ fn alter_changes_only_the_settings_that_it_names() {
     shell.good(&words("create t retention.ms=-1 segment.bytes=5000 logstead.hold.max.ms=7"));
     shell.good(&words("alter t logstead.hold.groups=g --unset segment.bytes -p 2"));
     let config = logstead::Store::open_read_only(shell.store()).unwrap().topic("t").unwrap().config();
-    assert_eq!(config, logstead::TopicConfig::keep_all().hold_for(["g"]).hold_max_ms(7).partitions(2));
+    assert_eq!(
+        config,
+        logstead::TopicConfig::keep_all().hold_for(["g"]).hold_max(Duration::from_millis(7)).partitions(2)
+    );
     assert!(!config.is_set("segment.bytes") && !config.is_set("flush.ms"));
     assert_has(&shell.bad(2, &words("alter t flush.ms=1 --unset flush.ms")), &["leave out one"]);
     assert_has(&shell.bad(2, &words("alter t --unset flush")), &["there is no setting"]);

@@ -17,9 +17,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use logstead::clock::ManualClock;
+use logstead::pool::{HandlerError, PoolConfig, WorkerPool};
+use logstead::testing::SimDisk;
 use logstead::{
-    Acks, Compression, Durability, ManualClock, Partition, ProducerConfig, Record, Result, SimDisk, Store,
-    StoreOptions, TopicConfig,
+    Acks, Compression, Durability, Partition, ProducerConfig, Record, Result, Store, StoreOptions,
+    TopicConfig,
 };
 
 pub(crate) use cases::*;
@@ -124,7 +127,7 @@ pub(crate) fn options() -> StoreOptions {
 
 /// A store without background threads, with a clock that only the test moves.
 pub(crate) fn manual(clock: &ManualClock) -> StoreOptions {
-    let options = options().maintenance(logstead::Maintenance::Manual).clock(clock.clone());
+    let options = options().maintenance(logstead::admin::Maintenance::Manual).clock(clock.clone());
     options.keyring(logstead::encryption::Key::from_bytes([7; 32]))
 }
 
@@ -166,7 +169,11 @@ pub(crate) fn topic_config(durability: Durability) -> TopicConfig {
 }
 
 pub(crate) fn producer_config(acks: Acks) -> ProducerConfig {
-    ProducerConfig::default().acks(acks).batch_size(1_200).linger_ms(1_000).compression(Compression::None)
+    ProducerConfig::default()
+        .acks(acks)
+        .batch_size(1_200)
+        .linger(Duration::from_secs(1))
+        .compression(Compression::None)
 }
 
 /// Reads a partition from its start and checks that every record is the one that was sent for its offset.
@@ -286,13 +293,13 @@ impl<T: Send + 'static> Caller<T> {
 /// For each crash point, the numbers of the disk states that no earlier point with the same `kind` has. They
 /// are found one after the other, so that the result depends only on the seed, not on the speed of threads.
 pub(crate) fn different_states<K: std::hash::Hash + Eq>(
-    points: &[logstead::CrashPoint],
+    points: &[logstead::testing::CrashPoint],
     limit: usize,
     seed: u64,
-    kind: impl Fn(&logstead::CrashPoint) -> K,
+    kind: impl Fn(&logstead::testing::CrashPoint) -> K,
 ) -> Vec<std::collections::HashSet<usize>> {
     let mut seen = std::collections::HashSet::new();
-    let mut of_point = |point: &logstead::CrashPoint| {
+    let mut of_point = |point: &logstead::testing::CrashPoint| {
         let states = point.states(limit, seed).enumerate();
         states.filter(|(_, disk)| seen.insert((disk.content_hash(), kind(point)))).map(|(n, _)| n).collect()
     };
@@ -393,4 +400,14 @@ pub(crate) fn copy_dir(from: &Path, to: &Path) {
             std::fs::copy(entry.path(), target).unwrap();
         }
     }
+}
+
+/// Starts a pool with the default settings.
+pub(crate) fn start_pool<'t>(
+    group: &logstead::Group,
+    topics: impl IntoIterator<Item = &'t str>,
+    threads: usize,
+    handler: impl Fn(logstead::RecordRef<'_>) -> Result<(), HandlerError> + Send + Sync + 'static,
+) -> logstead::Result<WorkerPool> {
+    group.run_with(group.consume(topics)?, PoolConfig::default().threads(threads), handler)
 }

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use logstead::clock::Clock;
-use logstead::{CleanupPolicy, IsolationLevel, ManualClock, Record, SimDisk, Store, Topic, TopicConfig};
+use logstead::clock::{Clock, ManualClock};
+use logstead::testing::SimDisk;
+use logstead::{CleanupPolicy, IsolationLevel, Record, Store, Topic, TopicConfig};
 
 use crate::common::{self, Random, manual};
 use crate::world::DAY;
@@ -19,7 +20,7 @@ pub(crate) struct Bench {
 
 pub(crate) fn compacted() -> TopicConfig {
     let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
-    config.max_compaction_lag_ms(LAG.as_millis() as u64)
+    config.max_compaction_lag(Duration::from_millis(LAG.as_millis() as u64))
 }
 
 pub(crate) fn keys() -> Vec<String> {

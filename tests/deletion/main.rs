@@ -32,7 +32,8 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use deletions::{Deletion, Source};
-use logstead::{Error, ErrorKind, Result, SimDisk, Store};
+use logstead::testing::SimDisk;
+use logstead::{Error, ErrorKind, Result, Store};
 use readers::{Place, Reader, Rest, Seen};
 use world::{SECRET, World};
 

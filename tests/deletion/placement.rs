@@ -5,9 +5,9 @@ use std::sync::Barrier;
 use std::time::Duration;
 
 use logstead::archive::Repair;
-use logstead::clock::Clock;
+use logstead::clock::{Clock, ManualClock};
 use logstead::writing::Partitioner;
-use logstead::{Acks, CleanupPolicy, ManualClock, ProducerConfig, Record, Store, TopicConfig};
+use logstead::{Acks, CleanupPolicy, ProducerConfig, Record, Store, TopicConfig};
 
 use crate::common::{self, Random, manual};
 use crate::growth::{Bench, LAG, compacted, keys, record, text};
@@ -301,7 +301,7 @@ fn check_nothing_is_lost(seed: u64) {
     let mut random = Random(seed);
     let policies = [CleanupPolicy::COMPACT, CleanupPolicy::COMPACT_DELETE, CleanupPolicy::DELETE];
     let policy = policies[random.below(3) as usize];
-    let config = compacted().cleanup_policy(policy).retention_ms(None);
+    let config = compacted().cleanup_policy(policy).retention(None);
     let mut bench = Bench::new(config.partitions(1 + random.below(2) as u32));
     // With few keys, chosen partitions are often those of the hash, so the records do not tell who has placed them.
     let keys = &keys()[..1 + random.below(6) as usize];

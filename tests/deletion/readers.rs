@@ -8,13 +8,13 @@ use std::time::{Duration, Instant};
 use logstead::codec::Json;
 use logstead::events::{Aggregates, Events, Query, ViewConfig, ViewIndex};
 use logstead::pool::{PoolConfig, PoolProgress};
+use logstead::reading::SharedRecord;
 use logstead::stream::{AppConfig, Builder};
-use logstead::{
-    Consumer, ConsumerConfig, ErrorKind, IsolationLevel, Partition, Result, SharedRecord, SimDisk, Store,
-    Topic,
-};
+use logstead::testing::SimDisk;
+use logstead::{Consumer, ConsumerConfig, ErrorKind, IsolationLevel, Partition, Result, Store, Topic};
 
 use crate::Begun;
+use crate::common::start_pool;
 use crate::deletions::Deletion;
 use crate::world::{self, COMMON_TAG, DATA_DIR, GROUP, Note, Notes, SECRET, TOPIC, World, all_keys, keys};
 
@@ -256,7 +256,7 @@ fn pool(place: &Place) -> Result<Rest> {
     let (gate, opened) = mpsc::channel::<()>();
     let opened = Mutex::new(opened);
     let seen = place.seen.clone();
-    let pool = group.run([TOPIC], 1, move |record| {
+    let pool = start_pool(&group, [TOPIC], 1, move |record| {
         seen.add(record.value());
         // Both return at once when the other end is dropped.
         let _ = entered.send(());

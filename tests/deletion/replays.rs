@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::encryption::SubjectKeys;
-use logstead::{ManualClock, Record, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Record, Store, TopicConfig};
 
 use crate::common::manual;
 use crate::world::DAY;

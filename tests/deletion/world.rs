@@ -8,11 +8,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::Sender;
 use std::time::Duration;
 
-use logstead::clock::Clock;
+use logstead::clock::{Clock, ManualClock};
 use logstead::codec::Json;
 use logstead::encryption::SubjectKeys;
 use logstead::events::{Aggregates, Event, EventType, Events, Expected, TypedAggregate};
-use logstead::{ErrorKind, ManualClock, Record, Result, SimDisk, Store, TopicConfig, header};
+use logstead::testing::SimDisk;
+use logstead::{ErrorKind, Record, Result, Store, TopicConfig, header};
 use serde::{Deserialize, Serialize};
 
 use crate::common::manual;

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Page, files, first_name, read, root};
+use super::{Page, files, read, root};
 
 /// The options that can stand before the name of a command, and have a value.
 const OPTIONS_WITH_A_VALUE: [&str; 4] = ["-d", "--dir", "--key-file", "--wait"];
@@ -90,4 +90,8 @@ fn command_of(call: &str) -> Option<&str> {
         }
     }
     None
+}
+
+fn first_name(text: &str) -> &str {
+    text.split(|c: char| !c.is_alphanumeric() && c != '_').next().unwrap()
 }

@@ -12,11 +12,12 @@ use logstead::clock::ManualClock;
 use logstead::encryption::{Keyring, SubjectKeys};
 use logstead::events::{Aggregate, Event, Events, Expected, Query, RecordedEvent, Subscription, View};
 use logstead::pool::{Job, Jobs, PoolConfig, Received};
+use logstead::reading::SharedRecord;
 use logstead::stream::{AppConfig, Builder};
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
     Acks, Consumer, Durability, Error, ErrorKind, Offset, Partition, Producer, ProducerConfig, Record,
-    RecordRef, Result, SharedRecord, Store, StoreOptions, TopicConfig,
+    RecordRef, Result, Store, StoreOptions, TopicConfig,
 };
 
 use crate::common::{Caller, manual};

@@ -7,9 +7,11 @@ use std::time::Duration;
 
 use logstead::codec::{Codec, Json, Key, Ordered, Plain};
 use logstead::encryption::{self, SubjectKeys};
+use logstead::pool::{OnError, PoolConfig};
 use logstead::stream::{Builder, TestDriver};
+use logstead::testing::SimDisk;
 use logstead::typed::TypedTopic;
-use logstead::{ErrorKind, OnError, PoolConfig, Record, Records, SimDisk, Store, TopicConfig, header};
+use logstead::{ErrorKind, Record, Records, Store, TopicConfig, header};
 use proptest::prelude::*;
 
 const PATIENCE: Duration = Duration::from_secs(60);

@@ -8,9 +8,11 @@ use logstead::events::{
     Aggregate, Event, EventType, Events, Expected, Query, RecordedEvent, TypedAggregate, TypedView,
     ViewConfig,
 };
+use logstead::pool::{HandlerError, OnError};
 use logstead::stream::{self, AppConfig, Builder, RunningApp, Serde, Session, TestDriver, Windowed};
+use logstead::testing::SimDisk;
 use logstead::typed::TypedTopic;
-use logstead::{Error, ErrorKind, HandlerError, OnError, Record, SimDisk, Store, TopicConfig};
+use logstead::{Error, ErrorKind, Record, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

@@ -8,7 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use logstead::{Clock, ManualClock, Record, Store, TopicConfig};
+use logstead::clock::{Clock, ManualClock};
+use logstead::{Record, Store, TopicConfig};
 use serde_json::{Value, json};
 
 use crate::common::{Random, copy_dir, manual, seed};
@@ -84,7 +85,7 @@ fn merge(dirs: &[PathBuf], to: &Path) -> Value {
 /// Compacts every partition once, with these settings and at the time that they name.
 fn compact(dir: &Path, settings: &Value) {
     let clock = ManualClock::new(settings["now"].as_u64().unwrap());
-    let options = Store::options().maintenance(logstead::Maintenance::Manual).clock(clock);
+    let options = Store::options().maintenance(logstead::admin::Maintenance::Manual).clock(clock);
     let store = options.open(dir).unwrap();
     let mut partitions = 0;
     for name in store.topic_names() {

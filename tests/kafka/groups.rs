@@ -7,9 +7,11 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use logstead::{AutoOffsetReset, Consumer, ConsumerConfig, OffsetAndMetadata, Record, Store, TopicConfig};
+use logstead::groups::OffsetAndMetadata;
+use logstead::{AutoOffsetReset, Consumer, ConsumerConfig, Record, Store, TopicConfig};
 use serde_json::Value;
 
+use crate::common::start_pool;
 use crate::support::oracle::{Oracle, unpacked};
 
 /// Copies the offsets topic of a store that may be in use. The file of the newest segment can end with zeros,
@@ -194,7 +196,7 @@ fn kafkas_schemas_decode_offsets_that_never_expire() {
     let store = Store::open(&dir).unwrap();
     store.create_topic("t", TopicConfig::default()).unwrap();
     store.producer().unwrap().send_all(["a", "b"].map(|value| Record::to("t").value(value))).unwrap();
-    let pool = store.group("pool").from_beginning().run(["t"], 1, |_| Ok(())).unwrap();
+    let pool = start_pool(&store.group("pool"), ["t"], 1, |_| Ok(())).unwrap();
     assert!(pool.wait_caught_up(Duration::from_secs(60)).unwrap());
     pool.stop().unwrap();
     store.group("pool").commit_offsets([("t", 0, OffsetAndMetadata::from(1).metadata("reset"))]).unwrap();

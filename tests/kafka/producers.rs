@@ -10,9 +10,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use logstead::{
-    ConsumerConfig, IsolationLevel, ManualClock, ProducerConfig, Record, Store, StoreOptions, TopicConfig,
-};
+use logstead::clock::ManualClock;
+use logstead::{ConsumerConfig, IsolationLevel, ProducerConfig, Record, Store, StoreOptions, TopicConfig};
 use serde_json::{Value, json};
 
 use crate::common::Random;
@@ -296,7 +295,7 @@ fn write_store(seed: u64, dir: &Path) -> Vec<usize> {
         if sitting == 0 {
             store.create_topic("t", TopicConfig::default().segment_bytes(SEGMENT_BYTES)).unwrap();
         }
-        let config = || ProducerConfig::default().batch_size(600).linger_ms(0);
+        let config = || ProducerConfig::default().batch_size(600).linger(Duration::ZERO);
         let mut producers: Vec<_> =
             (0..1 + random.below(4)).map(|_| store.producer_with(config()).unwrap()).collect();
         let names = ["import", "other"];

@@ -3,6 +3,7 @@
 //! The test needs Kafka's classes, see `tests/kafka/support/oracle.rs`, and prints a message when it skips.
 
 use std::path::Path;
+use std::time::Duration;
 
 use logstead::{Acks, Durability, Record, Store, TopicConfig};
 
@@ -41,11 +42,12 @@ fn retain_and_compare(seeds: std::ops::Range<u64>) {
             .partitions(3)
             .segment_bytes(8_000)
             .durability(if random.one_in(2) { Durability::Disk } else { Durability::PageCache })
-            .retention_ms(ms)
+            .retention(ms.map(Duration::from_millis))
             .retention_bytes(bytes);
-        let clock = logstead::ManualClock::new(NOW);
+        let clock = logstead::clock::ManualClock::new(NOW);
         let open = || {
-            let options = Store::options().maintenance(logstead::Maintenance::Manual).clock(clock.clone());
+            let options =
+                Store::options().maintenance(logstead::admin::Maintenance::Manual).clock(clock.clone());
             options.open(&dir).unwrap()
         };
         let store = open();

@@ -7,8 +7,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
+use std::time::Duration;
 
-use logstead::{Acks, Header, ManualClock, Record, SimDisk, Store, TimestampType, TopicConfig};
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
+use logstead::writing::TimestampType;
+use logstead::{Acks, Header, Record, Store, TopicConfig};
 use serde_json::{Value, json};
 
 use crate::common::{Random, manual, seed};
@@ -95,7 +99,7 @@ fn write_both(random: &mut Random, disk: &SimDisk, clock: &ManualClock, spec: &m
         let append_time = random.one_in(4);
         let config = TopicConfig::default()
             .segment_bytes(600 + random.below(6_000))
-            .segment_ms(if random.one_in(4) { 20_000 } else { 604_800_000 })
+            .segment_duration(Duration::from_millis(if random.one_in(4) { 20_000 } else { 604_800_000 }))
             .index_interval_bytes([0, 100, 500, 4_096][random.below(4) as usize])
             .segment_index_bytes(if random.one_in(4) { 24 + random.below(100) } else { 10_485_760 })
             .timestamp_type(if append_time {
@@ -124,7 +128,7 @@ fn write_both(random: &mut Random, disk: &SimDisk, clock: &ManualClock, spec: &m
 }
 
 fn now(clock: &ManualClock) -> i64 {
-    use logstead::Clock;
+    use logstead::clock::Clock;
     clock.now_ms()
 }
 

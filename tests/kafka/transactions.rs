@@ -7,7 +7,8 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use logstead::{ConsumerConfig, ManualClock, Producer, ProducerConfig, Record, TopicConfig, Transaction};
+use logstead::clock::ManualClock;
+use logstead::{ConsumerConfig, Producer, ProducerConfig, Record, TopicConfig, Transaction};
 
 use crate::common::{self, Random, copy_dir, in_parallel, manual, telling};
 use crate::dump;
@@ -60,7 +61,7 @@ fn write(seed: u64, home: &Path) {
     store.create_topic("t", TopicConfig::default().partitions(3).segment_bytes(3_000)).unwrap();
     store.create_topic("in", TopicConfig::default()).unwrap();
     let named = |name: &str| -> Producer {
-        let config = ProducerConfig::default().producer_name(name).batch_size(300).linger_ms(0);
+        let config = ProducerConfig::default().producer_name(name).batch_size(300).linger(Duration::ZERO);
         store.producer_with(config).unwrap()
     };
     let mut producers = ["a", "b"].map(named);

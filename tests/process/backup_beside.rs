@@ -7,8 +7,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
+use logstead::testing::SimDisk;
 use logstead::{
-    Acks, Cleanup, Durability, ErrorKind, Partition, Record, SimDisk, Store, StoreOptions, TopicConfig,
+    Acks, CleanupPolicy, Durability, ErrorKind, Partition, Record, Store, StoreOptions, TopicConfig,
 };
 
 use crate::common::{CHILD_BEGINS, Random, prove, run_and_kill, seed, soak, value};
@@ -62,7 +63,7 @@ fn copy_in_use(seed: u64, hard_links: bool, rounds: u64) {
     let names = ["keys", "keys-fast", "log"];
     for (name, durability) in names.iter().zip([Durability::Disk, Durability::PageCache, Durability::Disk]) {
         let config = config(durability);
-        let config = if *name == "log" { config } else { config.cleanup_policy(Cleanup::COMPACT) };
+        let config = if *name == "log" { config } else { config.cleanup_policy(CleanupPolicy::COMPACT) };
         writer.create_topic(name, config).unwrap();
     }
     let (stop, ends) = (AtomicBool::new(false), [const { AtomicI64::new(0) }; 3]);
@@ -173,9 +174,9 @@ fn writer() {
     let Some(dir) = std::env::var_os(DIR) else { return };
     let seed = std::env::var(SEED).unwrap().parse().unwrap();
     let store = Store::open(&dir).unwrap();
-    let topic = store
-        .topic("keys")
-        .or_else(|_| store.create_topic("keys", config(Durability::Disk).cleanup_policy(Cleanup::COMPACT)));
+    let topic = store.topic("keys").or_else(|_| {
+        store.create_topic("keys", config(Durability::Disk).cleanup_policy(CleanupPolicy::COMPACT))
+    });
     let partition = topic.unwrap().partition(0).unwrap();
     let compacted = store.clone();
     std::thread::spawn(move || {

@@ -14,9 +14,8 @@ use std::process::Child;
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
-use logstead::{
-    Acks, AutoOffsetReset, ConsumerConfig, Durability, ErrorKind, Record, Store, TopicConfig, Waker,
-};
+use logstead::reading::Waker;
+use logstead::{Acks, AutoOffsetReset, ConsumerConfig, Durability, ErrorKind, Record, Store, TopicConfig};
 
 use crate::common::{CHILD_BEGINS, Random, run_and_kill_by, seed};
 

@@ -9,16 +9,17 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
 use logstead::archive::Repair;
 use logstead::codec::Json;
 use logstead::events::{Event, Events, Expected, Query, ViewConfig};
 use logstead::state::StateStorage;
 use logstead::stream::Builder;
-use logstead::{Acks, Error, ErrorKind, Maintenance, ProducerConfig, Record, Store, TopicConfig};
+use logstead::{Acks, Error, ErrorKind, ProducerConfig, Record, Store, TopicConfig};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, fork};
 
-use crate::common::ran_alone;
+use crate::common::{ran_alone, start_pool};
 
 /// Runs a closure in a forked process and returns its result.
 fn in_fork(home: &Path, child: impl FnOnce() -> String) -> String {
@@ -188,7 +189,7 @@ fn a_forked_process_is_refused_at_once_by_a_store_with_threads() {
         consumer.poll(Duration::ZERO).unwrap();
         let mut subscription = events.subscribe("all", Query::all()).unwrap();
         subscription.next_within(Duration::ZERO).unwrap();
-        let pool = store.group("pool").run(["t"], 1, |_| Ok(())).unwrap();
+        let pool = start_pool(&store.group("pool"), ["t"], 1, |_| Ok(())).unwrap();
         let app = Builder::new("app");
         app.stream::<(), ()>("t").for_each(|(), ()| ());
         let app = app.start(&store).unwrap();

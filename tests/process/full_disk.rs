@@ -14,9 +14,9 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use logstead::pool::PoolConfig;
+use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::timers::Timers;
-use logstead::{CleanupPolicy, ErrorKind, HandlerError, OnError, Producer, Record, Store, TopicConfig};
+use logstead::{CleanupPolicy, ErrorKind, Producer, Record, Store, TopicConfig};
 
 use crate::common::{Random, only, seed};
 

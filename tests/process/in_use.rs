@@ -7,7 +7,8 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use logstead::{Acks, Cleanup, ErrorKind, Maintenance, Record, Records, Store, TopicConfig};
+use logstead::admin::Maintenance;
+use logstead::{Acks, CleanupPolicy, ErrorKind, Record, Records, Store, TopicConfig};
 
 /// A directory that is removed after the test.
 struct Home(PathBuf);
@@ -34,7 +35,7 @@ impl Drop for Home {
 }
 
 fn small() -> TopicConfig {
-    TopicConfig::keep_all().segment_bytes(2_000).file_delete_delay_ms(0)
+    TopicConfig::keep_all().segment_bytes(2_000).file_delete_delay(Duration::ZERO)
 }
 
 fn value_at(offset: i64) -> String {
@@ -67,8 +68,11 @@ fn segments_topics_and_copies_are_changed_while_readers_keep_their_records() {
     let (dir, copy) = (home.0.join("data"), home.0.join("copy"));
     // Nothing may be compacted before the readers have their records.
     let store = Store::options().maintenance(Maintenance::Manual).open(&dir).unwrap();
-    let topics =
-        [("compacted", Cleanup::COMPACT), ("deleted", Cleanup::DELETE), ("shortened", Cleanup::DELETE)];
+    let topics = [
+        ("compacted", CleanupPolicy::COMPACT),
+        ("deleted", CleanupPolicy::DELETE),
+        ("shortened", CleanupPolicy::DELETE),
+    ];
     for (topic, cleanup) in topics {
         store.create_topic(topic, small().cleanup_policy(cleanup)).unwrap();
         append(&store, topic, 12);

@@ -5,7 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, RwLock, mpsc};
 use std::time::{Duration, Instant};
 
-use logstead::{Acks, ProducerConfig, Record, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Acks, ProducerConfig, Record, Store, TopicConfig};
 
 use crate::common::ran_alone;
 
@@ -33,7 +34,9 @@ fn wait_until(what: &str, is_so: impl Fn() -> bool) {
 
 /// Nobody waits for the record, so only a background thread can write it.
 fn send_by_linger(store: &Store, hook: impl Fn() + Send + Sync + 'static) -> logstead::Producer {
-    let producer = store.producer_with(ProducerConfig::default().linger_ms(1).acks(Acks::Leader)).unwrap();
+    let producer = store
+        .producer_with(ProducerConfig::default().linger(Duration::from_millis(1)).acks(Acks::Leader))
+        .unwrap();
     producer.on_delivery(move |_| hook()).unwrap();
     producer.send(Record::to("t").value("v")).unwrap();
     producer

@@ -5,8 +5,9 @@
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
+use logstead::admin::Maintenance;
 use logstead::archive::{ArchiveConfig, Directory};
-use logstead::{Acks, CleanupPolicy, Durability, Maintenance, ProducerConfig, Record, Store, TopicConfig};
+use logstead::{Acks, CleanupPolicy, Durability, ProducerConfig, Record, Store, TopicConfig};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::common::ran_alone;

@@ -4,9 +4,9 @@
 
 use std::time::{Duration, Instant};
 
-use logstead::{
-    Acks, CleanupPolicy, Durability, Maintenance, ManualClock, ProducerConfig, Record, Store, TopicConfig,
-};
+use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
+use logstead::{Acks, CleanupPolicy, Durability, ProducerConfig, Record, Store, TopicConfig};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
 use crate::common::{cases, manual, ran_alone};
@@ -65,7 +65,8 @@ fn many_partitions_need_few_open_files() {
     let before = open_files();
     let store = Store::options().maintenance(Maintenance::Manual).open(home.path().join("data")).unwrap();
     let topic = store.create_topic("t", TopicConfig::default().partitions(PARTITIONS)).unwrap();
-    let config = ProducerConfig::default().linger_ms(60_000).batch_size(1_000).buffer_memory(20_000);
+    let config =
+        ProducerConfig::default().linger(Duration::from_secs(60)).batch_size(1_000).buffer_memory(20_000);
     let producer = store.producer_with(config).unwrap();
     for p in 0..PARTITIONS as i32 {
         producer.send(Record::to(&topic).partition(p).value("v")).unwrap();

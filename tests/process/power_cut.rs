@@ -7,9 +7,9 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use logstead::{
-    Acks, ErrorKind, IsolationLevel, Maintenance, ManualClock, ProducerConfig, Record, Store, TopicConfig,
-};
+use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
+use logstead::{Acks, ErrorKind, IsolationLevel, ProducerConfig, Record, Store, TopicConfig};
 
 use crate::common::{Random, append_one, check, value};
 

@@ -4,11 +4,13 @@
 
 use std::ops::Range;
 
+use logstead::clock::ManualClock;
 use logstead::codec::Json;
 use logstead::events::{
     Aggregates, Append, Command, Event, EventType, Events, OtherStreams, Query, TypedAggregate,
 };
-use logstead::{Error, ManualClock, Offset, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Error, Offset, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 
 use crate::common::{Random, cases, crash_disk, in_parallel, manual, sample, seed, telling};

@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
 use logstead::events::{Event, Events};
 use logstead::testing::{OpCounts, SimDisk};
 use logstead::{
-    Acks, ConsumerConfig, IsolationLevel, ManualClock, ProducerConfig, Record, Result, Store, StoreOptions,
-    TopicConfig,
+    Acks, ConsumerConfig, IsolationLevel, ProducerConfig, Record, Result, Store, StoreOptions, TopicConfig,
 };
 
 const DIR: &str = "/data";

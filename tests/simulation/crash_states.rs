@@ -4,11 +4,11 @@
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
-use logstead::{
-    Acks, CrashPoint, Durability, ErrorKind, FaultKind, FaultOp, ManualClock, Record, SimDisk, Store,
-    TopicConfig,
-};
+use logstead::clock::ManualClock;
+use logstead::testing::{CrashPoint, FaultKind, FaultOp, SimDisk};
+use logstead::{Acks, Durability, ErrorKind, Record, Store, TopicConfig};
 
 use crate::common::{
     self, Random, append_one, check, check_polled, crash_disk, different_states, in_parallel, manual,
@@ -77,7 +77,7 @@ impl Run {
         self.note(0);
         // With `linger.ms` = 0 each full batch is written on its own, so there are more writes that can be
         // lost, incomplete or reordered.
-        let producer = store.producer_with(producer_config(Acks::All).linger_ms(0))?;
+        let producer = store.producer_with(producer_config(Acks::All).linger(Duration::ZERO))?;
         let mut random = Random(self.seed);
         let result = (|| {
             for _ in 0..RECORDS / self.records_a_commit {

@@ -5,9 +5,10 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::PathBuf;
 
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
 use logstead::{
-    Acks, Cleanup, Durability, ErrorKind, ManualClock, Partition, Record, SimDisk, Store, StoreOptions,
-    TopicConfig,
+    Acks, CleanupPolicy, Durability, ErrorKind, Partition, Record, Store, StoreOptions, TopicConfig,
 };
 
 use crate::common::{Random, cases, in_parallel, manual, prove, seed, soak, telling, value};
@@ -51,7 +52,8 @@ impl Sample {
         let store = manual(&clock).disk(&disk).open(DIR).unwrap();
         let config =
             TopicConfig::default().durability(durability).segment_bytes(4_000).index_interval_bytes(700);
-        let config = if end == End::Compacted { config.cleanup_policy(Cleanup::COMPACT) } else { config };
+        let config =
+            if end == End::Compacted { config.cleanup_policy(CleanupPolicy::COMPACT) } else { config };
         let topic = store.create_topic("t", config).unwrap();
         let partition = topic.partition(0).unwrap();
         let (mut random, mut count) = (Random(seed), 0);

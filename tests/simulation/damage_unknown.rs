@@ -2,10 +2,12 @@
 
 use std::path::PathBuf;
 
+use logstead::clock::ManualClock;
 use logstead::events::{Event, Events, Query};
+use logstead::testing::SimDisk;
 use logstead::{
-    Acks, Cleanup, ErrorKind, IsolationLevel, ManualClock, Partition, ProducerConfig, Record, Result,
-    SimDisk, Store, TopicConfig, Transaction,
+    Acks, CleanupPolicy, ErrorKind, IsolationLevel, Partition, ProducerConfig, Record, Result, Store,
+    TopicConfig, Transaction,
 };
 
 use crate::common::{self, manual, sample};
@@ -173,7 +175,7 @@ fn a_search_by_key_returns_the_errors_of_records_that_it_could_not_index() {
     let log = files(&disk, ".log").remove(0);
     let rot = || disk.rot(&log, batches(&disk.read_file(&log).unwrap())[2] as u64 + 64, 1).unwrap();
     let of = |store: &Store, key: &str| -> Vec<Option<i64>> {
-        let offset = |record: Result<logstead::SharedRecord>| Some(record.ok()?.record().offset());
+        let offset = |record: Result<logstead::reading::SharedRecord>| Some(record.ok()?.record().offset());
         committed(store).of_key(key, ..).unwrap().map(offset).collect()
     };
     rot();
@@ -237,7 +239,7 @@ fn a_lost_segment_is_noticed_between_compacted_ones_and_after_an_erasure() {
             }
             events.erase(["14"]).unwrap();
         } else {
-            store.create_topic("t", config.cleanup_policy(Cleanup::COMPACT)).unwrap();
+            store.create_topic("t", config.cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
             for key in (0..36).map(|n| if n % 4 == 3 { "same".to_owned() } else { n.to_string() }) {
                 committed(&store).append([Record::to("t").key(&key)], None, Acks::All).unwrap();
             }
@@ -280,7 +282,7 @@ fn a_compaction_does_not_hide_a_lost_segment() {
     let disk = SimDisk::new(1);
     let store = open(&disk);
     store
-        .create_topic("t", TopicConfig::default().segment_bytes(300).cleanup_policy(Cleanup::COMPACT))
+        .create_topic("t", TopicConfig::default().segment_bytes(300).cleanup_policy(CleanupPolicy::COMPACT))
         .unwrap();
     for key in (0..16).map(|n| n.to_string()) {
         committed(&store).append([Record::to("t").key(&key)], None, Acks::All).unwrap();
@@ -336,7 +338,6 @@ fn topics_in(catalog: &[u8]) -> Vec<&str> {
 }
 
 #[test]
-#[expect(deprecated, reason = "the reset by `alter_topic` must not switch encryption off")]
 fn encryption_can_be_set_again_after_both_files_of_the_catalog_were_lost() {
     let (disk, config) = (SimDisk::new(1), TopicConfig::keep_all().encrypted());
     let store = open(&disk);
@@ -347,7 +348,7 @@ fn encryption_can_be_set_again_after_both_files_of_the_catalog_were_lost() {
     let partition = committed(&store);
     store.update_topic("t", config).unwrap();
     assert_eq!(scan(&partition).0, [(0, "secret".to_owned())]);
-    assert!(store.alter_topic("t", TopicConfig::keep_all()).is_err());
+    assert!(store.update_topic("t", TopicConfig::default().unset("logstead.encrypted").unwrap()).is_err());
 }
 
 #[test]

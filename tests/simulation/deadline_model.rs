@@ -7,9 +7,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
-use logstead::{
-    CleanupPolicy, Clock, Durability, IsolationLevel, ManualClock, Record, SimDisk, Store, TopicConfig,
-};
+use logstead::clock::{Clock, ManualClock};
+use logstead::testing::SimDisk;
+use logstead::{CleanupPolicy, Durability, IsolationLevel, Record, Store, TopicConfig};
 
 use crate::common::{Random, cases, crash_disk, in_parallel, manual, seed, telling};
 
@@ -65,11 +65,11 @@ impl Settings {
         let mut config = TopicConfig::from_properties([("cleanup.policy", policy)])
             .unwrap()
             .durability(self.durability)
-            .retention_ms(self.retention_ms.map(i64::unsigned_abs))
-            .min_compaction_lag_ms(self.min_lag_ms.unsigned_abs())
-            .delete_retention_ms(self.delete_retention_ms.unsigned_abs());
+            .retention(self.retention_ms.map(i64::unsigned_abs).map(Duration::from_millis))
+            .min_compaction_lag(Duration::from_millis(self.min_lag_ms.unsigned_abs()))
+            .delete_retention(Duration::from_millis(self.delete_retention_ms.unsigned_abs()));
         if let Some(ms) = self.max_lag_ms {
-            config = config.max_compaction_lag_ms(ms.unsigned_abs());
+            config = config.max_compaction_lag(Duration::from_millis(ms.unsigned_abs()));
         }
         if self.has_small_segments { config.segment_bytes(1_024) } else { config }
     }
@@ -352,7 +352,10 @@ fn a_key_that_is_written_once_expires_although_its_segment_is_compacted_again_an
     let store = manual(&clock).disk(&disk).open(DIR).unwrap();
     let both = CleanupPolicy::COMPACT_DELETE;
     let topic = store
-        .create_topic("t", TopicConfig::default().cleanup_policy(both).retention_ms(4 * 3_600_000))
+        .create_topic(
+            "t",
+            TopicConfig::default().cleanup_policy(both).retention(Duration::from_millis(4 * 3_600_000)),
+        )
         .unwrap();
     let producer = store.producer().unwrap();
     for key in ["once"].into_iter().chain(["often"; 12]) {

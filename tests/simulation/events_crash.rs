@@ -8,8 +8,10 @@ use std::ops::Range;
 use std::sync::Mutex;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::events::{Append, Event, Events, Expected, Query};
-use logstead::{Durability, ErrorKind, ManualClock, Offset, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Durability, ErrorKind, Offset, Store, TopicConfig};
 
 use crate::common::{
     CHILD_BEGINS, Random, crash_disk, in_parallel, manual, run_and_kill, seed, soak, telling,

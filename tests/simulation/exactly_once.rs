@@ -8,9 +8,11 @@
 
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, CleanupPolicy, Compression, Delivery, Durability, ErrorKind, FaultKind, FaultOp, ManualClock,
-    Partition, Producer, Record, SimDisk, Store, TopicConfig,
+    Acks, CleanupPolicy, Compression, Delivery, Durability, ErrorKind, Partition, Producer, Record, Store,
+    TopicConfig,
 };
 
 use crate::common::{
@@ -62,7 +64,7 @@ impl World {
         let (disk, clock) = (crash_disk(seed), ManualClock::new(1_700_000_000_000));
         let durability = if random.one_in(2) { Durability::Disk } else { Durability::PageCache };
         let store = manual(&clock).disk(&disk).open(DIR).unwrap();
-        let config = TopicConfig::default().durability(durability).segment_bytes(2_000).retention_ms(None);
+        let config = TopicConfig::default().durability(durability).segment_bytes(2_000).retention(None);
         store.create_topic("t", config.partitions(PARTITIONS as u32)).unwrap();
         let nameless = store.producer_with(producer_config(Acks::All).batch_size(400)).unwrap();
         let count = 1 + random.below(NAMES.len() as u64) as usize;
@@ -374,7 +376,7 @@ fn a_file_that_is_sent_again_after_any_crash_is_stored_once() {
 fn last_offset_survives_retention_and_power_cuts() {
     let (sim, clock) = (crash_disk(seed()), ManualClock::new(1_700_000_000_000));
     let store = manual(&clock).disk(&sim).open(DIR).unwrap();
-    let config = TopicConfig::default().segment_bytes(600).retention_ms(3_600_000);
+    let config = TopicConfig::default().segment_bytes(600).retention(Duration::from_secs(3_600));
     store.create_topic("lines", config).unwrap();
     let named = || producer_config(Acks::All).batch_size(150).producer_name("import");
     let producer = store.producer_with(named()).unwrap();
@@ -405,7 +407,7 @@ fn check_last_offset_after_a_removal(config: TopicConfig, remove: impl Fn(&Store
     let disk = crash_disk(seed());
     let clock = ManualClock::new(1_700_000_000_000);
     let store = manual(&clock).disk(&disk).open(DIR).unwrap();
-    let config = config.durability(Durability::PageCache).segment_ms(60_000);
+    let config = config.durability(Durability::PageCache).segment_duration(Duration::from_secs(60));
     let topic = store.create_topic("t", config).unwrap();
     let partition = topic.partition(0).unwrap();
     let named = || producer_config(Acks::All).producer_name("import");

@@ -4,9 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, Consumer, Durability, Error, ErrorKind, FaultKind, FaultOp, IsolationLevel, ManualClock, Partition,
-    ProducerConfig, Record, SimDisk, Store, TopicConfig,
+    Acks, Consumer, Durability, Error, ErrorKind, IsolationLevel, Partition, ProducerConfig, Record, Store,
+    TopicConfig,
 };
 
 use crate::common::{

@@ -12,9 +12,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
+use logstead::groups::RebalanceListener;
+use logstead::testing::SimDisk;
 use logstead::{
-    Acks, AutoOffsetReset, Consumer, ConsumerConfig, ErrorKind, ManualClock, RebalanceListener, Record,
-    SimDisk, Store, TopicConfig, TopicPartition, Transaction,
+    Acks, AutoOffsetReset, Consumer, ConsumerConfig, ErrorKind, Record, Store, TopicConfig, TopicPartition,
+    Transaction,
 };
 
 use crate::common::{self, Random, crash_disk, in_parallel, manual, seed, soak, telling};
@@ -159,8 +162,8 @@ impl World {
         let instance = (self.has_static && self.random.one_in(2)).then(|| self.random.below(4));
         let mut config = ConsumerConfig::default()
             .auto_offset_reset(AutoOffsetReset::Earliest)
-            .max_poll_interval_ms(POLL_MS)
-            .session_timeout_ms(SESSION_MS)
+            .max_poll_interval(Duration::from_millis(POLL_MS))
+            .session_timeout(Duration::from_millis(SESSION_MS))
             .max_poll_records(1 + self.random.below(40) as usize);
         if let Some(instance) = instance {
             config = config.group_instance_id(&instance.to_string());

@@ -5,8 +5,9 @@ use std::sync::{Mutex, mpsc};
 use std::thread;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{Acks, Durability, ErrorKind, ManualClock, Record, Result, Store, StoreOptions, TopicConfig};
+use logstead::{Acks, Durability, ErrorKind, Record, Result, Store, StoreOptions, TopicConfig};
 
 use crate::common::manual;
 

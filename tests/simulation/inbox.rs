@@ -3,12 +3,11 @@
 
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
 use logstead::groups::ResetTo;
 use logstead::inbox::{Answer, Inbox};
-use logstead::{
-    Acks, Error, ErrorKind, FaultKind, FaultOp, Maintenance, Receipt, Record, Result, SimDisk, Store,
-    TopicConfig,
-};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Acks, Error, ErrorKind, Receipt, Record, Result, Store, TopicConfig};
 
 use crate::common::{Random, cases, crash_disk, fewer, options, sample, seed, telling, used};
 
@@ -123,8 +122,10 @@ fn a_send_that_is_interrupted_anywhere_is_completed_once_by_asking_again() {
 #[test]
 fn records_whose_write_has_failed_do_not_return_after_a_power_cut() {
     // With a running clock, the write that fails could be one of the offset files.
-    let site =
-        Site::with(crash_disk(seed()), &options().clock(logstead::ManualClock::new(1_700_000_000_000)));
+    let site = Site::with(
+        crash_disk(seed()),
+        &options().clock(logstead::clock::ManualClock::new(1_700_000_000_000)),
+    );
     site.ask(|inbox| send(inbox, [0].into_iter())).unwrap();
     for _ in 0..8 {
         // The first write is that of the request.

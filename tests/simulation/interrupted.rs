@@ -4,8 +4,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use crossbeam_channel::unbounded;
+use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{Acks, ErrorKind, ManualClock, ProducerConfig, Record, Result, Store, TopicConfig};
+use logstead::{Acks, ErrorKind, ProducerConfig, Record, Result, Store, TopicConfig};
 
 use crate::common::manual;
 

@@ -2,11 +2,10 @@
 
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::events::{Event, Events, Expected};
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{
-    Acks, ConsumerConfig, Durability, IsolationLevel, ManualClock, Record, Result, Store, TopicConfig,
-};
+use logstead::{Acks, ConsumerConfig, Durability, IsolationLevel, Record, Result, Store, TopicConfig};
 
 use crate::common::{self, after_power_cut, manual};
 

@@ -11,10 +11,9 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Mutex;
 
-use logstead::{
-    Acks, Cleanup, Durability, ErrorKind, ManualClock, Partition, ProducerConfig, Record, SimDisk,
-    TopicConfig,
-};
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
+use logstead::{Acks, CleanupPolicy, Durability, ErrorKind, Partition, ProducerConfig, Record, TopicConfig};
 
 use crate::common::{self, in_parallel, manual};
 
@@ -151,10 +150,10 @@ struct Made {
 fn make() -> Made {
     let (disk, clock) = (SimDisk::new(7), ManualClock::new(1_700_000_000_000));
     let store = manual(&clock).disk(&disk).open(DIR).unwrap();
-    let config = || TopicConfig::default().segment_bytes(700).index_interval_bytes(200).retention_ms(None);
+    let config = || TopicConfig::default().segment_bytes(700).index_interval_bytes(200).retention(None);
     for name in TOPICS {
         let config = match name {
-            "latest" => config().cleanup_policy(Cleanup::COMPACT),
+            "latest" => config().cleanup_policy(CleanupPolicy::COMPACT),
             "cached" => config().durability(Durability::PageCache),
             "expired" => config().retention_bytes(900),
             _ => config(),

@@ -4,10 +4,11 @@
 use std::time::Duration;
 
 use logstead::archive::Repair;
+use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, CleanupPolicy, Durability, ErrorKind, ManualClock, ProducerConfig, Record, Result, Store,
-    StoreOptions, TopicConfig,
+    Acks, CleanupPolicy, Durability, ErrorKind, ProducerConfig, Record, Result, Store, StoreOptions,
+    TopicConfig,
 };
 
 use crate::common::{manual, seed, telling};

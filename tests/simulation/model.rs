@@ -8,9 +8,10 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, Consumer, Delivery, Durability, ErrorKind, FaultKind, FaultOp, ManualClock, Partition, Producer,
-    Record, SimDisk, Store, StoreOptions,
+    Acks, Consumer, Delivery, Durability, ErrorKind, Partition, Producer, Record, Store, StoreOptions,
 };
 
 use crate::common::{
@@ -428,7 +429,7 @@ fn options(threads: bool, clock: &ManualClock) -> StoreOptions {
 fn hands(store: &Store, threads: bool) -> (Producer, Consumer) {
     let mut config = producer_config(Acks::All).batch_size(500);
     if threads {
-        config = config.linger_ms(1);
+        config = config.linger(Duration::from_millis(1));
     }
     let producer = store.producer_with(config).unwrap();
     let mut consumer = store.consumer().unwrap();

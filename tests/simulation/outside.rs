@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
+use logstead::admin::Maintenance;
 use logstead::archive::{Repair, RepairReport, Restore};
-use logstead::{
-    Acks, CleanupPolicy, CrashPoint, Durability, ErrorKind, IsolationLevel, Maintenance, Record, ResetTo,
-    Store, TopicConfig,
-};
+use logstead::groups::ResetTo;
+use logstead::testing::CrashPoint;
+use logstead::{Acks, CleanupPolicy, Durability, ErrorKind, IsolationLevel, Record, Store, TopicConfig};
 
 use crate::archive::support::{DATA, Site, append, append_numbered, directory, numbered, on_request, values};
 use crate::common::{Random, cases, fewer, in_parallel, seed, telling};
@@ -331,7 +331,7 @@ mod moved {
     use std::fs::rename;
     use std::time::Duration;
 
-    use logstead::ManualClock;
+    use logstead::clock::ManualClock;
     use logstead::inbox::Inbox;
 
     use super::*;

@@ -9,15 +9,19 @@ use std::error::Error;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::events::{Event, Events, Expected, Query};
+use logstead::pool::{OrderBy, PoolConfig};
+use logstead::reading::Gap;
+use logstead::retention::RetentionDecision;
 use logstead::stream::Builder;
+use logstead::testing::SimDisk;
 use logstead::{
-    AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, Gap, IsolationLevel, ManualClock,
-    OrderBy, Partition, PoolConfig, Record, Records, RetentionDecision, SimDisk, Store, TopicConfig,
-    Transaction,
+    AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, IsolationLevel, Partition, Record,
+    Records, Store, TopicConfig, Transaction,
 };
 
-use crate::common::{Random, cases, in_parallel, manual, seed};
+use crate::common::{Random, cases, in_parallel, manual, seed, start_pool};
 use crate::tasks::{block_on, poll_and_drop};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -317,7 +321,7 @@ impl World {
 
     fn consumer(&self, route: Route) -> Outcome<Consumer> {
         let config = ConsumerConfig::default().isolation_level(IsolationLevel::ReadCommitted);
-        let config = config.max_poll_records(2).max_poll_interval_ms(i32::MAX as u64);
+        let config = config.max_poll_records(2).max_poll_interval(Duration::from_millis(i32::MAX as u64));
         let group = self.store.group(&format!("{route:?}"));
         let mut consumer = match route {
             Saved => self.store.consumer_with(config),
@@ -399,7 +403,7 @@ impl World {
             move |value: &[u8]| handled.lock().unwrap().push(String::from_utf8_lossy(value).into_owned());
         match reader.route {
             Pool => {
-                let pool = self.store.group("Pool").run([FIRST], 1, move |record| {
+                let pool = start_pool(&self.store.group("Pool"), [FIRST], 1, move |record| {
                     handle(record.value().unwrap());
                     Ok(())
                 })?;
@@ -408,8 +412,10 @@ impl World {
                 pool.stop()?;
             }
             Jobs => {
-                let config =
-                    PoolConfig::default().order_by(OrderBy::Key).retry_backoff_ms(0).breaker_failures(0);
+                let config = PoolConfig::default()
+                    .order_by(OrderBy::Key)
+                    .retry_backoff(Duration::ZERO)
+                    .breaker_failures(0);
                 let jobs = self.store.group("Jobs").jobs([FIRST], config)?;
                 let receive = || {
                     let mut done = Vec::new();

@@ -8,11 +8,12 @@ use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::encryption::SubjectKeys;
 use logstead::reading::SharedRecord;
 use logstead::testing::SimDisk;
 use logstead::{
-    Acks, CleanupPolicy, ErrorKind, IsolationLevel, ManualClock, Partition, Record, RecordRef, Result, Store,
+    Acks, CleanupPolicy, ErrorKind, IsolationLevel, Partition, Record, RecordRef, Result, Store,
     StoreOptions, TopicConfig, Transaction,
 };
 

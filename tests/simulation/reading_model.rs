@@ -5,9 +5,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
 use logstead::{
-    Acks, Consumer, ConsumerConfig, IsolationLevel, ManualClock, Producer, Record, SimDisk, Store,
-    TopicConfig, Transaction,
+    Acks, Consumer, ConsumerConfig, IsolationLevel, Producer, Record, Store, TopicConfig, Transaction,
 };
 
 use crate::common::{self, Random, in_parallel, manual, seed, soak, telling};

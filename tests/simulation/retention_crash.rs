@@ -8,9 +8,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use logstead::{
-    Acks, CrashPoint, Durability, ManualClock, Partition, Record, RecoveryEvent, SimDisk, Store, TopicConfig,
-};
+use logstead::admin::RecoveryEvent;
+use logstead::clock::ManualClock;
+use logstead::testing::{CrashPoint, SimDisk};
+use logstead::{Acks, Durability, Partition, Record, Store, TopicConfig};
 
 use crate::common::{self, Random, crash_disk, in_parallel, manual, seed, soak, telling, value};
 
@@ -46,7 +47,7 @@ impl Run {
 
     fn options(&self, disk: &SimDisk) -> logstead::StoreOptions {
         // With an interval, closing a segment does not start retention, so the start moves only where the test says.
-        manual(&self.clock).disk(disk).retention_check_interval_ms(300_000)
+        manual(&self.clock).disk(disk).retention_check_interval(Duration::from_secs(300))
     }
 
     fn config(&self) -> TopicConfig {
@@ -56,7 +57,7 @@ impl Run {
             .segment_bytes(1_000)
             .index_interval_bytes(300)
             .retention_bytes(1_500)
-            .retention_ms(HOUR)
+            .retention(Duration::from_millis(HOUR))
     }
 
     fn mark(&mut self, start: usize, wanted: usize) {

@@ -5,10 +5,9 @@
 use std::path::Path;
 use std::time::Duration;
 
-use logstead::{
-    Acks, Clock, Durability, ErrorKind, FaultKind, FaultOp, ManualClock, Partition, Record, SimDisk, Store,
-    TopicConfig,
-};
+use logstead::clock::{Clock, ManualClock};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Acks, Durability, ErrorKind, Partition, Record, Store, TopicConfig};
 
 use crate::common::{self, Random, crash_disk, in_parallel, manual, prove, seed, soak, telling, value};
 
@@ -100,7 +99,7 @@ impl World {
             .durability(TOPICS[t].1)
             .segment_bytes(4 * BATCH)
             .index_interval_bytes(200)
-            .retention_ms(model.retention_ms)
+            .retention(model.retention_ms.map(Duration::from_millis))
             .retention_bytes(model.retention_bytes)
     }
 

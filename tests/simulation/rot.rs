@@ -4,9 +4,11 @@
 
 use std::path::{Path, PathBuf};
 
+use logstead::admin::RecoveryEvent;
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
 use logstead::{
-    Acks, Durability, Error, ErrorKind, IsolationLevel, ManualClock, Partition, Record, RecoveryEvent,
-    SimDisk, StoreOptions, TopicConfig,
+    Acks, Durability, Error, ErrorKind, IsolationLevel, Partition, Record, StoreOptions, TopicConfig,
 };
 
 use crate::common::{self, in_parallel, manual, producer_config, soak, telling, value};

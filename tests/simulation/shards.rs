@@ -5,11 +5,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use logstead::archive::{Archive, ArchiveConfig, Directory, Repair, Restore};
+use logstead::clock::ManualClock;
 use logstead::retention::RetentionDecision;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, AutoOffsetReset, CleanupPolicy, ConsumerConfig, Durability, ErrorKind, ManualClock, Partition,
-    Record, Result, Store, StoreOptions, TopicConfig,
+    Acks, AutoOffsetReset, CleanupPolicy, ConsumerConfig, Durability, ErrorKind, Partition, Record, Result,
+    Store, StoreOptions, TopicConfig,
 };
 
 use crate::common::{Random, cases, crash_disk, manual, seed, telling};

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use logstead::stream::{AppConfig, Builder, JoinWithin, Running, Tumbling, Windowed};
+use logstead::stream::{AppConfig, Builder, JoinWithin, RunningApp, Tumbling, Windowed};
 use logstead::{IsolationLevel, Record, Store, TopicConfig};
 
 use crate::common::{Random, crash_disk, in_parallel, seed, soak, telling};
@@ -31,15 +31,15 @@ fn app() -> Builder {
     app
 }
 
-fn start(store: &Store) -> Running {
-    let config = AppConfig::default().exactly_once(true).commit_interval_ms(1);
+fn start(store: &Store) -> RunningApp {
+    let config = AppConfig::default().exactly_once(true).commit_interval(Duration::from_millis(1));
     app().start_with(store, config).unwrap()
 }
 
 /// The results of both steps, sorted, and the rows of the tables. Totals have the start -1.
 type Outcome = (Vec<(String, String)>, Vec<(String, String)>, BTreeMap<(String, i64), u64>);
 
-fn outcome(store: &Store, running: &Running) -> Outcome {
+fn outcome(store: &Store, running: &RunningApp) -> Outcome {
     let read = |topic: &str| {
         let topic = store.topic(topic).unwrap();
         let text = |bytes: Option<&[u8]>| String::from_utf8(bytes.unwrap().to_vec()).unwrap();

@@ -4,10 +4,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use logstead::{
-    Acks, Durability, ErrorKind, FaultKind, FaultOp, IsolationLevel, ManualClock, Producer, Record, Result,
-    SimDisk, Store, TopicConfig,
-};
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Acks, Durability, ErrorKind, IsolationLevel, Producer, Record, Result, Store, TopicConfig};
 
 use crate::common::{self, Random, crash_disk, in_parallel, manual, seed, soak, telling};
 

@@ -4,10 +4,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, OpCounts, SimDisk};
 use logstead::{
-    Acks, CleanupPolicy, ConsumerConfig, ErrorKind, IsolationLevel, ManualClock, ProducerConfig, Record,
-    Result, Store, TopicConfig,
+    Acks, CleanupPolicy, ConsumerConfig, ErrorKind, IsolationLevel, ProducerConfig, Record, Result, Store,
+    TopicConfig,
 };
 
 use crate::common::{self, crash_disk, in_parallel, manual, seed, telling};

@@ -5,10 +5,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use logstead::{
-    Acks, Durability, ErrorKind, Maintenance, Partition, ProducerConfig, Record, RecoveryEvent, SimDisk,
-    Store, Topic, TopicConfig,
-};
+use logstead::admin::{Maintenance, RecoveryEvent};
+use logstead::testing::SimDisk;
+use logstead::{Acks, Durability, ErrorKind, Partition, ProducerConfig, Record, Store, Topic, TopicConfig};
 
 use crate::common::{crash_disk, seed};
 
@@ -52,7 +51,7 @@ fn writers(store: &Store, topic: &Topic) -> Vec<Box<dyn FnOnce() + Send>> {
     vec![
         lane(0, ProducerConfig::default()),
         lane(1, ProducerConfig::default().acks(Acks::Leader).batch_size(1 << 20)),
-        lane(2, ProducerConfig::default().producer_name("named").linger_ms(0)),
+        lane(2, ProducerConfig::default().producer_name("named").linger(Duration::ZERO)),
         Box::new(move || {
             let mut writer = alone.writer(ProducerConfig::default().batch_size(500_000)).unwrap();
             for value in records(3) {

@@ -5,12 +5,11 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::encryption::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 use logstead::events::{Event, Events};
 use logstead::testing::{FaultOp, SimDisk};
-use logstead::{
-    Acks, CleanupPolicy, Durability, ManualClock, Record, Result, Store, StoreOptions, TopicConfig,
-};
+use logstead::{Acks, CleanupPolicy, Durability, Record, Result, Store, StoreOptions, TopicConfig};
 
 use crate::common::manual;
 
@@ -92,7 +91,9 @@ fn bytes_written_for_table(timestamp_ms: i64) -> Result<u64> {
     disk.set_time_ms(NOW_MS);
     let store = manual(&clock).disk(&disk).open(DIR)?;
     let config = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT).segment_bytes(30_000);
-    let partition = store.create_topic("t", config.max_compaction_lag_ms(7 * 86_400_000))?.partition(0)?;
+    let partition = store
+        .create_topic("t", config.max_compaction_lag(Duration::from_millis(7 * 86_400_000)))?
+        .partition(0)?;
     for round in 1..=180_i64 {
         let key = (round % 90).to_be_bytes();
         let record = Record::to("t").key(&key).value(&[1; 10_000]).timestamp_ms(timestamp_ms);

@@ -1,14 +1,18 @@
 //! A store on a disk with the rules of Windows, while readers have its files open and mapped. With `LOGSTEAD_WINDOWS`
 //! the other simulations run on such a disk too.
 
-use logstead::{Acks, Cleanup, ErrorKind, ManualClock, Record, Records, SimDisk, Store, TopicConfig};
+use std::time::Duration;
+
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
+use logstead::{Acks, CleanupPolicy, ErrorKind, Record, Records, Store, TopicConfig};
 
 use crate::common::{cases, manual, sample, seed, telling, used, value};
 
 const RECORDS: i64 = 8;
 
 fn small() -> TopicConfig {
-    TopicConfig::keep_all().segment_bytes(1_000).file_delete_delay_ms(0)
+    TopicConfig::keep_all().segment_bytes(1_000).file_delete_delay(Duration::ZERO)
 }
 
 fn value_at(offset: i64) -> Vec<u8> {
@@ -45,7 +49,7 @@ fn no_crash_loses_a_record_while_files_that_readers_use_are_deleted_compacted_an
     let options = |disk: &SimDisk| manual(&clock).disk(disk);
     let store = options(&disk).open("/s").unwrap();
     let topics = ["compacted", "deleted", "shortened"];
-    fill(&store, topics[0], small().cleanup_policy(Cleanup::COMPACT));
+    fill(&store, topics[0], small().cleanup_policy(CleanupPolicy::COMPACT));
     topics[1..].iter().for_each(|topic| fill(&store, topic, small()));
     store.checkpoint("/copy").unwrap();
     let readers = ["/s", "/copy"].map(|dir| options(&disk).open_read_only(dir).unwrap());

@@ -228,15 +228,8 @@ impl ProducerConfig {
     /// Waiting for a delivery, flushing and closing send the batch at once.
     #[doc(alias = "linger.ms")]
     #[must_use]
-    pub fn linger(self, duration: Duration) -> Self {
-        self.linger_ms(to_ms(duration))
-    }
-
-    /// Like [`linger`](Self::linger), in milliseconds.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn linger_ms(mut self, ms: u64) -> Self {
-        self.linger_ms = ms;
+    pub fn linger(mut self, duration: Duration) -> Self {
+        self.linger_ms = to_ms(duration);
         self
     }
 
@@ -255,15 +248,8 @@ impl ProducerConfig {
     /// [queue](crate::TopicConfig::queue_for). Default one minute.
     #[doc(alias = "max.block.ms")]
     #[must_use]
-    pub fn max_block(self, duration: Duration) -> Self {
-        self.max_block_ms(to_ms(duration))
-    }
-
-    /// Like [`max_block`](Self::max_block), in milliseconds.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn max_block_ms(mut self, ms: u64) -> Self {
-        self.max_block_ms = ms;
+    pub fn max_block(mut self, duration: Duration) -> Self {
+        self.max_block_ms = to_ms(duration);
         self
     }
 
@@ -282,15 +268,8 @@ impl ProducerConfig {
     /// `wait` has started a sync itself, it finishes that sync even after this time.
     #[doc(alias = "delivery.timeout.ms", alias = "message.timeout.ms")]
     #[must_use]
-    pub fn delivery_timeout(self, duration: Duration) -> Self {
-        self.delivery_timeout_ms(to_ms(duration))
-    }
-
-    /// Like [`delivery_timeout`](Self::delivery_timeout), in milliseconds.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn delivery_timeout_ms(mut self, ms: u64) -> Self {
-        self.delivery_timeout_ms = ms;
+    pub fn delivery_timeout(mut self, duration: Duration) -> Self {
+        self.delivery_timeout_ms = to_ms(duration);
         self
     }
 
@@ -305,15 +284,8 @@ impl ProducerConfig {
     /// ```
     #[doc(alias = "transaction.timeout.ms")]
     #[must_use]
-    pub fn transaction_timeout(self, duration: Duration) -> Self {
-        self.transaction_timeout_ms(to_ms(duration))
-    }
-
-    /// Like [`transaction_timeout`](Self::transaction_timeout), in milliseconds.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn transaction_timeout_ms(mut self, ms: u64) -> Self {
-        self.transaction_timeout_ms = ms;
+    pub fn transaction_timeout(mut self, duration: Duration) -> Self {
+        self.transaction_timeout_ms = to_ms(duration);
         self
     }
 
@@ -323,8 +295,10 @@ impl ProducerConfig {
         const CENTURY_MS: u64 = 100 * 365 * 86_400_000;
         // The wait for space in a queue keeps its limit, because it depends on readers that may never come.
         let checked = ProducerConfig { checks_sizes: true, space_wait_ms: Some(self.max_block_ms), ..self };
-        let waits = checked.max_block_ms(CENTURY_MS).delivery_timeout_ms(CENTURY_MS);
-        waits.transaction_timeout_ms(i32::MAX as u64).max_request_size(BATCH_BYTES_MAX)
+        let waits = checked
+            .max_block(Duration::from_millis(CENTURY_MS))
+            .delivery_timeout(Duration::from_millis(CENTURY_MS));
+        waits.transaction_timeout(Duration::from_millis(i32::MAX as u64)).max_request_size(BATCH_BYTES_MAX)
     }
 
     /// Returns how long a sender waits for free space in a queue.
@@ -497,7 +471,7 @@ mod tests {
         ProducerConfig::default().validate().unwrap();
         assert!(ProducerConfig::default().buffer_memory(100).validate().is_err());
         assert!(ProducerConfig::default().batch_size(usize::MAX).validate().is_err());
-        assert!(ProducerConfig::default().linger_ms(200_000).validate().is_err());
+        assert!(ProducerConfig::default().linger(Duration::from_secs(200)).validate().is_err());
         assert!(ProducerConfig::default().producer_name("").validate().is_err());
         assert!(ProducerConfig::default().producer_name("a b").validate().is_err());
         let without = ProducerConfig::default().enable_idempotence(false);
@@ -560,12 +534,12 @@ mod tests {
             .enable_idempotence(true)
             .producer_name("import")
             .batch_size(1_000)
-            .linger_ms(7)
+            .linger(Duration::from_millis(7))
             .buffer_memory(5_000)
-            .max_block_ms(9)
+            .max_block(Duration::from_millis(9))
             .max_request_size(800)
-            .delivery_timeout_ms(70)
-            .transaction_timeout_ms(80)
+            .delivery_timeout(Duration::from_millis(70))
+            .transaction_timeout(Duration::from_millis(80))
             .partitioner_ignore_keys(true);
         assert_eq!(config, same);
     }

@@ -3,7 +3,8 @@
 
 use std::path::{Path, PathBuf};
 
-use logstead::{ErrorKind, PartitionRetention, Store};
+use logstead::retention::PartitionRetention;
+use logstead::{ErrorKind, Store};
 use serde_json::json;
 
 use crate::Common;
@@ -191,7 +192,7 @@ fn import_topic<T>(
 }
 
 /// Prints the result of a transfer to or from a broker, with a warning if partitions may be missing.
-fn print_transfer(common: &Common, copied: &logstead::Transfer, text: String) -> Done {
+fn print_transfer(common: &Common, copied: &logstead::admin::TransferReport, text: String) -> Done {
     if copied.may_lack_partitions {
         warn(format_args!(
             "warning: the broker's directory does not tell how many partitions the topic has; if kafka-topics.sh \

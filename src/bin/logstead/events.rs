@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::path::PathBuf;
 
 use logstead::Store;
-use logstead::events::{self, Query, Recorded};
+use logstead::events::{self, Query, RecordedEvent};
 use serde_json::json;
 
 use crate::Common;
@@ -64,7 +64,7 @@ impl Events {
             }
         };
         // An error passes the filter, so that it is reported.
-        let is_selected = |event: &logstead::Result<Recorded>| match event {
+        let is_selected = |event: &logstead::Result<RecordedEvent>| match event {
             Ok(event) => self.passes_filters(event),
             Err(_) => true,
         };
@@ -90,7 +90,7 @@ impl Events {
     }
 
     /// Returns whether an event passes `--kind` and `--tag`. The query for a stream does not include these filters.
-    fn passes_filters(&self, event: &Recorded) -> bool {
+    fn passes_filters(&self, event: &RecordedEvent) -> bool {
         (self.kind.is_empty() || self.kind.iter().any(|kind| kind == event.kind()))
             && self.tag.iter().all(|tag| event.tags().any(|own| own == tag))
     }
@@ -106,7 +106,7 @@ pub(crate) fn open_event_store(store: &Store, name: &str) -> Result<events::Even
 }
 
 /// Formats an event as tab-separated fields: position, time, stream, version, kind, tags, data and headers.
-fn event_line(event: &Recorded, decoder: &Decoder, times: &Times) -> String {
+fn event_line(event: &RecordedEvent, decoder: &Decoder, times: &Times) -> String {
     let tags = event.tags().collect::<Vec<_>>().join(",");
     let [stream, kind, tags] =
         [event.stream(), event.kind(), &tags].map(|text| output::text(text.as_bytes()));
@@ -123,7 +123,7 @@ fn event_line(event: &Recorded, decoder: &Decoder, times: &Times) -> String {
 
 /// Formats an event as one JSON object. The fields `data_as` and `value_as` say how the data and each header value are
 /// represented.
-fn event_json(event: &Recorded, decoder: &Decoder) -> String {
+fn event_json(event: &RecordedEvent, decoder: &Decoder) -> String {
     let (data, data_as) = decoder.value(event.data()).json();
     let header = |(name, value)| {
         let (value, value_as) = Decoded::Bytes(value).json();

@@ -2,7 +2,8 @@
 
 use std::str::FromStr;
 
-use logstead::{ErrorKind, GroupLag, OffsetMove, PartitionLag, ResetPlan, ResetTo, Store};
+use logstead::groups::{GroupLag, OffsetMove, PartitionLag, ResetPlan, ResetTo};
+use logstead::{ErrorKind, Store};
 use serde_json::json;
 
 use crate::Common;

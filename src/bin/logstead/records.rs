@@ -5,7 +5,8 @@ use std::io::{BufWriter, StdoutLock, Write as _};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use logstead::{BatchRef, IsolationLevel, Partition, RecordRef};
+use logstead::reading::BatchRef;
+use logstead::{IsolationLevel, Partition, RecordRef};
 
 use crate::decode::{Decoded, Decoder};
 use crate::failure::{Done, Failure};

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeMap;
 
+use logstead::admin::RecoveryEvent;
 use logstead::inspect::without_values;
-use logstead::{
-    ErrorKind, Partition, PartitionStats, RecoveryEvent, RetentionReport, Store, Topic, TopicConfig,
-};
+use logstead::retention::RetentionReport;
+use logstead::stats::PartitionStats;
+use logstead::{ErrorKind, Partition, Store, Topic, TopicConfig};
 use serde_json::json;
 
 use crate::Common;

@@ -1,6 +1,6 @@
 //! The command `transactions`, which lists the transactions that have not ended, and aborts one.
 
-use logstead::{TransactionDescription, TransactionState};
+use logstead::admin::{TransactionDescription, TransactionState};
 use serde_json::{Value, json};
 
 use crate::Common;

@@ -12,7 +12,7 @@ use crate::base::error::Result;
 /// append the batch at once, without waiting for `linger.ms`, and sync it together with all others that wait.
 /// There is no time limit; use that of your async runtime. Dropping the future does not take the record back.
 ///
-/// In a store with [`Maintenance::Manual`](crate::Maintenance::Manual),
+/// In a store with [`Maintenance::Manual`](crate::admin::Maintenance::Manual),
 /// [`Store::maintain`](crate::Store::maintain) does this work.
 ///
 /// ```

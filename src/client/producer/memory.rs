@@ -200,6 +200,8 @@ impl ProducerShared {
 
 #[cfg(test)]
 mod tests {
+    use std::time::Duration;
+
     use crate::base::config::{ProducerConfig, TopicConfig};
     use crate::base::sync::Ordering;
     use crate::disk::SimDisk;
@@ -213,7 +215,8 @@ mod tests {
         let store =
             Store::options().maintenance(Maintenance::Manual).disk(&SimDisk::new(1)).open("/s").unwrap();
         let topic = store.create_topic("t", TopicConfig::default().partitions(PARTITIONS as u32)).unwrap();
-        let config = ProducerConfig::default().batch_size(4_000).buffer_memory(MEMORY).linger_ms(60_000);
+        let config =
+            ProducerConfig::default().batch_size(4_000).buffer_memory(MEMORY).linger(Duration::from_secs(60));
         let producer = store.producer_with(config).unwrap();
         let shared = &producer.0.shared;
         let mut deliveries = Vec::new();

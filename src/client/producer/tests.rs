@@ -36,7 +36,8 @@ pub(super) fn unsynced(disk: &SimDisk, topic: &Topic) -> u64 {
 #[test]
 fn records_sent_from_a_hook_do_not_wait_for_a_sync_and_are_stored() {
     let (store, topic, disk) = narrow();
-    let producer = store.producer_with(ProducerConfig::default().batch_size(0).linger_ms(0)).unwrap();
+    let producer =
+        store.producer_with(ProducerConfig::default().batch_size(0).linger(Duration::ZERO)).unwrap();
     let inside = producer.clone();
     let once = Mutex::new(Some(topic.clone()));
     producer
@@ -65,7 +66,7 @@ fn records_sent_from_a_hook_do_not_wait_for_a_sync_and_are_stored() {
 fn records_that_exceed_the_unsynced_window_are_committed_in_rounds() {
     let (store, topic, disk) = narrow();
     for acks in [Acks::Leader, Acks::All] {
-        let config = ProducerConfig::default().batch_size(300).linger_ms(1_000).acks(acks);
+        let config = ProducerConfig::default().batch_size(300).linger(Duration::from_secs(1)).acks(acks);
         let producer = store.producer_with(config).unwrap();
         let before = topic.partition(0).unwrap().try_log_end_offset().unwrap();
         let sent: Vec<_> =

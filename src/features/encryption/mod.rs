@@ -55,7 +55,3 @@ pub use crate::format::cipher::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 pub use lost::LostKeys;
 pub use passphrase::PassphraseKey;
 pub use subjects::SubjectKeys;
-
-// The earlier name.
-#[doc(hidden)]
-pub use KeyLookup as Found;

@@ -136,7 +136,10 @@ mod tests {
     }
 
     fn config() -> PoolConfig {
-        PoolConfig::default().breaker_failures(3).breaker_pause_ms(100).breaker_pause_max_ms(350)
+        PoolConfig::default()
+            .breaker_failures(3)
+            .breaker_pause(Duration::from_millis(100))
+            .breaker_pause_max(Duration::from_millis(350))
     }
 
     #[test]

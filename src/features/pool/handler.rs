@@ -14,7 +14,8 @@ use super::filter::RecordFilter;
 use super::schedule::Schedule;
 use super::task::{Item, Task};
 use crate::features::handlers::{HandlerError, Stoppable};
-use crate::{OffsetAndMetadata, Producer, RecordRef, TopicPartition, Transaction};
+use crate::groups::OffsetAndMetadata;
+use crate::{Producer, RecordRef, TopicPartition, Transaction};
 
 type Handled = Result<(), HandlerError>;
 /// The number of records that the handler has processed, or its error.

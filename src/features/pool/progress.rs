@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::breaker::BreakerState;
 use crate::{Offset, TopicPartition};
 
-/// The progress of a [`WorkerPool`](crate::WorkerPool), and what it is doing. `Display` prints it as a table.
+/// The progress of a [`WorkerPool`](crate::pool::WorkerPool), and what it is doing. `Display` prints it as a table.
 ///
 /// A record is done when its handler succeeded, when it was skipped, or when it was stored in the dead-letter
 /// topic.
@@ -25,7 +25,7 @@ pub struct PoolProgress {
     pub skipped: u64,
     /// Records that were given up and sent to the dead-letter topic.
     pub dead_lettered: u64,
-    /// Offsets that the pool has skipped, because unread records were deleted. See [`Gap`](crate::Gap).
+    /// Offsets that the pool has skipped, because unread records were deleted. See [`Gap`](crate::reading::Gap).
     /// It includes `damaged`, and records that the pool had read ahead when they were deleted.
     pub missed: u64,
     /// Offsets that the pool has skipped because of [`PoolConfig::skip_damaged`](super::PoolConfig::skip_damaged).

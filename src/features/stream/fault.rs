@@ -5,7 +5,8 @@ use std::fmt::Display;
 
 use super::ids::StateId;
 use crate::features::codec::reason;
-use crate::{Error, ErrorKind, HandlerError};
+use crate::pool::HandlerError;
+use crate::{Error, ErrorKind};
 
 /// The result of a step for one record.
 pub(super) type StepResult<T = ()> = Result<T, Box<Fault>>;

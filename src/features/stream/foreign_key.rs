@@ -27,8 +27,8 @@ use super::serde::{Data, Stored, bytes_of, copied, store_some};
 use super::state::{Layout, Rows, StateLookup};
 use super::table::{Getter, Table, TableNode};
 use super::task::{MemorySlot, Task, TaskLocal};
-use crate::HandlerError;
 use crate::base::types::TopicRole;
+use crate::pool::HandlerError;
 
 /// What a left row requests from the right side, for its former or its current foreign key.
 #[derive(Clone, Copy, PartialEq, Eq)]

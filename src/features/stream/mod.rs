@@ -87,10 +87,3 @@ pub use time_windows::TimeWindowedStream;
 pub use top::Ranking;
 pub use view::{Row, View};
 pub use windows::{Hopping, JoinWithin, Session, Sliding, TimeWindows, Tumbling, Windowed};
-
-// Aliases that keep programs compiling which use the former names of these types.
-#[doc(hidden)]
-pub use {
-    DroppedRecords as Dropped, GroupedStream as Grouped, RunningApp as Running,
-    SessionWindowedStream as Sessions, TestRecord as Sample, TimeWindowedStream as Windows,
-};

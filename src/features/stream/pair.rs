@@ -2,7 +2,7 @@
 
 use super::fault::Refusal;
 use super::serde::{Stored, store_some};
-use crate::HandlerError;
+use crate::pool::HandlerError;
 
 /// The bits of the byte that says which values a pair has.
 const HAS_FIRST: u8 = 1;

@@ -327,7 +327,7 @@ fn with_distant_markers(bench: &Bench, config: &TopicConfig) -> Arc<Log> {
 #[test]
 fn runs_that_are_too_short_for_a_pass_complete_it_together() {
     each(|bench| {
-        let config = compacted().segment_bytes(100).delete_retention_ms(0);
+        let config = compacted().segment_bytes(100).delete_retention(Duration::ZERO);
         let mut log = with_distant_markers(bench, &config);
         let (end, mut runs) = (log.log_end(), 0);
         while log.compactor().cleanable().unwrap().unwrap().is_due(&config) {
@@ -376,7 +376,7 @@ fn a_run_that_is_too_short_to_read_all_keys_leaves_fewer_to_the_next() {
 #[test]
 fn the_tombstones_that_a_broker_has_left_get_a_deadline_without_a_rewrite() {
     each(|bench| {
-        let config = compacted().delete_retention_ms(4_000);
+        let config = compacted().delete_retention(Duration::from_secs(4));
         let (log, _) = bench.open(&config);
         let horizon = NOW_MS.cast_signed() + 4_000;
         put(
@@ -419,7 +419,7 @@ fn a_log_that_an_earlier_version_has_compacted_gets_all_its_keys_read_again() {
 #[test]
 fn a_marker_is_removed_after_its_records_when_its_horizon_has_passed() {
     each(|bench| {
-        let (log, _) = bench.open(&compacted().delete_retention_ms(1_000));
+        let (log, _) = bench.open(&compacted().delete_retention(Duration::from_secs(1)));
         let marker = |log: &Log| headers(bench, log).into_iter().find(BatchHeader::is_control);
         let mut p = Writer::transactional(1);
         p.put(&log, &["0", "1"]);
@@ -450,7 +450,7 @@ fn a_marker_is_removed_after_its_records_when_its_horizon_has_passed() {
 #[test]
 fn a_tombstone_replaces_its_key_and_stays_until_its_horizon() {
     each(|bench| {
-        let (log, _) = bench.open(&compacted().delete_retention_ms(1_000));
+        let (log, _) = bench.open(&compacted().delete_retention(Duration::from_secs(1)));
         puts(&log, &["0", "1", "2", "3"]);
         for key in ["0", "2"] {
             put(&log, plain(&[(key, None)], 9));

@@ -374,7 +374,7 @@ fn a_segment_cut_to_nothing_takes_the_same_offsets_again() {
     each(|bench| {
         bench.plant(40, &[one(40), one(41)]);
         bench.damage(&log_name(40), 30, &[0xff; 4]);
-        let config = page_cache().segment_ms(1_000);
+        let config = page_cache().segment_duration(Duration::from_secs(1));
         let file = bench.read(&log_name(40)).unwrap();
         bench.write(&log_name(40), &file[..file.len() - one(41).len()]);
         bench.clock.advance(Duration::from_secs(100));
@@ -444,7 +444,7 @@ fn a_new_segment_begins_when_the_active_one_is_full() {
 #[test]
 fn without_timestamps_a_new_segment_begins_by_the_time_since_the_first_write() {
     each(|bench| {
-        let (log, _) = bench.open(&page_cache().segment_ms(1_000));
+        let (log, _) = bench.open(&page_cache().segment_duration(Duration::from_secs(1)));
         bench.clock.advance(Duration::from_millis(1_001));
         append(&log, -1);
         append(&log, -1);
@@ -458,7 +458,7 @@ fn without_timestamps_a_new_segment_begins_by_the_time_since_the_first_write() {
 #[test]
 fn with_timestamps_a_new_segment_begins_by_the_age_of_the_records() {
     each(|bench| {
-        let (log, _) = bench.open(&page_cache().segment_ms(1_000).retention(None));
+        let (log, _) = bench.open(&page_cache().segment_duration(Duration::from_secs(1)).retention(None));
         append(&log, 5_000);
         bench.clock.advance(Duration::from_secs(3_600));
         append(&log, 5_000);
@@ -471,7 +471,7 @@ fn with_timestamps_a_new_segment_begins_by_the_age_of_the_records() {
 #[test]
 fn an_append_without_batches_begins_no_segment() {
     each(|bench| {
-        let (log, _) = bench.open(&page_cache().segment_ms(1_000));
+        let (log, _) = bench.open(&page_cache().segment_duration(Duration::from_secs(1)));
         append(&log, -1);
         bench.clock.advance(Duration::from_secs(3_600));
         assert_eq!(log.append(&mut [], None, crate::log::Purpose::Records).unwrap().count(), 0);
@@ -483,7 +483,11 @@ fn an_append_without_batches_begins_no_segment() {
 fn segment_jitter_ms_makes_a_segment_younger_by_at_most_that_time() {
     each(|bench| {
         let (segment_ms, jitter_ms) = (1_000, 500);
-        let (log, _) = bench.open(&page_cache().segment_ms(segment_ms).segment_jitter_ms(jitter_ms));
+        let (log, _) = bench.open(
+            &page_cache()
+                .segment_duration(Duration::from_millis(segment_ms))
+                .segment_jitter(Duration::from_millis(jitter_ms)),
+        );
         append(&log, -1);
         let real_ms = log.writer.segment_ms();
         assert!((segment_ms - jitter_ms..=segment_ms).contains(&real_ms), "{real_ms}");

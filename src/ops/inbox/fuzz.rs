@@ -4,8 +4,10 @@ use std::path::Path;
 
 use super::apply::carry_out;
 use super::format::{ANSWER, Outcome, REQUEST, Request, Wire, decode, encode};
+use crate::admin::Maintenance;
 use crate::format::record::fields::Reader;
-use crate::{Maintenance, Record, SimDisk, Store, TopicConfig};
+use crate::testing::SimDisk;
+use crate::{Record, Store, TopicConfig};
 
 /// A placeholder in the input for the id of the topic, which is random.
 const ID: &[u8; 22] = b"the-id-of-the-topic---";

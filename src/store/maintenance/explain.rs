@@ -32,7 +32,7 @@ pub struct RetentionReport {
     /// The partitions, sorted by number.
     pub partitions: Vec<PartitionRetention>,
     /// The first error of the last retention check, in any topic. It may come from the user's
-    /// [`GroupPositions`](crate::GroupPositions).
+    /// [`GroupPositions`](crate::retention::GroupPositions).
     pub failure: Option<Error>,
 }
 
@@ -290,7 +290,7 @@ mod tests {
     fn records_may_have_any_timestamp() {
         let store = Store::in_memory().unwrap();
         let config =
-            TopicConfig::default().retention_ms(u64::MAX).cleanup_policy(CleanupPolicy::COMPACT_DELETE);
+            TopicConfig::default().retention(Duration::MAX).cleanup_policy(CleanupPolicy::COMPACT_DELETE);
         for (i, timestamp) in [-1, 0, i64::MAX - 1, i64::MAX].into_iter().enumerate() {
             let name = format!("t{i}");
             let topic = store.create_topic(&name, config.clone()).unwrap();

@@ -21,8 +21,8 @@ const HOUR: Duration = Duration::from_secs(3_600);
 fn open(disk: &SimDisk, clock: &ManualClock) -> Store {
     let options = Store::options().maintenance(Maintenance::Manual).clock(clock.clone());
     let store = options.disk(disk).open("/s").unwrap();
-    store.create_topic("soon", TopicConfig::keep_all().flush_ms(5)).unwrap();
-    store.create_topic("late", TopicConfig::keep_all().flush_ms(3_600_000)).unwrap();
+    store.create_topic("soon", TopicConfig::keep_all().flush_interval(Duration::from_millis(5))).unwrap();
+    store.create_topic("late", TopicConfig::keep_all().flush_interval(Duration::from_secs(3_600))).unwrap();
     store
 }
 

@@ -86,7 +86,7 @@ fn the_archive_of_an_earlier_version_is_restored_and_continued_by_its_store() {
     tar::Archive::new(&packed[..]).unpack(home.path()).unwrap();
     let place = Directory::new(home.path().join("archive"));
     let archive = Archive::new(place.clone());
-    let clock = logstead::ManualClock::new(archive.latest().unwrap().time_ms as u64 + 1_000);
+    let clock = logstead::clock::ManualClock::new(archive.latest().unwrap().time_ms as u64 + 1_000);
     let store = Store::options().clock(clock).open(home.path().join("data")).unwrap();
     // The second archiver reads the index of the first.
     for number in [64, 65] {

@@ -4,10 +4,12 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
 use logstead::events::{Event, Events, Expected, Query};
+use logstead::testing::SimDisk;
 use logstead::{
-    Acks, Cleanup, Durability, ErrorKind, IsolationLevel, Maintenance, Partition, ProducerConfig, Record,
-    SimDisk, Store, StoreOptions, TopicConfig,
+    Acks, CleanupPolicy, Durability, ErrorKind, IsolationLevel, Partition, ProducerConfig, Record, Store,
+    StoreOptions, TopicConfig,
 };
 
 use crate::common::{check, value};
@@ -61,7 +63,7 @@ fn during_a_checkpoint<T>(prepare: impl Fn(&Store) -> T, change: impl Fn(&Store,
 fn a_value_that_is_replaced_and_compacted_during_a_checkpoint_is_in_it() {
     during_a_checkpoint(
         |store| {
-            let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).index_keys(true);
+            let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
             store.create_topic("prices", config).unwrap();
             append(store, "prices", "tea", "old");
             let producer = store.producer().unwrap();
@@ -257,7 +259,7 @@ fn a_refresh_keeps_compacted_segments_and_aborted_transactions_that_the_store_ha
     let disk = SimDisk::in_memory();
     disk.set_hard_links(false);
     let store = options(&disk).open(DATA).unwrap();
-    let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).segment_bytes(1_000);
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).segment_bytes(1_000);
     store.create_topic("t", config).unwrap();
     let producer = store.producer().unwrap();
     for round in 0..5 {

@@ -7,10 +7,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Condvar, Mutex};
 use std::time::{Duration, Instant};
 
-use logstead::{
-    Acks, CrashPoint, Durability, ErrorKind, ManualClock, ProducerConfig, Record, SimDisk, Store,
-    StoreOptions, TopicConfig,
-};
+use logstead::clock::ManualClock;
+use logstead::testing::{CrashPoint, SimDisk};
+use logstead::{Acks, Durability, ErrorKind, ProducerConfig, Record, Store, StoreOptions, TopicConfig};
 
 use crate::common::{
     self, Random, append_one, check, in_parallel, manual, seed, soak, telling, topic_config, value,
@@ -490,7 +489,7 @@ fn after_any_failed_operation_the_source_works_and_the_copy_can_be_finished() {
         fill(&store, "t", &mut sent, 9, 80);
         let before = asked(&disk);
         if nth > 0 {
-            disk.fail_nth(logstead::FaultOp::Any, nth, logstead::FaultKind::NoSpace, false);
+            disk.fail_nth(logstead::testing::FaultOp::Any, nth, logstead::testing::FaultKind::NoSpace, false);
         }
         let failed = store.checkpoint(COPY).is_err();
         operations = operations.max(asked(&disk) - before);
@@ -741,7 +740,7 @@ fn a_poisoned_partition_keeps_its_older_copy_and_no_other() {
     store.checkpoint(COPY).unwrap();
     fill(&store, "a", &mut first, 1, 45);
     fill(&store, "b", &mut other, 2, 80);
-    disk.fail_nth(logstead::FaultOp::SyncData, 1, logstead::FaultKind::Io, false);
+    disk.fail_nth(logstead::testing::FaultOp::SyncData, 1, logstead::testing::FaultKind::Io, false);
     let topic = store.topic("a").unwrap();
     topic.partition(0).unwrap().append([Record::to(&topic).value("v")], None, Acks::All).unwrap_err();
     let error = store.checkpoint(COPY).unwrap_err();
@@ -1130,7 +1129,7 @@ fn committed_offsets_match_the_previous_copy_of_a_damaged_partition() {
     fill_both(10);
     store.checkpoint(COPY).unwrap();
     fill_both(20);
-    disk.fail_nth(logstead::FaultOp::SyncData, 1, logstead::FaultKind::Io, false);
+    disk.fail_nth(logstead::testing::FaultOp::SyncData, 1, logstead::testing::FaultKind::Io, false);
     let partition = store.topic("a").unwrap().partition(0).unwrap();
     partition.append([Record::to("a").value("v")], None, Acks::All).unwrap_err();
     store.checkpoint(COPY).unwrap_err();

@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use logstead::admin::RecoveryEvent;
 use logstead::archive::Repair;
-use logstead::testing::{FaultKind, FaultOp};
+use logstead::clock::{Clock, ManualClock};
+use logstead::reading::ReadVisibility;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, CleanupPolicy, Clock, Durability, ErrorKind, ManualClock, Producer, ReadVisibility, Record,
-    SimDisk, Store, StoreOptions, TopicConfig,
+    Acks, CleanupPolicy, Durability, ErrorKind, Producer, Record, Store, StoreOptions, TopicConfig,
 };
 
 use crate::common::{after_power_cut, fixed_sample, manual};
@@ -79,7 +80,7 @@ fn half_of_a_transaction_is_reported_after_a_refresh_that_has_failed() {
     for nth in 1.. {
         let disk = SimDisk::new(1);
         let store = before_a_refresh(&disk);
-        disk.fail_nth(logstead::FaultOp::Create, nth, logstead::FaultKind::NoSpace, true);
+        disk.fail_nth(logstead::testing::FaultOp::Create, nth, logstead::testing::FaultKind::NoSpace, true);
         if store.checkpoint(COPY).is_ok() {
             break;
         }

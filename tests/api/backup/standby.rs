@@ -5,9 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, AutoOffsetReset, Cleanup, Consumer, ConsumerConfig, Durability, ErrorKind, FaultKind, FaultOp,
-    ManualClock, Partition, Record, Result, SimDisk, Store, TopicConfig,
+    Acks, AutoOffsetReset, CleanupPolicy, Consumer, ConsumerConfig, Durability, ErrorKind, Partition, Record,
+    Result, Store, TopicConfig,
 };
 
 use crate::common::{self, Random, manual, prove, seed, soak, value};
@@ -21,7 +23,7 @@ const KEYS: u64 = 7;
 
 fn config(name: &str, durability: Durability) -> TopicConfig {
     let config = TopicConfig::default().durability(durability).segment_bytes(3_000).index_interval_bytes(300);
-    if name == "keys" { config.cleanup_policy(Cleanup::COMPACT) } else { config }
+    if name == "keys" { config.cleanup_policy(CleanupPolicy::COMPACT) } else { config }
 }
 
 /// Appends records with verifiable values. Every [`KEYS`]th record has the same key.

@@ -4,10 +4,10 @@ use std::error::Error as _;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, CleanupPolicy, ErrorKind, Group, ManualClock, ProducerConfig, Record, RecordRef, Result, Store,
-    TopicConfig,
+    Acks, CleanupPolicy, ErrorKind, Group, ProducerConfig, Record, RecordRef, Result, Store, TopicConfig,
 };
 
 use crate::common::manual;

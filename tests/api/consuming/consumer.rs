@@ -5,9 +5,11 @@ use std::sync::{Arc, mpsc};
 use std::task::{Context, Wake};
 use std::time::{Duration, Instant};
 
+use logstead::admin::Maintenance;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, FaultKind, FaultOp,
-    IsolationLevel, Maintenance, ProducerConfig, Record, Records, SimDisk, Store, Topic, TopicConfig,
+    Acks, AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, IsolationLevel, ProducerConfig,
+    Record, Records, Store, Topic, TopicConfig,
 };
 
 use crate::common::ran_alone;
@@ -164,7 +166,8 @@ fn positions_follow_seek_by_time_and_reset_policy() {
 #[test]
 fn fetch_min_bytes_is_waited_for_as_long_as_fetch_max_wait_ms() {
     let (store, _topic) = filled(1, 1);
-    let config = ConsumerConfig::default().fetch_min_bytes(1_000_000).fetch_max_wait_ms(30);
+    let config =
+        ConsumerConfig::default().fetch_min_bytes(1_000_000).fetch_max_wait(Duration::from_millis(30));
     let mut consumer = reader(&store, config);
     let start = Instant::now();
     assert_eq!(consumer.poll(Duration::from_secs(100)).unwrap().len(), 1);
@@ -262,7 +265,7 @@ fn a_thousand_idle_consumers_cost_no_cpu() {
             let thread = std::thread::Builder::new().stack_size(64 * 1024);
             let wait = move || {
                 arrived.wait();
-                consumer.batches().count()
+                consumer.poll(crate::waiting::PATIENCE).map(|records| records.len())
             };
             thread.spawn_scoped(scope, wait).unwrap();
         }
@@ -280,18 +283,18 @@ fn a_thousand_idle_consumers_cost_no_cpu() {
         while used > 100 && Instant::now() < deadline {
             used = measure();
         }
-        wakers.iter().for_each(logstead::Waker::wake);
+        wakers.iter().for_each(logstead::reading::Waker::wake);
         assert!(used <= 100, "{used} ms of CPU in 500 ms of waiting");
     });
 }
 
 #[test]
 fn with_threads_off_send_and_maintain_make_every_record_visible() {
-    let clock = logstead::ManualClock::new(0);
+    let clock = logstead::clock::ManualClock::new(0);
     let store = Store::options()
         .maintenance(Maintenance::Manual)
         .clock(clock.clone())
-        .disk(&logstead::SimDisk::new(3))
+        .disk(&logstead::testing::SimDisk::new(3))
         .open("/s")
         .unwrap();
     let topic = store.create_topic("t", TopicConfig::default().partitions(2)).unwrap();
@@ -412,7 +415,8 @@ fn unlimited_fetch_sizes_work() {
 fn a_poll_that_waits_commits_what_is_appended_meanwhile() {
     let store = Store::in_memory().unwrap();
     // No background sync happens during this test.
-    let topic = store.create_topic("t", TopicConfig::default().flush_ms(3_600_000)).unwrap();
+    let topic =
+        store.create_topic("t", TopicConfig::default().flush_interval(Duration::from_secs(3_600))).unwrap();
     let mut consumer = reader(&store, ConsumerConfig::default());
     store.producer().unwrap().send(Record::to(&topic).value("lingers")).unwrap();
     assert_eq!(consumer.poll(Duration::from_secs(60)).unwrap().len(), 1);

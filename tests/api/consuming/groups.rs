@@ -10,11 +10,14 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake};
 use std::time::Duration;
 
+use logstead::admin::{Maintenance, RecoveryEvent};
+use logstead::assignor::{AssignmentStrategy, Assignor, GroupSpec, PartitionIndex};
+use logstead::clock::ManualClock;
+use logstead::groups::{GroupState, OffsetAndMetadata, RebalanceListener, ResetTo};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, AssignmentStrategy, Assignor, AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind,
-    FaultKind, FaultOp, Group, GroupSpec, GroupState, Maintenance, ManualClock, OffsetAndMetadata,
-    PartitionIndex, ProducerConfig, RebalanceListener, Record, RecoveryEvent, ResetTo, Result, SimDisk,
-    Store, StoreOptions, TopicConfig, TopicPartition,
+    Acks, AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, Group, ProducerConfig, Record,
+    Result, Store, StoreOptions, TopicConfig, TopicPartition,
 };
 
 use crate::common::Caller;
@@ -73,7 +76,9 @@ impl Bench {
 }
 
 fn config() -> ConsumerConfig {
-    ConsumerConfig::default().auto_offset_reset(AutoOffsetReset::Earliest).max_poll_interval_ms(1_000)
+    ConsumerConfig::default()
+        .auto_offset_reset(AutoOffsetReset::Earliest)
+        .max_poll_interval(Duration::from_secs(1))
 }
 
 fn member(group: &Group, config: ConsumerConfig) -> Consumer {
@@ -212,7 +217,7 @@ fn a_commit_for_a_partition_that_was_given_back_is_refused() {
 #[test]
 fn a_static_member_finds_its_partitions_again() {
     let bench = Bench::new();
-    let with = |id: &str| config().group_instance_id(id).session_timeout_ms(500);
+    let with = |id: &str| config().group_instance_id(id).session_timeout(Duration::from_millis(500));
     let (mut a, mut b) = (member(&bench.group(), with("a")), member(&bench.group(), with("b")));
     for _ in 0..2 {
         poll(&mut a);
@@ -344,7 +349,7 @@ fn a_rebalance_wakes_a_waiting_poll() {
 fn a_stalled_member_is_removed_in_the_background() {
     let store = Store::in_memory().unwrap();
     store.create_topic("t", TopicConfig::default().partitions(4)).unwrap();
-    let config = ConsumerConfig::default().max_poll_interval_ms(50);
+    let config = ConsumerConfig::default().max_poll_interval(Duration::from_millis(50));
     let mut stalled = member(&store.group("g"), config.clone());
     poll(&mut stalled);
     let mut other = member(&store.group("g"), config);
@@ -816,7 +821,8 @@ fn the_offsets_topic_cannot_be_deleted_and_stays_compacted_and_synced() {
     bench.group().commit_offsets([("t", 0, 5)]).unwrap();
     let settled = [("cleanup.policy", "compact".to_owned()), ("logstead.durability", "disk".to_owned())];
     assert!(settled.iter().all(|setting| policy().contains(setting)));
-    let deleting = careless().cleanup_policy(logstead::CleanupPolicy::DELETE).retention_ms(1);
+    let deleting =
+        careless().cleanup_policy(logstead::CleanupPolicy::DELETE).retention(Duration::from_millis(1));
     bench.store.update_topic(OFFSETS, deleting).unwrap();
     assert!(settled.iter().all(|setting| policy().contains(setting)));
     assert_eq!(kind(bench.store.update_topic(OFFSETS, topic.config().partitions(4))), "InvalidConfig");
@@ -930,8 +936,11 @@ fn offsets_do_not_expire_unless_the_program_says_so() {
     };
     assert_eq!(left_after(&bench, 10_079), ["kept", "t"]);
     assert_eq!(left_after(&bench, 1_000_000), ["kept", "t"], "two years later");
-    bench.store =
-        options(&bench.clock).disk(&bench.disk.kill()).offsets_retention_minutes(60).open(DIR).unwrap();
+    bench.store = options(&bench.clock)
+        .disk(&bench.disk.kill())
+        .offsets_retention(Duration::from_secs(60 * (60)))
+        .open(DIR)
+        .unwrap();
     assert_eq!(left_after(&bench, 61), [""; 0]);
 }
 
@@ -958,7 +967,7 @@ fn a_group_from_the_beginning_reads_what_is_there_and_then_goes_on_where_it_comm
 fn the_lag_of_a_group_without_members_and_offsets_is_what_a_new_member_would_read() {
     let bench = Bench::new();
     bench.fill("t", 0, 3);
-    let total = |lag: Result<logstead::GroupLag>| lag.unwrap().total;
+    let total = |lag: Result<logstead::groups::GroupLag>| lag.unwrap().total;
     let (new, beginning) = (bench.store.group("new"), bench.store.group("new").from_beginning());
     assert_eq!((total(new.lag()), total(beginning.lag())), (0, 0), "it uses no topic yet");
     assert_eq!((total(new.lag_of(["t"])), total(beginning.lag_of(["t"]))), (0, 3));
@@ -1036,13 +1045,16 @@ fn the_lag_of_a_group_that_never_committed_is_what_its_members_have_not_read() {
 #[test]
 fn offsets_expire_only_for_topics_without_a_subscription() {
     let mut bench = Bench::new();
-    bench.store =
-        options(&bench.clock).disk(&bench.disk.kill()).offsets_retention_minutes(60).open(DIR).unwrap();
+    bench.store = options(&bench.clock)
+        .disk(&bench.disk.kill())
+        .offsets_retention(Duration::from_secs(60 * (60)))
+        .open(DIR)
+        .unwrap();
     bench.store.create_topic("u", TopicConfig::default()).unwrap();
     bench.fill("t", 0, 2);
     bench.fill("u", 0, 2);
     bench.group().commit_offsets([("t", 0, 1), ("u", 0, 1)]).unwrap();
-    let mut a = member(&bench.group(), config().max_poll_interval_ms(100_000_000));
+    let mut a = member(&bench.group(), config().max_poll_interval(Duration::from_secs(100_000)));
     poll(&mut a);
     bench.pass(70 * 60_000);
     bench.store.maintain().unwrap();
@@ -1062,7 +1074,11 @@ fn no_offset_expires_while_damage_may_hide_a_later_commit() {
     let log = format!("{DIR}/{OFFSETS}-0/00000000000000000000.log");
     let last_byte = bench.disk.read_file(&log).unwrap().len() as u64 - 1;
     bench.disk.rot(&log, last_byte, 1).unwrap();
-    bench.store = options(&bench.clock).disk(&bench.disk).offsets_retention_minutes(60).open(DIR).unwrap();
+    bench.store = options(&bench.clock)
+        .disk(&bench.disk)
+        .offsets_retention(Duration::from_secs(60 * (60)))
+        .open(DIR)
+        .unwrap();
     bench.pass(70 * 60_000);
     // It may report the damage.
     let _ = bench.store.maintain();
@@ -1140,7 +1156,11 @@ fn after_a_restart_a_group_has_no_members() {
     bench.store.maintain().unwrap();
     std::mem::forget(a);
     let disk = bench.disk.kill();
-    bench.store = options(&bench.clock).disk(&disk).offsets_retention_minutes(60).open(DIR).unwrap();
+    bench.store = options(&bench.clock)
+        .disk(&disk)
+        .offsets_retention(Duration::from_secs(60 * (60)))
+        .open(DIR)
+        .unwrap();
     assert_eq!(bench.group().describe().unwrap().state, GroupState::Empty);
     assert_eq!(bench.group().describe().unwrap().epoch, epoch, "it goes on from there");
     let check = |minutes: u64| {
@@ -1156,7 +1176,10 @@ fn after_a_restart_a_group_has_no_members() {
 #[test]
 fn auto_commit_commits_what_the_last_poll_returned_and_nothing_beyond() {
     let bench = Bench::new();
-    let with = config().enable_auto_commit(true).auto_commit_interval_ms(500).max_poll_records(3);
+    let with = config()
+        .enable_auto_commit(true)
+        .auto_commit_interval(Duration::from_millis(500))
+        .max_poll_records(3);
     let mut a = member(&bench.group(), with.clone());
     bench.fill("t", 0, 10);
     assert_eq!(poll(&mut a).len(), 3);
@@ -1320,7 +1343,13 @@ fn a_committed_offset_is_never_past_the_end_of_a_log_that_lost_records() {
     let mut bench = Bench::new();
     bench.store.create_topic("p", TopicConfig::default().durability(Durability::PageCache)).unwrap();
     bench.fill("p", 0, 3);
-    bench.store.update_topic("p", bench.store.topic("p").unwrap().config().segment_ms(77)).unwrap();
+    bench
+        .store
+        .update_topic(
+            "p",
+            bench.store.topic("p").unwrap().config().segment_duration(Duration::from_millis(77)),
+        )
+        .unwrap();
     let mut moved = 0;
     for seed in 0..20 {
         let before = bench.store.topic("p").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
@@ -1498,7 +1527,7 @@ fn an_assignor_is_asked_called_and_dropped_with_no_lock_held() {
     let bench = Bench::new();
     let gone = Arc::new(AtomicUsize::new(0));
     let curious = || bench.group().assignor(Curious(bench.group(), Arc::clone(&gone)));
-    let static_member = || config().group_instance_id("i").session_timeout_ms(1_000);
+    let static_member = || config().group_instance_id("i").session_timeout(Duration::from_secs(1));
     let mut a = member(&curious(), static_member());
     poll(&mut a);
     drop(a);
@@ -1603,7 +1632,10 @@ fn deleting_a_topic_keeps_offsets_that_are_committed_for_its_successor() {
 #[test]
 fn an_automatic_commit_is_made_also_while_the_consumer_waits() {
     let bench = Bench::new();
-    let mut a = member(&bench.group(), config().enable_auto_commit(true).auto_commit_interval_ms(5));
+    let mut a = member(
+        &bench.group(),
+        config().enable_auto_commit(true).auto_commit_interval(Duration::from_millis(5)),
+    );
     bench.fill("t", 0, 3);
     assert_eq!(poll(&mut a).len(), 3);
     let waker = a.waker();

@@ -5,9 +5,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
+use logstead::groups::RebalanceListener;
+use logstead::testing::SimDisk;
 use logstead::{
-    AutoOffsetReset, Consumer, ConsumerConfig, ErrorKind, ManualClock, RebalanceListener, Record, Result,
-    SimDisk, Store, TopicConfig, TopicPartition, Transaction,
+    AutoOffsetReset, Consumer, ConsumerConfig, ErrorKind, Record, Result, Store, TopicConfig, TopicPartition,
+    Transaction,
 };
 
 use crate::common::manual;
@@ -141,7 +144,7 @@ fn a_listener_is_not_asked_to_give_back_what_it_has_not_accepted() {
 fn lost_partitions_are_gone_even_if_the_listener_panics() {
     let (bench, database) = (Bench::new(1, 4), Database::default());
     let config = ConsumerConfig::default().auto_offset_reset(AutoOffsetReset::Earliest);
-    let mut consumer = bench.member_with(config.max_poll_interval_ms(300_000));
+    let mut consumer = bench.member_with(config.max_poll_interval(Duration::from_secs(300)));
     consumer.on_rebalance(database.clone());
     poll(&mut consumer);
     bench.clock.advance(Duration::from_secs(301));

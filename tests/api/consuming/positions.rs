@@ -4,10 +4,12 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::groups::{GroupState, ResetTo};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, FaultKind, FaultOp,
-    IsolationLevel, ManualClock, Record, Result, SimDisk, Store, TopicConfig, Transaction,
+    Acks, AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, IsolationLevel, Record, Result,
+    Store, TopicConfig, Transaction,
 };
 
 use crate::common::{Caller, after_power_cut, manual};
@@ -181,7 +183,7 @@ fn no_commit_gives_a_new_topic_the_offset_of_a_deleted_one() {
 fn a_consumer_that_was_removed_from_its_group_commits_in_no_way() {
     let bench = Bench::new(1);
     bench.fill(0, 2);
-    let mut consumer = bench.member(earliest().max_poll_interval_ms(1_000));
+    let mut consumer = bench.member(earliest().max_poll_interval(Duration::from_secs(1)));
     poll(&mut consumer);
     let txn = bench.begin();
     txn.commit_offsets(&consumer).unwrap();
@@ -308,19 +310,6 @@ fn a_time_stands_for_the_first_record_that_a_read_returns() {
             assert_eq!(plan.moves[0].to, position);
         }
     }
-}
-
-#[test]
-#[expect(deprecated, reason = "these calls have to keep working")]
-fn the_deprecated_calls_for_offsets_return_minus_one_for_an_error() {
-    let bench = Bench::new(1);
-    bench.fill(0, 2);
-    let partition = bench.store.topic("t").unwrap().partition(0).unwrap();
-    let offsets = || [partition.log_start_offset(), partition.high_watermark(), partition.log_end_offset()];
-    assert_eq!(offsets(), [0, 2, 2]);
-    bench.store.delete_topic("t").unwrap();
-    assert_eq!(offsets(), [-1; 3]);
-    assert_eq!(refusal(partition.try_high_watermark().map(drop)), "TopicDeleted");
 }
 
 // ───────── starts
@@ -676,7 +665,7 @@ fn a_plan_for_a_deleted_topic_is_not_applied_to_its_successor() {
     let bench = Bench::new(1);
     bench.fill(0, 3);
     let group = bench.store.group("g");
-    let plan = group.plan_reset("t", logstead::ResetTo::Latest).unwrap();
+    let plan = group.plan_reset("t", logstead::groups::ResetTo::Latest).unwrap();
     bench.store.delete_topic("t").unwrap();
     bench.store.create_topic("t", TopicConfig::keep_all()).unwrap();
     assert!(matches!(plan.apply().unwrap_err().kind(), ErrorKind::TopicDeleted { .. }));

@@ -2,12 +2,13 @@
 
 use std::ops::{Bound, RangeBounds};
 
+use logstead::clock::ManualClock;
 use logstead::encryption::Key;
 use logstead::reading::SharedRecord;
 use logstead::testing::SimDisk;
 use logstead::{
-    Acks, CleanupPolicy, Compression, ErrorKind, IsolationLevel, ManualClock, Partition, Record, Result,
-    Store, TopicConfig,
+    Acks, CleanupPolicy, Compression, ErrorKind, IsolationLevel, Partition, Record, Result, Store,
+    TopicConfig,
 };
 
 use crate::common::manual;
@@ -108,9 +109,6 @@ fn a_range_ends_with_an_error_when_its_topic_or_its_store_is_gone() -> Result<()
     assert!(matches!(range.next_back().unwrap().unwrap_err().kind(), ErrorKind::Closed));
     assert!(matches!(partition.range(..).unwrap_err().kind(), ErrorKind::Closed));
     assert!(matches!(partition.try_size_bytes().unwrap_err().kind(), ErrorKind::Closed));
-    #[expect(deprecated, reason = "the old call keeps its answer")]
-    let old_answer = partition.size_bytes();
-    assert_eq!(old_answer, 0);
     Ok(())
 }
 

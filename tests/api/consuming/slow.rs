@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use logstead::{Consumer, ConsumerConfig, ErrorKind, ManualClock, Record, SimDisk, Store, TopicConfig};
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
+use logstead::{Consumer, ConsumerConfig, ErrorKind, Record, Store, TopicConfig};
 
 use crate::common::manual;
 

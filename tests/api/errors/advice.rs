@@ -7,13 +7,14 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use logstead::archive::{Archive, ArchiveConfig, Directory, Repair, Restore};
+use logstead::clock::ManualClock;
 use logstead::encryption::{Key, LostKeys, PassphraseKey};
 use logstead::events::{Event, Events, Expected};
 use logstead::groups::ResetTo;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, AutoOffsetReset, CleanupPolicy, ConsumerConfig, Error, ErrorKind, FaultKind, FaultOp,
-    IsolationLevel, ManualClock, Partition, ProducerConfig, Record, Result, SimDisk, Store, StoreOptions,
-    TopicConfig, header,
+    Acks, AutoOffsetReset, CleanupPolicy, ConsumerConfig, Error, ErrorKind, IsolationLevel, Partition,
+    ProducerConfig, Record, Result, Store, StoreOptions, TopicConfig, header,
 };
 
 use crate::common::{manual, telling, used};
@@ -127,7 +128,7 @@ fn a_topic_with_other_settings_is_updated_unless_the_error_says_that_it_cannot_b
     in_topics(&KINDS, |site| {
         let new = TopicConfig::default;
         let changes = [
-            new().flush_ms(5),
+            new().flush_interval(Duration::from_millis(5)),
             new().index_keys(false),
             new().cleanup_policy(CleanupPolicy::NONE),
             new().partitions(3),
@@ -185,7 +186,7 @@ fn a_timestamp_or_an_offset_that_is_refused_is_accepted_after_the_advice() {
     in_topics(&KINDS[..5], |site| {
         let append =
             |end| site.partition().append([Record::to("t").key("k").timestamp_ms(NOW)], end, Acks::All);
-        site.update(TopicConfig::default().timestamp_before_max_ms(1));
+        site.update(TopicConfig::default().timestamp_before_max(Duration::from_millis(1)));
         told(append(None), "the topic's message.timestamp.before.max.ms");
         site.update(TopicConfig::default().unset("message.timestamp.before.max.ms").unwrap());
         told(append(Some(1)), "read the new records");

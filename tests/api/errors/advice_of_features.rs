@@ -6,15 +6,17 @@ use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
 use logstead::archive::Repair;
-use logstead::assignor::{Assignor, GroupSpec, PartitionIndex};
+use logstead::assignor::{AssignmentStrategy, Assignor, GroupSpec, PartitionIndex};
+use logstead::clock::ManualClock;
 use logstead::codec::{Json, Plain};
 use logstead::encryption::{Key, KeyId, KeyLookup, Keyring, KeyringError};
 use logstead::events::{Append, Event, EventType, Events, Expected, Query, TypedView, ViewConfig};
 use logstead::stream::Builder;
+use logstead::testing::SimDisk;
 use logstead::typed::TypedTopic;
 use logstead::{
-    Acks, AssignmentStrategy, Consumer, ConsumerConfig, ManualClock, Partition, ProducerConfig, Record,
-    Result, SimDisk, Store, StoreOptions, TopicConfig,
+    Acks, Consumer, ConsumerConfig, Partition, ProducerConfig, Record, Result, Store, StoreOptions,
+    TopicConfig,
 };
 use serde::{Deserialize, Serialize};
 
@@ -195,7 +197,7 @@ fn a_member_that_was_removed_or_has_left_continues_at_the_committed_offset() {
     let clock = ManualClock::new(NOW as _);
     let store = filled(manual(&clock).disk(&SimDisk::new(1)).open("/s"), TopicConfig::keep_all());
     store.group("g").commit_offsets([("t", 0, 1)]).unwrap();
-    let config = logstead::ConsumerConfig::default().max_poll_interval_ms(300_000);
+    let config = logstead::ConsumerConfig::default().max_poll_interval(Duration::from_secs(300));
     let mut member = store.group("g").consumer_with(config).unwrap();
     member.subscribe(["t"]).unwrap();
     assert_eq!(first_polled(&mut member), 1);
@@ -275,7 +277,10 @@ fn a_producer_that_timed_out_or_was_full_stores_each_record_once() {
             (SimDisk::new(1), Stopping(Arc::new((AtomicBool::new(false), Barrier::new(2)))));
         let store =
             filled(options(&disk).keyring(keyring.clone()).open("/s"), TopicConfig::keep_all().encrypted());
-        let config = ProducerConfig::default().linger_ms(0).delivery_timeout_ms(1).max_block_ms(0);
+        let config = ProducerConfig::default()
+            .linger(Duration::ZERO)
+            .delivery_timeout(Duration::from_millis(1))
+            .max_block(Duration::ZERO);
         let producer = store.producer_with(config.buffer_memory(100_000)).unwrap();
         let send = |value: &str| producer.send(Record::to("t").value(value));
         let (first, large) = (send("d").unwrap(), "f".repeat(90_000));

@@ -10,9 +10,11 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use logstead::admin::{Maintenance, RecoveryEvent};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, AutoOffsetReset, Compression, ConsumerConfig, Durability, Error, ErrorKind, FaultKind, FaultOp,
-    Maintenance, ProducerConfig, Record, RecoveryEvent, Result, SimDisk, Store, TopicConfig,
+    Acks, AutoOffsetReset, Compression, ConsumerConfig, Durability, Error, ErrorKind, ProducerConfig, Record,
+    Result, Store, TopicConfig,
 };
 
 use crate::common::{self, used};
@@ -891,7 +893,7 @@ fn records_that_a_failed_sync_may_have_lost_are_never_reported_as_delivered() {
         let (disk, store) = sim();
         let topic = store.topic("t").unwrap();
         // With `linger.ms` = 0 a full batch is written at once.
-        let producer = store.producer_with(ProducerConfig::default().linger_ms(0)).unwrap();
+        let producer = store.producer_with(ProducerConfig::default().linger(Duration::ZERO)).unwrap();
         let mut writer = topic.partition(0).unwrap().writer(ProducerConfig::default()).unwrap();
         let delivery = producer.send(Record::to(&topic).partition(0).value("lost")).unwrap();
         disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, true);

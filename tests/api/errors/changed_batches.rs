@@ -1,9 +1,8 @@
 //! Batches with a valid checksum whose fields were changed after they were written.
 
+use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
-use logstead::{
-    Acks, CleanupPolicy, ErrorKind, ManualClock, Partition, Record, Result, Store, StoreOptions, TopicConfig,
-};
+use logstead::{Acks, CleanupPolicy, ErrorKind, Partition, Record, Result, Store, StoreOptions, TopicConfig};
 
 use crate::common::{manual, ran_alone};
 

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
+use logstead::clock::ManualClock;
 use logstead::events::{EventType, Events, Query};
 use logstead::testing::SimDisk;
-use logstead::{Acks, CleanupPolicy, Consumer, ConsumerConfig, ManualClock, Record, Store, TopicConfig};
+use logstead::{Acks, CleanupPolicy, Consumer, ConsumerConfig, Record, Store, TopicConfig};
 
 use super::failures::install;
 use crate::common::{manual, ran_alone};

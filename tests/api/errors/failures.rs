@@ -5,9 +5,10 @@ use std::time::Duration;
 
 use crossbeam_channel::{Receiver, unbounded};
 use logstead::archive::{ArchiveConfig, Directory};
+use logstead::clock::ManualClock;
 use logstead::stats::Work;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{Acks, CleanupPolicy, ManualClock, Record, Store, TopicConfig};
+use logstead::{Acks, CleanupPolicy, Record, Store, TopicConfig};
 
 use crate::common::{manual, ran_alone};
 

@@ -7,9 +7,9 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::mpsc;
 use std::time::Duration;
 
-use logstead::{
-    Clock, ConsumerConfig, IsolationLevel, ManualClock, Producer, Record, Result, SimDisk, Store, TopicConfig,
-};
+use logstead::clock::{Clock, ManualClock};
+use logstead::testing::SimDisk;
+use logstead::{ConsumerConfig, IsolationLevel, Producer, Record, Result, Store, TopicConfig};
 
 use crate::common;
 

@@ -3,14 +3,14 @@
 use std::time::Duration;
 
 use crossbeam_channel::Receiver;
+use logstead::clock::ManualClock;
 use logstead::codec::{CodecError, Json};
 use logstead::events::{
     Aggregate, Aggregates, Event, EventType, Events, Query, RecordedEvent, TypedAggregate, ViewConfig,
 };
 use logstead::testing::SimDisk;
 use logstead::{
-    Acks, AutoOffsetReset, CleanupPolicy, Consumer, ConsumerConfig, ManualClock, Record, Store, StoreOptions,
-    TopicConfig,
+    Acks, AutoOffsetReset, CleanupPolicy, Consumer, ConsumerConfig, Record, Store, StoreOptions, TopicConfig,
 };
 use serde::{Deserialize, Serialize};
 

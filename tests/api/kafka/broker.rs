@@ -7,9 +7,9 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use logstead::{
-    Acks, Durability, ErrorKind, FaultKind, FaultOp, ManualClock, Record, SimDisk, Store, TopicConfig, header,
-};
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Acks, Durability, ErrorKind, Record, Store, TopicConfig, header};
 
 use crate::common::{self, in_parallel, manual, seed, soak, telling, value};
 use crate::tasks::Task;
@@ -231,7 +231,11 @@ fn a_topic_can_be_taken_back_and_written_again() {
 /// Checks that the call is refused for this reason, and that it changes neither the broker's directory nor
 /// the store.
 #[track_caller]
-fn refused(disk: &SimDisk, call: impl FnOnce() -> logstead::Result<logstead::Transfer>, reason: &str) {
+fn refused(
+    disk: &SimDisk,
+    call: impl FnOnce() -> logstead::Result<logstead::admin::TransferReport>,
+    reason: &str,
+) {
     let before = disk.content_hash();
     let error = call().unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::TransferRefused { .. }), "{error:?}");
@@ -558,10 +562,10 @@ fn a_task_that_waits_for_a_topic_is_woken_when_it_is_taken() {
 fn taken_records_count_towards_max_store_bytes() {
     let disk = with_broker(3);
     let store = manual(&clock()).disk(&disk).max_store_bytes(12_000).open("/t/data").unwrap();
-    let other = store.create_topic("other", TopicConfig::default().retention_ms(None)).unwrap();
+    let other = store.create_topic("other", TopicConfig::default().retention(None)).unwrap();
     let append =
         || other.partition(0).unwrap().append([Record::to(&other).value(&[7; 4_000])], None, Acks::All);
-    store.take_from_broker(BROKER, "orders", TopicConfig::default().retention_ms(None)).unwrap();
+    store.take_from_broker(BROKER, "orders", TopicConfig::default().retention(None)).unwrap();
     let full = append().unwrap_err();
     assert!(matches!(full.kind(), ErrorKind::StoreFull { used_bytes: 12_001.., .. }), "{full}");
     store.delete_topic("orders").unwrap();

@@ -1,7 +1,8 @@
 //! Files of this crate that a broker leaves behind, because it does not know them.
 
+use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
-use logstead::{Acks, CleanupPolicy, ManualClock, Record, TopicConfig};
+use logstead::{Acks, CleanupPolicy, Record, TopicConfig};
 
 use crate::common::manual;
 

@@ -7,9 +7,10 @@
 use std::io::Write;
 use std::path::Path;
 
-use logstead::{
-    Acks, Compression, ErrorKind, Maintenance, ManualClock, Partition, Record, RecoveryEvent, SimDisk, Store,
-};
+use logstead::admin::{Maintenance, RecoveryEvent};
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
+use logstead::{Acks, Compression, ErrorKind, Partition, Record, Store};
 
 use crate::common::{self, Random};
 

@@ -1,10 +1,10 @@
 //! Transactions that a producer of a broker started and never ended. A store that opens the broker's
 //! directory reports them, and `read_committed` consumers can get past them.
 
-use logstead::{
-    Acks, CleanupPolicy, ConsumerConfig, IsolationLevel, ManualClock, Record, RecoveryEvent, SimDisk, Store,
-    TopicConfig,
-};
+use logstead::admin::RecoveryEvent;
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
+use logstead::{Acks, CleanupPolicy, ConsumerConfig, IsolationLevel, Record, Store, TopicConfig};
 
 use crate::common::manual;
 
@@ -116,7 +116,7 @@ fn a_transaction_that_a_broker_has_left_open_can_be_aborted() {
     let disk = broker(true);
     let open = |dir: &str| manual(&ManualClock::new(1_700_000_000_000)).disk(&disk).open(dir).unwrap();
     let taken = open(STORE);
-    taken.take_from_broker(BROKER, "pay", TopicConfig::default().retention_ms(None)).unwrap();
+    taken.take_from_broker(BROKER, "pay", TopicConfig::default().retention(None)).unwrap();
     for store in [open(BROKER), taken] {
         let left = store.transactions().unwrap();
         assert_eq!((left.len(), left[0].partitions[0].partition), (1, 1), "{left:?}");
@@ -132,7 +132,7 @@ fn a_transaction_that_a_broker_has_left_open_can_be_aborted() {
 fn taking_a_topic_reports_open_transactions() {
     let disk = broker(true);
     let store = manual(&ManualClock::new(1_700_000_000_000)).disk(&disk).open(STORE).unwrap();
-    let taken = store.take_from_broker(BROKER, "pay", TopicConfig::default().retention_ms(None)).unwrap();
+    let taken = store.take_from_broker(BROKER, "pay", TopicConfig::default().retention(None)).unwrap();
     let open = taken.open_transaction.unwrap();
     let known = &store.describe_producers("pay", 1).unwrap()[0];
     assert_eq!((open.partition, open.first_offset, open.producer_id), (1, 1, known.producer_id));

@@ -4,10 +4,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use logstead::{
-    Acks, Durability, ErrorKind, FaultKind, FaultOp, Maintenance, ManualClock, ProducerConfig, Record,
-    SimDisk, Store, TimestampType, TopicConfig,
-};
+use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::writing::TimestampType;
+use logstead::{Acks, Durability, ErrorKind, ProducerConfig, Record, Store, TopicConfig};
 
 use crate::common::codecs;
 
@@ -45,7 +46,8 @@ fn values(store: &Store, topic: &str) -> Vec<String> {
 fn an_empty_append_is_an_error_and_starts_no_segment() {
     let (disk, clock) = (SimDisk::new(1), ManualClock::new(1));
     let store = open_at(&disk, &clock);
-    let topic = store.create_topic("t", TopicConfig::default().segment_ms(1_000)).unwrap();
+    let topic =
+        store.create_topic("t", TopicConfig::default().segment_duration(Duration::from_secs(1))).unwrap();
     append(&store, "t", &["a"]);
     clock.advance(Duration::from_secs(3_600));
     let before = disk.files();

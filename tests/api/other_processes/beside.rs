@@ -4,10 +4,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
 use logstead::{
-    Acks, CleanupPolicy, ConsumerConfig, ErrorKind, IsolationLevel, ManualClock, Record, Result, Store,
-    TopicConfig,
+    Acks, CleanupPolicy, ConsumerConfig, ErrorKind, IsolationLevel, Record, Result, Store, TopicConfig,
 };
 
 use crate::common::manual;

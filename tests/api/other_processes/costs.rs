@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use logstead::archive::Repair;
+use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
 use logstead::{
-    Acks, ConsumerConfig, ErrorKind, IsolationLevel, ManualClock, Record, Result, Store, StoreOptions,
-    TopicConfig,
+    Acks, ConsumerConfig, ErrorKind, IsolationLevel, Record, Result, Store, StoreOptions, TopicConfig,
 };
 
 use crate::common::manual;

@@ -6,10 +6,9 @@ use std::path::Path;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
-use logstead::{
-    Acks, Consumer, Durability, ErrorKind, ManualClock, Record, Result, Store, Topic, TopicConfig,
-};
+use logstead::{Acks, Consumer, Durability, ErrorKind, Record, Result, Store, Topic, TopicConfig};
 
 use crate::common::{every_nth, manual};
 

@@ -6,9 +6,12 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime};
 
+use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
+use logstead::reading::ReadVisibility;
 use logstead::{
-    Acks, AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, Maintenance, ManualClock,
-    Partition, ReadOnly, Record, Records, Store, Topic, TopicConfig,
+    Acks, AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, Partition, Record, Records,
+    Store, Topic, TopicConfig,
 };
 
 use crate::common;
@@ -168,7 +171,7 @@ fn a_poll_that_waits_is_woken_by_what_the_writer_commits() {
 fn uncommitted_records_are_shown_only_on_request() {
     let mut writer = Writer::new(small_segments());
     let reader = writer.reader();
-    let written = Store::options().read_only(ReadOnly::Written).open_read_only(writer.dir()).unwrap();
+    let written = Store::options().read_only(ReadVisibility::Written).open_read_only(writer.dir()).unwrap();
     let end = |store: &Store| store.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
     for round in 1..=20 {
         // These records start a new segment from time to time.
@@ -186,7 +189,7 @@ fn uncommitted_records_are_shown_only_on_request() {
 
 #[test]
 fn a_reader_changes_no_file_and_takes_no_lock() {
-    for shows in [ReadOnly::Committed, ReadOnly::Written] {
+    for shows in [ReadVisibility::Committed, ReadVisibility::Written] {
         let mut writer = Writer::new(small_segments());
         writer.append(30, Acks::All);
         let reader = Store::options().read_only(shows).open_read_only(writer.dir()).unwrap();
@@ -195,7 +198,7 @@ fn a_reader_changes_no_file_and_takes_no_lock() {
         writer.append(30, Acks::All);
         writer.append(1, Acks::Leader);
         let before = tree(&writer.dir());
-        let shown = if shows == ReadOnly::Written { 61 } else { 60 };
+        let shown = if shows == ReadVisibility::Written { 61 } else { 60 };
         expect(&mut consumer, 30, shown);
         assert!(consumer.poll(Duration::from_millis(30)).unwrap().is_empty());
         let again = writer.reader();
@@ -332,7 +335,10 @@ fn a_reader_sees_topics_that_are_created_extended_deleted_and_recreated() {
     writer.store.delete_topic("v").unwrap();
     assert!(matches!(unread.partition(0).unwrap_err().kind(), ErrorKind::TopicDeleted { .. }));
 
-    writer.store.update_topic("t", writer.topic.config().partitions(3).flush_ms(77)).unwrap();
+    writer
+        .store
+        .update_topic("t", writer.topic.config().partitions(3).flush_interval(Duration::from_millis(77)))
+        .unwrap();
     writer.topic.partition(2).unwrap().append([Record::to("t").value("new")], None, Acks::All).unwrap();
     assert_eq!(reader.topic("t").unwrap().partitions(), 3);
     assert_eq!(old.config(), writer.topic.config());
@@ -456,7 +462,7 @@ fn lost_records_are_not_mixed_with_those_that_replaced_them() {
     common::copy_dir(&writer.dir(), &image);
     // If the lock cannot be tested, readers must assume that the writer is still running.
     fs::remove_file(image.join(".lock")).and_then(|()| fs::create_dir(image.join(".lock"))).unwrap();
-    let reader = Store::options().read_only(ReadOnly::Written).open_read_only(&image).unwrap();
+    let reader = Store::options().read_only(ReadVisibility::Written).open_read_only(&image).unwrap();
     let careful = Store::open_read_only(&image).unwrap();
     let mut consumers = [consumer(&reader), consumer(&careful)];
     expect(&mut consumers[0], 0, 5);
@@ -639,7 +645,7 @@ fn a_reader_follows_a_directory_without_files_of_logstead() {
 #[test]
 fn without_file_events_a_waiting_reader_checks_every_ten_milliseconds() {
     for maintenance in [Maintenance::Threads, Maintenance::Manual] {
-        let disk = logstead::SimDisk::in_memory();
+        let disk = logstead::testing::SimDisk::in_memory();
         let store = Store::options().disk(&disk).open(SIM).unwrap();
         let topic = store.create_topic("t", TopicConfig::default()).unwrap();
         topic.partition(0).unwrap();
@@ -756,12 +762,12 @@ fn log_files(dir: &Path) -> Vec<PathBuf> {
 #[test]
 fn a_reader_without_a_committed_end_does_not_busy_wait() {
     for maintenance in [Maintenance::Threads, Maintenance::Manual] {
-        let disk = logstead::SimDisk::in_memory();
+        let disk = logstead::testing::SimDisk::in_memory();
         let store = Store::options().disk(&disk).maintenance(Maintenance::Manual).open(SIM).unwrap();
         let topic = store.create_topic("t", TopicConfig::default()).unwrap();
         // The file `logstead-committed` cannot be created because the disk is full. The writer continues
         // without it.
-        disk.fail_nth(logstead::FaultOp::Create, 1, logstead::FaultKind::NoSpace, false);
+        disk.fail_nth(logstead::testing::FaultOp::Create, 1, logstead::testing::FaultKind::NoSpace, false);
         let partition = topic.partition(0).unwrap();
         let reader = Store::options().disk(&disk).maintenance(maintenance).open_read_only(SIM).unwrap();
         let mut consumer = consumer(&reader);

@@ -4,13 +4,16 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
+use logstead::clock::{Clock, ManualClock};
 use logstead::encryption::Key;
 use logstead::events::Events;
 use logstead::groups::ResetTo;
 use logstead::inbox::Inbox;
+use logstead::pool::{HandlerError, OnError, PoolConfig};
+use logstead::writing::TimestampType;
 use logstead::{
-    CleanupPolicy, Clock, Consumer, ConsumerConfig, Error, ErrorKind, HandlerError, ManualClock, OnError,
-    PoolConfig, Record, Result, Store, StoreOptions, TimestampType, TopicConfig, header,
+    CleanupPolicy, Consumer, ConsumerConfig, Error, ErrorKind, Record, Result, Store, StoreOptions,
+    TopicConfig, header,
 };
 use tempfile::TempDir;
 
@@ -79,11 +82,11 @@ fn each_call_works_beside_a_program_and_without_one() {
             .timestamp_type(TimestampType::LogAppendTime)
             .max_message_bytes(1_000)
             .hold_for(["a", "b"])
-            .hold_max_ms(1);
+            .hold_max(Duration::from_millis(1));
         inbox.create_topic("c", config.clone()).unwrap();
-        let changes = TopicConfig::default().retention_ms(None).unset("logstead.hold.groups").unwrap();
+        let changes = TopicConfig::default().retention(None).unset("logstead.hold.groups").unwrap();
         inbox.update_topic("c", changes).unwrap();
-        assert_eq!(read().topic("c").unwrap().config(), config.hold_for([""; 0]).retention_ms(None));
+        assert_eq!(read().topic("c").unwrap().config(), config.hold_for([""; 0]).retention(None));
 
         let (keys, headers) =
             (Vec::from_iter((0..300).map(|n| (n % 20).to_string())), [header("by", "cron")]);
@@ -127,7 +130,7 @@ fn each_call_works_beside_a_program_and_without_one() {
         assert_eq!([(); 2].map(|()| inbox.cancel_timer("later", "7").unwrap()), [true, false]);
         assert!(!inbox.abort_transaction("none").unwrap());
         assert_eq!(inbox.delete_records("t", 0, 5).unwrap(), 5);
-        inbox.update_topic("t", TopicConfig::default().retention_ms(1)).unwrap();
+        inbox.update_topic("t", TopicConfig::default().retention(Duration::from_millis(1))).unwrap();
         inbox.run_retention_now().unwrap();
         assert_eq!(values(&read()), [""; 0]);
         inbox.delete_topic("c").unwrap();
@@ -328,7 +331,7 @@ fn dropping_the_last_handle_closes_the_store_also_during_a_request() {
 fn a_consumer_in_another_process_has_a_lag_and_holds_records() {
     let (dir, store, inbox) = start(Store::options());
     let config = TopicConfig::default()
-        .retention_ms(1)
+        .retention(Duration::from_millis(1))
         .hold_for(["export"])
         .hold_max_bytes(1 << 30)
         .segment_bytes(100);

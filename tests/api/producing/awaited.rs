@@ -7,9 +7,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, Wake, Waker};
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, ConsumerConfig, Delivery, Durability, ErrorKind, FaultKind, FaultOp, IsolationLevel, Maintenance,
-    ManualClock, ProducerConfig, Record, SimDisk, Store, TopicConfig,
+    Acks, ConsumerConfig, Delivery, Durability, ErrorKind, IsolationLevel, ProducerConfig, Record, Store,
+    TopicConfig,
 };
 
 use crate::common::{Random, cases, seed, telling};
@@ -30,8 +33,12 @@ fn poll(delivery: &mut Delivery, waker: &Waker) -> Poll<logstead::Result<logstea
 
 /// A producer and a topic whose background work does not run during a test.
 fn slow(store: &Store, acks: Acks) -> (logstead::Topic, logstead::Producer) {
-    let topic = store.create_topic("t", TopicConfig::default().flush_ms(3_600_000)).unwrap();
-    let config = ProducerConfig::default().acks(acks).linger_ms(60_000).delivery_timeout_ms(120_000);
+    let topic =
+        store.create_topic("t", TopicConfig::default().flush_interval(Duration::from_secs(3_600))).unwrap();
+    let config = ProducerConfig::default()
+        .acks(acks)
+        .linger(Duration::from_secs(60))
+        .delivery_timeout(Duration::from_secs(120));
     (topic, store.producer_with(config).unwrap())
 }
 

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use logstead::CleanupPolicy;
 use logstead::*;
 use proptest::prelude::*;
 
@@ -55,7 +56,7 @@ fn accepted_is_read(codec: Compression, level: Option<i32>, values: &[Vec<u8>]) 
     // With a size of its own no segment is closed, so only the test compacts.
     let plain = TopicConfig::default()
         .segment_bytes(1 << 29)
-        .cleanup_policy(Cleanup::COMPACT)
+        .cleanup_policy(CleanupPolicy::COMPACT)
         .max_message_bytes(64 << 20);
     let sent = store.create_topic("sent", plain.clone()).unwrap();
     // `Partition::append` compresses with the topic's codec.

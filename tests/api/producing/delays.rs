@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::testing::{FaultOp, SimDisk};
-use logstead::{Acks, ManualClock, Partition, ProducerConfig, Record, Store, TopicConfig};
+use logstead::{Acks, Partition, ProducerConfig, Record, Store, TopicConfig};
 
 use crate::common::{Caller, manual};
 use crate::waiting::until;

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use logstead::{Durability, ErrorKind, ManualClock, Record, SimDisk, Store, TopicConfig};
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
+use logstead::{Durability, ErrorKind, Record, Store, TopicConfig};
 
 use crate::common::manual;
 
@@ -38,7 +40,7 @@ fn flush_ms_applies_once_it_is_set_even_to_its_default_and_after_a_restart() {
     let store = open();
     send(&store);
     assert_eq!(after(&store, 5_000), 0);
-    store.update_topic("t", TopicConfig::default().flush_ms(1_000)).unwrap();
+    store.update_topic("t", TopicConfig::default().flush_interval(Duration::from_secs(1))).unwrap();
     assert_eq!(after(&store, 1_000), 1);
     store.close().unwrap();
 
@@ -48,7 +50,14 @@ fn flush_ms_applies_once_it_is_set_even_to_its_default_and_after_a_restart() {
         assert_eq!((after(&store, 999), after(&store, 1)), (count - 1, count));
     }
     // A full segment does not wait for that time.
-    store.update_topic("t", TopicConfig::default().segment_bytes(1_024).flush_ms(i64::MAX as u64)).unwrap();
+    store
+        .update_topic(
+            "t",
+            TopicConfig::default()
+                .segment_bytes(1_024)
+                .flush_interval(Duration::from_millis(i64::MAX as u64)),
+        )
+        .unwrap();
     send(&store);
     assert_eq!(after(&store, 0), 4);
 }
@@ -74,7 +83,7 @@ fn one_call_syncs_a_topic_also_after_a_kill() {
 
 #[test]
 fn opening_a_topic_applies_flush_ms_only_if_it_is_set_also_in_a_copy_of_the_properties() {
-    for (wanted, synced) in [(config(), 0), (config().flush_ms(1_000), 1)] {
+    for (wanted, synced) in [(config(), 0), (config().flush_interval(Duration::from_secs(1)), 1)] {
         let (clock, disk, properties) = (ManualClock::new(0), SimDisk::new(1), wanted.properties());
         let copy = TopicConfig::from_properties(properties.iter().map(|(name, value)| (*name, &**value)));
         let store = manual(&clock).disk(&disk).open("/data").unwrap();
@@ -91,7 +100,7 @@ fn opening_a_topic_applies_flush_ms_only_if_it_is_set_also_in_a_copy_of_the_prop
 fn a_commit_causes_no_sync_of_the_plain_records_after_it() {
     let (clock, disk) = (ManualClock::new(0), SimDisk::new(1));
     let store = manual(&clock).disk(&disk).open("/data").unwrap();
-    store.create_topic("t", config().flush_ms(1_000)).unwrap();
+    store.create_topic("t", config().flush_interval(Duration::from_secs(1))).unwrap();
     // No timed sync at all is due in the first `flush.ms` of the clock.
     clock.advance(Duration::from_secs(2));
     let transaction = store.producer().unwrap().begin().unwrap();

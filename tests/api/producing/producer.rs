@@ -4,10 +4,11 @@
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use logstead::{
-    Acks, Compression, Durability, ErrorKind, FaultKind, FaultOp, Maintenance, ManualClock, Partitioner,
-    ProducerConfig, Record, SimDisk, Store, TimestampType, TopicConfig,
-};
+use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::writing::{Partitioner, TimestampType};
+use logstead::{Acks, Compression, Durability, ErrorKind, ProducerConfig, Record, Store, TopicConfig};
 
 fn manual(disk: &SimDisk, clock: &ManualClock) -> Store {
     Store::options().maintenance(Maintenance::Manual).clock(clock.clone()).disk(disk).open("/s").unwrap()
@@ -34,7 +35,7 @@ fn a_receipt_of_a_store_in_memory_names_no_durability() {
 fn a_lingering_batch_is_ready_after_linger_ms_and_not_before() {
     let (_disk, clock, store) = still();
     let topic = store.create_topic("t", TopicConfig::default().durability(Durability::PageCache)).unwrap();
-    let producer = store.producer_with(ProducerConfig::default().linger_ms(10)).unwrap();
+    let producer = store.producer_with(ProducerConfig::default().linger(Duration::from_millis(10))).unwrap();
     producer.send(Record::to(&topic).value("v")).unwrap();
     assert_eq!(store.maintain().unwrap().next_due, Some(Duration::from_millis(10)));
     clock.advance(Duration::from_millis(9));
@@ -49,8 +50,9 @@ fn a_lingering_batch_is_ready_after_linger_ms_and_not_before() {
 fn a_full_batch_is_ready_at_once_however_long_the_linger() {
     let (_disk, _clock, store) = still();
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
-    let producer =
-        store.producer_with(ProducerConfig::default().linger_ms(60_000).batch_size(1_000)).unwrap();
+    let producer = store
+        .producer_with(ProducerConfig::default().linger(Duration::from_secs(60)).batch_size(1_000))
+        .unwrap();
     for _ in 0..10 {
         producer.send(Record::to(&topic).value(&[7; 150])).unwrap();
     }
@@ -64,7 +66,10 @@ fn full_batches_go_out_together_and_without_linger_each_at_once() {
         let (disk, _clock, store) = still();
         let topic =
             store.create_topic("t", TopicConfig::default().durability(Durability::PageCache)).unwrap();
-        let config = ProducerConfig::default().linger_ms(linger_ms).batch_size(16 * 1024).acks(Acks::Leader);
+        let config = ProducerConfig::default()
+            .linger(Duration::from_millis(linger_ms))
+            .batch_size(16 * 1024)
+            .acks(Acks::Leader);
         let producer = store.producer_with(config).unwrap();
         let before = disk.counts().writes;
         for _ in 0..16 * 16 {
@@ -97,7 +102,8 @@ fn a_record_larger_than_batch_size_goes_alone_up_to_max_request_size() {
 fn records_without_a_key_leave_no_fractional_batches() {
     let (_disk, _clock, store) = still();
     let topic = store.create_topic("t", TopicConfig::default().partitions(3)).unwrap();
-    let config = ProducerConfig::default().batch_size(1_000).linger_ms(60_000).acks(Acks::Leader);
+    let config =
+        ProducerConfig::default().batch_size(1_000).linger(Duration::from_secs(60)).acks(Acks::Leader);
     let producer = store.producer_with(config).unwrap();
     for _ in 0..200 {
         producer.send(Record::to(&topic).value(&[7; 140])).unwrap();
@@ -175,7 +181,9 @@ fn a_record_that_is_too_large_does_not_fail_the_transaction_of_a_named_producer(
 
 #[test]
 fn a_delivery_timeout_below_linger_is_refused() {
-    let config = ProducerConfig::default().linger_ms(200).delivery_timeout_ms(100);
+    let config = ProducerConfig::default()
+        .linger(Duration::from_millis(200))
+        .delivery_timeout(Duration::from_millis(100));
     let (_disk, _clock, store) = still();
     assert!(matches!(store.producer_with(config).unwrap_err().kind(), ErrorKind::InvalidConfig { .. }));
 }
@@ -197,9 +205,11 @@ fn log_append_time_stamps_every_record_with_the_time_of_its_append() {
 #[test]
 fn timestamps_too_far_from_now_are_refused_by_index_and_none_is_appended() {
     let (_disk, clock, store) = still();
-    let config = TopicConfig::default().timestamp_before_max_ms(1_000).timestamp_after_max_ms(500);
+    let config = TopicConfig::default()
+        .timestamp_before_max(Duration::from_secs(1))
+        .timestamp_after_max(Duration::from_millis(500));
     let topic = store.create_topic("t", config).unwrap();
-    let now = logstead::Clock::now_ms(&clock);
+    let now = logstead::clock::Clock::now_ms(&clock);
     let times = [now, now - 1_000, now - 1_001, now + 500, now + 501, -1];
     let records = times.map(|time| Record::to(&topic).value("v").timestamp_ms(time));
     let partition = topic.partition(0).unwrap();
@@ -399,7 +409,10 @@ fn a_failed_sync_fails_waiting_calls_and_poisons_the_partition() {
 fn buffer_memory_full_of_half_filled_batches_makes_progress() {
     let (_disk, _clock, store) = still();
     let topic = store.create_topic("t", TopicConfig::default().partitions(1_000)).unwrap();
-    let config = ProducerConfig::default().batch_size(4_096).buffer_memory(100 * 4_096).linger_ms(60_000);
+    let config = ProducerConfig::default()
+        .batch_size(4_096)
+        .buffer_memory(100 * 4_096)
+        .linger(Duration::from_secs(60));
     let producer = store.producer_with(config).unwrap();
     for round in 0..3 {
         for p in 0..1_000 {
@@ -477,8 +490,9 @@ fn a_send_gets_buffer_space_while_due_batches_are_written() {
     let (_disk, clock, store) = still();
     let config = TopicConfig::default().partitions(3).durability(Durability::PageCache);
     let topic = store.create_topic("t", config).unwrap();
-    let config = ProducerConfig::default().batch_size(1_000).buffer_memory(2_000).linger_ms(1_000);
-    let producer = store.producer_with(config.max_block_ms(2_000)).unwrap();
+    let config =
+        ProducerConfig::default().batch_size(1_000).buffer_memory(2_000).linger(Duration::from_secs(1));
+    let producer = store.producer_with(config.max_block(Duration::from_secs(2))).unwrap();
     let (entered, inside) = mpsc::channel();
     let (leave, left) = mpsc::channel::<()>();
     let left = Mutex::new(left);
@@ -578,7 +592,9 @@ fn a_hook_may_not_close_the_store_and_dropping_the_last_handle_in_it_is_no_deadl
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path().join("s")).unwrap();
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
-    let producer = store.producer_with(ProducerConfig::default().acks(Acks::Leader).linger_ms(1)).unwrap();
+    let producer = store
+        .producer_with(ProducerConfig::default().acks(Acks::Leader).linger(Duration::from_millis(1)))
+        .unwrap();
     let (told, heard) = std::sync::mpsc::channel();
     let last = Mutex::new(Some((store, topic.clone())));
     producer
@@ -619,7 +635,9 @@ fn closing_twice_says_the_same_twice() {
 fn a_failed_write_fails_all_batches_that_were_to_go_with_it() {
     let (disk, _clock, store) = still();
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
-    let producer = store.producer_with(ProducerConfig::default().batch_size(500).linger_ms(60_000)).unwrap();
+    let producer = store
+        .producer_with(ProducerConfig::default().batch_size(500).linger(Duration::from_secs(60)))
+        .unwrap();
     let sent: Vec<_> = (0..5).map(|_| producer.send(Record::to(&topic).value(&[7; 400])).unwrap()).collect();
     disk.fail_nth(FaultOp::Write, 1, FaultKind::NoSpace, false);
     assert!(sent.into_iter().all(|delivery| delivery.wait().is_err()));
@@ -661,7 +679,8 @@ fn about_to_fail(sticky: bool) -> (SimDisk, Store, logstead::Topic) {
 fn closing_the_store_reports_accepted_records_that_were_not_written() {
     for dropped in [false, true] {
         let (_disk, store, topic) = about_to_fail(false);
-        let producer = store.producer_with(ProducerConfig::default().linger_ms(60_000)).unwrap();
+        let producer =
+            store.producer_with(ProducerConfig::default().linger(Duration::from_secs(60))).unwrap();
         producer.send(Record::to(&topic).value("lost")).unwrap();
         let kept = (!dropped).then_some(producer);
         let error = store.close().unwrap_err();
@@ -803,7 +822,7 @@ fn a_send_in_a_hook_is_refused_at_once_if_the_buffer_is_full() {
     store.create_topic("t", TopicConfig::default()).unwrap();
     let audit = store.create_topic("audit", TopicConfig::default()).unwrap();
     let config = ProducerConfig::default().buffer_memory(3_000).max_request_size(3_000).batch_size(2_500);
-    let full = store.producer_with(config.linger_ms(60_000)).unwrap();
+    let full = store.producer_with(config.linger(Duration::from_secs(60))).unwrap();
     let entry = Record::to("audit").value(&[0; 2_000]);
     full.send(entry).unwrap();
     let (tell, told) = std::sync::mpsc::channel();
@@ -821,7 +840,7 @@ fn a_send_in_a_hook_is_refused_at_once_if_the_buffer_is_full() {
 fn a_flush_after_a_recovery_reports_the_records_that_a_failed_sync_has_lost() {
     let (disk, _clock, store) = still();
     let partition = store.create_topic("t", TopicConfig::default()).unwrap().partition(0).unwrap();
-    let producer = store.producer_with(ProducerConfig::default().linger_ms(0)).unwrap();
+    let producer = store.producer_with(ProducerConfig::default().linger(Duration::ZERO)).unwrap();
     drop(producer.send(Record::to("t").value("lost")).unwrap());
     while partition.try_log_end_offset().unwrap() == 0 {
         store.maintain().unwrap();

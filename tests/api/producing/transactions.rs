@@ -6,10 +6,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use logstead::admin::TransactionState;
+use logstead::clock::ManualClock;
+use logstead::pool::PoolConfig;
+use logstead::testing::{CrashPoint, FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Consumer, ConsumerConfig, CrashPoint, Durability, ErrorKind, FaultKind, FaultOp, IsolationLevel,
-    ManualClock, PoolConfig, Producer, ProducerConfig, Record, RecordRef, SimDisk, Store, TopicConfig,
-    Transaction, TransactionState,
+    Consumer, ConsumerConfig, Durability, ErrorKind, IsolationLevel, Producer, ProducerConfig, Record,
+    RecordRef, Store, TopicConfig, Transaction,
 };
 
 use crate::common::{self, Random, different_states, in_parallel, manual, seed, soak, telling};
@@ -216,7 +219,7 @@ fn a_transaction_that_is_open_for_too_long_is_aborted() {
     let clock = ManualClock::new(NOW_MS);
     let store = manual(&clock).disk(&SimDisk::new(1)).open(DIR).unwrap();
     store.create_topic("t", TopicConfig::default()).unwrap();
-    let config = ProducerConfig::default().producer_name("p").transaction_timeout_ms(5_000);
+    let config = ProducerConfig::default().producer_name("p").transaction_timeout(Duration::from_secs(5));
     let producer = store.producer_with(config).unwrap();
     let txn = producer.begin().unwrap();
     // The time counts from the first write.
@@ -634,8 +637,11 @@ fn transactional_pools_process_each_record_once_despite_errors_rebalances_and_po
             let group = store.group("g").from_beginning();
             let mut consumer = group.consumer().unwrap();
             consumer.subscribe(["in"]).unwrap();
-            let config =
-                PoolConfig::default().threads(2).retries(u32::MAX).retry_backoff_ms(1).breaker_failures(0);
+            let config = PoolConfig::default()
+                .threads(2)
+                .retries(u32::MAX)
+                .retry_backoff(Duration::from_millis(1))
+                .breaker_failures(0);
             let attempts = Arc::clone(&attempts);
             let handler = move |record: RecordRef<'_>, txn: &Transaction| {
                 txn.send(Record::to("out").key(record.key().unwrap()).value(record.value().unwrap()))?;
@@ -700,7 +706,7 @@ impl Run {
     }
 
     fn producer(store: &Store, name: &str) -> Producer {
-        let config = ProducerConfig::default().producer_name(name).batch_size(300).linger_ms(0);
+        let config = ProducerConfig::default().producer_name(name).batch_size(300).linger(Duration::ZERO);
         store.producer_with(config).unwrap()
     }
 

@@ -2,10 +2,9 @@
 
 use std::time::{Duration, Instant};
 
-use logstead::{
-    Acks, CleanupPolicy, Clock, Durability, FaultKind, FaultOp, ManualClock, Partition, Record, SimDisk,
-    Store, TopicConfig,
-};
+use logstead::clock::{Clock, ManualClock};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Acks, CleanupPolicy, Durability, Partition, Record, Store, TopicConfig};
 
 use crate::common::manual;
 
@@ -166,7 +165,7 @@ fn a_short_run_removes_the_files_whose_delay_an_earlier_run_has_not_seen_end() {
 #[test]
 fn a_running_compaction_removes_nothing_that_new_settings_keep() {
     let compacted = TopicConfig::keep_all().cleanup_policy(CleanupPolicy::COMPACT);
-    for new in [TopicConfig::keep_all(), compacted.clone().min_compaction_lag_ms(86_400_000)] {
+    for new in [TopicConfig::keep_all(), compacted.clone().min_compaction_lag(Duration::from_secs(86_400))] {
         let Machine { disk, clock } = Machine::new();
         let store = manual(&clock).disk(&disk).cleaner_bytes_per_second(400_000).open("/s").unwrap();
         store.create_topic("t", compacted.clone()).unwrap();
@@ -204,7 +203,13 @@ fn an_idle_topic_frees_its_records_soon_after_the_group_has_read_them() {
     let clock = ManualClock::new(1_800_000_000_000);
     let store = manual(&clock).disk(&SimDisk::new(1)).open("/data").unwrap();
     let topic = store
-        .create_topic("t", TopicConfig::default().retention_ms(1_000).hold_for(["g"]).hold_max_ms(3_600_000))
+        .create_topic(
+            "t",
+            TopicConfig::default()
+                .retention(Duration::from_secs(1))
+                .hold_for(["g"])
+                .hold_max(Duration::from_secs(3_600)),
+        )
         .unwrap();
     let partition = topic.partition(0).unwrap();
     partition.append([Record::to("t").value("v")], None, Acks::All).unwrap();

@@ -8,9 +8,11 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, Cleanup, Compression, Durability, ErrorKind, FaultKind, FaultOp, ManualClock, Partition, Record,
-    SimDisk, Store, StoreOptions, TopicConfig,
+    Acks, CleanupPolicy, Compression, Durability, ErrorKind, Partition, Record, Store, StoreOptions,
+    TopicConfig,
 };
 
 use crate::common::{self, Random, in_parallel, manual, seed, soak, telling};
@@ -21,10 +23,10 @@ const RETENTION_MS: u64 = 10_000;
 fn config(durability: Durability) -> TopicConfig {
     TopicConfig::default()
         .durability(durability)
-        .cleanup_policy(Cleanup::COMPACT)
+        .cleanup_policy(CleanupPolicy::COMPACT)
         .segment_bytes(700)
         .index_interval_bytes(150)
-        .delete_retention_ms(RETENTION_MS)
+        .delete_retention(Duration::from_millis(RETENTION_MS))
 }
 
 /// One record of the history.
@@ -93,7 +95,8 @@ fn a_tombstone_outlasts_the_value_that_it_deletes() -> logstead::Result<()> {
     const LAG: Duration = Duration::from_millis(2 * RETENTION_MS);
     let clock = ManualClock::new(1_700_000_000_000);
     let store = manual(&clock).disk(&SimDisk::new(1)).open(DIR)?;
-    let config = config(Durability::Disk).cleanup_policy(Cleanup::COMPACT_DELETE).min_compaction_lag(LAG);
+    let config =
+        config(Durability::Disk).cleanup_policy(CleanupPolicy::COMPACT_DELETE).min_compaction_lag(LAG);
     let partition = store.create_topic("c", config)?.partition(0)?;
     let producer = store.producer()?;
     let value = |key| Record::to("c").key(key).value("v");
@@ -704,7 +707,8 @@ fn checkpoints_of_a_compacted_topic_open_as_a_store() {
 #[test]
 fn a_compacted_topic_takes_records_with_a_key_only() {
     let store = Store::in_memory().unwrap();
-    let topic = store.create_topic("c", TopicConfig::default().cleanup_policy(Cleanup::COMPACT)).unwrap();
+    let topic =
+        store.create_topic("c", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
     let is_refused = |error: &logstead::Error| matches!(error.kind(), ErrorKind::InvalidRecord { .. });
     let producer = store.producer().unwrap();
     let partition = topic.partition(0).unwrap();
@@ -718,10 +722,10 @@ fn a_compacted_topic_takes_records_with_a_key_only() {
     assert_eq!(partition.try_log_end_offset().unwrap(), 0);
     producer.send(Record::to(&topic).key("").value("v")).unwrap().wait().unwrap();
     // Records are checked against the current settings.
-    store.update_topic("c", topic.config().cleanup_policy(Cleanup::DELETE)).unwrap();
+    store.update_topic("c", topic.config().cleanup_policy(CleanupPolicy::DELETE)).unwrap();
     producer.send(Record::to(&topic).value("v")).unwrap().wait().unwrap();
     assert!(store.compact_now("c").is_err_and(|e| matches!(e.kind(), ErrorKind::InvalidConfig { .. })));
-    store.update_topic("c", topic.config().cleanup_policy(Cleanup::COMPACT)).unwrap();
+    store.update_topic("c", topic.config().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
     refuse();
     assert_eq!(store.compact_now("c").unwrap()[0].records_after, 1);
 }
@@ -731,7 +735,7 @@ fn compacted_segments_are_readable_without_their_checksum_files() {
     let (disk, clock) = (SimDisk::new(5), ManualClock::new(1_700_000_000_000));
     let work = || {
         let store = options(&clock).disk(&disk).open(DIR).unwrap();
-        let config = TopicConfig::default().segment_bytes(2_000).cleanup_policy(Cleanup::COMPACT);
+        let config = TopicConfig::default().segment_bytes(2_000).cleanup_policy(CleanupPolicy::COMPACT);
         let topic = store.topic("t").or_else(|_| store.create_topic("t", config)).unwrap();
         for i in 0..60 {
             let (key, value) = (format!("k{}", i % 7), "x".repeat(60));
@@ -776,7 +780,8 @@ fn compacted_segments_are_readable_without_their_checksum_files() {
 fn compact_now_reports_its_records_although_the_new_segment_wakes_the_cleaner() {
     for _ in 0..crate::common::fewer(common::cases(50, 2_000)) {
         let store = Store::in_memory().unwrap();
-        let topic = store.create_topic("t", TopicConfig::default().cleanup_policy(Cleanup::COMPACT)).unwrap();
+        let topic =
+            store.create_topic("t", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
         let records = ["a", "b", "c"].map(|value| Record::to(&topic).key("k").value(value));
         topic.partition(0).unwrap().append(records, None, Acks::All).unwrap();
         let reports = store.compact_now("t").unwrap();
@@ -817,7 +822,7 @@ fn a_checkpoint_that_the_start_of_the_log_has_passed_has_its_old_records_or_the_
     run.disk.set_hard_links(random.one_in(2));
     let options = manual(&run.clock).index_run_entries(8);
     let store = options.clone().disk(&run.disk).open(DIR).unwrap();
-    let config = config(Durability::Disk).cleanup_policy(Cleanup::COMPACT_DELETE).index_keys(true);
+    let config = config(Durability::Disk).cleanup_policy(CleanupPolicy::COMPACT_DELETE).index_keys(true);
     let topic = store.create_topic("c", config).unwrap();
     let all = |store: &Store| {
         let partition = store.topic("c").unwrap().partition(0).unwrap();

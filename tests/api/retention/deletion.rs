@@ -6,10 +6,13 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
+use logstead::retention::{AgeBasis, GroupPositions, RetentionDecision};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, AgedBy, AutoOffsetReset, Cleanup, CleanupPolicy, ConsumerConfig, Durability, ErrorKind, Fate,
-    FaultKind, FaultOp, GroupPositions, Maintenance, ManualClock, Offset, Partition, ProducerConfig, Record,
-    SimDisk, Store, StoreOptions, Topic, TopicConfig,
+    Acks, AutoOffsetReset, CleanupPolicy, ConsumerConfig, Durability, ErrorKind, Offset, Partition,
+    ProducerConfig, Record, Store, StoreOptions, Topic, TopicConfig,
 };
 
 const DIR: &str = "/s/data";
@@ -38,7 +41,7 @@ impl Bench {
 
     /// A store that does not check a limit in bytes when a segment is closed.
     fn by_interval() -> Bench {
-        Bench::with(|options| options.retention_check_interval_ms(300_000))
+        Bench::with(|options| options.retention_check_interval(Duration::from_secs(300)))
     }
 
     fn with(set: impl Fn(StoreOptions) -> StoreOptions) -> Bench {
@@ -59,7 +62,7 @@ impl Bench {
     }
 
     fn clock_ms(&self) -> i64 {
-        logstead::Clock::now_ms(&self.clock)
+        logstead::clock::Clock::now_ms(&self.clock)
     }
 
     /// Closes the store and opens it again.
@@ -107,7 +110,7 @@ fn offsets(partition: &Partition) -> Vec<Offset> {
         .collect()
 }
 
-fn fates(store: &Store) -> Vec<Fate> {
+fn fates(store: &Store) -> Vec<RetentionDecision> {
     let report = store.explain_retention("t").unwrap();
     report.partitions[0].segments.iter().map(|segment| segment.fate.clone()).collect()
 }
@@ -142,7 +145,8 @@ fn the_oldest_segments_go_as_long_as_retention_bytes_are_left() {
 fn old_segments_are_deleted_with_the_active_one_and_offsets_continue() {
     for durability in [Durability::Disk, Durability::PageCache] {
         let bench = Bench::new();
-        let topic = bench.topic(TopicConfig::default().retention_ms(10_000).durability(durability));
+        let topic =
+            bench.topic(TopicConfig::default().retention(Duration::from_secs(10)).durability(durability));
         append(&topic, 15, NOW);
         assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
         assert_eq!(bench.bases(), [0, 5, 10]);
@@ -167,10 +171,12 @@ fn old_segments_are_deleted_with_the_active_one_and_offsets_continue() {
 #[test]
 fn a_record_outlives_retention_ms_by_the_span_of_one_segment() {
     const HOUR: i64 = DAY / 24;
-    let daily = || TopicConfig::default().retention_ms(DAY as u64);
-    for (config, hours) in
-        [(daily(), 24 + 6), (daily().segment_ms(3 * DAY as u64), 24 + 72), (TopicConfig::default(), 168 + 42)]
-    {
+    let daily = || TopicConfig::default().retention(Duration::from_millis(DAY as u64));
+    for (config, hours) in [
+        (daily(), 24 + 6),
+        (daily().segment_duration(Duration::from_millis(3 * DAY as u64)), 24 + 72),
+        (TopicConfig::default(), 168 + 42),
+    ] {
         let bench = Bench::new();
         let partition = bench.store.create_topic("t", config).unwrap().partition(0).unwrap();
         let deleted_after = (1..=hours).find(|_| {
@@ -189,7 +195,7 @@ fn a_record_outlives_retention_ms_by_the_span_of_one_segment() {
 #[test]
 fn records_with_old_timestamps_are_deleted_soon() {
     let bench = Bench::new();
-    let topic = bench.topic(TopicConfig::default().retention_ms(10_000));
+    let topic = bench.topic(TopicConfig::default().retention(Duration::from_secs(10)));
     append(&topic, 7, 10);
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 2);
     assert_eq!((bench.bases(), bench.partition().try_log_start_offset().unwrap()), (vec![7], 7));
@@ -198,13 +204,16 @@ fn records_with_old_timestamps_are_deleted_soon() {
 #[test]
 fn in_a_compacted_topic_only_segments_below_the_start_are_deleted() {
     let bench = Bench::new();
-    let topic = bench.topic(TopicConfig::default().retention_ms(1).retention_bytes(0));
+    let topic = bench.topic(TopicConfig::default().retention(Duration::from_millis(1)).retention_bytes(0));
     append(&topic, 15, 10);
     // The start of the log stays when the policy changes.
     assert_eq!(bench.store.delete_records("t", 0, 4).unwrap(), 4);
-    bench.store.update_topic("t", topic.config().cleanup_policy(Cleanup::COMPACT)).unwrap();
+    bench.store.update_topic("t", topic.config().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
-    assert_eq!(fates(&bench.store), [Fate::NotDeleted, Fate::NotDeleted, Fate::NotDeleted]);
+    assert_eq!(
+        fates(&bench.store),
+        [RetentionDecision::NotDeleted, RetentionDecision::NotDeleted, RetentionDecision::NotDeleted]
+    );
     let refused = bench.store.delete_records("t", 0, 6).unwrap_err();
     assert!(matches!(refused.kind(), ErrorKind::NotDeletable { .. }), "{refused}");
     assert_eq!((bench.bases(), bench.partition().try_log_start_offset().unwrap()), (vec![0, 5, 10], 4));
@@ -213,9 +222,9 @@ fn in_a_compacted_topic_only_segments_below_the_start_are_deleted() {
 #[test]
 fn a_topic_with_both_policies_deletes_old_segments() {
     let bench = Bench::new();
-    let topic = bench.topic(TopicConfig::default().retention_ms(10_000));
+    let topic = bench.topic(TopicConfig::default().retention(Duration::from_secs(10)));
     append(&topic, 15, 10);
-    bench.store.update_topic("t", topic.config().cleanup_policy(Cleanup::COMPACT_DELETE)).unwrap();
+    bench.store.update_topic("t", topic.config().cleanup_policy(CleanupPolicy::COMPACT_DELETE)).unwrap();
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 3);
     assert_eq!(bench.bases(), [15]);
 }
@@ -224,7 +233,7 @@ fn a_topic_with_both_policies_deletes_old_segments() {
 fn offsets_continue_after_all_records_were_deleted() {
     for count in [0, 1, 25] {
         let bench = Bench::new();
-        let topic = bench.topic(TopicConfig::default().retention_ms(1));
+        let topic = bench.topic(TopicConfig::default().retention(Duration::from_millis(1)));
         append(&topic, count, 10);
         bench.store.run_retention_now().unwrap();
         assert_eq!(bench.store.run_retention_now().unwrap(), Default::default(), "a second time");
@@ -305,7 +314,7 @@ fn nothing_above_the_high_watermark_can_be_deleted() {
 #[test]
 fn uncommitted_records_are_not_deleted() {
     let bench = Bench::new();
-    let topic = bench.topic(TopicConfig::default().retention_ms(1));
+    let topic = bench.topic(TopicConfig::default().retention(Duration::from_millis(1)));
     let partition = topic.partition(0).unwrap();
     for i in 0..100 {
         let acks = if i % 7 == 6 { Acks::All } else { Acks::Leader };
@@ -328,8 +337,8 @@ fn uncommitted_records_are_not_deleted() {
 #[test]
 fn producer_snapshots_are_deleted_with_their_segments() {
     let bench = Bench::new();
-    let topic = bench.topic(TopicConfig::default().retention_ms(1));
-    let producer = bench.store.producer_with(ProducerConfig::default().linger_ms(0)).unwrap();
+    let topic = bench.topic(TopicConfig::default().retention(Duration::from_millis(1)));
+    let producer = bench.store.producer_with(ProducerConfig::default().linger(Duration::ZERO)).unwrap();
     for _ in 0..15 {
         producer.send(Record::to(&topic).value(&VALUE).timestamp_ms(10)).unwrap().wait().unwrap();
     }
@@ -346,7 +355,9 @@ fn producer_snapshots_are_deleted_with_their_segments() {
 #[test]
 fn with_a_delay_deleted_files_are_renamed_first() {
     let bench = Bench::new();
-    let topic = bench.topic(TopicConfig::default().retention_ms(1).file_delete_delay_ms(60_000));
+    let topic = bench.topic(
+        TopicConfig::default().retention(Duration::from_millis(1)).file_delete_delay(Duration::from_secs(60)),
+    );
     append(&topic, 12, 10);
     bench.store.run_retention_now().unwrap();
     let waiting = |bench: &Bench| bench.names().iter().filter(|name| name.ends_with(".log.deleted")).count();
@@ -365,7 +376,9 @@ fn with_a_delay_deleted_files_are_renamed_first() {
 #[test]
 fn renamed_files_are_deleted_at_the_next_open() {
     let bench = Bench::new();
-    let topic = bench.topic(TopicConfig::default().retention_ms(1).file_delete_delay_ms(60_000));
+    let topic = bench.topic(
+        TopicConfig::default().retention(Duration::from_millis(1)).file_delete_delay(Duration::from_secs(60)),
+    );
     append(&topic, 12, 10);
     drop(topic);
     bench.store.run_retention_now().unwrap();
@@ -380,7 +393,11 @@ fn renamed_files_are_deleted_at_the_next_open() {
 #[test]
 fn for_a_timestamp_far_in_the_future_the_files_time_is_used() {
     let bench = Bench::new();
-    let topic = bench.topic(TopicConfig::default().retention_ms(DAY as u64).segment_ms(i64::MAX as u64));
+    let topic = bench.topic(
+        TopicConfig::default()
+            .retention(Duration::from_millis(DAY as u64))
+            .segment_duration(Duration::from_millis(i64::MAX as u64)),
+    );
     append(&topic, 4, NOW - 2 * DAY);
     let claimed_ms = NOW * 1_000;
     append(&topic, 1, claimed_ms);
@@ -389,9 +406,12 @@ fn for_a_timestamp_far_in_the_future_the_files_time_is_used() {
     assert_eq!(bench.bases(), [0, 5, 10]);
     let report = bench.store.explain_retention("t").unwrap();
     let first = &report.partitions[0].segments[0];
-    assert_eq!((first.aged_by, first.aged_ms), (Some(AgedBy::FileSinceFuture { claimed_ms }), Some(NOW)));
-    assert_eq!((&first.fate, first.until_ms), (&Fate::Young, Some(NOW + DAY + 1)));
-    assert_eq!(fates(&bench.store)[1..], [Fate::BehindOlder { base: 0 }, Fate::BehindOlder { base: 0 }]);
+    assert_eq!((first.aged_by, first.aged_ms), (Some(AgeBasis::FileSinceFuture { claimed_ms }), Some(NOW)));
+    assert_eq!((&first.fate, first.until_ms), (&RetentionDecision::Young, Some(NOW + DAY + 1)));
+    assert_eq!(
+        fates(&bench.store)[1..],
+        [RetentionDecision::BehindOlder { base: 0 }, RetentionDecision::BehindOlder { base: 0 }]
+    );
     assert!(report.to_string().contains("its records are from the future"), "{report}");
     bench.advance(DAY);
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
@@ -404,7 +424,9 @@ fn for_a_timestamp_far_in_the_future_the_files_time_is_used() {
 #[test]
 fn a_wall_clock_that_jumps_forward_deletes_nothing() {
     let bench = Bench::new();
-    let topic = bench.topic(TopicConfig::default().retention_ms(DAY as u64).retention_bytes(20 * BATCH));
+    let topic = bench.topic(
+        TopicConfig::default().retention(Duration::from_millis(DAY as u64)).retention_bytes(20 * BATCH),
+    );
     append(&topic, 15, NOW);
     bench.clock.jump(3_650 * DAY);
     let run = bench.store.run_retention_now().unwrap();
@@ -424,7 +446,7 @@ fn a_wall_clock_that_jumps_forward_deletes_nothing() {
 fn the_clock_is_believed_again_when_the_program_says_so_or_the_store_is_opened_anew() {
     for says_so in [true, false] {
         let mut bench = Bench::new();
-        let topic = bench.topic(TopicConfig::default().retention_ms(DAY as u64));
+        let topic = bench.topic(TopicConfig::default().retention(Duration::from_millis(DAY as u64)));
         append(&topic, 15, NOW);
         drop(topic);
         bench.clock.jump(2 * DAY);
@@ -441,7 +463,7 @@ fn the_clock_is_believed_again_when_the_program_says_so_or_the_store_is_opened_a
 #[test]
 fn a_wall_clock_that_jumps_back_deletes_nothing_and_appends_go_on() {
     let bench = Bench::new();
-    let topic = bench.topic(TopicConfig::default().retention_ms(DAY as u64));
+    let topic = bench.topic(TopicConfig::default().retention(Duration::from_millis(DAY as u64)));
     append(&topic, 8, NOW);
     bench.clock.jump(-400 * DAY);
     append(&topic, 7, NOW - 400 * DAY);
@@ -455,7 +477,7 @@ fn a_wall_clock_that_jumps_back_deletes_nothing_and_appends_go_on() {
 #[test]
 fn records_from_a_time_in_which_the_clock_was_set_back_are_kept_for_their_whole_time() {
     let bench = Bench::new();
-    let topic = bench.topic(TopicConfig::default().retention_ms(DAY as u64));
+    let topic = bench.topic(TopicConfig::default().retention(Duration::from_millis(DAY as u64)));
     bench.store.run_retention_now().unwrap();
     bench.clock.jump(-2 * DAY);
     append(&topic, 7, NOW - 2 * DAY);
@@ -520,7 +542,7 @@ fn maintain_works_in_slices_of_sixty_four_partitions() {
 #[test]
 fn a_partition_that_nobody_opened_is_opened_only_when_something_may_go() {
     let bench = Bench::new();
-    let topic = bench.topic(TopicConfig::default().retention_ms(DAY as u64));
+    let topic = bench.topic(TopicConfig::default().retention(Duration::from_millis(DAY as u64)));
     append(&topic, 15, NOW);
     drop(topic);
     let bench = bench.reopened();
@@ -536,8 +558,12 @@ fn a_partition_that_nobody_opened_is_opened_only_when_something_may_go() {
 #[test]
 fn the_background_thread_deletes_segments_and_ends_with_the_store() {
     let home = tempfile::tempdir().unwrap();
-    let store = Store::options().retention_check_interval_ms(5).open(home.path().join("s")).unwrap();
-    let topic = store.create_topic("t", five(TopicConfig::default().retention_ms(1))).unwrap();
+    let store = Store::options()
+        .retention_check_interval(Duration::from_millis(5))
+        .open(home.path().join("s"))
+        .unwrap();
+    let topic =
+        store.create_topic("t", five(TopicConfig::default().retention(Duration::from_millis(1)))).unwrap();
     let mut consumer = store.consumer().unwrap();
     consumer.assign_all(["t"]).unwrap();
     append(&topic, 15, 10);
@@ -572,7 +598,7 @@ fn topics_of_older_versions_and_of_brokers_keep_everything() {
     let named: HashMap<_, _> = topic.config().properties().into_iter().collect();
     assert_eq!(named["retention.ms"], "-1");
     // From now on the topic has a `retention.ms`.
-    store.update_topic("t", topic.config().retention_ms(1)).unwrap();
+    store.update_topic("t", topic.config().retention(Duration::from_millis(1))).unwrap();
     assert_eq!(store.run_retention_now().unwrap().segments, 3);
 }
 
@@ -627,7 +653,10 @@ fn a_mapped_segment_uses_disk_space_until_its_records_are_dropped() {
 #[test]
 fn readers_get_records_in_order_or_an_out_of_range_error() {
     let home = tempfile::tempdir().unwrap();
-    let store = Store::options().retention_check_interval_ms(1).open(home.path().join("s")).unwrap();
+    let store = Store::options()
+        .retention_check_interval(Duration::from_millis(1))
+        .open(home.path().join("s"))
+        .unwrap();
     let config = five(TopicConfig::default().durability(Durability::PageCache).retention_bytes(10 * BATCH));
     let topic = store.create_topic("t", config).unwrap();
     let stop = std::sync::atomic::AtomicBool::new(false);
@@ -688,12 +717,14 @@ impl GroupPositions for Positions {
 fn a_hold_keeps_records_for_groups_up_to_its_limits() {
     let positions = Positions::default();
     let bench = Bench::with(|options| options.group_positions(positions.clone()));
-    let config =
-        TopicConfig::default().retention_ms(1).hold_for(["billing", "audit"]).hold_max_ms(9 * DAY as u64);
+    let config = TopicConfig::default()
+        .retention(Duration::from_millis(1))
+        .hold_for(["billing", "audit"])
+        .hold_max(Duration::from_millis(9 * DAY as u64));
     let topic = bench.topic(config);
     append(&topic, 15, NOW);
     bench.advance(DAY);
-    let held = |group: &str, position| Fate::Held { group: group.to_owned(), position };
+    let held = |group: &str, position| RetentionDecision::Held { group: group.to_owned(), position };
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
     assert_eq!(fates(&bench.store)[0], held("audit", -1));
     positions.set("audit", 12);
@@ -716,7 +747,10 @@ fn a_hold_keeps_records_for_groups_up_to_its_limits() {
 fn the_commits_of_a_group_count_where_the_program_has_no_position_for_it() {
     let positions = Positions::default();
     let bench = Bench::with(|options| options.group_positions(positions.clone()));
-    let config = TopicConfig::default().retention_ms(1).hold_for(["own", "plain"]).hold_max_bytes(1 << 40);
+    let config = TopicConfig::default()
+        .retention(Duration::from_millis(1))
+        .hold_for(["own", "plain"])
+        .hold_max_bytes(1 << 40);
     append(&bench.topic(config), 15, NOW);
     bench.advance(DAY);
     let deleted = || bench.store.run_retention_now().unwrap().segments;
@@ -734,7 +768,10 @@ fn the_commits_of_a_group_count_where_the_program_has_no_position_for_it() {
 fn explain_retention_says_how_long_a_group_can_hold_a_segment() {
     let positions = Positions::default();
     let bench = Bench::with(|options| options.group_positions(positions.clone()));
-    let config = TopicConfig::default().retention_ms(DAY as u64).hold_for(["g"]).hold_max_ms(10 * DAY as u64);
+    let config = TopicConfig::default()
+        .retention(Duration::from_millis(DAY as u64))
+        .hold_for(["g"])
+        .hold_max(Duration::from_millis(10 * DAY as u64));
     let topic = bench.topic(config);
     append(&topic, 5, NOW);
     append(&topic, 5, NOW - DAY / 2);
@@ -744,10 +781,10 @@ fn explain_retention_says_how_long_a_group_can_hold_a_segment() {
     };
     // The second segment can be deleted only after the first one.
     let held = Some(NOW + 10 * DAY + 1);
-    assert_eq!(until(), [(Fate::Young, held), (Fate::Young, held)]);
+    assert_eq!(until(), [(RetentionDecision::Young, held), (RetentionDecision::Young, held)]);
     positions.set("g", 10);
     let young = Some(NOW + DAY + 1);
-    assert_eq!(until(), [(Fate::Young, young), (Fate::Young, young)]);
+    assert_eq!(until(), [(RetentionDecision::Young, young), (RetentionDecision::Young, young)]);
     bench.advance(DAY);
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
     bench.advance(1);
@@ -792,7 +829,9 @@ fn group_positions_may_panic_fail_or_call_the_store() {
     let wild: &'static Wild = Box::leak(Box::new(Wild(Mutex::new(None))));
     let bench = Bench::with(|options| options.group_positions(wild));
     *wild.0.lock().unwrap() = Some(bench.store.clone());
-    let held = |group| TopicConfig::default().retention_ms(1).hold_for([group]).hold_max_bytes(1 << 40);
+    let held = |group| {
+        TopicConfig::default().retention(Duration::from_millis(1)).hold_for([group]).hold_max_bytes(1 << 40)
+    };
     let topic = bench.topic(held("calls"));
     append(&topic, 15, 10);
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 1);
@@ -811,7 +850,7 @@ fn group_positions_may_panic_fail_or_call_the_store() {
 fn a_full_store_deletes_what_it_may_and_then_names_the_largest_partitions() {
     let bench = Bench::with(|options| options.max_store_bytes(30 * BATCH));
     let topic = bench.topic(TopicConfig::default().retention_bytes(10 * BATCH));
-    let other = bench.store.create_topic("other", five(TopicConfig::default().retention_ms(None))).unwrap();
+    let other = bench.store.create_topic("other", five(TopicConfig::default().retention(None))).unwrap();
     // This is far more than fits. What retention allows is deleted without a call.
     append(&topic, 300, NOW);
     assert!(bench.partition().try_size_bytes().unwrap() <= 30 * BATCH);
@@ -838,7 +877,7 @@ fn a_full_store_deletes_what_it_may_and_then_names_the_largest_partitions() {
     assert!(refused.to_string().contains("other-0 has"), "{refused}");
     // The same call succeeds after space was freed.
     bench.store.delete_records("other", 0, -1).unwrap();
-    bench.store.update_topic("other", other.config().retention_ms(1)).unwrap();
+    bench.store.update_topic("other", other.config().retention(Duration::from_millis(1))).unwrap();
     bench.advance(2_000);
     append(&other, 10, 10);
 }
@@ -846,7 +885,7 @@ fn a_full_store_deletes_what_it_may_and_then_names_the_largest_partitions() {
 #[test]
 fn send_fails_in_a_full_store_before_the_record_is_accepted() {
     let bench = Bench::with(|options| options.max_store_bytes(20 * BATCH));
-    let topic = bench.topic(TopicConfig::default().retention_ms(DAY as u64));
+    let topic = bench.topic(TopicConfig::default().retention(Duration::from_millis(DAY as u64)));
     append(&topic, 20, NOW);
     let producer = bench.store.producer_with(ProducerConfig::default()).unwrap();
     let refused = producer.send(Record::to(&topic).value(&VALUE)).unwrap_err();
@@ -861,9 +900,9 @@ fn send_fails_in_a_full_store_before_the_record_is_accepted() {
 #[test]
 fn max_store_bytes_counts_existing_files_after_reopening_and_deletions() {
     let bench = Bench::with(|options| options.max_store_bytes(40 * BATCH));
-    let delayed = five(TopicConfig::default().file_delete_delay_ms(1_000_000).retention_ms(None));
+    let delayed = five(TopicConfig::default().file_delete_delay(Duration::from_secs(1_000)).retention(None));
     let topic = bench.store.create_topic("t", delayed).unwrap();
-    let other = bench.store.create_topic("other", five(TopicConfig::default().retention_ms(None))).unwrap();
+    let other = bench.store.create_topic("other", five(TopicConfig::default().retention(None))).unwrap();
     append(&topic, 20, NOW);
     append(&other, 20, NOW);
     let full = |topic: &Topic| {
@@ -906,7 +945,7 @@ fn on_a_full_disk_an_append_first_deletes_what_retention_allows() {
     // there is space.
     bench.store.update_topic("t", topic.config().retention_bytes(None)).ok();
     bench.disk.set_capacity(None);
-    bench.store.update_topic("t", topic.config().retention_bytes(None).retention_ms(None)).unwrap();
+    bench.store.update_topic("t", topic.config().retention_bytes(None).retention(None)).unwrap();
     bench.disk.set_capacity(Some(size(&bench.disk)));
     let record = || Record::to(&topic).value(&VALUE);
     let mut refused = Ok(());
@@ -974,7 +1013,7 @@ fn a_start_that_could_not_be_synced_is_not_used() {
             "{op:?} {nth}"
         );
         let report = bench.store.explain_retention("t").unwrap();
-        assert_eq!(report.partitions[0].segments[0].fate, Fate::OverBytes);
+        assert_eq!(report.partitions[0].segments[0].fate, RetentionDecision::OverBytes);
         append(&topic, 1, NOW);
         bench.store.run_retention_now().unwrap();
         assert_eq!(bench.bases(), [10, 15], "{op:?} {nth}");
@@ -984,7 +1023,7 @@ fn a_start_that_could_not_be_synced_is_not_used() {
 #[test]
 fn a_poisoned_partition_is_left_alone_and_the_others_are_cleaned() {
     let bench = Bench::new();
-    let config = five(TopicConfig::default().retention_ms(1).partitions(2));
+    let config = five(TopicConfig::default().retention(Duration::from_millis(1)).partitions(2));
     let topic = bench.store.create_topic("t", config).unwrap();
     for partition in 0..2 {
         for _ in 0..6 {
@@ -1009,7 +1048,9 @@ fn a_poisoned_partition_is_left_alone_and_the_others_are_cleaned() {
 #[test]
 fn explain_retention_prints_a_table_and_agrees_with_what_is_deleted() {
     let bench = Bench::new();
-    let topic = bench.topic(TopicConfig::default().retention_ms(DAY as u64).retention_bytes(100 * BATCH));
+    let topic = bench.topic(
+        TopicConfig::default().retention(Duration::from_millis(DAY as u64)).retention_bytes(100 * BATCH),
+    );
     append(&topic, 5, NOW - 2 * DAY);
     append(&topic, 6, NOW);
     let partition = topic.partition(0).unwrap();
@@ -1052,7 +1093,7 @@ fn the_start_moves_inside_a_compacted_segment_only_when_a_record_has_expired() {
     const SECOND: i64 = 1_000;
     let bench = Bench::new();
     let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT_DELETE);
-    let config = config.retention(Duration::from_secs(200)).segment_ms(5_000);
+    let config = config.retention(Duration::from_secs(200)).segment_duration(Duration::from_secs(5));
     bench.store.create_topic("t", config).unwrap();
     // The last batch of each producer keeps its header, so the merged segment begins with the time of offset 0.
     for key in ["replaced", "kept", "replaced"] {

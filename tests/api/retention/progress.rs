@@ -5,8 +5,9 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use logstead::admin::Maintenance;
+use logstead::clock::{Clock, ManualClock};
 use logstead::testing::SimDisk;
-use logstead::{Acks, CleanupPolicy, Clock, Durability, ManualClock, Partition, Record, Store, TopicConfig};
+use logstead::{Acks, CleanupPolicy, Durability, Partition, Record, Store, TopicConfig};
 
 use crate::common::manual;
 
@@ -24,7 +25,7 @@ fn an_overdue_compaction_is_not_overtaken_by_busier_partitions_for_ever() {
     const BUSY: i32 = 3;
     let clock = ManualClock::new(1_800_000_000_000);
     let store = manual(&clock).disk(&SimDisk::in_memory()).open("/s").unwrap();
-    let config = table().partitions(BUSY as u32 + 1).max_compaction_lag_ms(1_000);
+    let config = table().partitions(BUSY as u32 + 1).max_compaction_lag(Duration::from_secs(1));
     let topic = store.create_topic("t", config).unwrap();
     let quiet = topic.partition(BUSY).unwrap();
     for key in 0..20 {

@@ -3,12 +3,15 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
+use logstead::pool::{OnError, PoolConfig};
+use logstead::testing::SimDisk;
 use logstead::{
-    AutoOffsetReset, Consumer, ConsumerConfig, ErrorKind, Group, IsolationLevel, ManualClock, Offset,
-    OnError, PoolConfig, Record, SimDisk, Store, StoreOptions, TopicConfig,
+    AutoOffsetReset, Consumer, ConsumerConfig, ErrorKind, Group, IsolationLevel, Offset, Record, Store,
+    StoreOptions, TopicConfig,
 };
 
-use crate::common::manual;
+use crate::common::{manual, start_pool};
 
 const DAY: Duration = Duration::from_secs(86_400);
 /// Less than the time for which an idle pool sleeps.
@@ -66,7 +69,7 @@ fn gaps(consumer: &mut Consumer) -> Vec<(Offset, Offset)> {
 
 /// Runs a pool until it has caught up. Returns how many records it has handled and missed.
 fn run_pool(group: &Group) -> (u64, u64) {
-    let pool = group.run(["t"], 1, |_| Ok(())).unwrap();
+    let pool = start_pool(&group, ["t"], 1, |_| Ok(())).unwrap();
     assert!(pool.wait_caught_up(PATIENCE).unwrap());
     let progress = pool.progress();
     pool.stop().unwrap();
@@ -193,7 +196,7 @@ fn the_offsets_of_a_pool_stay_until_its_group_is_deleted() {
     bench.restart(|options| options);
     bench.store.group("reset").commit_offsets([("t", 0, 1)]).unwrap();
     bench.store.compact_now("__consumer_offsets").unwrap();
-    bench.restart(|options| options.offsets_retention_minutes(60));
+    bench.restart(|options| options.offsets_retention(Duration::from_secs(60 * (60))));
     bench.pass(60);
     assert_eq!(
         ["busy", "idle", "reset", "plain"].map(|id| bench.committed(id)),

@@ -3,9 +3,11 @@
 use std::time::Duration;
 
 use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
 use logstead::{
-    Acks, Cleanup, Durability, ErrorKind, IsolationLevel, ManualClock, ProducerConfig, Record, SimDisk,
-    Store, StoreOptions, Topic, TopicConfig,
+    Acks, CleanupPolicy, Durability, ErrorKind, IsolationLevel, ProducerConfig, Record, Store, StoreOptions,
+    Topic, TopicConfig,
 };
 
 use crate::common::{cases, manual};
@@ -65,7 +67,7 @@ fn put(topic: &Topic, key: u64, bytes: u64) -> logstead::Result<()> {
 }
 
 fn compacted() -> TopicConfig {
-    TopicConfig::default().cleanup_policy(Cleanup::COMPACT)
+    TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)
 }
 
 #[test]
@@ -83,7 +85,7 @@ fn a_limit_in_bytes_holds_without_a_segment_size_and_without_waiting() {
 
 #[test]
 fn what_the_program_has_set_is_not_overridden() {
-    let bench = Bench::new(|options| options.retention_check_interval_ms(1_000));
+    let bench = Bench::new(|options| options.retention_check_interval(Duration::from_secs(1)));
     let topic = bench.topic(TopicConfig::default().retention_bytes(100 * KIB).segment_bytes(MIB));
     bench.peaks(25, |n| put(&topic, n, 100 * KIB).unwrap());
     assert_eq!(bench.store.stats().total().segments, 3);
@@ -95,7 +97,7 @@ fn what_the_program_has_set_is_not_overridden() {
 #[test]
 fn a_limit_in_time_frees_space_while_records_keep_coming() {
     let bench = Bench::new(|options| options);
-    let topic = bench.topic(TopicConfig::default().retention_ms(3_600_000));
+    let topic = bench.topic(TopicConfig::default().retention(Duration::from_secs(3_600)));
     let (_, peak) = bench.peaks(120, |n| {
         put(&topic, n, 256 * KIB).unwrap();
         bench.clock.advance(Duration::from_secs(300));
@@ -121,7 +123,7 @@ fn committed_offsets_are_as_large_after_ten_times_the_history_also_with_the_segm
             bench.store.create_topic("__consumer_offsets", config).unwrap();
         }
         let group = bench.store.group("g");
-        let offset = |n: u64| logstead::OffsetAndMetadata::from(0).metadata(format!("{n:4000}"));
+        let offset = |n: u64| logstead::groups::OffsetAndMetadata::from(0).metadata(format!("{n:4000}"));
         let (early, all) =
             bench.peaks(160, |n| group.commit_offsets((0..20).map(|_| ("t", 0, offset(n)))).unwrap());
         assert!(all <= 2 * early && all < 2 * MIB, "{early} {all}");

@@ -4,9 +4,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak, mpsc};
 use std::time::Duration;
 
-use logstead::{Clock, HandlerError, ManualClock, Record, SimDisk, Store, TopicConfig};
+use logstead::clock::{Clock, ManualClock};
+use logstead::pool::HandlerError;
+use logstead::testing::SimDisk;
+use logstead::{Record, Store, TopicConfig};
 
-use crate::common::manual;
+use crate::common::{manual, start_pool};
 use crate::waiting::{PATIENCE, until};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -67,7 +70,7 @@ fn a_timer_a_retry_and_a_commit_follow_a_clock_that_is_moved_whether_or_not_it_w
         store.create_topic("t", TopicConfig::keep_all()).unwrap();
         let (timers, (sender, calls)) = (store.timers("d").unwrap(), mpsc::channel());
         timers.send_after("1", DAY, Record::to("t")).unwrap();
-        let pool = store.group("g").from_beginning().run(["t"], 1, move |_| {
+        let pool = start_pool(&store.group("g"), ["t"], 1, move |_| {
             sender.send(())?;
             match logstead::pool::current_attempt() {
                 Some(1) => Err(HandlerError::retry_after(DAY, "busy")),
@@ -105,7 +108,7 @@ fn a_manual_clock_wakes_the_maintenance() {
 fn a_pool_without_partitions_ends_when_its_store_is_closed() {
     let store = Store::in_memory().unwrap();
     let group = store.group("g");
-    let pool = group.run(["missing"], 1, |_| Ok(())).unwrap();
+    let pool = start_pool(&group, ["missing"], 1, |_| Ok(())).unwrap();
     until(|| group.describe().is_ok_and(|group| !group.members.is_empty()));
     store.close().unwrap();
     let (sender, ended) = mpsc::channel();

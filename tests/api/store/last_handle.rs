@@ -6,7 +6,8 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
 use std::time::Duration;
 
-use logstead::{Acks, Consumer, Durability, Producer, ProducerConfig, Record, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Acks, Consumer, Durability, Producer, ProducerConfig, Record, Store, TopicConfig};
 
 use crate::common::Caller;
 
@@ -42,7 +43,7 @@ fn a_store_whose_last_handle_is_in_a_delivery_hook_is_closed_cleanly() {
             let store = Store::options().disk(&disk).open("/s").unwrap();
             let topic = store.create_topic("t", TopicConfig::default().durability(durability)).unwrap();
             let audit = store.producer().unwrap();
-            let config = ProducerConfig::default().linger_ms(linger_ms).acks(acks);
+            let config = ProducerConfig::default().linger(Duration::from_millis(linger_ms)).acks(acks);
             let producer = store.producer_with(config).unwrap();
             producer.on_delivery(move |_| drop(audit.send(Record::to("t").value("seen")))).unwrap();
             drop(producer.send(Record::to(&topic).value("v")).unwrap());
@@ -58,9 +59,9 @@ fn a_wait_ends_although_it_drops_a_hook_that_owns_the_last_handle() {
     let disk = SimDisk::new(1);
     let store = Store::options().disk(&disk).open("/s").unwrap();
     // Only a thread that waits for a delivery syncs here.
-    store.create_topic("t", TopicConfig::default().flush_ms(3_600_000)).unwrap();
+    store.create_topic("t", TopicConfig::default().flush_interval(Duration::from_secs(3_600))).unwrap();
     let (audit, plain) = (store.producer().unwrap(), store.producer().unwrap());
-    let main = store.producer_with(ProducerConfig::default().linger_ms(0)).unwrap();
+    let main = store.producer_with(ProducerConfig::default().linger(Duration::ZERO)).unwrap();
     main.on_delivery(move |_| drop(audit.send(Record::to("t").value("seen")))).unwrap();
     drop(main.send(Record::to("t").value("v")).unwrap());
     drop_without_waiting(main);
@@ -96,7 +97,8 @@ fn a_store_whose_last_handle_is_in_a_task_is_closed_by_the_thread_that_wakes_it(
 fn leave_store_to_task() -> Option<SimDisk> {
     let disk = SimDisk::new(1);
     let store = Store::options().disk(&disk).open("/s").unwrap();
-    let topic = store.create_topic("t", TopicConfig::default().flush_ms(200)).unwrap();
+    let topic =
+        store.create_topic("t", TopicConfig::default().flush_interval(Duration::from_millis(200))).unwrap();
     let mut consumer = store.consumer().unwrap();
     consumer.assign_all(["t"]).unwrap();
     consumer.seek_to_beginning().unwrap();
@@ -120,7 +122,8 @@ fn a_hook_is_dropped_with_its_producer_although_batches_failed_and_deliveries_ar
     for delete in [true, false] {
         let limit = if delete { 10_000 } else { 1_000 };
         store.create_topic("t", TopicConfig::default().max_message_bytes(limit)).unwrap();
-        let producer = store.producer_with(ProducerConfig::default().linger_ms(60_000)).unwrap();
+        let producer =
+            store.producer_with(ProducerConfig::default().linger(Duration::from_secs(60))).unwrap();
         let (owned, (told, telling)) = (Arc::new(()), mpsc::channel());
         owned_by_hooks.push(Arc::downgrade(&owned));
         let hook = move |outcome: &logstead::Result<_>| {
@@ -146,8 +149,9 @@ fn a_hook_that_drops_its_own_producer_does_not_wait_for_the_batch_that_calls_it(
     let store = Store::options().disk(&disk).open("/s").unwrap();
     store.create_topic("t", TopicConfig::default()).unwrap();
     // With these acks, the thread that appends a batch calls the hook before it takes the next one.
-    let producer =
-        store.producer_with(ProducerConfig::default().acks(Acks::Leader).linger_ms(60_000)).unwrap();
+    let producer = store
+        .producer_with(ProducerConfig::default().acks(Acks::Leader).linger(Duration::from_secs(60)))
+        .unwrap();
     let last_handle = Mutex::new(Some(producer.clone()));
     let hook = move |_: &logstead::Result<_>| {
         let producer = last_handle.lock().unwrap().take();

@@ -5,9 +5,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
+use logstead::clock::{Clock, ManualClock};
+use logstead::testing::SimDisk;
 use logstead::{
-    Acks, AutoOffsetReset, Cleanup, Clock, ConsumerConfig, Durability, Maintenance, ManualClock, Producer,
-    ProducerConfig, Record, Result, SimDisk, Store, TopicConfig,
+    Acks, AutoOffsetReset, CleanupPolicy, ConsumerConfig, Durability, Producer, ProducerConfig, Record,
+    Result, Store, TopicConfig,
 };
 
 /// Long enough for the slowest machine. Only a hang takes this long.
@@ -98,13 +101,14 @@ fn live(maintenance: Maintenance, first: usize, begin: impl Fn(&'static str)) {
     for _ in 0..2 {
         begin("open");
         let store = open();
-        let producer = store.producer_with(ProducerConfig::default().batch_size(300).linger_ms(0)).unwrap();
+        let producer =
+            store.producer_with(ProducerConfig::default().batch_size(300).linger(Duration::ZERO)).unwrap();
         *clock.uses.lock().unwrap() = Some((store.clone(), producer.clone()));
         begin("create_topic");
         let small = TopicConfig::default().segment_bytes(2_000);
         let topics = [
-            ("plain", small.clone().retention_bytes(4_000).retention_ms(60_000)),
-            ("compacted", small.clone().cleanup_policy(Cleanup::COMPACT)),
+            ("plain", small.clone().retention_bytes(4_000).retention(Duration::from_secs(60))),
+            ("compacted", small.clone().cleanup_policy(CleanupPolicy::COMPACT)),
             ("cached", small.durability(Durability::PageCache).partitions(3)),
         ];
         for (name, config) in topics {

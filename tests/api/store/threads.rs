@@ -9,9 +9,11 @@ use std::sync::{Arc, Barrier, mpsc};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
 use logstead::{
-    Acks, Delivery, Durability, ErrorKind, Maintenance, ManualClock, Partition, Producer, ProducerConfig,
-    Record, SimDisk, Store, TopicConfig,
+    Acks, Delivery, Durability, ErrorKind, Partition, Producer, ProducerConfig, Record, Store, TopicConfig,
 };
 
 /// Long enough for the slowest machine. Only a hang takes this long.
@@ -236,16 +238,17 @@ fn without_threads_maintain_applies_linger_and_flush_ms() {
         .clock(clock.clone())
         .open("/s")
         .unwrap();
-    let topic = store.create_topic("t", TopicConfig::default().flush_ms(1_000)).unwrap();
+    let topic =
+        store.create_topic("t", TopicConfig::default().flush_interval(Duration::from_secs(1))).unwrap();
     let partition = topic.partition(0).unwrap();
-    let config = ProducerConfig::default().linger_ms(50).acks(Acks::Leader);
+    let config = ProducerConfig::default().linger(Duration::from_millis(50)).acks(Acks::Leader);
     let delivery = store.producer_with(config).unwrap().send(Record::to(&topic).value("v")).unwrap();
     let ends = || (partition.try_high_watermark().unwrap(), partition.try_log_end_offset().unwrap());
 
     // The producer was dropped at the end of its statement, and wrote its open batch then.
     assert_eq!(ends(), (0, 1));
     drop(delivery);
-    let producer = store.producer_with(ProducerConfig::default().linger_ms(50)).unwrap();
+    let producer = store.producer_with(ProducerConfig::default().linger(Duration::from_millis(50))).unwrap();
     let delivery = producer.send(Record::to(&topic).value("v")).unwrap();
     clock.advance(Duration::from_secs(3_600));
     assert_eq!(ends(), (0, 1));
@@ -344,7 +347,10 @@ fn a_close_while_others_send_loses_nothing_that_was_acknowledged() {
 fn a_thousand_half_filled_batches_in_a_small_buffer_make_progress() {
     let store = open(&SimDisk::new(1), Maintenance::Manual);
     let topic = store.create_topic("t", TopicConfig::default().partitions(1_000)).unwrap();
-    let config = ProducerConfig::default().buffer_memory(20 * 16_384).linger_ms(100_000).max_block_ms(10_000);
+    let config = ProducerConfig::default()
+        .buffer_memory(20 * 16_384)
+        .linger(Duration::from_secs(100))
+        .max_block(Duration::from_secs(10));
     let producer = store.producer_with(config).unwrap();
     thread::scope(|scope| {
         for i in 0..4 {
@@ -369,7 +375,8 @@ fn dropping_a_store_writes_everything_to_the_operating_system() {
             let disk = SimDisk::new(1);
             let store = open(&disk, maintenance);
             store.create_topic("t", TopicConfig::default().durability(durability)).unwrap();
-            let producer = store.producer_with(ProducerConfig::default().linger_ms(100_000)).unwrap();
+            let producer =
+                store.producer_with(ProducerConfig::default().linger(Duration::from_secs(100))).unwrap();
             for i in 0..10 {
                 producer.send(Record::to("t").value(&format!("{i}"))).unwrap();
             }
@@ -386,7 +393,7 @@ fn dropping_a_producer_writes_its_open_batches() {
     let disk = SimDisk::new(1);
     let store = open(&disk, Maintenance::Manual);
     store.create_topic("t", TopicConfig::default()).unwrap();
-    let producer = store.producer_with(ProducerConfig::default().linger_ms(100_000)).unwrap();
+    let producer = store.producer_with(ProducerConfig::default().linger(Duration::from_secs(100))).unwrap();
     producer.send(Record::to("t").value("v")).unwrap();
     drop(producer);
     let found = open(&disk.kill(), Maintenance::Manual);
@@ -470,7 +477,10 @@ fn readers_beside_a_writer_that_rolls_see_every_record_once_in_order() {
         .unwrap();
         // With small segments and an index entry for every batch, segments are closed and mapped into memory
         // all the time.
-        let config = TopicConfig::keep_all().segment_bytes(4_000).index_interval_bytes(1).flush_ms(10);
+        let config = TopicConfig::keep_all()
+            .segment_bytes(4_000)
+            .index_interval_bytes(1)
+            .flush_interval(Duration::from_millis(10));
         store.create_topic("t", config.durability(Durability::PageCache)).unwrap();
         let done = AtomicBool::new(false);
         thread::scope(|scope| {
@@ -593,7 +603,7 @@ fn closing_drops_a_hook_that_owns_its_producer_after_every_batch() {
 #[test]
 fn a_record_sent_during_a_close_is_stored_or_refused() {
     for _ in 0..20 {
-        let disk = logstead::SimDisk::new(7);
+        let disk = logstead::testing::SimDisk::new(7);
         let store = logstead::Store::options().disk(&disk).open("/s").unwrap();
         let topic = store.create_topic("t", logstead::TopicConfig::default()).unwrap();
         let config = logstead::ProducerConfig::default().acks(logstead::Acks::None);
@@ -632,8 +642,8 @@ fn a_send_writes_waiting_batches_to_free_buffer_space() {
         let config = ProducerConfig::default()
             .batch_size(1_000)
             .buffer_memory(1_000)
-            .linger_ms(60_000)
-            .max_block_ms(20_000);
+            .linger(Duration::from_secs(60))
+            .max_block(Duration::from_secs(20));
         let producer = store.producer_with(config).unwrap();
         thread::scope(|scope| {
             for t in 0..4 {
@@ -656,7 +666,9 @@ fn a_send_writes_waiting_batches_to_free_buffer_space() {
 fn a_batch_after_one_that_another_thread_wrote_is_written_in_time() {
     let store = open(&SimDisk::new(1), Maintenance::Threads);
     let topic = store.create_topic("t", TopicConfig::default()).unwrap();
-    let producer = store.producer_with(ProducerConfig::default().linger_ms(1).acks(Acks::Leader)).unwrap();
+    let producer = store
+        .producer_with(ProducerConfig::default().linger(Duration::from_millis(1)).acks(Acks::Leader))
+        .unwrap();
     for _ in 0..200 {
         producer.send(Record::to(&topic).value("v")).unwrap().wait().unwrap();
         let delivery = producer.send(Record::to(&topic).value("v")).unwrap();

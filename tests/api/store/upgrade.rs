@@ -7,8 +7,10 @@
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use logstead::{Acks, Durability, ManualClock, Partition, Record, Store};
+use logstead::clock::ManualClock;
+use logstead::{Acks, Durability, Partition, Record, Store};
 
 /// The topics and partitions with their numbers of committed records. In `crashed`, each partition has
 /// [`UNSYNCED`] records more, in two batches. In partition 0 of both topics, the second one is incomplete.
@@ -194,19 +196,21 @@ fn a_store_written_by_0_1_opens_for_ever() {
 
 /// The program that made the fixtures. It writes only to the directory in `LOGSTEAD_FIXTURES`.
 mod make {
-    use logstead::{Compression, Producer, ProducerConfig, SimDisk, StoreOptions, TopicConfig};
+    use logstead::testing::SimDisk;
+    use logstead::{Compression, Producer, ProducerConfig, StoreOptions, TopicConfig};
 
     use super::*;
 
     const DIR: &str = "/data";
 
     fn options(disk: &SimDisk, clock: &ManualClock) -> StoreOptions {
-        Store::options().maintenance(logstead::Maintenance::Manual).clock(clock.clone()).disk(disk)
+        Store::options().maintenance(logstead::admin::Maintenance::Manual).clock(clock.clone()).disk(disk)
     }
 
     fn producers(store: &Store, acks: Acks) -> [Producer; 3] {
         [Compression::None, Compression::Lz4, Compression::Zstd].map(|codec| {
-            let config = ProducerConfig::default().compression(codec).acks(acks).linger_ms(60_000);
+            let config =
+                ProducerConfig::default().compression(codec).acks(acks).linger(Duration::from_secs(60));
             store.producer_with(config).unwrap()
         })
     }

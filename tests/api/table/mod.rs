@@ -6,7 +6,9 @@ include_guide::program!("docs/cookbook.md", "struct Table");
 
 use std::time::Duration;
 
-use logstead::{ErrorKind, ManualClock, SimDisk};
+use logstead::ErrorKind;
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
 
 use crate::common::{self, Random, manual};
 

@@ -7,9 +7,12 @@ use std::sync::Mutex;
 use std::sync::mpsc::Receiver;
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, Durability, Error, ErrorKind, FaultKind, FaultOp, Maintenance, ManualClock, Producer,
-    ProducerConfig, Record, SimDisk, Store, StoreOptions, Topic, TopicConfig,
+    Acks, Durability, Error, ErrorKind, Producer, ProducerConfig, Record, Store, StoreOptions, Topic,
+    TopicConfig,
 };
 
 use crate::common::{self, Random, in_parallel, manual, seed, telling, topic_config, used, value};
@@ -59,7 +62,7 @@ fn a_program_that_opens_its_topic_runs_again_and_hears_only_of_settings_that_it_
         other => panic!("{other:?}"),
     };
     assert_eq!(differs(config.clone().partitions(1)), "num.partitions is 4, not 1");
-    let other = TopicConfig::default().retention_ms(5).segment_bytes(1_000);
+    let other = TopicConfig::default().retention(Duration::from_millis(5)).segment_bytes(1_000);
     assert_eq!(differs(other), "retention.ms is -1, not 5; segment.bytes is 1073741824, not 1000");
     let same_as_another = store.create_topic("u", TopicConfig::default()).unwrap().config();
     assert!(differs(same_as_another).contains("retention.ms is -1, not 604800000"));
@@ -165,7 +168,7 @@ fn open_handles_use_new_settings_from_the_next_batch_on() {
     let logs = disk.files().iter().filter(|file| file.extension().is_some_and(|e| e == "log")).count();
     assert!(logs > 5, "{logs} segments");
     // Records with old timestamps are refused from now on.
-    store.update_topic("t", topic.config().timestamp_before_max_ms(1_000)).unwrap();
+    store.update_topic("t", topic.config().timestamp_before_max(Duration::from_secs(1))).unwrap();
     let old = producer.send(Record::to(&topic).value("v").timestamp_ms(5)).unwrap_err();
     assert!(matches!(old.kind(), ErrorKind::InvalidTimestamp { .. }), "{old}");
 }
@@ -273,7 +276,9 @@ fn a_change_without_free_space_changes_nothing() {
     let (files, before) = (disk.files(), topic.config().properties());
     disk.set_capacity(Some(used(&disk)));
     for wanted in [topic.config().partitions(3), topic.config()] {
-        let full = store.update_topic("t", wanted.durability(Durability::Disk).flush_ms(7)).unwrap_err();
+        let full = store
+            .update_topic("t", wanted.durability(Durability::Disk).flush_interval(Duration::from_millis(7)))
+            .unwrap_err();
         assert!(matches!(full.kind(), ErrorKind::Full { .. }), "{full}");
         assert_eq!((topic.config().properties(), topic.partitions()), (before.clone(), 1));
         // `logstead-committed` may exist already.
@@ -584,7 +589,11 @@ fn life(seed: u64) -> Life {
     for p in [0, 1, 1] {
         life.append("a", p);
     }
-    life.step(|store| store.update_topic("a", config.clone().partitions(3).flush_ms(7)).unwrap());
+    life.step(|store| {
+        store
+            .update_topic("a", config.clone().partitions(3).flush_interval(Duration::from_millis(7)))
+            .unwrap()
+    });
     life.all_kept("a");
     for p in [2, 0] {
         life.append("a", p);
@@ -715,7 +724,8 @@ fn another_thread_makes_a_topic(store: &Store) -> bool {
 /// Returns a producer whose batch waits for a sync. Its delivery hook reports whether the hook may create a
 /// topic itself, which must be refused, and whether another thread can.
 fn pending(store: &Store, topic: &Topic) -> (Producer, Receiver<(bool, bool)>) {
-    let producer = store.producer_with(ProducerConfig::default().batch_size(0).linger_ms(0)).unwrap();
+    let producer =
+        store.producer_with(ProducerConfig::default().batch_size(0).linger(Duration::ZERO)).unwrap();
     let ((told, heard), inside) = (std::sync::mpsc::channel(), store.clone());
     producer
         .on_delivery(move |_| {
@@ -788,18 +798,18 @@ fn a_task_that_is_woken_by_a_deletion_can_create_the_topic_again() {
 #[test]
 fn the_largest_value_of_a_setting_is_refused_or_the_store_opens_again_and_keeps_its_records() {
     let setters: [fn(TopicConfig, u64) -> TopicConfig; 13] = [
-        TopicConfig::retention_ms,
+        |config, ms| config.retention(Duration::from_millis(ms)),
         TopicConfig::retention_bytes,
-        TopicConfig::hold_max_ms,
+        |config, ms| config.hold_max(Duration::from_millis(ms)),
         TopicConfig::hold_max_bytes,
-        TopicConfig::file_delete_delay_ms,
-        TopicConfig::segment_ms,
-        TopicConfig::segment_jitter_ms,
+        |config, ms| config.file_delete_delay(Duration::from_millis(ms)),
+        |config, ms| config.segment_duration(Duration::from_millis(ms)),
+        |config, ms| config.segment_jitter(Duration::from_millis(ms)),
         TopicConfig::segment_bytes,
-        TopicConfig::flush_ms,
-        TopicConfig::timestamp_before_max_ms,
-        TopicConfig::timestamp_after_max_ms,
-        TopicConfig::delete_retention_ms,
+        |config, ms| config.flush_interval(Duration::from_millis(ms)),
+        |config, ms| config.timestamp_before_max(Duration::from_millis(ms)),
+        |config, ms| config.timestamp_after_max(Duration::from_millis(ms)),
+        |config, ms| config.delete_retention(Duration::from_millis(ms)),
         |config, _| config.retention(Duration::MAX),
     ];
     for (number, set) in setters.into_iter().enumerate() {
@@ -820,7 +830,6 @@ fn the_largest_value_of_a_setting_is_refused_or_the_store_opens_again_and_keeps_
 }
 
 #[test]
-#[expect(deprecated, reason = "`alter_topic` has to reset the settings that it does not name")]
 fn a_topic_keeps_which_settings_were_set() {
     let dir = tempfile::tempdir().unwrap();
     let set = |store: &Store| -> Vec<&str> {
@@ -829,14 +838,15 @@ fn a_topic_keeps_which_settings_were_set() {
     };
     let store = Store::open(dir.path()).unwrap();
     let week = TopicConfig::from_properties([("retention.ms", "604800000")]).unwrap();
-    let topic = store.create_topic("t", week.flush_ms(7)).unwrap();
+    let topic = store.create_topic("t", week.flush_interval(Duration::from_millis(7))).unwrap();
     assert_eq!(set(&store), ["flush.ms", "retention.ms"]);
-    store.update_topic("t", topic.config().segment_jitter_ms(0)).unwrap();
+    store.update_topic("t", topic.config().segment_jitter(Duration::ZERO)).unwrap();
     store.close().unwrap();
 
     let store = Store::open(dir.path()).unwrap();
     assert_eq!(set(&store), ["segment.jitter.ms", "flush.ms", "retention.ms"]);
-    store.alter_topic("t", TopicConfig::default()).unwrap();
+    let unset = set(&store).into_iter().try_fold(TopicConfig::default(), TopicConfig::unset);
+    store.update_topic("t", unset.unwrap()).unwrap();
     store.close().unwrap();
     assert_eq!(set(&Store::open(dir.path()).unwrap()), [""; 0]);
 }

@@ -3,8 +3,9 @@
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{Acks, ErrorKind, ManualClock, ProducerConfig, Record, Store, TopicConfig};
+use logstead::{Acks, ErrorKind, ProducerConfig, Record, Store, TopicConfig};
 
 use crate::common::{Caller, ThreadState, manual};
 use crate::tasks::Task;

@@ -8,9 +8,12 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
+use logstead::reading::KeyRecords;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, Cleanup, Compression, Durability, ErrorKind, FaultKind, FaultOp, IsolationLevel, ManualClock,
-    OfKey, Partition, Record, SimDisk, Store, TopicConfig, header,
+    Acks, CleanupPolicy, Compression, Durability, ErrorKind, IsolationLevel, Partition, Record, Store,
+    TopicConfig, header,
 };
 
 use crate::common::{self, Random, in_parallel, manual, seed, soak, telling};
@@ -37,7 +40,7 @@ fn scan(partition: &Partition) -> Vec<Row> {
     records.flat_map(|records| records.iter().map(row).collect::<Vec<_>>()).collect()
 }
 
-fn rows(found: OfKey) -> Vec<Row> {
+fn rows(found: KeyRecords) -> Vec<Row> {
     found.map(|record| row(record.unwrap().record())).collect()
 }
 
@@ -67,7 +70,8 @@ impl World {
         let mut random = Random(seed);
         let run_entries = 1 + random.below(40) as usize;
         let store = open(&disk, &clock, run_entries);
-        let cleanup = [Cleanup::DELETE, Cleanup::COMPACT, Cleanup::COMPACT_DELETE][random.below(3) as usize];
+        let cleanup = [CleanupPolicy::DELETE, CleanupPolicy::COMPACT, CleanupPolicy::COMPACT_DELETE]
+            [random.below(3) as usize];
         let durability = if random.one_in(3) { Durability::PageCache } else { Durability::Disk };
         let codec = if random.one_in(3) { Compression::Lz4 } else { Compression::None };
         let config = TopicConfig::keep_all()
@@ -76,7 +80,7 @@ impl World {
             .compression(codec)
             .segment_bytes(900)
             .index_interval_bytes(150)
-            .delete_retention_ms(1_000)
+            .delete_retention(Duration::from_secs(1))
             .index_keys(true)
             .index_headers(["tag"]);
         store.create_topic("t", config).unwrap();
@@ -199,7 +203,7 @@ impl World {
     }
 
     /// Takes records from the front and the back in random order, and returns them in order.
-    fn read_from_both_ends(&mut self, mut found: OfKey) -> Vec<Row> {
+    fn read_from_both_ends(&mut self, mut found: KeyRecords) -> Vec<Row> {
         let (mut front, mut back) = (Vec::new(), Vec::new());
         let only = self.random.below(3);
         loop {
@@ -313,7 +317,7 @@ fn check_growth(seed: u64) {
     let (mut random, is_recorded) = (Random(seed), !seed.is_multiple_of(3));
     let (disk, clock) = (SimDisk::in_memory(), ManualClock::new(1_700_000_000_000));
     let mut store = open(&disk, &clock, 1_000);
-    let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT);
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
     store.create_topic("t", config.partitions(1 + random.below(3) as u32)).unwrap();
     let mut written = BTreeMap::<String, Vec<Option<Vec<u8>>>>::new();
     for round in 0..4 {
@@ -461,8 +465,9 @@ fn a_topic_finds_records_that_were_stored_before_it_got_more_partitions() {
         }
     }
     for key in &keys {
-        let values =
-            |found: OfKey| -> BTreeSet<Vec<u8>> { rows(found).into_iter().filter_map(|row| row.2).collect() };
+        let values = |found: KeyRecords| -> BTreeSet<Vec<u8>> {
+            rows(found).into_iter().filter_map(|row| row.2).collect()
+        };
         let last = topic.last_of(key).unwrap().unwrap();
         let all = values(topic.of_key(key, ..).unwrap());
         if key.ends_with('7') {
@@ -593,7 +598,7 @@ fn after_an_orderly_stop_no_record_is_read_again() {
 }
 
 /// Waits until the store's threads have brought about what `is` checks.
-fn wait_until(store: &Store, is: impl Fn(&logstead::Figures) -> bool) {
+fn wait_until(store: &Store, is: impl Fn(&logstead::stats::PartitionMetrics) -> bool) {
     let start = std::time::Instant::now();
     while !is(&store.stats().total()) {
         assert!(start.elapsed() < Duration::from_secs(100), "{:?}", store.stats().total());
@@ -727,7 +732,8 @@ fn many_partitions_share_the_memory_for_their_indexes() {
 fn after_a_crash_at_any_operation_every_answer_is_right() {
     let seed = seed();
     let (disk, clock) = (SimDisk::new(seed), ManualClock::new(1_700_000_000_000));
-    let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).segment_bytes(700).index_keys(true);
+    let config =
+        TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).segment_bytes(700).index_keys(true);
     let store = open(&disk, &clock, 3);
     let topic = store.create_topic("t", config).unwrap();
     disk.record_states(true);

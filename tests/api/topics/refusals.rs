@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use logstead::archive::{Archive, ArchiveConfig, Directory, Restore};
-use logstead::{CleanupPolicy, ErrorKind, Record, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{CleanupPolicy, ErrorKind, Record, Store, TopicConfig};
 
 const MONTH: Duration = Duration::from_secs(30 * 86_400);
 
@@ -33,7 +34,12 @@ fn a_buffer_or_a_queue_gets_another_retention_time_only_together_with_its_size()
             let error = store.update_topic("t", change).unwrap_err();
             assert!(matches!(error.kind(), ErrorKind::InvalidConfig { name: "retention.ms", .. }), "{error}");
         }
-        store.update_topic("t", TopicConfig::default().retention(None).flush_ms(7)).unwrap();
+        store
+            .update_topic(
+                "t",
+                TopicConfig::default().retention(None).flush_interval(Duration::from_millis(7)),
+            )
+            .unwrap();
 
         let history = month().retention_bytes(None).hold_for([]).unset("logstead.queue.max.bytes").unwrap();
         store.update_topic("t", history).unwrap();
@@ -83,7 +89,7 @@ fn a_restore_that_keeps_all_records_leaves_queues_and_buffers_their_limits() {
     let home = tempfile::tempdir().unwrap();
     let place = Directory::new(home.path().join("archive"));
     let store = Store::open(home.path().join("old")).unwrap();
-    let aging = buffer().hold_max_ms(1_000);
+    let aging = buffer().hold_max(Duration::from_secs(1));
     for (name, config) in
         [("queue", queue()), ("buffer", buffer()), ("aging", aging), ("week", TopicConfig::default())]
     {

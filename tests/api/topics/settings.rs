@@ -2,9 +2,11 @@
 
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
+use logstead::writing::TimestampType;
 use logstead::{
-    Acks, CleanupPolicy, Compression, Durability, ErrorKind, ManualClock, ProducerConfig, Record, SimDisk,
-    Store, TimestampType, TopicConfig,
+    Acks, CleanupPolicy, Compression, Durability, ErrorKind, ProducerConfig, Record, Store, TopicConfig,
 };
 
 use crate::common::{Random, cases, manual, seed};
@@ -47,10 +49,12 @@ fn following_the_advice_of_open_topic_keeps_old_records() {
 fn random_updates_change_what_they_name_and_nothing_else_also_after_a_restart() {
     type Setter = fn(TopicConfig, u64) -> TopicConfig;
     let setters: [(&str, Setter); 12] = [
-        ("retention.ms", |config, n| config.retention_ms(n.checked_sub(1).map(|n| n * 604_800_000))),
+        ("retention.ms", |config, n| {
+            config.retention(n.checked_sub(1).map(|n| n * 604_800_000).map(Duration::from_millis))
+        }),
         ("retention.bytes", |config, n| config.retention_bytes(n.checked_sub(1))),
         ("segment.bytes", |config, n| config.segment_bytes(1 << (28 + n))),
-        ("segment.ms", |config, n| config.segment_ms(n + 1)),
+        ("segment.ms", |config, n| config.segment_duration(Duration::from_millis(n + 1))),
         ("max.message.bytes", |config, n| config.max_message_bytes(1_000 << n)),
         ("min.cleanable.dirty.ratio", |config, n| config.min_cleanable_dirty_ratio(n as f64 / 3.0)),
         ("logstead.durability", |config, _| config.durability(Durability::PageCache)),
@@ -62,7 +66,7 @@ fn random_updates_change_what_they_name_and_nothing_else_also_after_a_restart() 
     ];
     let (disk, clock, mut random) = (SimDisk::in_memory(), ManualClock::new(NOW as _), Random(seed()));
     let mut store = open(&disk, &clock);
-    let mut expected = TopicConfig::keep_all().hold_max_ms(1);
+    let mut expected = TopicConfig::keep_all().hold_max(Duration::from_millis(1));
     store.create_topic("t", expected.clone()).unwrap();
     for _ in 0..cases(60, 2_000) {
         let mut changes = TopicConfig::default();
@@ -91,25 +95,39 @@ fn threads_that_update_different_settings_do_not_undo_each_other() {
     let topic = store.create_topic("t", TopicConfig::keep_all()).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| {
-            (1..=30).for_each(|n| store.update_topic("t", TopicConfig::default().flush_ms(n)).unwrap())
+            (1..=30).for_each(|n| {
+                store
+                    .update_topic("t", TopicConfig::default().flush_interval(Duration::from_millis(n)))
+                    .unwrap()
+            })
         });
         for n in 1..=30 {
-            store.update_topic("t", TopicConfig::default().segment_ms(n)).unwrap();
+            store
+                .update_topic("t", TopicConfig::default().segment_duration(Duration::from_millis(n)))
+                .unwrap();
             assert_eq!(topic.config().get_segment_duration(), Duration::from_millis(n));
         }
     });
-    assert_eq!(topic.config(), TopicConfig::keep_all().flush_ms(30).segment_ms(30));
+    assert_eq!(
+        topic.config(),
+        TopicConfig::keep_all()
+            .flush_interval(Duration::from_millis(30))
+            .segment_duration(Duration::from_millis(30))
+    );
 }
 
 #[test]
 fn an_update_that_is_refused_changes_nothing() {
     let store = Store::in_memory().unwrap();
-    let config = TopicConfig::keep_all().partitions(2).max_compaction_lag_ms(5).hold_max_ms(1);
+    let config = TopicConfig::keep_all()
+        .partitions(2)
+        .max_compaction_lag(Duration::from_millis(5))
+        .hold_max(Duration::from_millis(1));
     let topic = store.create_topic("t", config.clone()).unwrap();
-    let other = || TopicConfig::default().flush_ms(7);
+    let other = || TopicConfig::default().flush_interval(Duration::from_millis(7));
     for refused in [
         other().partitions(1),
-        other().min_compaction_lag_ms(6),
+        other().min_compaction_lag(Duration::from_millis(6)),
         other().hold_for(["a,b"]),
         other().index_headers(["a,b"]),
         other().hold_for(["a"]).unset("logstead.hold.max.ms").unwrap(),
@@ -126,7 +144,9 @@ fn an_update_that_is_refused_changes_nothing() {
 #[test]
 fn a_topic_that_becomes_a_buffer_loses_its_limit_of_the_age() {
     let store = Store::in_memory().unwrap();
-    let topic = store.create_topic("t", TopicConfig::default().hold_for(["g"]).hold_max_ms(1)).unwrap();
+    let topic = store
+        .create_topic("t", TopicConfig::default().hold_for(["g"]).hold_max(Duration::from_millis(1)))
+        .unwrap();
     store.update_topic("t", TopicConfig::buffer_for("g", 1 << 20)).unwrap();
     assert_eq!(topic.config().get_hold_max(), None);
 }
@@ -254,7 +274,8 @@ fn records_that_were_accepted_are_stored_although_a_size_limit_is_lowered() {
     {
         let store = open(&SimDisk::in_memory(), &ManualClock::new(NOW as _));
         let partition = store.create_topic("t", config).unwrap().partition(0).unwrap();
-        let producer = store.producer_with(ProducerConfig::default().linger_ms(60_000)).unwrap();
+        let producer =
+            store.producer_with(ProducerConfig::default().linger(Duration::from_secs(60))).unwrap();
         let mut writer = partition.writer(ProducerConfig::default()).unwrap();
         let record = || Record::to("t").value(&[7; 300]);
         for _ in 0..5 {

@@ -5,7 +5,8 @@ use std::time::Duration;
 use logstead::encryption::{Key, Keyring, LostKeys, SubjectKeys};
 use logstead::pool::{HandlerError, OnError, PoolConfig, SendBackReport};
 use logstead::stream::{AppConfig, Builder};
-use logstead::{Record, SimDisk, Store, TopicConfig, header};
+use logstead::testing::SimDisk;
+use logstead::{Record, Store, TopicConfig, header};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

@@ -9,11 +9,12 @@ use logstead::codec::Plain;
 use logstead::encryption::Keyring;
 use logstead::events::{Append, Event, Expected, Query};
 use logstead::pool::HandlerError;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::typed::TypedTopic;
-use logstead::{Error, ErrorKind, FaultKind, FaultOp, Record, Result, SimDisk, Store, stream};
+use logstead::{Error, ErrorKind, Record, Result, Store, stream};
 
 use super::shop::{CUSTOMERS, Change, MARK, PATIENCE, Setup, Shop, crash_during, files_with, readable};
-use crate::common::{Random, cases, seed, telling};
+use crate::common::{Random, cases, seed, start_pool, telling};
 
 struct Model {
     shop: Shop,
@@ -160,7 +161,7 @@ fn the_model_takes_the_steps_of_the_guide() {
 mod usual_case {
     include_guide::program!("docs/erasing.md", "fn erase_customer");
 
-    use logstead::SimDisk;
+    use logstead::testing::SimDisk;
 
     use super::files_with;
 
@@ -219,12 +220,11 @@ impl Model {
         let typed = TypedTopic::<String, Vec<u8>>::new("shop", Plain, Plain);
         let group = |name| store.group(name).from_beginning();
         let pools = [
-            group("typed").run(["shop"], 1, typed.handler(|_| Ok(()))).unwrap(),
-            group("plain")
-                .run(["shop"], 1, |event| {
-                    event.value().map(drop).ok_or_else(|| HandlerError::permanent("no event"))
-                })
-                .unwrap(),
+            start_pool(&group("typed"), ["shop"], 1, typed.handler(|_| Ok(()))).unwrap(),
+            start_pool(&group("plain"), ["shop"], 1, |event| {
+                event.value().map(drop).ok_or_else(|| HandlerError::permanent("no event"))
+            })
+            .unwrap(),
         ];
         let mut subscription = events.follow(Query::all(), None).unwrap();
         subscription.next_within(Duration::ZERO).unwrap();

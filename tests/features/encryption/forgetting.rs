@@ -4,11 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
-use logstead::encryption::{Found, Key, Keyring, SubjectKeys};
+use logstead::encryption::{Key, KeyLookup, Keyring, SubjectKeys};
 use logstead::events::{Append, Event, Events, Expected, Query};
 use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::stream::{Builder, JoinWithin, Session, Sliding, Tumbling};
-use logstead::{Acks, Cleanup, ConsumerConfig, ErrorKind, Record, Result, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Acks, CleanupPolicy, ConsumerConfig, ErrorKind, Record, Result, Store, TopicConfig};
+
+use crate::common::start_pool;
 
 fn vault(disk: &SimDisk, dir: &str) -> Store {
     Store::options().disk(disk).keyring(Key::from_bytes([7; 32])).open(dir).unwrap()
@@ -64,7 +67,7 @@ fn a_stream_that_is_forgotten_while_it_grows_has_no_gap_in_its_versions() {
 /// Makes a vault as earlier versions did, with all keys in one segment. Long names make it large.
 fn large_vault(disk: &SimDisk, subjects: u8) -> Vec<String> {
     let store = vault(disk, "/vault");
-    let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).encrypted();
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).encrypted();
     let partition = store.create_topic("subject-keys", config).unwrap().partition(0).unwrap();
     let names: Vec<String> = (0..subjects).map(|number| format!("{number:010000}")).collect();
     for (name, number) in names.iter().zip(0u8..) {
@@ -95,7 +98,10 @@ fn forgetting_writes_only_a_small_part_of_the_keys_again() {
     let keys = SubjectKeys::open(&store).unwrap();
     for (name, number) in names.iter().zip(0u8..) {
         let found = keys.find(Key::from_bytes([number; 32]).id()).unwrap();
-        assert_eq!((matches!(found, Found::Erased), keys.contains(name).unwrap()), (number < 4, number >= 4));
+        assert_eq!(
+            (matches!(found, KeyLookup::Erased), keys.contains(name).unwrap()),
+            (number < 4, number >= 4)
+        );
     }
 }
 
@@ -281,7 +287,7 @@ fn no_reader_gets_the_value_of_a_forgotten_subject_that_it_has_read_ahead() {
     assert!(next_has_value() && next_stream() == "first");
 
     let (tell, told) = std::sync::mpsc::channel();
-    let pool = store.group("g").from_beginning().run(["t"], 1, move |record| {
+    let pool = start_pool(&store.group("g"), ["t"], 1, move |record| {
         if record.offset() == 0 {
             keys.forget("ada")?;
         }

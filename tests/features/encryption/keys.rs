@@ -4,9 +4,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use logstead::encryption::{Key, KeyId, KeyLookup, Keyring, KeyringError, LostKeys, SubjectKeys};
-use logstead::events::{Event, Events, Query, Recorded, Rows};
+use logstead::events::{Event, Events, Query, RecordedEvent, Rows};
 use logstead::stream::Builder;
-use logstead::{Acks, ErrorKind, Record, Result, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Acks, ErrorKind, Record, Result, Store, TopicConfig};
 
 const DIR: &str = "/data";
 
@@ -117,7 +118,7 @@ fn a_new_key_reaches_views_and_changelogs_and_the_keys_in_use_show_it() {
     let run = |store: &Store| {
         let events = Events::open_with(store, "shop", TopicConfig::default().encrypted()).unwrap();
         events.append("order", logstead::events::Expected::Any, [Event::new("placed", "")]).unwrap();
-        let apply = |event: &Recorded, rows: &mut Rows| {
+        let apply = |event: &RecordedEvent, rows: &mut Rows| {
             rows.put(event.stream(), event.kind());
             Ok(())
         };
@@ -195,7 +196,7 @@ fn a_kill_during_reencrypt_leaves_every_record_readable_without_a_recovery() {
 
 #[test]
 fn timers_and_named_producers_accept_exactly_the_records_that_fit_after_their_encryption() {
-    let clock = logstead::ManualClock::new(1_800_000_000_000);
+    let clock = logstead::clock::ManualClock::new(1_800_000_000_000);
     let options = Store::options().disk(&SimDisk::in_memory()).clock(clock.clone());
     let store = options.keyring(key(1)).open(DIR).unwrap();
     store.open_topic("t", TopicConfig::keep_all().max_message_bytes(2_000).encrypted()).unwrap();

@@ -1,7 +1,10 @@
 //! A key that the store keeps, encrypted with a passphrase.
 
+use std::time::Duration;
+
 use logstead::encryption::{Key, PassphraseKey, SubjectKeys};
-use logstead::{Acks, CleanupPolicy, Durability, ErrorKind, Record, Result, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Acks, CleanupPolicy, Durability, ErrorKind, Record, Result, Store, TopicConfig};
 
 const DIR: &str = "/data";
 
@@ -155,9 +158,10 @@ fn a_program_that_limits_all_its_topics_cannot_lose_keys() {
         |result: Result<()>| assert!(result.unwrap_err().to_string().contains("it has keys"));
     for name in ["passphrase-key", "subject-keys"] {
         let config = || store.topic(name).unwrap().config();
-        assert_refused(
-            store.update_topic(name, config().cleanup_policy(CleanupPolicy::DELETE).retention_ms(1)),
-        );
+        assert_refused(store.update_topic(
+            name,
+            config().cleanup_policy(CleanupPolicy::DELETE).retention(Duration::from_millis(1)),
+        ));
         assert_refused(
             store.update_topic(name, config().cleanup_policy(CleanupPolicy::DELETE).retention_bytes(1)),
         );

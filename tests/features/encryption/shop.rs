@@ -7,6 +7,7 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use logstead::archive::{ArchiveConfig, Archiver, Directory};
+use logstead::clock::{Clock, ManualClock};
 use logstead::codec::{Json, Plain};
 use logstead::encryption::{Key, SubjectKeys};
 use logstead::events::{
@@ -15,11 +16,12 @@ use logstead::events::{
 use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::state::StateStorage;
 use logstead::stream::{self, Builder, RunningApp, Tumbling};
+use logstead::testing::SimDisk;
 use logstead::timers::Timers;
 use logstead::typed::TypedTopic;
 use logstead::{
-    Acks, CleanupPolicy, Clock, Compression, Durability, Error, ErrorKind, IsolationLevel, ManualClock,
-    Record, Result, SimDisk, Store, StoreOptions, TopicConfig, header,
+    Acks, CleanupPolicy, Compression, Durability, Error, ErrorKind, IsolationLevel, Record, Result, Store,
+    StoreOptions, TopicConfig, header,
 };
 use serde::{Deserialize, Serialize};
 
@@ -131,7 +133,7 @@ impl Shop {
         let sized = |config: TopicConfig| {
             secret(config).segment_bytes(setup.segment_bytes).compression(Compression::None)
         };
-        let plain = sized(TopicConfig::keep_all()).file_delete_delay_ms(setup.delay_ms);
+        let plain = sized(TopicConfig::keep_all()).file_delete_delay(Duration::from_millis(setup.delay_ms));
         store.open_topic("outbox", plain.clone().partitions(2))?;
         for topic in ["dead", "results"] {
             store.open_topic(topic, plain.clone())?;
@@ -140,8 +142,10 @@ impl Shop {
         let events =
             Events::open_with(&store, "shop", sized(TopicConfig::default()).durability(setup.durability))?;
         let customers = events.aggregates().snapshots_with("customers", 1, Json)?;
-        let timers = store
-            .timers_with("reminders", sized(TopicConfig::default()).min_compaction_lag_ms(setup.delay_ms))?;
+        let timers = store.timers_with(
+            "reminders",
+            sized(TopicConfig::default()).min_compaction_lag(Duration::from_millis(setup.delay_ms)),
+        )?;
         let storage = if random.one_in(3) { StateStorage::memory() } else { StateStorage::database(1 << 20) };
         let has_all = !setup.is_encrypted;
         let view = events.view_with(

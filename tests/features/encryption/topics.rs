@@ -5,10 +5,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use logstead::encryption::{Found, Key, KeyId, Keyring, KeyringError, SubjectKeys};
+use logstead::encryption::{Key, KeyId, KeyLookup, Keyring, KeyringError, SubjectKeys};
+use logstead::writing::TimestampType;
 use logstead::{
-    Acks, Cleanup, Compression, Consumer, ErrorKind, IsolationLevel, ProducerConfig, Record, Store,
-    TimestampType, TopicConfig, header,
+    Acks, CleanupPolicy, Compression, Consumer, ErrorKind, IsolationLevel, ProducerConfig, Record, Store,
+    TopicConfig, header,
 };
 
 use super::secrets::{assert_absent, files};
@@ -98,9 +99,9 @@ fn a_compacted_topic_keeps_the_last_value_and_drops_tombstones() {
     let key = Key::random().unwrap();
     let config = TopicConfig::default()
         .encrypted()
-        .cleanup_policy(Cleanup::COMPACT)
+        .cleanup_policy(CleanupPolicy::COMPACT)
         .timestamp_type(TimestampType::LogAppendTime)
-        .delete_retention_ms(0)
+        .delete_retention(Duration::ZERO)
         .segment_bytes(1_000);
     let store = open(dir.path(), &key);
     let topic = store.create_topic("t", config).unwrap();
@@ -126,14 +127,14 @@ fn a_compacted_topic_keeps_the_last_value_and_drops_tombstones() {
 }
 
 #[test]
-#[expect(deprecated, reason = "the reset by `alter_topic` must not switch encryption off")]
 fn without_the_right_key_nothing_is_written_or_read() {
     let dir = tempfile::tempdir().unwrap();
     let key = Key::random().unwrap();
     let store = open(dir.path(), &key);
     let topic = store.create_topic("t", TopicConfig::default().encrypted()).unwrap();
     topic.partition(0).unwrap().append([Record::to(&topic).value(SECRET)], None, Acks::All).unwrap();
-    let refused = store.alter_topic("t", TopicConfig::default()).unwrap_err();
+    let refused =
+        store.update_topic("t", TopicConfig::default().unset("logstead.encrypted").unwrap()).unwrap_err();
     assert!(refused.to_string().contains("logstead.encrypted"), "{refused}");
     store.create_topic("plain", TopicConfig::default()).unwrap();
     assert!(store.update_topic("plain", TopicConfig::default().encrypted()).is_err());
@@ -181,7 +182,7 @@ fn a_forgotten_subject_is_unreadable_in_the_store_and_in_its_backups() {
             store.checkpoint(&backup).unwrap();
             assert!(keys.forget("ada").unwrap());
             assert!(!keys.forget("ada").unwrap() && !keys.contains("ada").unwrap());
-            assert!(matches!(keys.find(Key::from_bytes(secret).id()).unwrap(), Found::Erased));
+            assert!(matches!(keys.find(Key::from_bytes(secret).id()).unwrap(), KeyLookup::Erased));
             // The person comes back, and gets another key.
             partition.append([Record::to(&topic).key("ada").value("again")], None, Acks::All).unwrap();
         }
@@ -284,11 +285,11 @@ impl Keyring for Moody {
         Ok(if self.changed.load(Ordering::SeqCst) { self.new.clone() } else { self.old.clone() })
     }
 
-    fn find(&self, id: KeyId) -> Result<Found, KeyringError> {
+    fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
         assert!(!self.panics.load(Ordering::SeqCst), "the vault is locked");
         let is_erased = id == self.old.id() && self.changed.load(Ordering::SeqCst);
         let key = if id == self.old.id() { &self.old } else { &self.new };
-        Ok(if is_erased { Found::Erased } else { Found::Key(key.clone()) })
+        Ok(if is_erased { KeyLookup::Erased } else { KeyLookup::Key(key.clone()) })
     }
 }
 
@@ -419,9 +420,9 @@ impl Keyring for WithoutBob {
         Ok(key_of(b"tombstone"))
     }
 
-    fn find(&self, id: KeyId) -> Result<Found, KeyringError> {
+    fn find(&self, id: KeyId) -> Result<KeyLookup, KeyringError> {
         let keys = ["ada", "many", "tombstone"].map(|name| key_of(name.as_bytes()));
-        Ok(keys.into_iter().find(|key| key.id() == id).map_or(Found::Unknown, Found::Key))
+        Ok(keys.into_iter().find(|key| key.id() == id).map_or(KeyLookup::Unknown, KeyLookup::Key))
     }
 
     fn lost(&self) -> Result<Vec<KeyId>, KeyringError> {
@@ -439,7 +440,7 @@ fn a_keyring_in_an_arc_gives_its_own_answers_and_not_the_defaults() {
 
 #[test]
 fn a_read_returns_the_records_of_a_batch_up_to_the_first_whose_key_is_missing() -> logstead::Result<()> {
-    let store = Store::options().keyring(WithoutBob).disk(&logstead::SimDisk::new(1)).open("/s")?;
+    let store = Store::options().keyring(WithoutBob).disk(&logstead::testing::SimDisk::new(1)).open("/s")?;
     let partition = store.create_topic("t", TopicConfig::keep_all().encrypted())?.partition(0)?;
     partition.append(
         ["ada", "bob", "ada"].map(|key| Record::to("t").key(key).value(SECRET)),

@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use logstead::encryption::{Key, SubjectKeys};
-use logstead::events::{Aggregate, Append, Event, Events, Query, Recorded, View};
-use logstead::stream::{AppConfig, Builder, Running};
-use logstead::{
-    Acks, ConsumerConfig, ErrorKind, HandlerError, OnError, PoolConfig, Record, Store, TopicConfig,
-};
+use logstead::events::{Aggregate, Append, Event, Events, Query, RecordedEvent, View};
+use logstead::pool::{HandlerError, OnError, PoolConfig};
+use logstead::stream::{AppConfig, Builder, RunningApp};
+use logstead::{Acks, ConsumerConfig, ErrorKind, Record, Store, TopicConfig};
 
 use super::secrets::assert_absent;
+use crate::common::start_pool;
 
 const PATIENCE: Duration = Duration::from_secs(60);
 const SECRET: &str = "allergic to nuts";
@@ -58,7 +58,7 @@ impl Aggregate for Patient {
     fn encode(said: &String) -> Event {
         Event::new("said", said.as_str()).tag(format!("text:{said}"))
     }
-    fn decode(event: &Recorded) -> Result<String, Box<dyn StdError + Send + Sync>> {
+    fn decode(event: &RecordedEvent) -> Result<String, Box<dyn StdError + Send + Sync>> {
         Ok(String::from_utf8(event.data().to_vec())?)
     }
     fn save(&self) -> Option<Vec<u8>> {
@@ -70,7 +70,7 @@ impl Aggregate for Patient {
 }
 
 fn last_said(events: &Events) -> View {
-    let apply = |event: &Recorded, rows: &mut logstead::events::Rows| {
+    let apply = |event: &RecordedEvent, rows: &mut logstead::events::Rows| {
         rows.put(event.stream(), event.data());
         Ok(())
     };
@@ -151,7 +151,7 @@ fn a_new_subject_gets_its_key_also_from_a_delivery_hook() {
     let producer = Arc::new(home.store.producer().unwrap());
     let (sender, sent) = std::sync::mpsc::channel();
     let answers = Arc::clone(&producer);
-    let hook = move |delivered: &logstead::Result<logstead::BatchReceipt>| {
+    let hook = move |delivered: &logstead::Result<logstead::writing::BatchReceipt>| {
         let key = format!("hook-{}", delivered.is_ok());
         if sender.send(()).is_ok() {
             let _ = answers.send(Record::to("letters").key(&key).value("x".repeat(200_000).as_str()));
@@ -166,7 +166,7 @@ fn a_new_subject_gets_its_key_also_from_a_delivery_hook() {
 }
 
 /// Counts letters by their text, which needs a repartition, and keeps the last letter of each person.
-fn letters(store: &Store, config: AppConfig) -> logstead::Result<Running> {
+fn letters(store: &Store, config: AppConfig) -> logstead::Result<RunningApp> {
     let app = Builder::new("post");
     app.stream::<String, String>("letters").group_by(|_, text| text.len() as u64).count().named("by-length");
     app.table::<String, String>("letters").map_values(|_, text| format!("{text}!")).named("last");
@@ -284,7 +284,7 @@ fn handlers_are_told_which_records_were_forgotten() {
         count.fetch_add(usize::from(record.is_erased()), Ordering::SeqCst);
         Ok(())
     };
-    let pool = home.store.group("post").from_beginning().run(["letters"], 2, handler).unwrap();
+    let pool = start_pool(&home.store.group("post"), ["letters"], 2, handler).unwrap();
     assert!(pool.wait_caught_up(PATIENCE).unwrap());
     pool.stop().unwrap();
     assert_eq!(erased.load(Ordering::SeqCst), 2);
@@ -295,7 +295,7 @@ fn a_view_does_not_store_again_what_was_forgotten() {
     let dir = tempfile::tempdir().unwrap();
     let home = Home::open(dir.path());
     let events = Events::open_with(&home.store, "clinic", TopicConfig::default().encrypted()).unwrap();
-    let apply = |event: &Recorded, rows: &mut logstead::events::Rows| {
+    let apply = |event: &RecordedEvent, rows: &mut logstead::events::Rows| {
         let before = rows.get(event.stream())?.unwrap_or_default();
         let all = [before, event.data()].concat();
         rows.put(event.stream(), all);

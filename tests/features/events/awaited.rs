@@ -2,10 +2,12 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::time::Duration;
 
 use futures_core::Stream;
 use logstead::events::{Event, Events, Expected, Query};
-use logstead::{Durability, Error, ErrorKind, FaultKind, FaultOp, SimDisk, TopicConfig};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Durability, Error, ErrorKind, TopicConfig};
 
 use super::room::{Room, book, open_manual, open_threaded};
 use crate::tasks::{Task, block_on, poll_and_drop, run_all};
@@ -176,7 +178,8 @@ fn an_awaited_append_to_a_page_cache_topic_causes_no_sync() {
     let disk = SimDisk::new(1);
     let (store, _) = open_manual(&disk);
     // Without `flush.ms` the maintenance would not look at this topic.
-    let config = TopicConfig::default().durability(Durability::PageCache).flush_ms(1_000);
+    let config =
+        TopicConfig::default().durability(Durability::PageCache).flush_interval(Duration::from_secs(1));
     let events = Events::open_with(&store, "cached", config).unwrap();
     events.append("a", 0, happened()).unwrap();
     store.maintain().unwrap();

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::codec::Plain;
 use logstead::events::{
     Aggregates, Append, Event, EventType, Events, Expected, Query, TypedAggregate, TypedView, ViewConfig,
 };
 use logstead::state::StateStorage;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{Acks, Durability, Error, ManualClock, Record, Result, Store, TopicConfig, header};
+use logstead::{Acks, Durability, Error, Record, Result, Store, TopicConfig, header};
 use serde::{Deserialize, Serialize};
 
 use super::costs::records_read;

@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use logstead::codec::CodecError;
 use logstead::events::{Append, Event, EventType, Events, Expected, Query, RecordedEvent, TypedAggregate};
-use logstead::{Error, ErrorKind, Result, SimDisk, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Error, ErrorKind, Result, TopicConfig};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 

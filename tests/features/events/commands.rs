@@ -5,7 +5,8 @@ use std::sync::{Barrier, mpsc};
 use std::time::Duration;
 
 use logstead::events::{Aggregates, Append, Command, Event, Events, Expected, Query};
-use logstead::{Error, ErrorKind, SimDisk};
+use logstead::testing::SimDisk;
+use logstead::{Error, ErrorKind};
 
 use super::room::{Change, Failure, Room, book, open_manual, open_threaded};
 use crate::tasks::{Task, block_on, poll_and_drop, run_all};

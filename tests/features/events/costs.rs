@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::codec::Plain;
 use logstead::encryption::{Key, SubjectKeys};
 use logstead::events::{
@@ -14,7 +15,7 @@ use logstead::events::{
 use logstead::state::StateStorage;
 use logstead::stream::{AppConfig, Builder};
 use logstead::testing::SimDisk;
-use logstead::{Acks, Error, ManualClock, Record, Result, Store, StoreOptions, TopicConfig};
+use logstead::{Acks, Error, Record, Result, Store, StoreOptions, TopicConfig};
 use serde::{Deserialize, Serialize};
 
 use crate::common::{Random, cases, manual, sample, seed, telling};

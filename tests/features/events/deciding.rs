@@ -6,7 +6,8 @@ use std::thread;
 
 use logstead::codec::Json;
 use logstead::events::{Aggregates, Event, EventType, Events, Expected, OtherStreams, Query, TypedAggregate};
-use logstead::{Durability, Error, ErrorKind, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Durability, Error, ErrorKind, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 
 use super::room::{Change, Failure, Room, book, open_manual, open_threaded};

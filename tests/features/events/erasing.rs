@@ -7,11 +7,10 @@ use logstead::archive::{ArchiveConfig, Directory};
 use logstead::codec::{Json, Plain};
 use logstead::encryption::{Key, SubjectKeys};
 use logstead::events::{Append, Event, EventType, Events, Query, TypedAggregate, TypedView, ViewConfig};
+use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::state::StateStorage;
-use logstead::{
-    Error, ErrorKind, FaultKind, FaultOp, HandlerError, OnError, PoolConfig, Record, SimDisk, Store,
-    TopicConfig,
-};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Error, ErrorKind, Record, Store, TopicConfig};
 use serde::{Deserialize, Serialize};
 
 use super::room::open_manual;
@@ -339,7 +338,7 @@ fn an_erasure_removes_what_can_no_longer_be_read() {
     ];
     for (name, route) in routes {
         let disk = SimDisk::new(1);
-        let options = crate::common::manual(&logstead::ManualClock::new(1_800_000_000_000));
+        let options = crate::common::manual(&logstead::clock::ManualClock::new(1_800_000_000_000));
         let store = options
             .restart_interval_bytes(512)
             .eager_journal(24 * 1024, true)
@@ -361,7 +360,7 @@ fn an_erasure_removes_what_can_no_longer_be_read() {
 fn an_erasure_does_not_wait_for_the_delay_of_deleted_segments() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
-    let config = TopicConfig::keep_all().segment_bytes(1024).file_delete_delay_ms(86_400_000);
+    let config = TopicConfig::keep_all().segment_bytes(1024).file_delete_delay(Duration::from_secs(86_400));
     store.create_topic("letters", config).unwrap();
     for value in ["SECRET".repeat(100), "others".repeat(100)] {
         store.producer().unwrap().send_all([Record::to("letters").value(&value)]).unwrap();

@@ -5,10 +5,12 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
+use logstead::clock::{Clock, ManualClock};
 use logstead::codec::Json;
 use logstead::encryption::{Key, SubjectKeys};
 use logstead::events::{Aggregates, Event, Events, Expected, Query};
-use logstead::{Acks, Clock, Error, ManualClock, Record, SimDisk, Store, TopicConfig, header};
+use logstead::testing::SimDisk;
+use logstead::{Acks, Error, Record, Store, TopicConfig, header};
 
 use super::erasing::{Addresses, Moved, has_traces, moved};
 use super::room::open_manual;

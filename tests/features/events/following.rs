@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use logstead::events::{Event, Events, Query, RecordedEvent};
-use logstead::{Error, ErrorKind, IsolationLevel, Record, Result, SimDisk, Store, TopicConfig, Transaction};
+use logstead::testing::SimDisk;
+use logstead::{Error, ErrorKind, IsolationLevel, Record, Result, Store, TopicConfig, Transaction};
 
 use super::room::{Failure, open_manual, open_threaded};
 use crate::common::{Caller, Random, seed};

@@ -9,8 +9,8 @@ use logstead::codec::{Json, Key, Prefix};
 use logstead::encryption::SubjectKeys;
 use logstead::events::{Append, Event, Events, Expected, Query, TypedView, ViewConfig, ViewIndex};
 use logstead::state::StateStorage;
-use logstead::testing::{FaultKind, FaultOp};
-use logstead::{Durability, Result, SimDisk, Store, StoreOptions, TopicConfig};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Durability, Result, Store, StoreOptions, TopicConfig};
 use serde::{Deserialize, Serialize};
 
 use crate::common::{Random, cases, options, plain_or, seed, telling};

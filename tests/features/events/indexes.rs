@@ -4,12 +4,13 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
+use logstead::clock::ManualClock;
 use logstead::codec::{self, Codec, CodecError, Json, Plain};
 use logstead::encryption::{Key, KeyId, KeyLookup, Keyring, KeyringError, LostKeys, SubjectKeys};
 use logstead::events::{Event, Events, Expected, Query, RowRange, TypedView, ViewConfig, ViewIndex};
 use logstead::state::StateStorage;
-use logstead::testing::{FaultKind, FaultOp};
-use logstead::{Error, ErrorKind, ManualClock, SimDisk, Store, TopicConfig};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Error, ErrorKind, Store, TopicConfig};
 
 use crate::common::manual;
 use crate::waiting::until;

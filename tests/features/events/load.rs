@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use logstead::events::{Append, Event, Events, Expected, Query, Recorded};
+use logstead::events::{Append, Event, Events, Expected, Query, RecordedEvent};
 use logstead::{Durability, ErrorKind, Offset, Store, TopicConfig};
 
 use crate::common::{Random, seed, soak};
@@ -130,7 +130,7 @@ impl Caller<'_> {
 }
 
 /// Checks every answer against all stored events. Returns the number of appends and of conflicts.
-fn judge(events: &[Recorded], told: &[Told]) -> (usize, usize) {
+fn judge(events: &[RecordedEvent], told: &[Told]) -> (usize, usize) {
     let mut versions: HashMap<&str, u64> = HashMap::new();
     for (position, event) in events.iter().enumerate() {
         assert_eq!(event.position(), position as Offset, "a position is missing");
@@ -219,7 +219,7 @@ fn race(store: &Store, durability: Durability, handles: usize, commands: usize) 
         stop.wake();
         follower.join().unwrap()
     });
-    let all: Vec<Recorded> = handles[0].read(&Query::all(), ..).unwrap().map(Result::unwrap).collect();
+    let all: Vec<RecordedEvent> = handles[0].read(&Query::all(), ..).unwrap().map(Result::unwrap).collect();
     let told: Vec<Told> = told.into_iter().flatten().collect();
     let (appends, conflicts) = judge(&all, &told);
     assert_eq!(followed, (0..all.len() as Offset).collect::<Vec<_>>(), "the subscription left events out");

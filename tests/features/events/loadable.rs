@@ -12,7 +12,8 @@ use logstead::events::{
     Aggregate, Aggregates, Append, Event, EventType, Events, Expected, Query, RecordedEvent, TypedAggregate,
     View,
 };
-use logstead::{Error, ErrorKind, SimDisk, Store};
+use logstead::testing::SimDisk;
+use logstead::{Error, ErrorKind, Store};
 use serde::{Deserialize, Serialize};
 
 use super::room::open_manual;

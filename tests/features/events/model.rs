@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use logstead::codec::{CodecError, Json};
 use logstead::events::{Append, EventType, Events, Query, TypedAggregate};
-use logstead::{Error, Offset, SimDisk};
+use logstead::testing::SimDisk;
+use logstead::{Error, Offset};
 use serde::{Deserialize, Serialize};
 
 use super::room::{Failure, open_manual};

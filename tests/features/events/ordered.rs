@@ -8,11 +8,13 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::codec::{Json, Plain};
 use logstead::encryption::{Key, SubjectKeys};
 use logstead::events::{Event, Events, Expected, Query, RowRange, TypedView, ViewConfig};
 use logstead::state::StateStorage;
-use logstead::{Durability, ErrorKind, ManualClock, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Durability, ErrorKind, Store, TopicConfig};
 
 use crate::common::{CHILD_BEGINS, Random, cases, manual, run_and_kill, sample, seed, telling, used};
 

@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
+use logstead::clock::Clock;
 use logstead::events::{Event, Events, Expected, Query};
-use logstead::{Clock, ErrorKind, SimDisk, Store};
+use logstead::testing::SimDisk;
+use logstead::{ErrorKind, Store};
 
 const PATIENCE: Duration = Duration::from_secs(60);
 

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::events::{Append, Bookmark, Event, Events, Expected, Query};
-use logstead::{Acks, Durability, ErrorKind, ManualClock, Record, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Acks, Durability, ErrorKind, Record, Store, TopicConfig};
 
 use super::room::{Change, Room, open_manual};
 use crate::common::{Random, cases, manual, seed};

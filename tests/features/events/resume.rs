@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::error::Error as StdError;
 use std::time::Duration;
 
-use logstead::events::{Aggregate, Event, Events, Expected, Query, Recorded, Subscription, View};
-use logstead::{Acks, Cleanup, Durability, ManualClock, Offset, Record, SimDisk, Store, TopicConfig, header};
+use logstead::clock::ManualClock;
+use logstead::events::{Aggregate, Event, Events, Expected, Query, RecordedEvent, Subscription, View};
+use logstead::testing::SimDisk;
+use logstead::{Acks, CleanupPolicy, Durability, Offset, Record, Store, TopicConfig, header};
 
 use crate::common::{Random, cases, manual, seed};
 
@@ -48,7 +50,11 @@ fn a_slow_subscription_gets_each_event_once_and_repeats_only_the_last_after_a_ki
 #[test]
 fn the_position_of_a_subscription_does_not_expire() {
     let clock = clock();
-    let store = manual(&clock).offsets_retention_minutes(1).disk(&SimDisk::new(1)).open("/s").unwrap();
+    let store = manual(&clock)
+        .offsets_retention(Duration::from_secs(60 * (1)))
+        .disk(&SimDisk::new(1))
+        .open("/s")
+        .unwrap();
     let events = Events::open(&store, "e").unwrap();
     (0..2).for_each(|_| add(&events, "s", ""));
     for position in 0..2 {
@@ -104,7 +110,7 @@ impl Aggregate for Joined {
         Event::new("added", data.clone())
     }
 
-    fn decode(event: &Recorded) -> Result<Vec<u8>, Box<dyn StdError + Send + Sync>> {
+    fn decode(event: &RecordedEvent) -> Result<Vec<u8>, Box<dyn StdError + Send + Sync>> {
         Ok(event.data().to_vec())
     }
 
@@ -227,7 +233,7 @@ fn views_give_the_same_values_with_and_without_free_space() {
 fn views_and_snapshots_are_as_large_after_ten_times_the_history() {
     let (store, events) = open(&SimDisk::in_memory(), &clock(), TopicConfig::default());
     // Earlier versions created the topics of views like this.
-    let earlier = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).index_keys(true);
+    let earlier = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
     store
         .create_topic("e.view.old", earlier.durability(Durability::PageCache).segment_bytes(64 << 20))
         .unwrap();

@@ -1,9 +1,12 @@
 //! The aggregate with which commands and types are tested.
 
 use std::error::Error;
+use std::time::Duration;
 
+use logstead::Store;
+use logstead::clock::ManualClock;
 use logstead::events::{EventType, Events, TypedAggregate};
-use logstead::{ManualClock, SimDisk, Store};
+use logstead::testing::SimDisk;
 use serde::{Deserialize, Serialize};
 
 use crate::common::manual;
@@ -65,7 +68,7 @@ pub(super) fn open_manual(disk: &SimDisk) -> (Store, Events) {
 /// Opens an event store whose threads sync.
 pub(super) fn open_threaded() -> (Store, Events) {
     let store = Store::options().disk(&SimDisk::new(1)).open("/data").unwrap();
-    let config = logstead::TopicConfig::default().flush_ms(3_600_000);
+    let config = logstead::TopicConfig::default().flush_interval(Duration::from_secs(3_600));
     let events = Events::open_with(&store, "hotel", config).unwrap();
     (store, events)
 }

@@ -4,8 +4,8 @@ use std::error::Error as StdError;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use logstead::events::{Aggregate, Append, Event, Events, Expected, Query, Recorded, Subscription};
-use logstead::{Acks, Cleanup, Error, ErrorKind, Offset, ProducerConfig, Record, Store, TopicConfig};
+use logstead::events::{Aggregate, Append, Event, Events, Expected, Query, RecordedEvent, Subscription};
+use logstead::{Acks, CleanupPolicy, Error, ErrorKind, Offset, ProducerConfig, Record, Store, TopicConfig};
 
 use crate::common::{Random, seed, soak};
 
@@ -19,7 +19,7 @@ fn happened(data: &str) -> [Event; 1] {
     [Event::new("happened", data)]
 }
 
-fn datas(events: impl Iterator<Item = logstead::Result<Recorded>>) -> Vec<String> {
+fn datas(events: impl Iterator<Item = logstead::Result<RecordedEvent>>) -> Vec<String> {
     events.map(|event| String::from_utf8(event.unwrap().data().to_vec()).unwrap()).collect()
 }
 
@@ -138,14 +138,15 @@ fn an_append_that_makes_no_sense_is_refused() {
 }
 
 #[test]
-#[expect(deprecated, reason = "the reset by `alter_topic` must not switch retention on")]
 fn nothing_deletes_events() {
     let (store, events) = new();
     events.append("a", 0, happened("")).unwrap();
     let config = || store.topic("events").unwrap().config();
-    assert!(store.update_topic("events", config().retention_ms(1)).is_err());
-    assert!(store.update_topic("events", config().cleanup_policy(Cleanup::COMPACT)).is_err());
-    assert!(store.alter_topic("events", TopicConfig::default()).is_err());
+    assert!(store.update_topic("events", config().retention(Duration::from_millis(1))).is_err());
+    assert!(store.update_topic("events", config().cleanup_policy(CleanupPolicy::COMPACT)).is_err());
+    assert!(
+        store.update_topic("events", TopicConfig::default().unset("logstead.append.only").unwrap()).is_err()
+    );
     assert!(store.delete_records("events", 0, -1).is_err());
     assert_eq!(events.version("a").unwrap(), 1);
     // A topic that deletes records cannot become an event store by accident.
@@ -153,7 +154,8 @@ fn nothing_deletes_events() {
     assert!(matches!(Events::open(&store, "log").unwrap_err().kind(), ErrorKind::TopicDiffers { .. }));
     assert!(Events::open_with(&store, "other", TopicConfig::default().retention_bytes(1)).is_err());
     assert!(
-        Events::open_with(&store, "other", TopicConfig::default().cleanup_policy(Cleanup::COMPACT)).is_err()
+        Events::open_with(&store, "other", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT))
+            .is_err()
     );
 }
 
@@ -299,7 +301,7 @@ impl Aggregate for Sum {
         Event::new("added", number.to_string())
     }
 
-    fn decode(event: &Recorded) -> Result<u64, Box<dyn StdError + Send + Sync>> {
+    fn decode(event: &RecordedEvent) -> Result<u64, Box<dyn StdError + Send + Sync>> {
         Ok(std::str::from_utf8(event.data())?.parse()?)
     }
 

@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
+use logstead::ErrorKind;
 use logstead::codec::{CodecError, Json, Plain};
 use logstead::events::{Aggregate, Event, EventType, Expected, RecordedEvent};
-use logstead::{ErrorKind, SimDisk};
+use logstead::testing::SimDisk;
 use serde::{Deserialize, Serialize};
 
 use super::room::{Change, Room, book, open_manual};

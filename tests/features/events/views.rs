@@ -7,10 +7,12 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Barrier};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::codec::Json;
-use logstead::events::{Event, Events, Expected, Query, Recorded, Rows, TypedView, View, ViewConfig};
+use logstead::events::{Event, Events, Expected, Query, RecordedEvent, Rows, TypedView, View, ViewConfig};
 use logstead::state::StateStorage;
-use logstead::{Durability, Error, ErrorKind, ManualClock, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Durability, Error, ErrorKind, Store, TopicConfig};
 
 use crate::common::{
     self, CHILD_BEGINS, Caller, Random, in_parallel, manual, run_and_kill, seed, soak, telling,
@@ -52,7 +54,7 @@ impl Table for BTreeMap<String, u64> {
 }
 
 /// Applying an event twice, or not at all, gives other numbers.
-fn apply(event: &Recorded, table: &mut impl Table) {
+fn apply(event: &RecordedEvent, table: &mut impl Table) {
     let stream = event.stream();
     let number = table.number(stream);
     match event.kind() {
@@ -345,7 +347,7 @@ fn a_read_only_store_has_the_values_that_the_writer_has_stored() {
 
     let beside = Store::open_read_only(dir.path()).unwrap();
     let reader = Events::open(&beside, "events").unwrap();
-    let fails = |_: &Recorded, _: &mut Rows| -> Result<(), Failure> { Err("it is not called".into()) };
+    let fails = |_: &RecordedEvent, _: &mut Rows| -> Result<(), Failure> { Err("it is not called".into()) };
     let reader = reader.view("numbers", Query::all(), fails).unwrap();
     assert_eq!(reader.get("a").unwrap().unwrap(), b"2");
     assert_eq!(reader.all().unwrap().len(), 1);

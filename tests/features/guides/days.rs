@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use logstead::Clock;
+use logstead::clock::Clock;
 use logstead::pool::OrderBy;
 
 use super::site::{Fault, Outcome, Program, Server, Site, Started};

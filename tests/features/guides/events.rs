@@ -233,7 +233,7 @@ mod forgetting {
 
     #[test]
     fn the_second_start_has_the_keys_of_the_first() {
-        let disk = logstead::SimDisk::new(1);
+        let disk = logstead::testing::SimDisk::new(1);
         for version in 0..2 {
             // The lowest cost keeps the test short.
             let main_key = PassphraseKey::new().cost(32, 1);

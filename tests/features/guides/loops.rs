@@ -233,8 +233,8 @@ pub(super) mod outbox {
 
     /// Returns a store without threads, whose queue deletes no record while the test looks at it.
     fn without_retention() -> Store {
-        let clock = logstead::ManualClock::new(1_800_000_000_000);
-        crate::common::manual(&clock).disk(&logstead::SimDisk::new(1)).open("/data").unwrap()
+        let clock = logstead::clock::ManualClock::new(1_800_000_000_000);
+        crate::common::manual(&clock).disk(&logstead::testing::SimDisk::new(1)).open("/data").unwrap()
     }
 
     /// Checks that the program refuses to work, and does what the guide tells an operator.
@@ -340,8 +340,9 @@ pub(super) mod table {
 
     #[test]
     fn the_tombstones_of_an_empty_table_do_not_fill_its_store() {
-        let clock = logstead::ManualClock::new(1_800_000_000_000);
-        let options = crate::common::manual(&clock).disk(&logstead::SimDisk::new(1)).max_store_bytes(1 << 20);
+        let clock = logstead::clock::ManualClock::new(1_800_000_000_000);
+        let options =
+            crate::common::manual(&clock).disk(&logstead::testing::SimDisk::new(1)).max_store_bytes(1 << 20);
         let store = options.open("/data").unwrap();
         let mut table = Table::open(&store, "messages").unwrap();
         // In five hours, the keys alone take three times the limit.

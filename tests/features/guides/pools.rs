@@ -430,7 +430,12 @@ pub(super) mod with_signals {
         let (disk, calls) = (site.disk.clone(), std::sync::atomic::AtomicU32::new(0));
         let fill_disk_once = move |order: &[u8]| {
             match calls.fetch_add(1, std::sync::atomic::Ordering::SeqCst) {
-                1 => disk.fail_nth(logstead::FaultOp::Write, 1, logstead::FaultKind::NoSpace, true),
+                1 => disk.fail_nth(
+                    logstead::testing::FaultOp::Write,
+                    1,
+                    logstead::testing::FaultKind::NoSpace,
+                    true,
+                ),
                 _ => disk.clear_faults(),
             }
             Ok(order.to_vec())

@@ -334,7 +334,7 @@ fn an_order_costs_the_same_after_a_hundred_times_the_orders() {
     const FEW: u64 = 2;
     let site = Site::new();
     // Without threads, only the orders use the disk.
-    let disk = logstead::SimDisk::new(1);
+    let disk = logstead::testing::SimDisk::new(1);
     let store = crate::common::manual(&site.work.clock).disk(&disk).open("/data").unwrap();
     let site = Site { disk, store, ..site };
     let service = Service::open(&site).unwrap();

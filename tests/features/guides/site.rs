@@ -6,8 +6,10 @@ use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, RwLock};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::pool::HandlerError;
-use logstead::{IsolationLevel, ManualClock, Record, SimDisk, Store};
+use logstead::testing::SimDisk;
+use logstead::{IsolationLevel, Record, Store};
 
 pub(super) type Outcome<T = ()> = Result<T, Box<dyn Error>>;
 pub(super) type Started = Outcome<Box<dyn Program>>;

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use logstead::pool::current_attempt;
-use logstead::{HandlerError, OnError, OrderBy, PoolConfig, Record, TopicConfig, WorkerPool};
+use logstead::pool::{HandlerError, OnError, OrderBy, PoolConfig, WorkerPool, current_attempt};
+use logstead::{Record, TopicConfig};
 
 use super::{PATIENCE, SECOND, World, number, until};
 

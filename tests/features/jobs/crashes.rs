@@ -3,9 +3,9 @@
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use logstead::{
-    HandlerError, OnError, OrderBy, PoolConfig, Record, RecordRef, SimDisk, TopicConfig, WorkerPool,
-};
+use logstead::pool::{HandlerError, OnError, OrderBy, PoolConfig, WorkerPool};
+use logstead::testing::SimDisk;
+use logstead::{Record, RecordRef, TopicConfig};
 
 use super::{PATIENCE, World, committed, next, number, ready, until, until_buffered};
 

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::testing::{FaultKind, FaultOp};
-use logstead::{
-    Acks, CleanupPolicy, ErrorKind, HandlerError, OnError, PoolConfig, Record, RecordRef, TopicConfig, header,
-};
+use logstead::{Acks, CleanupPolicy, ErrorKind, Record, RecordRef, TopicConfig, header};
 
 use super::{World, committed, until};
 use crate::common::sample;

@@ -3,8 +3,9 @@
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
+use logstead::pool::{OrderBy, PoolConfig};
 use logstead::stats::Work;
-use logstead::{Acks, OrderBy, PoolConfig, Record, TopicConfig};
+use logstead::{Acks, Record, TopicConfig};
 
 use super::{PATIENCE, SECOND, World, next, number, until};
 use crate::common::sample;
@@ -83,7 +84,7 @@ fn a_pool_syncs_for_new_records_only_when_they_could_begin() {
 #[test]
 fn a_batch_that_waits_syncs_when_it_can_be_filled_or_is_nearly_due() {
     let world = World::new();
-    world.store.update_topic("t", TopicConfig::default().flush_ms(60_000)).unwrap();
+    world.store.update_topic("t", TopicConfig::default().flush_interval(Duration::from_secs(60))).unwrap();
     let ((group, consumer), (sender, sizes)) = (world.member("g", &["t"]), mpsc::channel());
     let config = PoolConfig::default().batch_records(5).batch_wait(10 * SECOND);
     let pool = group.run_batches(consumer, config, move |batch| Ok(sender.send(batch.len())?)).unwrap();

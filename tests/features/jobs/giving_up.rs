@@ -3,9 +3,9 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering::SeqCst};
 
-use logstead::pool::{HandlerError, OnError, PoolConfig, WorkerPool};
+use logstead::pool::{HandlerError, Job, OnError, PoolConfig, WorkerPool};
 use logstead::stats::Work;
-use logstead::{ErrorKind, Job, RecordRef};
+use logstead::{ErrorKind, RecordRef};
 
 use super::{PATIENCE, World, next, number, ready, until};
 

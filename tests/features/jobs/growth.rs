@@ -1,8 +1,10 @@
 //! The order of keys in a topic that gets more partitions.
 
 use std::cell::RefCell;
+use std::time::Duration;
 
-use logstead::{Job, OrderBy, PoolConfig, Record, TopicConfig};
+use logstead::pool::{Job, OrderBy, PoolConfig};
+use logstead::{Record, TopicConfig};
 
 use super::{World, next, number, ready, until, until_buffered};
 use crate::common::{Random, cases, seed};
@@ -10,7 +12,7 @@ use crate::common::{Random, cases, seed};
 const KEYS: u32 = 12;
 
 fn by_key() -> PoolConfig {
-    PoolConfig::default().order_by(OrderBy::Key).commit_interval_ms(0)
+    PoolConfig::default().order_by(OrderBy::Key).commit_interval(Duration::ZERO)
 }
 
 /// Gives the topic so many partitions, and sends the next record of each key.

@@ -21,10 +21,10 @@ mod type_names;
 
 use std::time::Duration;
 
-use logstead::{
-    Clock, Consumer, Group, IsolationLevel, Job, Jobs, ManualClock, PoolConfig, Record, RecordRef, SimDisk,
-    Store, TopicConfig,
-};
+use logstead::clock::{Clock, ManualClock};
+use logstead::pool::{Job, Jobs, PoolConfig};
+use logstead::testing::SimDisk;
+use logstead::{Consumer, Group, IsolationLevel, Record, RecordRef, Store, TopicConfig};
 
 use crate::waiting::{PATIENCE, until};
 

@@ -3,8 +3,9 @@
 use std::sync::{Mutex, mpsc};
 use std::time::Duration;
 
-use logstead::pool::current_attempt;
-use logstead::{BreakerState, Clock, HandlerError, OrderBy, PoolConfig, Record, TopicConfig};
+use logstead::clock::Clock;
+use logstead::pool::{BreakerState, HandlerError, OrderBy, PoolConfig, current_attempt};
+use logstead::{Record, TopicConfig};
 
 use super::{PATIENCE, SECOND, World, number, until};
 

@@ -10,13 +10,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::{Duration, Instant};
 
+use logstead::clock::{Clock, ManualClock};
+use logstead::pool::{BreakerState, HandlerError, OnError, OrderBy, PoolConfig, WorkerPool};
+use logstead::testing::SimDisk;
+use logstead::writing::TimestampType;
 use logstead::{
-    AutoOffsetReset, Breaker, Cleanup, Clock, Consumer, ConsumerConfig, ErrorKind, Group, HandlerError,
-    ManualClock, Offset, OnError, OrderBy, PoolConfig, Record, RecordRef, Result, SimDisk, Store,
-    TimestampType, TopicConfig, WorkerPool, header,
+    AutoOffsetReset, CleanupPolicy, Consumer, ConsumerConfig, ErrorKind, Group, Offset, Record, RecordRef,
+    Result, Store, TopicConfig, header,
 };
 
-use crate::common::{Random, seed};
+use crate::common::{Random, seed, start_pool};
 
 const PATIENCE: Duration = Duration::from_secs(30);
 const DIR: &str = "/data";
@@ -212,7 +215,7 @@ fn earliest() -> ConsumerConfig {
 
 /// A pool that commits as often as possible.
 fn eager() -> PoolConfig {
-    PoolConfig::default().commit_interval_ms(0)
+    PoolConfig::default().commit_interval(Duration::ZERO)
 }
 
 // ───────── order
@@ -291,7 +294,7 @@ fn records_after_an_unfinished_one_are_not_committed() {
 fn a_failed_record_is_retried_after_its_pause_and_delays_no_other_partition() {
     let world = World::new(2);
     world.fill(2, 2, 5);
-    let pool = world.start(eager().retry_backoff_ms(100).retries(2));
+    let pool = world.start(eager().retry_backoff(Duration::from_millis(100)).retries(2));
     for (partition, answer) in [(0, Answer::Fails), (1, Answer::Fine)] {
         world.gate.pass((partition, 0), answer);
     }
@@ -321,7 +324,7 @@ fn a_failed_record_is_retried_after_its_pause_and_delays_no_other_partition() {
 fn a_pool_stops_at_a_record_that_keeps_failing_and_the_next_pool_starts_there() {
     let world = World::new(1);
     world.fill(1, 3, 5);
-    let pool = world.start(PoolConfig::default().retries(1).retry_backoff_ms(10));
+    let pool = world.start(PoolConfig::default().retries(1).retry_backoff(Duration::from_millis(10)));
     world.gate.pass((0, 0), Answer::Fine);
     world.gate.pass((0, 1), Answer::Fails);
     until("its time is set", || pool.progress().failures == 1);
@@ -370,7 +373,8 @@ fn by_default_a_pool_commits_within_five_seconds_and_ends_at_the_fourth_failure(
 fn a_panic_counts_as_a_failure_and_the_thread_continues() {
     let world = World::new(1);
     world.fill(1, 2, 5);
-    let pool = world.start(PoolConfig::default().retries(1).retry_backoff_ms(0).on_error(OnError::Skip));
+    let pool =
+        world.start(PoolConfig::default().retries(1).retry_backoff(Duration::ZERO).on_error(OnError::Skip));
     world.gate.pass((0, 0), Answer::Panics);
     world.gate.pass((0, 0), Answer::Panics);
     world.gate.pass((0, 1), Answer::Fine);
@@ -446,7 +450,7 @@ fn a_thread_that_panics_outside_of_the_handler_ends_the_pool_without_a_hang() {
     store.create_topic("t", TopicConfig::default()).unwrap();
     store.producer().unwrap().send(Record::to("t").value("v")).unwrap().wait().unwrap();
     let group = store.group("g").from_beginning();
-    let pool = group.run(["t"], 2, |_| {
+    let pool = start_pool(&group, ["t"], 2, |_| {
         PANICS.set(true);
         Ok(())
     });
@@ -454,7 +458,7 @@ fn a_thread_that_panics_outside_of_the_handler_ends_the_pool_without_a_hang() {
     until("the end of the pool", || joining.is_finished());
     assert!(joining.join().is_err(), "join passes the panic on");
 
-    let next = group.run(["t"], 1, |_| Ok(())).unwrap();
+    let next = start_pool(&group, ["t"], 1, |_| Ok(())).unwrap();
     assert!(next.wait_caught_up(PATIENCE).unwrap());
     assert_eq!(next.progress().handled, 1);
 }
@@ -613,7 +617,7 @@ fn a_dead_letter_that_is_too_large_is_stored_without_its_value() {
     producer.close().unwrap();
     let limited = TopicConfig::default().max_message_bytes(4_000);
     world.store.create_topic("plain", limited.clone()).unwrap();
-    world.store.create_topic("compacted", limited.cleanup_policy(Cleanup::COMPACT)).unwrap();
+    world.store.create_topic("compacted", limited.cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
     for topic in ["plain", "compacted"] {
         let group = world.store.group(topic);
         let config = ConsumerConfig::default().auto_offset_reset(AutoOffsetReset::Earliest);
@@ -649,9 +653,9 @@ fn when_every_record_fails_the_circuit_breaker_pauses_the_pool() {
     let config = PoolConfig::default()
         .threads(4)
         .retries(5)
-        .retry_backoff_ms(1)
+        .retry_backoff(Duration::from_millis(1))
         .breaker_failures(4)
-        .breaker_pause_ms(1_000)
+        .breaker_pause(Duration::from_secs(1))
         .on_error(OnError::Skip);
     let pool = world.start(config);
     for partition in 0..4 {
@@ -660,18 +664,18 @@ fn when_every_record_fails_the_circuit_breaker_pauses_the_pool() {
     for partition in 0..4 {
         world.gate.answer((partition, 0), Answer::Fails);
     }
-    until("it opens", || pool.progress().breaker == Breaker::Open);
+    until("it opens", || pool.progress().breaker == BreakerState::Open);
     let attempts = || (0..4).map(|partition| world.gate.attempts((partition, 0))).sum::<usize>();
     world.clock.advance(Duration::from_millis(999));
     assert_eq!((attempts(), world.gate.waiting()), (4, vec![]));
     // After the pause only one record is tried, however many are waiting. Then the pause doubles.
     world.clock.advance(Duration::from_millis(1));
     let probe = world.gate.until("one is tried", |inside| inside.waiting.first().copied());
-    assert_eq!((attempts(), pool.progress().breaker), (5, Breaker::Trying));
+    assert_eq!((attempts(), pool.progress().breaker), (5, BreakerState::Trying));
     world.gate.pass(probe, Answer::Fails);
-    until("it opens again", || pool.progress().breaker == Breaker::Open);
+    until("it opens again", || pool.progress().breaker == BreakerState::Open);
     world.clock.advance(Duration::from_millis(1_999));
-    assert_eq!((attempts(), pool.progress().breaker), (5, Breaker::Open));
+    assert_eq!((attempts(), pool.progress().breaker), (5, BreakerState::Open));
     world.clock.advance(Duration::from_millis(1));
     let probe = world.gate.until("another is tried", |inside| inside.waiting.first().copied());
     world.gate.pass(probe, Answer::Fine);
@@ -680,7 +684,7 @@ fn when_every_record_fails_the_circuit_breaker_pauses_the_pool() {
     }
     assert!(pool.wait_caught_up(PATIENCE).unwrap());
     let progress = pool.progress();
-    assert_eq!((progress.handled, progress.skipped, progress.breaker), (4, 0, Breaker::Closed));
+    assert_eq!((progress.handled, progress.skipped, progress.breaker), (4, 0, BreakerState::Closed));
     pool.stop().unwrap();
 }
 
@@ -740,7 +744,7 @@ fn a_handler_can_stop_its_own_pool() {
     let config = ConsumerConfig::default().auto_offset_reset(AutoOffsetReset::Earliest);
     let mut consumer = world.group.consumer_with(config).unwrap();
     consumer.subscribe(["t"]).unwrap();
-    let stopper: Arc<Mutex<Option<logstead::Stopper>>> = Arc::default();
+    let stopper: Arc<Mutex<Option<logstead::pool::StopHandle>>> = Arc::default();
     let own = Arc::clone(&stopper);
     let started = Arc::new((Mutex::new(false), Condvar::new()));
     let start = Arc::clone(&started);
@@ -807,7 +811,8 @@ fn after_a_power_cut_a_pool_continues_at_its_last_commit() {
     let group = store.group("g");
     let gate = Gate::default();
     let at_gate = gate.clone();
-    let pool = group.run(["t"], 1, move |record| at_gate.handle(record, OrderBy::Partition)).unwrap();
+    let pool =
+        start_pool(&group, ["t"], 1, move |record| at_gate.handle(record, OrderBy::Partition)).unwrap();
     gate.waits((0, 3));
     for offset in 3..6 {
         gate.pass((0, offset), Answer::Fine);
@@ -1016,7 +1021,7 @@ fn contradictory_settings_are_refused() {
         ErrorKind::InvalidConfig { name, .. } => *name,
         other => panic!("{other:?}"),
     };
-    assert_eq!(refused(world.group.run(["t"], 0, |_| Ok(()))), "threads");
+    assert_eq!(refused(start_pool(&world.group, ["t"], 0, |_| Ok(()))), "threads");
     let auto = world.group.consumer_with(ConsumerConfig::default().enable_auto_commit(true)).unwrap();
     let refused = refused(world.group.run_with(auto, PoolConfig::default(), |_| Ok(())));
     assert_eq!(refused, "enable.auto.commit");
@@ -1030,7 +1035,8 @@ fn a_pool_that_dies_at_its_first_record_gets_it_again() {
     world.fill(1, 3, 1);
     let start = |store: &Store, gate: &Gate| {
         let gate = gate.clone();
-        store.group("g").run(["t"], 1, move |record| gate.handle(record, OrderBy::Partition)).unwrap()
+        start_pool(&store.group("g"), ["t"], 1, move |record| gate.handle(record, OrderBy::Partition))
+            .unwrap()
     };
     let pool = start(&world.store, &world.gate);
     until("it has begun", || !pool.progress().partitions.is_empty());

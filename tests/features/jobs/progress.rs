@@ -4,10 +4,12 @@ use std::error::Error;
 use std::fmt;
 use std::time::Duration;
 
+use logstead::TopicConfig;
+use logstead::pool::{HandlerError, PoolConfig};
 use logstead::stats::Work;
-use logstead::{HandlerError, PoolConfig, TopicConfig};
 
 use super::{PATIENCE, World, until};
+use crate::common::start_pool;
 
 #[test]
 fn a_pool_that_has_ended_says_so_and_names_the_setting_that_waits_out_an_outage() {
@@ -43,7 +45,7 @@ fn a_pool_that_has_ended_says_so_and_names_the_setting_that_waits_out_an_outage(
 #[test]
 fn the_progress_names_a_topic_until_it_exists() {
     let world = World::new();
-    let pool = world.store.group("g").run(["t", "odrers"], 1, |_| Ok(())).unwrap();
+    let pool = start_pool(&world.store.group("g"), ["t", "odrers"], 1, |_| Ok(())).unwrap();
     assert_eq!(pool.progress().missing_topics, ["odrers"]);
     assert!(pool.progress().to_string().contains("\"odrers\" does not exist"));
     world.store.create_topic("odrers", TopicConfig::default()).unwrap();
@@ -55,7 +57,7 @@ fn a_pool_that_is_killed_soon_after_each_start_advances() {
     let mut world = World::new();
     for round in 0..3 {
         world.send("t", [round]);
-        let pool = world.store.group("g").from_beginning().run(["t"], 1, |_| Ok(())).unwrap();
+        let pool = start_pool(&world.store.group("g"), ["t"], 1, |_| Ok(())).unwrap();
         assert!(pool.wait_caught_up(PATIENCE).unwrap());
         assert_eq!(pool.progress().handled, 1);
         world.clock.advance(Duration::from_millis(100));
@@ -71,7 +73,7 @@ fn a_pool_counts_what_its_buffer_has_dropped_before_its_first_start() {
     world.send("buffer", 0..10);
     world.store.delete_records("buffer", 0, 7).unwrap();
     for (group, missed) in [("g", 7), ("another", 0)] {
-        let pool = world.store.group(group).from_beginning().run(["buffer"], 1, |_| Ok(())).unwrap();
+        let pool = start_pool(&world.store.group(group), ["buffer"], 1, |_| Ok(())).unwrap();
         assert!(pool.wait_caught_up(PATIENCE).unwrap());
         assert_eq!((pool.progress().handled, pool.progress().missed), (3, missed));
     }
@@ -80,7 +82,7 @@ fn a_pool_counts_what_its_buffer_has_dropped_before_its_first_start() {
 #[test]
 fn a_pool_has_not_caught_up_with_a_new_topic_by_what_it_has_done_in_the_old_one() {
     let world = World::new();
-    let pool = world.store.group("g").from_beginning().run(["t"], 1, |_| Ok(())).unwrap();
+    let pool = start_pool(&world.store.group("g"), ["t"], 1, |_| Ok(())).unwrap();
     let mut sent = 0;
     for count in (1..=10).rev() {
         world.send("t", 0..count);
@@ -113,13 +115,15 @@ fn a_pool_that_stops_keeps_the_causes_of_its_error_and_is_a_failure_until_the_ne
     world.send("t", [1]);
     let group = world.store.group("g").from_beginning();
     let error = || Chain("upload failed", Some(Box::new(Chain("certificate expired", None))));
-    let error =
-        group.run(["t"], 1, move |_| Err(HandlerError::permanent(error()))).unwrap().join().unwrap_err();
+    let error = start_pool(&group, ["t"], 1, move |_| Err(HandlerError::permanent(error())))
+        .unwrap()
+        .join()
+        .unwrap_err();
     let causes = std::iter::successors(error.source(), |cause| (*cause).source()).map(ToString::to_string);
     assert_eq!(Vec::from_iter(causes), ["upload failed", "certificate expired"]);
     let failures =
         || Vec::from_iter(world.store.stats().failures.into_iter().map(|one| (one.work, one.place)));
     assert_eq!(failures(), [(Work::Pool, "g".to_owned())]);
-    let _next = group.run(["t"], 1, |_| Ok(())).unwrap();
+    let _next = start_pool(&group, ["t"], 1, |_| Ok(())).unwrap();
     assert_eq!(failures(), []);
 }

@@ -2,13 +2,14 @@
 
 use std::sync::{Arc, Mutex, OnceLock, mpsc};
 
-use logstead::pool::{OrderBy, StopHandle};
+use logstead::pool::{HandlerError, OnError, OrderBy, PoolConfig, StopHandle};
 use logstead::{
-    CleanupPolicy, Compression, ConsumerConfig, Durability, HandlerError, IsolationLevel, OnError,
-    PoolConfig, ProducerConfig, Record, TopicConfig, header,
+    CleanupPolicy, Compression, ConsumerConfig, Durability, IsolationLevel, ProducerConfig, Record,
+    TopicConfig, header,
 };
 
 use super::{PATIENCE, World, committed, number, until};
+use crate::common::start_pool;
 
 #[test]
 fn a_handler_gets_committed_records_only_unless_the_program_has_chosen_otherwise() {
@@ -153,7 +154,7 @@ fn the_retries_of_a_bad_record_do_not_pause_the_others() {
 fn a_new_group_gets_every_record_that_is_sent_after_its_pool_was_started() {
     let world = World::new();
     for number in 0..20 {
-        let pool = world.store.group(&format!("g{number}")).run(["t"], 1, |_| Ok(())).unwrap();
+        let pool = start_pool(&world.store.group(&format!("g{number}")), ["t"], 1, |_| Ok(())).unwrap();
         assert_eq!(pool.progress().partitions.len(), 1);
         world.send("t", [number]);
         assert!(pool.wait_caught_up(PATIENCE).unwrap());

@@ -2,14 +2,15 @@
 
 use std::time::Duration;
 
-use logstead::{OnError, OrderBy, PoolConfig, ProducerConfig, Record, TopicConfig};
+use logstead::pool::{OnError, OrderBy, PoolConfig};
+use logstead::{ProducerConfig, Record, TopicConfig};
 
 use super::{World, next, number, until};
 
 /// Creates a full queue of the group `g`, and returns the number of its records.
 fn fill(world: &World, value: &[u8]) -> usize {
     world.store.create_topic("q", TopicConfig::queue_for("g", 100_000)).unwrap();
-    let producer = world.store.producer_with(ProducerConfig::default().max_block_ms(0)).unwrap();
+    let producer = world.store.producer_with(ProducerConfig::default().max_block(Duration::ZERO)).unwrap();
     (0..1_000)
         .take_while(|_| producer.send(Record::to("q").value(value)).and_then(|it| it.wait()).is_ok())
         .count()
@@ -26,7 +27,7 @@ fn a_batch_does_not_wait_for_records_that_its_queue_refuses() {
     let (group, consumer) = world.member("g", &["q"]);
     let config = PoolConfig::default().batch_wait(Duration::MAX);
     let pool = group.run_batches(consumer, config, |_| Ok(())).unwrap();
-    let producer = world.store.producer_with(ProducerConfig::default().max_block_ms(0)).unwrap();
+    let producer = world.store.producer_with(ProducerConfig::default().max_block(Duration::ZERO)).unwrap();
     producer.send_all([Record::to("q").value(&[0; 30_000])]).unwrap();
     until(|| pool.progress().partitions.iter().any(|partition| partition.buffered == 1));
     assert_eq!(pool.progress().handled, 0);
@@ -53,7 +54,7 @@ fn a_stop_leaves_a_dead_letter_without_room_to_the_next_pool() {
 fn a_large_job_can_send_one_job_of_its_size_to_its_full_queue_and_the_oldest_job_more() {
     let (world, value) = (World::new(), [0; 33_000]);
     assert_eq!(fill(&world, &value), 3);
-    let producer = world.store.producer_with(ProducerConfig::default().max_block_ms(0)).unwrap();
+    let producer = world.store.producer_with(ProducerConfig::default().max_block(Duration::ZERO)).unwrap();
     let jobs = world.store.group("g").jobs(["q"], PoolConfig::default().order_by(OrderBy::Key)).unwrap();
     let [oldest, later] = [(); 2].map(|()| next(&jobs));
     let large = Record::to("q").value(&value);

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use logstead::{Clock, ErrorKind, Job, OnError, OrderBy, PoolConfig, ProducerConfig, Record, TopicConfig};
+use logstead::clock::Clock;
+use logstead::pool::{Job, OnError, OrderBy, PoolConfig};
+use logstead::{ErrorKind, ProducerConfig, Record, TopicConfig};
 
 use super::{PATIENCE, SECOND, World, next, number, ready, until, until_buffered};
 use crate::common::{Caller, Random, cases, seed, telling};
@@ -23,7 +25,8 @@ fn walk(seed: u64) {
         producer.send(Record::to("t").key(&[(n % keys) as u8]).value(&n.to_string())).unwrap();
     }
     producer.flush().unwrap();
-    let jobs = world.jobs(by_key().retries(2).retry_backoff_ms(0).breaker_failures(0).buffered_records(most));
+    let jobs = world
+        .jobs(by_key().retries(2).retry_backoff(Duration::ZERO).breaker_failures(0).buffered_records(most));
     // The failed attempts of each record that is not done, and the end of its pause.
     let mut open = BTreeMap::from_iter((0..RECORDS).map(|n| (n, (0, Duration::ZERO))));
     let (mut futures, mut held, mut dead) = (Vec::new(), Vec::<Job>::new(), Vec::new());
@@ -187,7 +190,7 @@ fn a_job_that_ends_the_process_becomes_a_dead_letter_and_suspects_of_two_pools_t
 fn a_job_can_send_to_its_own_full_queue() {
     let world = World::new();
     world.store.create_topic("q", TopicConfig::queue_for("g", 1_000_000)).unwrap();
-    let producer = world.store.producer_with(ProducerConfig::default().max_block_ms(0)).unwrap();
+    let producer = world.store.producer_with(ProducerConfig::default().max_block(Duration::ZERO)).unwrap();
     let record = Record::to("q").value(&[0; 20_000]);
     while producer.send(record).and_then(|delivery| delivery.wait()).is_ok() {}
     let job = next(&world.store.group("g").from_beginning().jobs(["q"], by_key()).unwrap());

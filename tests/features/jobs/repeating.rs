@@ -151,7 +151,7 @@ fn runs_that_a_full_disk_has_held_up_become_one() {
     let world = World::new();
     let timers = start(&world, "1");
     pass(&world, HOUR);
-    world.disk.fail_nth(logstead::FaultOp::Write, 1, logstead::FaultKind::NoSpace, true);
+    world.disk.fail_nth(logstead::testing::FaultOp::Write, 1, logstead::testing::FaultKind::NoSpace, true);
     (0..3).for_each(|_| pass(&world, HOUR));
     world.disk.clear_faults();
     (0..3).for_each(|_| pass(&world, 2 * SECOND));
@@ -190,11 +190,11 @@ fn a_period_of_zero_and_a_record_that_cannot_be_sent_are_refused() {
 #[cfg(feature = "encryption")]
 #[test]
 fn the_timer_of_a_forgotten_subject_is_not_set_again() {
-    let (world, clock) = (World::new(), logstead::ManualClock::new(1_800_000_000_000));
+    let (world, clock) = (World::new(), logstead::clock::ManualClock::new(1_800_000_000_000));
     let main_key = logstead::encryption::Key::random().unwrap();
     let vault = crate::common::manual(&clock).disk(&world.disk).keyring(main_key).open("/vault").unwrap();
     let keys = logstead::encryption::SubjectKeys::open(&vault).unwrap();
-    let options = crate::common::manual(&clock).disk(&logstead::SimDisk::new(1));
+    let options = crate::common::manual(&clock).disk(&logstead::testing::SimDisk::new(1));
     let store = options.keyring(keys.clone()).open(super::DIR).unwrap();
     store.create_topic("t", TopicConfig::keep_all()).unwrap();
     let timers = store.timers_with("d", TopicConfig::default().encrypted()).unwrap();

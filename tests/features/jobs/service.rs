@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 use std::io;
 use std::time::Duration;
 
-use logstead::pool::{OrderBy, PoolProgress, Received, WorkerPool};
-use logstead::{
-    Clock, ErrorKind, HandlerError, Job, Jobs, OnError, PoolConfig, ProducerConfig, Record, RecordRef,
-    TopicConfig,
+use logstead::clock::Clock;
+use logstead::pool::{
+    HandlerError, Job, Jobs, OnError, OrderBy, PoolConfig, PoolProgress, Received, WorkerPool,
 };
+use logstead::{ErrorKind, ProducerConfig, Record, RecordRef, TopicConfig};
 
 use super::{DIR, PATIENCE, SECOND, World, committed, next, number, until};
 use crate::common::{cases, plain_or};
@@ -290,7 +290,7 @@ fn a_history_does_not_apply_to_another_record_with_the_same_offset() {
     let (_, with_history) = service.world.store.group("g").committed().unwrap().remove(0);
     assert!(with_history.metadata.contains("logstead-failing="), "{with_history:?}");
 
-    let world = World::on(logstead::SimDisk::new(1), service.world.clock.clone());
+    let world = World::on(logstead::testing::SimDisk::new(1), service.world.clock.clone());
     world.send("t", [7]);
     world.store.group("g").commit_offsets([("t", 0, with_history)]).unwrap();
     service = Service::start(world, PoolConfig::service());
@@ -351,7 +351,7 @@ fn with_order_by_key_one_bad_record_makes_a_queue_refuse_no_sender() {
     let world = World::new();
     world.store.delete_topic("t").unwrap();
     world.store.create_topic("t", TopicConfig::queue_for("g", 20_000_000)).unwrap();
-    let producer = world.store.producer_with(ProducerConfig::default().max_block_ms(0)).unwrap();
+    let producer = world.store.producer_with(ProducerConfig::default().max_block(Duration::ZERO)).unwrap();
     let mut service = Service::start(world, by_key());
     service.step(1, Duration::ZERO, is_down);
     // 1 kB a second, from 50 customers. The queue would be full after five and a half hours.
@@ -468,8 +468,11 @@ fn dead_letters_are_kept_whole_also_after_the_limit_of_their_source_was_raised()
 #[test]
 fn the_dead_letters_are_encrypted_if_a_source_is() {
     let keyring = logstead::encryption::Key::random().unwrap();
-    let store =
-        logstead::Store::options().disk(&logstead::SimDisk::new(1)).keyring(keyring).open(DIR).unwrap();
+    let store = logstead::Store::options()
+        .disk(&logstead::testing::SimDisk::new(1))
+        .keyring(keyring)
+        .open(DIR)
+        .unwrap();
     store.create_topic("plain", TopicConfig::keep_all()).unwrap();
     store.create_topic("secret", TopicConfig::keep_all().encrypted()).unwrap();
     for (group, topics) in [("a", &["plain"][..]), ("b", &["plain", "secret"])] {

@@ -5,8 +5,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use logstead::clock::{Clock, ManualClock};
 use logstead::pool::{Jobs, OnError, OrderBy, PoolConfig, Received};
-use logstead::{Clock, ManualClock, Record, SimDisk, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Record, TopicConfig};
 
 use super::{DIR, SECOND, World, next, number, ready, until, until_buffered};
 use crate::common::manual;

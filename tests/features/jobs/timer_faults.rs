@@ -1,9 +1,11 @@
 //! Timers after crashes, on a full or failing disk, with damaged files and with records that cannot be sent.
 
 use std::path::Path;
+use std::time::Duration;
 
 use logstead::events::{Event, Events, Query};
-use logstead::{Acks, ErrorKind, FaultKind, FaultOp, Record, Store, TopicConfig};
+use logstead::testing::{FaultKind, FaultOp};
+use logstead::{Acks, ErrorKind, Record, Store, TopicConfig};
 
 use super::timers::{ids, set};
 use super::{DIR, SECOND, World};
@@ -119,10 +121,10 @@ fn a_timer_behind_an_open_transaction_is_an_error_and_is_neither_cancelled_nor_o
 #[test]
 fn timers_that_do_not_fit_into_a_limited_store_together_fire_a_few_at_a_time() {
     let World { clock, .. } = World::new();
-    let (disk, value) = (logstead::SimDisk::new(1), [7; 1_000]);
+    let (disk, value) = (logstead::testing::SimDisk::new(1), [7; 1_000]);
     let store = manual(&clock).disk(&disk).max_store_bytes(256 << 10).open(DIR).unwrap();
     store
-        .create_topic("t", TopicConfig::default().retention_bytes(16 << 10).file_delete_delay_ms(0))
+        .create_topic("t", TopicConfig::default().retention_bytes(16 << 10).file_delete_delay(Duration::ZERO))
         .unwrap();
     let (timers, txn) = (store.timers("d").unwrap(), store.producer().unwrap().begin().unwrap());
     for id in 0..180 {
@@ -138,9 +140,10 @@ fn timers_that_do_not_fit_into_a_limited_store_together_fire_a_few_at_a_time() {
 fn timers_cannot_fill_a_limited_store_so_far_that_they_could_not_be_cancelled_or_fired() {
     for count in [75, usize::MAX] {
         let World { clock, .. } = World::new();
-        let (disk, value) = (logstead::SimDisk::new(1), [7; 1_000]);
+        let (disk, value) = (logstead::testing::SimDisk::new(1), [7; 1_000]);
         let store = manual(&clock).disk(&disk).max_store_bytes(150_000).open(DIR).unwrap();
-        let config = TopicConfig::default().retention_ms(3_600_000).file_delete_delay_ms(0);
+        let config =
+            TopicConfig::default().retention(Duration::from_secs(3_600)).file_delete_delay(Duration::ZERO);
         let (topic, timers) = (store.create_topic("t", config).unwrap(), store.timers("d").unwrap());
         let is_set =
             |id: &usize| timers.send_at(&id.to_string(), 0, Record::to(&topic).value(&value)).is_ok();

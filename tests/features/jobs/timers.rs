@@ -212,8 +212,9 @@ fn a_thread_fires_timers_while_any_handle_exists_and_lets_the_store_close_afterw
 
 #[test]
 fn the_thread_follows_a_manual_clock() {
-    let clock = logstead::ManualClock::new(1_000);
-    let store = Store::options().disk(&logstead::SimDisk::new(1)).clock(clock.clone()).open(DIR).unwrap();
+    let clock = logstead::clock::ManualClock::new(1_000);
+    let store =
+        Store::options().disk(&logstead::testing::SimDisk::new(1)).clock(clock.clone()).open(DIR).unwrap();
     store.create_topic("t", TopicConfig::keep_all()).unwrap();
     let timers = store.timers("d").unwrap();
     timers.send_after("1", Duration::from_secs(86_400), Record::to("t").value("1")).unwrap();
@@ -293,7 +294,7 @@ fn the_record_for_an_encrypted_topic_never_waits_in_plain_text() {
 fn the_timer_of_a_forgotten_subject_does_not_fire() {
     let vault = World::new();
     let keys = logstead::encryption::SubjectKeys::open(&vault.store).unwrap();
-    let disk = logstead::SimDisk::new(1);
+    let disk = logstead::testing::SimDisk::new(1);
     let store = manual(&vault.clock).keyring(keys.clone()).disk(&disk).open(DIR).unwrap();
     store.create_topic("t", TopicConfig::keep_all().encrypted()).unwrap();
     let timers = store.timers_with("d", TopicConfig::default().encrypted()).unwrap();
@@ -307,7 +308,8 @@ fn the_timer_of_a_forgotten_subject_does_not_fire() {
 #[test]
 fn a_reader_forgets_cancelled_timers_whose_tombstones_it_has_never_seen() {
     let world = World::new();
-    let timers = world.store.timers_with("d", TopicConfig::default().delete_retention_ms(0)).unwrap();
+    let timers =
+        world.store.timers_with("d", TopicConfig::default().delete_retention(Duration::ZERO)).unwrap();
     (0..3).for_each(|id| set(&timers, id, world.at(1_000_000)));
     let reader = manual(&world.clock).disk(&world.disk).open_read_only(DIR).unwrap().timers("d").unwrap();
     assert_eq!(reader.status().unwrap().waiting, 3);

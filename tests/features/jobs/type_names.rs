@@ -7,8 +7,10 @@ use std::sync::mpsc::SendError;
 use logstead::archive::Archive;
 use logstead::codec::Plain;
 use logstead::pool::{HandlerError, OnError, PoolConfig};
+use logstead::reading::SharedRecord;
+use logstead::testing::SimDisk;
 use logstead::typed::TypedTopic;
-use logstead::{Error, ErrorKind, Header, Producer, RecordRef, SharedRecord, SimDisk};
+use logstead::{Error, ErrorKind, Header, Producer, RecordRef};
 
 use super::{PATIENCE, World};
 

@@ -4,8 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use logstead::stream::{AppConfig, Builder, Hopping, JoinWithin, Running, Session, Tumbling, Windowed};
-use logstead::{ErrorKind, OnError, Record, SimDisk, Store, TopicConfig};
+use logstead::pool::OnError;
+use logstead::stream::{AppConfig, Builder, Hopping, JoinWithin, RunningApp, Session, Tumbling, Windowed};
+use logstead::testing::SimDisk;
+use logstead::{ErrorKind, Record, Store, TopicConfig};
 
 use super::{DIR, caught_up, run, send, store, values};
 
@@ -215,7 +217,7 @@ fn a_bad_record_stops_the_application_is_skipped_or_goes_to_the_dead_letters() {
         app.start_with(&store, AppConfig::default().on_error(on_error)).unwrap()
     };
     let good =
-        |running: &Running| running.table::<String, u64>("good").unwrap().get(&"k".to_owned()).unwrap();
+        |running: &RunningApp| running.table::<String, u64>("good").unwrap().get(&"k".to_owned()).unwrap();
 
     let error = start("stops", OnError::Stop).join().unwrap_err();
     assert!(error.to_string().contains("offset 1 of numbers-0"), "{error}");

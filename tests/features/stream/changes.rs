@@ -4,8 +4,10 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 
+use logstead::pool::HandlerError;
 use logstead::stream::{self, AppConfig, Builder, Session, Sliding, StateStore, Stored, Tumbling, Windowed};
-use logstead::{CleanupPolicy, ErrorKind, HandlerError, Offset, SimDisk, Store};
+use logstead::testing::SimDisk;
+use logstead::{CleanupPolicy, ErrorKind, Offset, Store};
 
 use super::{DIR, caught_up, count, counter, once, run, send, store, values, with_topics};
 use crate::common::{cases, seed};

@@ -4,8 +4,11 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use logstead::stream::{AppConfig, Builder, Running, Serde, Session, TestDriver, Tumbling};
-use logstead::{HandlerError, ManualClock, OnError, Record, SimDisk, Store};
+use logstead::clock::ManualClock;
+use logstead::pool::{HandlerError, OnError};
+use logstead::stream::{AppConfig, Builder, RunningApp, Serde, Session, TestDriver, Tumbling};
+use logstead::testing::SimDisk;
+use logstead::{Record, Store};
 
 use super::{DIR, PATIENCE, count, once, run, send, store, values, with_topics};
 use crate::common::{Random, manual, seed};
@@ -67,7 +70,7 @@ fn frozen(partitions: u32) -> Store {
     with_topics(manual(&ManualClock::new(0)).disk(&SimDisk::new(1)).open(DIR).unwrap(), &[("in", partitions)])
 }
 
-fn rows(running: &Running) -> Vec<(String, u64, i64)> {
+fn rows(running: &RunningApp) -> Vec<(String, u64, i64)> {
     let rows = running.table::<String, u64>("counts").unwrap().rows().unwrap();
     rows.into_iter().map(|row| (row.key, row.value, row.timestamp_ms)).collect()
 }

@@ -3,14 +3,17 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 
+use logstead::clock::ManualClock;
 use logstead::codec::Plain;
 use logstead::encryption::Key;
 use logstead::events::{Event, Events, Expected, Query, TypedView, ViewConfig};
+use logstead::pool::{HandlerError, OnError};
 use logstead::state::StateStorage;
 use logstead::stream::{
-    self, AppConfig, Builder, Every, Output, Processor, Running, StateStore, Tumbling, Windowed,
+    self, AppConfig, Builder, Every, Output, Processor, RunningApp, StateStore, Tumbling, Windowed,
 };
-use logstead::{ErrorKind, HandlerError, ManualClock, OnError, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{ErrorKind, Store, TopicConfig};
 
 use super::{DIR, PATIENCE, count, counter, next_failure, once, run, send, with_topics};
 use crate::common::{cases, manual, sample, seed, telling, used};
@@ -32,7 +35,7 @@ fn send_keys(store: &Store, keys: impl IntoIterator<Item = String>) {
     send(store, "in", &keys.iter().map(|key| (key.as_str(), "", 0)).collect::<Vec<_>>());
 }
 
-fn counts(running: &Running) -> Vec<(String, u64)> {
+fn counts(running: &RunningApp) -> Vec<(String, u64)> {
     let rows = running.table::<String, u64>("counts").unwrap().rows().unwrap();
     rows.into_iter().map(|row| (row.key, row.value)).collect()
 }

@@ -2,7 +2,7 @@
 
 use logstead::pool::OnError;
 use logstead::stream::{
-    AppConfig, Builder, JoinWithin, Running, Session, Sliding, TestDriver, Tumbling, Windowed,
+    AppConfig, Builder, JoinWithin, RunningApp, Session, Sliding, TestDriver, Tumbling, Windowed,
 };
 use logstead::{Store, TopicConfig};
 
@@ -13,7 +13,7 @@ fn skipping() -> AppConfig {
     once().on_error(OnError::Skip)
 }
 
-fn sum(running: &Running) -> Option<i64> {
+fn sum(running: &RunningApp) -> Option<i64> {
     running.table::<String, i64>("sum").unwrap().get(&"all".to_owned()).unwrap()
 }
 

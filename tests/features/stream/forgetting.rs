@@ -1,9 +1,11 @@
 //! An application keeps running while a subject is forgotten.
 
+use logstead::clock::ManualClock;
 use logstead::encryption::{Key, SubjectKeys};
 use logstead::events::{Event, Events};
 use logstead::stream::{self, AppConfig, Builder};
-use logstead::{ManualClock, Record, SimDisk, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Record, TopicConfig};
 
 use super::{caught_up, count, counter, old, run, send};
 use crate::common::manual;

@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::stream::{AppConfig, Builder, RunningApp};
-use logstead::{Acks, ManualClock, Record, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Acks, Record, Store, TopicConfig};
 
 use super::{DIR, PATIENCE, count, counter, next_failure, once, run, send, until, values, with_topics};
 use crate::common::manual;
@@ -51,7 +53,7 @@ fn start(config: AppConfig, shortage: Shortage) -> Site {
             store.sync().unwrap();
         }
     }
-    let running = counter().start_with(&store, config.commit_interval_ms(0)).unwrap();
+    let running = counter().start_with(&store, config.commit_interval(Duration::ZERO)).unwrap();
     let error = next_failure(&store);
     assert!(error.is_full(), "{shortage:?}: {error}");
     Site { disk, clock, store, running }

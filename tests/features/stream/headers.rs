@@ -1,5 +1,7 @@
 //! Results get the headers of the records that have caused them, and never those of other records.
 
+use std::time::Duration;
+
 use logstead::stream::{
     AppConfig, Builder, Every, JoinWithin, Output, Processor, Session, TestDriver, Tumbling,
 };
@@ -59,7 +61,7 @@ fn a_result_that_comes_later_does_not_get_the_headers_of_another_record() {
     grouped.windowed_by(windows).emit_on_window_close().count().to_stream().to("closed");
     grouped
         .by_session(Session::of_ms(2))
-        .retention_ms(100)
+        .retention(Duration::from_millis(100))
         .emit_on_window_close()
         .count()
         .to_stream()

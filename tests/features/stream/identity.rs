@@ -3,10 +3,10 @@
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use logstead::Store;
 use logstead::codec::{self, Codec};
-use logstead::pool::HandlerError;
+use logstead::pool::{HandlerError, OnError};
 use logstead::stream::{Builder, Json, RunningApp, Serde, Stored};
-use logstead::{OnError, Store};
 use serde::{Deserialize, Serialize};
 
 use super::{DIR, caught_up, count, old, once, run, send, store};

@@ -31,7 +31,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use logstead::stats::Work;
-use logstead::stream::{AppConfig, Builder, Running};
+use logstead::stream::{AppConfig, Builder, RunningApp};
 use logstead::{IsolationLevel, Record, Store, TopicConfig};
 
 const PATIENCE: Duration = Duration::from_secs(60);
@@ -71,7 +71,7 @@ fn values(store: &Store, topic: &str) -> BTreeMap<String, Vec<String>> {
     values
 }
 
-fn caught_up(running: &Running) {
+fn caught_up(running: &RunningApp) {
     assert!(running.wait_caught_up(PATIENCE).unwrap(), "the application was too slow");
 }
 
@@ -94,7 +94,7 @@ fn next_failure(store: &Store) -> logstead::Error {
 }
 
 /// Starts an application, and waits until it has processed everything.
-fn run(app: Builder, store: &Store, config: AppConfig) -> Running {
+fn run(app: Builder, store: &Store, config: AppConfig) -> RunningApp {
     let running = app.start_with(store, config).unwrap();
     caught_up(&running);
     running
@@ -111,6 +111,6 @@ fn counter() -> Builder {
     app
 }
 
-fn count(running: &Running, table: &str, key: &str) -> Option<u64> {
+fn count(running: &RunningApp, table: &str, key: &str) -> Option<u64> {
     running.table::<String, u64>(table).unwrap().get(&key.to_owned()).unwrap()
 }

@@ -1,11 +1,13 @@
 //! Queries of the Nexmark benchmark, on events of an auction site, give the results of a plain loop.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
+use logstead::Record;
+use logstead::pool::HandlerError;
 use logstead::stream::{
     AppConfig, Builder, Hopping, JoinWithin, Ranking, Serde, Session, Tumbling, Windowed,
 };
-use logstead::{HandlerError, Record};
 
 use super::{run, store, values};
 use crate::common::{Random, cases, seed, soak};
@@ -95,7 +97,8 @@ fn queries() -> Builder {
     suggestions.map(move |person, auction| line("q3", format!("0 {person} {auction}"))).to("out");
 
     let hopping = Hopping::of_seconds(10).every_seconds(2).grace_ms(GRACE_MS);
-    let by_auction = bids.group_by(|(), bid| bid.auction).windowed_by(hopping).retention_ms(200_000);
+    let by_auction =
+        bids.group_by(|(), bid| bid.auction).windowed_by(hopping).retention(Duration::from_secs(200));
     by_auction.count().top(1, |auction, count| (*count, *auction)).named("q5");
 
     let tumbling = Tumbling::of_seconds(10).grace_ms(GRACE_MS);

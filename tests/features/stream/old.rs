@@ -2,9 +2,12 @@
 //! record in a repartition topic.
 
 use std::io::Read;
+use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::stream::{self, Builder, JoinWithin, Tumbling};
-use logstead::{Acks, ErrorKind, ManualClock, Record, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Acks, ErrorKind, Record, Store, TopicConfig};
 
 use super::{DIR, count, once, run, send, values};
 
@@ -17,7 +20,7 @@ fn counting(is_partial: bool) -> Builder {
     let sales = app.stream::<String, String>("in").peek(|_, _| ());
     let goods = |_: &String, goods: &String| goods.clone();
     if is_partial { sales.count_by(goods) } else { sales.group_by(goods).count() }.named("counts");
-    let windows = sales.group_by_key().windowed_by(Tumbling::of_ms(10)).retention_ms(100);
+    let windows = sales.group_by_key().windowed_by(Tumbling::of_ms(10)).retention(Duration::from_millis(100));
     let closed = windows.emit_on_window_close().count().named("windows").to_stream().flatten();
     closed.map(|window, count| (window.key.clone(), format!("{} {count}", window.start))).to("out");
     let offers = app.stream::<String, String>("offers");

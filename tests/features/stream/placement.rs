@@ -3,10 +3,11 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use logstead::clock::ManualClock;
+use logstead::pool::OnError;
 use logstead::stream::{AppConfig, Builder, Every, Output, Processor, Tumbling, Windowed};
-use logstead::{
-    CleanupPolicy, ErrorKind, FaultKind, FaultOp, ManualClock, OnError, Record, SimDisk, Store, TopicConfig,
-};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{CleanupPolicy, ErrorKind, Record, Store, TopicConfig};
 
 use super::{DIR, PATIENCE, caught_up, count, old, once, run, send, store, values, with_topics};
 use crate::common::{cases, manual, seed};

@@ -1,5 +1,7 @@
 //! The result of a grouped table describes its current rows, however these were computed.
 
+use std::time::Duration;
+
 use logstead::stream::{Builder, Session, Sliding, Stored, Table, TestDriver, Tumbling, Windowed};
 
 use crate::common::{Random, cases, seed};
@@ -36,13 +38,19 @@ fn a_total_is_that_of_the_rows_after_each_kind_of_table() {
     for seed in (seed()..).take(crate::common::fewer(cases(3, 50))) {
         let app = Builder::new("app");
         let groups = app.stream::<u64, ()>("in").group_by_key();
-        let tumbling = groups.windowed_by(Tumbling::of_ms(10).grace_ms(5)).retention_ms(10_000);
+        let tumbling = groups.windowed_by(Tumbling::of_ms(10).grace_ms(5)).retention(Duration::from_secs(10));
         total(groups.aggregate(|| 5_u64, |_, (), sum| sum + 2), "aggregate");
         total(groups.count().suppress_for_ms(10, 2), "limited");
         total(tumbling.count(), "tumbling");
         total(tumbling.count().suppress_until_window_closes(), "final");
-        total(groups.windowed_by(Sliding::of_ms(10).grace_ms(5)).retention_ms(10_000).count(), "sliding");
-        total(groups.by_session(Session::of_ms(3).grace_ms(5)).retention_ms(10_000).count(), "sessions");
+        total(
+            groups.windowed_by(Sliding::of_ms(10).grace_ms(5)).retention(Duration::from_secs(10)).count(),
+            "sliding",
+        );
+        total(
+            groups.by_session(Session::of_ms(3).grace_ms(5)).retention(Duration::from_secs(10)).count(),
+            "sessions",
+        );
         let (mut driver, mut random) = (TestDriver::new(app).unwrap(), Random(seed));
         for time in 0..80 {
             driver.push("in", random.below(4), (), time + random.below(4) as i64).unwrap();

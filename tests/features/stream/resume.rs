@@ -4,11 +4,14 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Barrier, Mutex};
 use std::time::Duration;
 
+use logstead::clock::{Clock, ManualClock};
+use logstead::pool::OnError;
 use logstead::stream::{
     AppConfig, Builder, Every, JoinWithin, Output, Processor, Session, Sliding, Stream, Table, TestDriver,
     Tumbling, Windowed,
 };
-use logstead::{Clock, ErrorKind, ManualClock, OnError, Record, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{ErrorKind, Record, Store, TopicConfig};
 
 use super::{DIR, PATIENCE, caught_up, count, counter, once, run, send, store, values, with_topics};
 use crate::common::{Random, manual, seed};
@@ -50,7 +53,9 @@ fn a_function_that_takes_hours_gets_each_record_once_and_its_progress_is_committ
 fn positions_and_open_windows_outlast_a_pause_of_weeks() {
     let clock = ManualClock::new(NOW);
     let store = by_hand(&clock, &[]);
-    store.create_topic("in", TopicConfig::default().retention_ms(365 * 86_400_000)).unwrap();
+    store
+        .create_topic("in", TopicConfig::default().retention(Duration::from_millis(365 * 86_400_000)))
+        .unwrap();
     for round in 1..=3 {
         send(&store, "in", &[("a", "v", NOW as i64 - 30 * 86_400_000)]);
         let app = counter();
@@ -155,7 +160,7 @@ fn timed() -> Builder {
     let groups = records.group_by(|_, value| value.clone());
     let tumbling = || groups.windowed_by(Tumbling::of_ms(10).grace_ms(3));
     show(&tumbling().count(), "each");
-    show(&tumbling().retention_ms(100).emit_on_window_close().count(), "closed");
+    show(&tumbling().retention(Duration::from_millis(100)).emit_on_window_close().count(), "closed");
     show(&tumbling().count().suppress_until_window_closes(), "suppressed");
     show(&groups.windowed_by(Sliding::of_ms(6).grace_ms(2)).emit_on_window_close().count(), "sliding");
     show(&groups.by_session(Session::of_ms(4)).emit_on_window_close().count(), "sessions");
@@ -312,7 +317,10 @@ fn a_record_from_the_far_future_is_handled_by_the_error_policy_or_its_effect_is_
     let app = |name| {
         let app = Builder::new(name);
         let all = app.stream::<(), String>("in").group_by(|_, value| value.clone());
-        all.windowed_by(Tumbling::of_seconds(10)).retention_ms(100_000).count().named("windows");
+        all.windowed_by(Tumbling::of_seconds(10))
+            .retention(Duration::from_secs(100))
+            .count()
+            .named("windows");
         app
     };
     assert_eq!(run(app("unlimited"), &store, once()).dropped().late, 1);
@@ -359,7 +367,7 @@ fn a_join_of_windows_waits_for_the_side_that_lags_and_a_table_without_a_clock_is
         let app = Builder::new("app");
         let [x, y] = ["x", "y"].map(|topic| {
             let groups = app.stream::<String, String>(topic).group_by_key();
-            groups.windowed_by(Tumbling::of_ms(10)).retention_ms(retention).count()
+            groups.windowed_by(Tumbling::of_ms(10)).retention(Duration::from_millis(retention)).count()
         });
         let y = if has_clock { y } else { y.to_stream().repartition().to_table() };
         x.join(&y, |x, y| x + y).named("both");

@@ -1,7 +1,9 @@
 //! The internal topics of an application take large rows, and their size follows the state, not the history.
 
+use logstead::clock::ManualClock;
 use logstead::stream::{AppConfig, Builder, Tumbling};
-use logstead::{ManualClock, Record, SimDisk, Store};
+use logstead::testing::SimDisk;
+use logstead::{Record, Store};
 
 use super::{DIR, caught_up, once, run, send, store, with_topics};
 use crate::common::manual;

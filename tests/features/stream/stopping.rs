@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, mpsc};
 
-use logstead::stream::{AppConfig, Builder, Running};
+use logstead::stream::{AppConfig, Builder, RunningApp};
 use logstead::{IsolationLevel, Record};
 
 use super::{PATIENCE, run, send, store};
@@ -21,7 +21,7 @@ fn after_a_stop_each_thread_gets_at_most_200_records_and_the_next_run_gets_the_r
     let records = (0..RECORDS).map(|n| Record::to("in").partition(n as i32 % 2).key("k").value("v"));
     store.producer().unwrap().send_all(records).unwrap();
     let (calls, (hand_over, own), (tell, stopped)) =
-        (Arc::default(), mpsc::channel::<Running>(), mpsc::channel());
+        (Arc::default(), mpsc::channel::<RunningApp>(), mpsc::channel());
     let (own, counted) = (Mutex::new(own), Arc::clone(&calls));
     let app = counting("app", &calls, move |call| {
         if call == RECORDS / 2 {
@@ -76,8 +76,9 @@ fn records_of_aborted_transactions_are_read_only_if_the_program_asks_for_them() 
 
 #[test]
 fn an_application_commits_soon_after_its_start() {
-    let clock = logstead::ManualClock::new(1_000);
-    let store = crate::common::manual(&clock).disk(&logstead::SimDisk::new(1)).open(super::DIR).unwrap();
+    let clock = logstead::clock::ManualClock::new(1_000);
+    let store =
+        crate::common::manual(&clock).disk(&logstead::testing::SimDisk::new(1)).open(super::DIR).unwrap();
     let store = super::with_topics(store, &[("in", 1)]);
     super::send(&store, "in", &[("a", "v", 1)]);
     let _running = super::run(super::counter(), &store, AppConfig::default());
@@ -91,8 +92,10 @@ fn an_application_commits_soon_after_its_start() {
 
 #[test]
 fn after_a_crash_tables_count_once_and_results_are_sent_again() {
-    let (clock, disk) = (logstead::ManualClock::new(1_000), logstead::SimDisk::new(1));
-    let open = |disk: &logstead::SimDisk| crate::common::manual(&clock).disk(disk).open(super::DIR).unwrap();
+    let (clock, disk) = (logstead::clock::ManualClock::new(1_000), logstead::testing::SimDisk::new(1));
+    let open = |disk: &logstead::testing::SimDisk| {
+        crate::common::manual(&clock).disk(disk).open(super::DIR).unwrap()
+    };
     let start = |store: &logstead::Store| {
         let app = Builder::new("app");
         let counts = app.stream::<String, String>("in").group_by_key().count().named("counts");

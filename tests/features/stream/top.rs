@@ -2,10 +2,12 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use logstead::encryption::Key;
 use logstead::stream::{AppConfig, Builder, Hopping, Ranking, Session, TestDriver, Tumbling, Windowed};
-use logstead::{ErrorKind, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{ErrorKind, Store, TopicConfig};
 
 use super::{DIR, run, send};
 use crate::common::{Random, cases, seed};
@@ -15,11 +17,19 @@ fn scores(count: usize) -> Builder {
     let app = Builder::new("app");
     let points = app.stream::<String, String>("in").filter_map_values(|_, text| text.parse::<i64>().ok());
     let hopping = Hopping::of_ms(100).every_ms(50);
-    let sums =
-        points.group_by_key().windowed_by(hopping).retention_ms(1_000_000).reduce(|sum, more| sum + more);
+    let sums = points
+        .group_by_key()
+        .windowed_by(hopping)
+        .retention(Duration::from_secs(1_000))
+        .reduce(|sum, more| sum + more);
     sums.named("sums").filter(|_, sum| *sum != 0).top(count, |_, sum| *sum).named("top");
     points.group_all().count().named("total");
-    points.group_all().windowed_by(Tumbling::of_ms(100)).retention_ms(1_000_000).count().named("by-window");
+    points
+        .group_all()
+        .windowed_by(Tumbling::of_ms(100))
+        .retention(Duration::from_secs(1_000))
+        .count()
+        .named("by-window");
     app
 }
 

@@ -1,7 +1,8 @@
 //! `wait_caught_up` waits for the records from before the call and for their results, and not for later ones.
 
 use logstead::stream::{AppConfig, Builder};
-use logstead::{Acks, Record, TimestampType, TopicConfig};
+use logstead::writing::TimestampType;
+use logstead::{Acks, Record, TopicConfig};
 
 use super::{count, once, run, send, store, values};
 

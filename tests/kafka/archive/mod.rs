@@ -3,7 +3,8 @@
 //! The test needs Kafka's classes, see `tests/kafka/support/oracle.rs`, and prints a message when it skips.
 
 use logstead::archive::{Archive, ArchiveConfig, Directory, Repair, Restore};
-use logstead::{CleanupPolicy, ManualClock, Record, TopicConfig};
+use logstead::clock::ManualClock;
+use logstead::{CleanupPolicy, Record, TopicConfig};
 
 use crate::common::{copy_dir, manual};
 use crate::support::oracle::{Oracle, problems, workplace};

@@ -4,9 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
+use logstead::groups::OffsetAndMetadata;
+use logstead::testing::SimDisk;
 use logstead::{
-    Consumer, ConsumerConfig, Error, ErrorKind, ManualClock, OffsetAndMetadata, Producer, Record, Result,
-    SimDisk, Store, TopicConfig, Transaction,
+    Consumer, ConsumerConfig, Error, ErrorKind, Producer, Record, Result, Store, TopicConfig, Transaction,
 };
 use serde_json::{Map, Value, json};
 

@@ -6,10 +6,14 @@
 
 use std::collections::{BTreeMap, HashSet};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
+use logstead::writing::TimestampType;
 use logstead::{
-    Acks, Cleanup, Compression, Durability, Header, ManualClock, ProducerConfig, Record, SimDisk, Store,
-    StoreOptions, TimestampType, Topic, TopicConfig,
+    Acks, CleanupPolicy, Compression, Durability, Header, ProducerConfig, Record, Store, StoreOptions, Topic,
+    TopicConfig,
 };
 use serde_json::json;
 
@@ -209,7 +213,7 @@ impl Story {
     }
 
     fn now(&self) -> i64 {
-        use logstead::Clock;
+        use logstead::clock::Clock;
         self.clock.now_ms()
     }
 
@@ -264,7 +268,7 @@ impl Story {
             .segment_bytes(pick(random, &[3_000, 8_000, 30_000, 1 << 20]))
             .index_interval_bytes(pick(random, &[0, 100, 700, 4_096]))
             // These directories have records with old timestamps, which retention must not delete.
-            .retention_ms(None)
+            .retention(None)
             // Kafka must ignore the files of the index.
             .index_keys(random.one_in(2));
         match self.kind {
@@ -278,7 +282,8 @@ impl Story {
                 config = config.compression(codecs[random.below(codecs.len() as u64) as usize]);
             }
             Kind::Compacted => {
-                config = config.cleanup_policy(Cleanup::COMPACT).segment_bytes(2_000 + random.below(8_000));
+                config =
+                    config.cleanup_policy(CleanupPolicy::COMPACT).segment_bytes(2_000 + random.below(8_000));
             }
             Kind::Large => config = config.segment_bytes(1 << 20).index_interval_bytes(4_096),
             _ => {}
@@ -340,8 +345,11 @@ impl Story {
         };
         let acks = if self.random.one_in(3) { Acks::Leader } else { Acks::All };
         let size = [1, 500, 16 << 10][self.random.below(3) as usize];
-        let config =
-            ProducerConfig::default().acks(acks).compression(codec).batch_size(size).linger_ms(60_000);
+        let config = ProducerConfig::default()
+            .acks(acks)
+            .compression(codec)
+            .batch_size(size)
+            .linger(Duration::from_secs(60));
         let producer = store.producer_with(config).unwrap();
         let must = acks == Acks::All
             && topic.config().properties().contains(&("logstead.durability", "disk".into()));

@@ -1,6 +1,7 @@
 //! Builds a topology from its declared steps.
 
 use std::collections::HashMap;
+use std::time::Duration;
 
 use logstead::stream::{
     Builder, Data, Every, GroupedStream, GroupedTable, Hopping, JoinWithin, Output, Processor, Serde,
@@ -298,7 +299,7 @@ impl<'b> Steps<'b> {
                 sessions = sessions.emit_on_window_close();
             }
             if let Some(ms) = retention {
-                sessions = sessions.retention_ms(ms);
+                sessions = sessions.retention(Duration::from_millis(ms));
             }
             match op {
                 "count" => return self.counted(step, sessions.count(), rows),
@@ -324,7 +325,7 @@ impl<'b> Steps<'b> {
                 windows = windows.emit_on_window_close();
             }
             if let Some(ms) = retention {
-                windows = windows.retention_ms(ms);
+                windows = windows.retention(Duration::from_millis(ms));
             }
             match op {
                 "count" => return self.counted(step, windows.count(), rows),

@@ -9,6 +9,7 @@ use logstead::codec::Json;
 use logstead::encryption::Key;
 use logstead::events::{Event, Events, Expected, Query, ViewConfig};
 use logstead::inbox::Inbox;
+use logstead::pool::PoolConfig;
 use logstead::state::StateStorage;
 use logstead::stream::Builder;
 use logstead::{CleanupPolicy, Durability, ProducerConfig, Record, Result, Store, TopicConfig};
@@ -52,7 +53,9 @@ pub(super) fn run(backlog: Backlog, started: fn(), done: fn()) -> Result<()> {
     store.open_topic("invoices", TopicConfig::default().encrypted())?;
     store.open_topic("pictures", TopicConfig::default().durability(Durability::PageCache))?;
     store.open_topic("reminders", TopicConfig::default())?;
-    let pool = store.group("billing").from_beginning().run_transactional(["orders"], 2, |order, txn| {
+    let billing = store.group("billing");
+    let config = PoolConfig::default().threads(2);
+    let pool = billing.run_transactional_with(billing.consume(["orders"])?, config, |order, txn| {
         txn.send(Record::to("invoices").value(order.value().unwrap()))?;
         Ok(())
     })?;

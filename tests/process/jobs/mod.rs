@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use logstead::{OnError, PoolConfig, Record, Store, TopicConfig};
+use logstead::pool::{OnError, PoolConfig};
+use logstead::{Record, Store, TopicConfig};
 
 use crate::common::only;
 

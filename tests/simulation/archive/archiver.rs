@@ -5,7 +5,8 @@ use std::ops::Range;
 use std::time::Duration;
 
 use logstead::archive::{Archiver, Directory, Objects, Restore};
-use logstead::{Acks, Durability, ErrorKind, Record, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Acks, Durability, ErrorKind, Record, Store, TopicConfig};
 
 use super::support::{
     DATA, DAY, Fault, Faulty, Site, append, append_numbered, assert_same, directory, numbered, on_request,

@@ -3,7 +3,8 @@
 use logstead::admin::Maintenance;
 use logstead::archive::{Repair, RepairReport, Restore};
 use logstead::encryption::Key;
-use logstead::{Acks, CleanupPolicy, ErrorKind, FaultKind, FaultOp, ProducerConfig, Record, TopicConfig};
+use logstead::testing::{FaultKind, FaultOp};
+use logstead::{Acks, CleanupPolicy, ErrorKind, ProducerConfig, Record, TopicConfig};
 
 use super::support::{DATA, Site, append, append_numbered, assert_same, directory, numbered, on_request};
 use crate::common::{Random, cases, codecs, sample, seed};

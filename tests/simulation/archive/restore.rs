@@ -2,7 +2,8 @@
 
 use logstead::archive::Restore;
 use logstead::encryption::Key;
-use logstead::{CleanupPolicy, ErrorKind, FaultKind, FaultOp, ProducerConfig, Record, SimDisk, TopicConfig};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{CleanupPolicy, ErrorKind, ProducerConfig, Record, TopicConfig};
 
 use super::support::{
     DATA, Site, append, append_numbered, assert_same, directory, numbered, on_request, values,

@@ -7,10 +7,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, Condvar, Mutex};
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
 use logstead::archive::{Archive, ArchiveConfig, Archiver, Directory, Objects, Repair, Restore};
-use logstead::{
-    Acks, IsolationLevel, Maintenance, ManualClock, Record, SimDisk, Store, StoreOptions, TopicConfig,
-};
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
+use logstead::{Acks, IsolationLevel, Record, Store, StoreOptions, TopicConfig};
 
 use crate::common::crash_disk;
 

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 
 use logstead::archive::{Repair, Restore};
 use logstead::encryption::Key;
-use logstead::{ErrorKind, FaultKind, FaultOp, Record, Store, TopicConfig};
+use logstead::testing::{FaultKind, FaultOp};
+use logstead::{ErrorKind, Record, Store, TopicConfig};
 
 use super::support::{
     DATA, DAY, Site, append, append_numbered, assert_same, directory, numbered, on_request, values,

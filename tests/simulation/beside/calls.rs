@@ -7,10 +7,11 @@ use std::time::Duration;
 
 use logstead::archive::{Archive, ArchiveConfig, Directory, Restore};
 use logstead::groups::ResetTo;
+use logstead::reading::SharedRecord;
 use logstead::testing::SimDisk;
 use logstead::{
     Acks, AutoOffsetReset, Consumer, ConsumerConfig, IsolationLevel, Partition, Record, Records, Result,
-    SharedRecord, Store,
+    Store,
 };
 
 use super::world::{Caller, DIR, FIRST_MS, GROUP, KEPT, RECORDS, Side, TOPIC};

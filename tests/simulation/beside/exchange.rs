@@ -3,8 +3,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 
+use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
-use logstead::{Acks, CleanupPolicy, ManualClock, Record, TopicConfig};
+use logstead::{Acks, CleanupPolicy, Record, TopicConfig};
 
 use crate::common::manual;
 

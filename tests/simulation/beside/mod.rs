@@ -14,8 +14,9 @@ mod world;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
-use logstead::{Durability, ErrorKind, IsolationLevel, ManualClock, Record, Result, TopicConfig};
+use logstead::{Durability, ErrorKind, IsolationLevel, Record, Result, TopicConfig};
 
 use crate::common::{Random, cases, fewer, in_parallel, manual, seed, soak, stride};
 use calls::{Answer, CALLS, Call, Facts};

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
 use logstead::{
-    Acks, CleanupPolicy, Durability, IsolationLevel, ManualClock, Partition, Record, Result, Store,
-    StoreOptions, Topic, TopicConfig,
+    Acks, CleanupPolicy, Durability, IsolationLevel, Partition, Record, Result, Store, StoreOptions, Topic,
+    TopicConfig,
 };
 
 use crate::common::{crash_disk, manual};

@@ -24,10 +24,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use logstead::admin::RecoveryEvent;
+use logstead::clock::ManualClock;
 use logstead::testing::{CrashPoint, FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, CleanupPolicy, Durability, IsolationLevel, ManualClock, Producer, ProducerConfig, Record, Result,
-    Store, StoreOptions, TopicConfig,
+    Acks, CleanupPolicy, Durability, IsolationLevel, Producer, ProducerConfig, Record, Result, Store,
+    StoreOptions, TopicConfig,
 };
 
 use self::sweep::Run;

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{Acks, CleanupPolicy, Durability, ManualClock, Record, Result, TopicConfig};
+use logstead::{Acks, CleanupPolicy, Durability, Record, Result, TopicConfig};
 
 use super::files::{check_close_is_durable, check_durable};
 use super::{
@@ -68,7 +69,8 @@ fn the_start_of_a_log_moves_to_a_new_segment_only_after_that_has_a_durable_name(
 fn no_power_cut_brings_back_the_files_of_deleted_records() -> Result<()> {
     for delay_ms in [0, 1_000] {
         let clock = ManualClock::new(START_MS);
-        let (disk, store) = store_with_clock(&clock, indexed().file_delete_delay_ms(delay_ms))?;
+        let (disk, store) =
+            store_with_clock(&clock, indexed().file_delete_delay(Duration::from_millis(delay_ms)))?;
         fill(&store, 4)?;
         store.delete_records("t", 0, 3)?;
         let first_segment = segment_file(0, "");

@@ -5,8 +5,9 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::{Duration, Instant};
 
+use logstead::clock::ManualClock;
 use logstead::testing::{CrashPoint, FaultKind, FaultOp, SimDisk};
-use logstead::{Acks, Durability, ManualClock, Record, Result, Store};
+use logstead::{Acks, Durability, Record, Result, Store};
 
 use super::files::{check_close_is_durable, check_durable, check_recovery_is_durable};
 use super::{
@@ -137,7 +138,7 @@ fn the_indexes_that_a_killed_close_has_written_are_synced_by_the_next_run() -> R
 #[test]
 fn a_segment_that_was_shared_with_a_checkpoint_keeps_its_old_and_new_records() -> Result<()> {
     let clock = ManualClock::new(START_MS);
-    let (disk, store) = store_with_clock(&clock, small().segment_ms(1_000))?;
+    let (disk, store) = store_with_clock(&clock, small().segment_duration(Duration::from_secs(1)))?;
     append(&store, "a", "old")?;
     clock.advance(Duration::from_secs(3_600));
     store.maintain()?;

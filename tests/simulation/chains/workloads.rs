@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
-use logstead::{Durability, ManualClock, Result, Store, StoreOptions, TopicConfig};
+use logstead::{Durability, Result, Store, StoreOptions, TopicConfig};
 
 use super::sweep::Run;
 use super::{

@@ -6,10 +6,9 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use logstead::archive::Repair;
-use logstead::{
-    Acks, ErrorKind, FaultKind, FaultOp, ManualClock, ProducerConfig, Record, SimDisk, Store, StoreOptions,
-    TopicConfig,
-};
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Acks, ErrorKind, ProducerConfig, Record, Store, StoreOptions, TopicConfig};
 
 use super::{DIR, committed};
 use crate::common::{manual, sample, seed};

@@ -5,9 +5,9 @@ use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use logstead::{
-    Acks, Clock, Durability, ErrorKind, FaultOp, ManualClock, Record, Result, SimDisk, Store, TopicConfig,
-};
+use logstead::clock::{Clock, ManualClock};
+use logstead::testing::{FaultOp, SimDisk};
+use logstead::{Acks, Durability, ErrorKind, Record, Result, Store, TopicConfig};
 
 use super::DIR;
 use crate::common::manual;

@@ -8,9 +8,10 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use logstead::testing::SimDisk;
 use logstead::{
     CleanupPolicy, ConsumerConfig, ErrorKind, IsolationLevel, Producer, ProducerConfig, Record, Result,
-    SimDisk, Store, StoreOptions, TopicConfig,
+    Store, StoreOptions, TopicConfig,
 };
 
 use super::{DIR, committed};

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use logstead::archive::{Archive, Restore};
-use logstead::{CrashPoint, SimDisk};
+use logstead::testing::{CrashPoint, SimDisk};
 
 use super::kill;
 use super::program::{self, Home, disk_of, files_of, options};

@@ -4,11 +4,12 @@
 use std::time::Duration;
 
 use logstead::archive::{Archive, ArchiveConfig, Directory, Restore};
+use logstead::clock::ManualClock;
 use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::stream::{Builder, RunningApp, Sliding, Windowed};
+use logstead::testing::SimDisk;
 use logstead::{
-    Acks, CleanupPolicy, IsolationLevel, ManualClock, Record, RecordRef, Result, SimDisk, Store,
-    StoreOptions, TopicConfig,
+    Acks, CleanupPolicy, IsolationLevel, Record, RecordRef, Result, Store, StoreOptions, TopicConfig,
 };
 
 use super::program::{CUSTOMERS, NOW_MS, PATIENCE, Texts};

@@ -1,7 +1,8 @@
 //! The program is killed, or loses power, before any operation of the disk. Then nothing counts as damaged, and what
 //! the features have stored fits together.
 
-use logstead::{IsolationLevel, SimDisk, Store};
+use logstead::testing::SimDisk;
+use logstead::{IsolationLevel, Store};
 
 use super::program::{self, EVENT_STORES, Home};
 use super::questions::ask;

@@ -3,8 +3,10 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::pool::{OrderBy, PoolConfig, Received};
-use logstead::{ManualClock, Record, SimDisk, Store, TopicConfig};
+use logstead::testing::SimDisk;
+use logstead::{Record, Store, TopicConfig};
 
 use super::program::{Files, NOW_MS, PATIENCE, disk_of, files_of, options};
 

@@ -5,12 +5,15 @@ use std::error::Error as StdError;
 use std::path::Path;
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
 use logstead::encryption::{Key, SubjectKeys};
-use logstead::events::{Aggregate, Aggregates, Event, Events, Expected, Query, Recorded, Rows, View};
-use logstead::stream::{AppConfig, Builder, Running, Tumbling};
+use logstead::events::{Aggregate, Aggregates, Event, Events, Expected, Query, RecordedEvent, Rows, View};
+use logstead::stream::{AppConfig, Builder, RunningApp, Tumbling};
+use logstead::testing::{CrashPoint, SimDisk};
 use logstead::{
-    Acks, Cleanup, CrashPoint, Durability, Maintenance, ManualClock, Producer, ProducerConfig, Record,
-    Result, SimDisk, Store, StoreOptions, TopicConfig, Transaction,
+    Acks, CleanupPolicy, Durability, Producer, ProducerConfig, Record, Result, Store, StoreOptions,
+    TopicConfig, Transaction,
 };
 
 pub(super) const NOW_MS: i64 = 1_700_000_000_000;
@@ -89,7 +92,7 @@ impl Aggregate for Said {
         Event::new("said", said.as_str())
     }
 
-    fn decode(event: &Recorded) -> Result<String, Box<dyn StdError + Send + Sync>> {
+    fn decode(event: &RecordedEvent) -> Result<String, Box<dyn StdError + Send + Sync>> {
         Ok(String::from_utf8(event.data().to_vec())?)
     }
 
@@ -108,7 +111,7 @@ pub(super) fn said(events: &Events) -> Result<Aggregates<Said>> {
 
 /// Counts the events of each customer. An old row or a repeated event gives a wrong number.
 pub(super) fn counts(events: &Events) -> Result<View> {
-    events.view("counts", Query::all(), |event: &Recorded, rows: &mut Rows| {
+    events.view("counts", Query::all(), |event: &RecordedEvent, rows: &mut Rows| {
         let before = rows.get(event.stream())?.unwrap_or_default();
         let after = [before, b"|"].concat();
         rows.put(event.stream(), after);
@@ -117,13 +120,13 @@ pub(super) fn counts(events: &Events) -> Result<View> {
 }
 
 /// Starts an application that counts the visits of each page in windows, exactly once.
-pub(super) fn visits_by_page(store: &Store) -> Result<Running> {
+pub(super) fn visits_by_page(store: &Store) -> Result<RunningApp> {
     let app = Builder::new("site");
     let pages = app.stream::<String, String>("visits").select_key(|_, page| page.clone());
     let counts = pages.group_by_key().windowed_by(Tumbling::of_ms(10).grace_ms(1_000)).count().named("pages");
     let counts = counts.to_stream().flatten();
     counts.map(|window, count| (format!("{} {}", window.key, window.start), count.to_string())).to("popular");
-    app.start_with(store, AppConfig::default().exactly_once(true).commit_interval_ms(1))
+    app.start_with(store, AppConfig::default().exactly_once(true).commit_interval(Duration::from_millis(1)))
 }
 
 pub(super) fn visit(store: &Store, numbers: std::ops::Range<i64>) -> Result<()> {
@@ -198,7 +201,7 @@ pub(super) fn work_in_steps(home: &Home, run: i64, pause: &mut dyn FnMut()) -> R
     let store = &home.store;
     let small = || TopicConfig::keep_all().segment_bytes(1_000).index_interval_bytes(200);
     store.open_topic("payments", small().index_keys(true))?;
-    store.open_topic("prices", small().cleanup_policy(Cleanup::COMPACT).index_keys(true))?;
+    store.open_topic("prices", small().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true))?;
     store.open_topic("notes", TopicConfig::keep_all().encrypted().index_keys(true))?;
     store.open_topic("clicks", small().durability(Durability::PageCache))?;
     store.open_topic("visits", TopicConfig::keep_all().partitions(2))?;

@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt::Debug;
 
-use logstead::events::{Append, Event, Events, Expected, Query, Recorded};
+use logstead::events::{Append, Event, Events, Expected, Query, RecordedEvent};
+use logstead::reading::SharedRecord;
 use logstead::stream::Windowed;
-use logstead::{
-    Error, ErrorKind, IsolationLevel, Partition, Record, RecordRef, Result, SharedRecord, SimDisk, Store,
-};
+use logstead::testing::SimDisk;
+use logstead::{Error, ErrorKind, IsolationLevel, Partition, Record, RecordRef, Result, Store};
 
 use super::program::{self, CUSTOMERS, EVENT_STORES, Home, PATIENCE, SECRET};
 
@@ -61,7 +61,7 @@ fn found(record: SharedRecord) -> String {
     shown(record.record())
 }
 
-fn event(event: Recorded) -> String {
+fn event(event: RecordedEvent) -> String {
     format!("{} v{}", shown(event.record()), event.version())
 }
 

@@ -3,13 +3,13 @@
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use logstead::clock::Clock;
+use logstead::clock::{Clock, ManualClock};
 use logstead::events::{Event, Events, Expected, Query};
 use logstead::groups::ResetTo;
 use logstead::testing::{FaultOp, SimDisk};
 use logstead::{
-    Acks, CleanupPolicy, ConsumerConfig, Durability, Group, ManualClock, Partition, Producer, ProducerConfig,
-    Record, Result, Store, TopicConfig,
+    Acks, CleanupPolicy, ConsumerConfig, Durability, Group, Partition, Producer, ProducerConfig, Record,
+    Result, Store, TopicConfig,
 };
 
 use super::site::{DIR, Site, facts, record, small};

@@ -3,10 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
 use logstead::{
-    Acks, Error, ErrorKind, Header, IsolationLevel, ManualClock, Partition, Producer, Record, Result, Store,
-    StoreOptions, TopicConfig, Transaction,
+    Acks, Error, ErrorKind, Header, IsolationLevel, Partition, Producer, Record, Result, Store, StoreOptions,
+    TopicConfig, Transaction,
 };
 
 use crate::common::manual;

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
 use logstead::archive::Repair;
-use logstead::{
-    CleanupPolicy, Durability, FaultKind, FaultOp, Maintenance, Producer, Record, SimDisk, Store, TopicConfig,
-};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{CleanupPolicy, Durability, Producer, Record, Store, TopicConfig};
 
 use super::{
     DIR, FILE_BYTES, JOURNAL, PARTITIONS, Site, assert_has_all, contains, eager, has_journal, numbers, plain,
@@ -420,7 +420,7 @@ fn neither_a_flush_nor_a_transaction_is_acknowledged_a_second_after_one_of_its_s
 #[cfg(unix)]
 #[test]
 fn no_commit_succeeds_a_second_after_another_program_has_deleted_its_segment() {
-    let (dir, clock) = (tempfile::tempdir().unwrap(), logstead::ManualClock::new(1_700_000_000_000));
+    let (dir, clock) = (tempfile::tempdir().unwrap(), logstead::clock::ManualClock::new(1_700_000_000_000));
     let store = eager().clock(clock.clone()).open(dir.path()).unwrap();
     store.create_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
     let producer = store.producer().unwrap();

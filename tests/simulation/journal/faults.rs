@@ -5,7 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use logstead::archive::{ArchiveConfig, Directory, Repair};
-use logstead::{Error, ErrorKind, FaultKind, FaultOp, Record, SimDisk, Store, TopicConfig};
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Error, ErrorKind, Record, Store, TopicConfig};
 
 use super::{DIR, JOURNAL, PARTITIONS, Site, assert_has_all, contains, eager, has_journal, numbers, plain};
 use crate::common::{after_power_cut, cases, sample, seed, telling, used};

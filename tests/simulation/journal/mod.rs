@@ -6,10 +6,10 @@ mod model;
 
 use std::time::Duration;
 
-use logstead::{
-    IsolationLevel, Maintenance, ManualClock, Producer, Record, Result, SimDisk, Store, StoreOptions,
-    TopicConfig,
-};
+use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
+use logstead::testing::SimDisk;
+use logstead::{IsolationLevel, Producer, Record, Result, Store, StoreOptions, TopicConfig};
 
 use crate::common::{crash_disk, seed};
 

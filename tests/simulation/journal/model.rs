@@ -5,9 +5,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    CleanupPolicy, Durability, Error, ErrorKind, FaultKind, FaultOp, ManualClock, Producer, Record, Result,
-    SimDisk, Store, StoreOptions, TopicConfig,
+    CleanupPolicy, Durability, Error, ErrorKind, Producer, Record, Result, Store, StoreOptions, TopicConfig,
 };
 
 use super::{DIR, has_journal, numbers};

@@ -69,7 +69,12 @@ fn transaction(world: &World) -> Outcome {
 }
 
 fn retention(world: &World) -> Outcome {
-    world.store.create_topic("brief", TopicConfig::default().retention_ms(20).segment_ms(20))?;
+    world.store.create_topic(
+        "brief",
+        TopicConfig::default()
+            .retention(Duration::from_millis(20))
+            .segment_duration(Duration::from_millis(20)),
+    )?;
     let offset = world.append("brief", 0, b"v")?;
     world.until(|| Ok(world.partition("brief", 0)?.try_log_start_offset()? > offset))
 }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::thread;
+use std::time::Duration;
 
 use logstead::testing::SimDisk;
 use logstead::{Acks, Durability, ErrorKind, Producer, ProducerConfig, Record, Result, Store, TopicConfig};
@@ -28,9 +29,11 @@ impl Audited {
         for topic in ["orders", "audit"] {
             store.create_topic(topic, TopicConfig::keep_all().durability(durability)).unwrap();
         }
-        let producer = store.producer_with(ProducerConfig::default().acks(acks).linger_ms(100_000)).unwrap();
+        let producer = store
+            .producer_with(ProducerConfig::default().acks(acks).linger(Duration::from_secs(100)))
+            .unwrap();
         let (own, in_hook) = (producer.clone(), Arc::clone(&gate));
-        let hook = move |batch: &Result<logstead::BatchReceipt>| {
+        let hook = move |batch: &Result<logstead::writing::BatchReceipt>| {
             if batch.as_ref().unwrap().topic.as_ref() == "orders" {
                 in_hook.pass();
                 own.send(Record::to("audit").value("stored")).unwrap();

@@ -59,7 +59,8 @@ fn one_queue(world: &World) -> Outcome<Operation<'_>> {
 
 /// The hook is slower than the sender, so one is always due.
 fn slow_hook(world: &World) -> Outcome<Operation<'_>> {
-    let producer = world.store.producer_with(ProducerConfig::default().batch_size(0).linger_ms(0))?;
+    let producer =
+        world.store.producer_with(ProducerConfig::default().batch_size(0).linger(Duration::ZERO))?;
     let pace = Arc::clone(&world.pace);
     producer.on_delivery(move |_| {
         pace.take(2 * OPERATION_TIME);
@@ -95,7 +96,9 @@ fn transactions(world: &World) -> Outcome<Operation<'_>> {
 /// One thread makes a buffer delete its first segment all the time. The other gives each cut several logs to sync.
 fn turnover(world: &World) -> Outcome<Operation<'_>> {
     world.store.create_topic("buffer", TopicConfig::buffer_for("uploader", 200_000))?;
-    let named = world.store.producer_with(ProducerConfig::default().producer_name("sensor").linger_ms(0))?;
+    let named = world
+        .store
+        .producer_with(ProducerConfig::default().producer_name("sensor").linger(Duration::ZERO))?;
     Ok(Box::new(move |thread, _| {
         if thread == 0 {
             return Ok(named.send(Record::to("buffer").value(BATCH)).map(drop)?);

@@ -79,12 +79,15 @@ impl World {
     fn new() -> Outcome<World> {
         let disk = SimDisk::new(1);
         let store = options().disk(&disk).open("/store")?;
-        let bounded = TopicConfig::keep_all().segment_bytes(1 << 20).retention_bytes(2 << 20).flush_ms(20);
+        let bounded = TopicConfig::keep_all()
+            .segment_bytes(1 << 20)
+            .retention_bytes(2 << 20)
+            .flush_interval(Duration::from_millis(20));
         store.create_topic("busy", bounded.clone())?;
         store.create_topic("wide", bounded.partitions(8).durability(Durability::PageCache))?;
         store.create_topic("quiet", TopicConfig::keep_all())?;
         let table = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).segment_bytes(20_000);
-        store.create_topic("table", table.partitions(4).max_compaction_lag_ms(50))?;
+        store.create_topic("table", table.partitions(4).max_compaction_lag(Duration::from_millis(50)))?;
         let producer = store.producer_with(ProducerConfig::default().buffer_memory(1 << 20))?;
         Ok(World { disk, store, producer, pace: Arc::default() })
     }

@@ -3,9 +3,10 @@
 use std::thread;
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
 use logstead::events::{Aggregate, Aggregates, Events, Expected, Query};
 use logstead::testing::SimDisk;
-use logstead::{Error, Maintenance, Result};
+use logstead::{Error, Result};
 
 use super::single::Counter;
 use crate::common::options;

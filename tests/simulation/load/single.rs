@@ -7,12 +7,15 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, ThreadId};
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
 use logstead::archive::{ArchiveConfig, Directory, Objects};
+use logstead::clock::{Clock, ManualClock};
 use logstead::events::{Aggregate, Event, Events, Expected, Query, RecordedEvent};
+use logstead::retention::GroupPositions;
 use logstead::testing::{FaultOp, SimDisk};
 use logstead::{
-    Acks, CleanupPolicy, Clock, Compression, Durability, Error, ErrorKind, GroupPositions, Maintenance,
-    ManualClock, Partition, ProducerConfig, Record, Store, TopicConfig,
+    Acks, CleanupPolicy, Compression, Durability, Error, ErrorKind, Partition, ProducerConfig, Record, Store,
+    TopicConfig,
 };
 
 use super::{LONG, Outcome};
@@ -156,15 +159,15 @@ fn hooks_that_become_due_later_are_handed_on_in_order_and_a_close_waits_for_them
     const BATCHES: i64 = 100;
     let store = options().disk(&SimDisk::new(1)).open("/s").unwrap();
     store.create_topic("t", TopicConfig::default().durability(Durability::PageCache)).unwrap();
-    let producer = store.producer_with(ProducerConfig::default().linger_ms(100_000)).unwrap();
+    let producer = store.producer_with(ProducerConfig::default().linger(Duration::from_secs(100))).unwrap();
     let gate = Gate::new();
     let calls: Arc<Mutex<Vec<(i64, ThreadId)>>> = Arc::default();
     let (in_hook, noted) = (Arc::clone(&gate), Arc::clone(&calls));
-    let hook = move |batch: &logstead::Result<logstead::BatchReceipt>| {
+    let hook = move |batch: &logstead::Result<logstead::writing::BatchReceipt>| {
         in_hook.pass();
         noted.lock().unwrap().push((batch.as_ref().unwrap().offsets.start, thread::current().id()));
     };
-    let other = store.producer_with(ProducerConfig::default().linger_ms(100_000)).unwrap();
+    let other = store.producer_with(ProducerConfig::default().linger(Duration::from_secs(100))).unwrap();
     producer.on_delivery(hook.clone()).unwrap();
     other.on_delivery(hook).unwrap();
     gate.arm();
@@ -381,7 +384,8 @@ fn a_record_without_a_key_finds_the_partition_with_space_after_another_thread_ha
     let jobs = store.create_topic("jobs", TopicConfig::queue_for("workers", 40_000).partitions(2)).unwrap();
     let job = || Record::to(&jobs).value(&[0; 2_000]);
     while jobs.partition(0).unwrap().append([job()], None, Acks::All).is_ok() {}
-    let producer = store.producer_with(ProducerConfig::default().max_block_ms(0).batch_size(100)).unwrap();
+    let producer =
+        store.producer_with(ProducerConfig::default().max_block(Duration::ZERO).batch_size(100)).unwrap();
     gate.arm();
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -429,7 +433,9 @@ fn maintenance_beside_an_abort_writes_no_second_marker() {
     let store = without_threads(&disk).clock(clock.clone()).open("/s").unwrap();
     let topic = store.create_topic("t", TopicConfig::keep_all().partitions(2)).unwrap();
     let begin = |partition| {
-        let producer = store.producer_with(ProducerConfig::default().transaction_timeout_ms(100)).unwrap();
+        let producer = store
+            .producer_with(ProducerConfig::default().transaction_timeout(Duration::from_millis(100)))
+            .unwrap();
         let transaction = producer.begin().unwrap();
         transaction.send(Record::to("t").partition(partition).value("v")).unwrap().wait().unwrap();
         transaction

@@ -7,11 +7,13 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
 use logstead::archive::{ArchiveConfig, Directory};
+use logstead::clock::ManualClock;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 use logstead::{
-    Acks, Consumer, ConsumerConfig, ErrorKind, IsolationLevel, Maintenance, ManualClock, Producer,
-    ProducerConfig, Record, Result, Store, StoreOptions, TopicConfig, Transaction,
+    Acks, Consumer, ConsumerConfig, ErrorKind, IsolationLevel, Producer, ProducerConfig, Record, Result,
+    Store, StoreOptions, TopicConfig, Transaction,
 };
 
 use super::single::{Gate, GatedClock};
@@ -40,7 +42,7 @@ impl Site {
                 "queue" => TopicConfig::queue_for("g", 1_500),
                 _ => TopicConfig::keep_all(),
             };
-            store.create_topic(topic, config.flush_ms(3_600_000)).unwrap();
+            store.create_topic(topic, config.flush_interval(Duration::from_secs(3_600))).unwrap();
         }
         let config = patient().buffer_memory(2_500).batch_size(1_100).max_request_size(2_500);
         let producer = store.producer_with(config).unwrap();

@@ -63,7 +63,7 @@ fn a_queue_whose_records_are_committed_has_room_however_they_were_committed() {
         |_, consumer, _| consumer.commit().unwrap(),
         |_, consumer, _| consumer.commit_async().unwrap(),
         |_, consumer, end| {
-            let offset = logstead::OffsetAndMetadata::from(end).metadata("a note");
+            let offset = logstead::groups::OffsetAndMetadata::from(end).metadata("a note");
             consumer.commit_offsets_async([("q", 0, offset)]).unwrap();
         },
         |store, consumer, end| {
@@ -148,7 +148,7 @@ fn a_pool_whose_results_are_smaller_than_its_jobs_finishes_in_a_nearly_full_stor
     let group = site.store.group("g");
     let mut consumer = group.consumer().unwrap();
     consumer.subscribe(["q"]).unwrap();
-    let config = PoolConfig::default().retries(0).commit_interval_ms(3_600_000);
+    let config = PoolConfig::default().retries(0).commit_interval(Duration::from_secs(3_600));
     let pool = group.run_with(consumer, config, move |_| {
         producer.send(Record::to("t").value(&[0; 9_000]))?.wait()?;
         Ok(())

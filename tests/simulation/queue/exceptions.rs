@@ -78,7 +78,7 @@ fn the_headroom_refuses_a_topic_whose_limit_does_not_fit_and_one_that_the_progra
     let cases = [
         (bounded.clone().partitions(2), None),
         (bounded.clone().segment_bytes(2 * MIB), None),
-        (bounded.clone().hold_for(["g"]).hold_max_ms(1 << 40), None),
+        (bounded.clone().hold_for(["g"]).hold_max(Duration::from_millis(1 << 40)), None),
         (bounded, Some(700_000)),
     ];
     for (config, kept_bytes) in cases {
@@ -361,7 +361,7 @@ fn a_row_fits_in_place_of_a_deleted_one_while_the_compaction_is_held_back() {
     const ROW_BYTES: usize = 2_000;
     let site = limited_site(MIB);
     let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
-    site.store.create_topic("table", config.min_compaction_lag_ms(3_600_000)).unwrap();
+    site.store.create_topic("table", config.min_compaction_lag(Duration::from_secs(3_600))).unwrap();
     let (rows, _) = fill(&site, "table", ROW_BYTES);
     for row in 100..108 {
         site.delete_row(row);
@@ -392,7 +392,7 @@ fn a_table_that_is_held_back_borrows_the_share_of_a_log_and_leaves_those_of_a_qu
     const HELD_ROWS: u64 = 40;
     let site = limited_site(2 * MIB);
     let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
-    site.store.create_topic("table", config.clone().min_compaction_lag_ms(3_600_000)).unwrap();
+    site.store.create_topic("table", config.clone().min_compaction_lag(Duration::from_secs(3_600))).unwrap();
     site.store.create_topic("other", config).unwrap();
     site.store.create_topic("jobs", TopicConfig::queue_for("workers", MIB)).unwrap();
     let (jobs, _) = fill(&site, "jobs", 8_000);
@@ -423,7 +423,7 @@ fn a_table_that_is_held_back_borrows_the_share_of_a_log_and_leaves_those_of_a_qu
 fn refusals_do_not_fill_the_store_with_the_small_files_of_segments_that_wait_for_the_lag() {
     let site = limited_site(500_000);
     let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
-    site.store.create_topic("table", config.min_compaction_lag_ms(3_600_000)).unwrap();
+    site.store.create_topic("table", config.min_compaction_lag(Duration::from_secs(3_600))).unwrap();
     let (rows, _) = fill(&site, "table", 5_000);
     let files = site.disk.files().len();
     for key in 0..rows / 2 {

@@ -7,8 +7,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
-use logstead::{Acks, Durability, Error, ErrorKind, ManualClock, Record, Store, TopicConfig};
+use logstead::{Acks, Durability, Error, ErrorKind, Record, Store, TopicConfig};
 
 use crate::common::{Random, cases, fewer, in_parallel, manual, seed, telling};
 
@@ -131,7 +132,7 @@ impl Run {
         let written = if self.random.one_in(2) {
             topic.partition(partition)?.append([record], None, Acks::Leader).map(drop)
         } else {
-            let config = logstead::ProducerConfig::default().max_block_ms(0);
+            let config = logstead::ProducerConfig::default().max_block(Duration::ZERO);
             self.store.producer_with(config)?.send_all([record]).map(drop)
         };
         match written {

@@ -2,10 +2,8 @@
 
 use std::time::{Duration, Instant};
 
-use logstead::pool::PoolConfig;
-use logstead::{
-    Acks, CleanupPolicy, Error, ErrorKind, HandlerError, OnError, Record, StoreOptions, TopicConfig,
-};
+use logstead::pool::{HandlerError, OnError, PoolConfig};
+use logstead::{Acks, CleanupPolicy, Error, ErrorKind, Record, StoreOptions, TopicConfig};
 
 use super::{PATIENCE, Site, job};
 use crate::common::options;

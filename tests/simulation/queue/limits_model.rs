@@ -5,8 +5,9 @@
 
 use std::time::Duration;
 
-use logstead::testing::{FaultKind, FaultOp};
-use logstead::{Acks, Durability, ManualClock, Record, SimDisk, Store, StoreOptions, TopicConfig};
+use logstead::clock::ManualClock;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
+use logstead::{Acks, Durability, Record, Store, StoreOptions, TopicConfig};
 
 use crate::common::{Random, cases, manual, sample, seed, telling};
 
@@ -81,7 +82,7 @@ impl Case {
             Way::Age => TopicConfig::default().retention(HOUR),
             Way::Compaction => TopicConfig::default()
                 .cleanup_policy(logstead::CleanupPolicy::COMPACT)
-                .min_compaction_lag_ms(HOUR.as_millis() as u64),
+                .min_compaction_lag(Duration::from_millis(HOUR.as_millis() as u64)),
             _ => TopicConfig::keep_all(),
         };
         // Only small segments use up the inodes.
@@ -151,7 +152,7 @@ impl Device {
 
     fn pass(&self, time: Duration) {
         self.clock.advance(time);
-        self.disk.set_time_ms(logstead::Clock::now_ms(&self.clock));
+        self.disk.set_time_ms(logstead::clock::Clock::now_ms(&self.clock));
         // On a full disk some work fails, and is tried again.
         let _ = self.store.maintain();
     }
@@ -161,7 +162,7 @@ impl Device {
             Trouble::None => {}
             Trouble::Kill => {
                 self.disk = self.disk.kill();
-                self.disk.set_time_ms(logstead::Clock::now_ms(&self.clock));
+                self.disk.set_time_ms(logstead::clock::Clock::now_ms(&self.clock));
                 self.store = options(self.case, &self.clock).disk(&self.disk).open("/s").unwrap();
             }
             Trouble::OtherProgram => self.take_all_that_is_free(),

@@ -13,10 +13,12 @@ mod table_model;
 
 use std::time::{Duration, Instant};
 
+use logstead::clock::ManualClock;
 use logstead::pool::PoolConfig;
+use logstead::testing::SimDisk;
 use logstead::{
-    Acks, Error, IsolationLevel, ManualClock, Partition, Producer, ProducerConfig, Record, SimDisk, Store,
-    StoreOptions, TopicConfig,
+    Acks, Error, IsolationLevel, Partition, Producer, ProducerConfig, Record, Store, StoreOptions,
+    TopicConfig,
 };
 
 use crate::common::{manual, options};
@@ -57,7 +59,9 @@ impl Site {
     }
 
     fn producer(&self, max_block_ms: u64) -> Producer {
-        self.store.producer_with(ProducerConfig::default().max_block_ms(max_block_ms)).unwrap()
+        self.store
+            .producer_with(ProducerConfig::default().max_block(Duration::from_millis(max_block_ms)))
+            .unwrap()
     }
 
     /// Appends jobs until one is refused.

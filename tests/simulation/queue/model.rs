@@ -46,12 +46,12 @@ impl Model {
     }
 
     /// Uses one open store. Returns the disk after its end.
-    fn run(&mut self, site: &Site, limit: u64, random: &mut Random) -> logstead::SimDisk {
+    fn run(&mut self, site: &Site, limit: u64, random: &mut Random) -> logstead::testing::SimDisk {
         let config = ProducerConfig::default()
             .batch_size([0, 3_000, 1 << 20][random.below(3) as usize])
             .compression([Compression::None, Compression::Lz4][random.below(2) as usize]);
         let patient = &site.store.producer_with(config.clone()).unwrap();
-        let config = config.max_block_ms(0);
+        let config = config.max_block(Duration::ZERO);
         let producer = site.store.producer_with(config.clone()).unwrap();
         let (queue, mut writer) = (site.partition("q"), site.partition("q").writer(config).unwrap());
         let (mut tasks, mut unflushed, mut open) = (Vec::new(), Vec::new(), None);

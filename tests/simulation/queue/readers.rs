@@ -3,9 +3,10 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
+use logstead::admin::Maintenance;
 use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::stream::{AppConfig, Builder};
-use logstead::{Acks, Consumer, ConsumerConfig, Maintenance, Record, TopicConfig};
+use logstead::{Acks, Consumer, ConsumerConfig, Record, TopicConfig};
 
 use super::{LIMIT, PATIENCE, Site, job};
 use crate::common::options;
@@ -20,7 +21,9 @@ fn member(site: &Site, config: ConsumerConfig) -> Consumer {
 
 /// Reads so many jobs, with automatic commits only.
 fn read(site: &Site, count: usize) {
-    let config = ConsumerConfig::default().enable_auto_commit(true).auto_commit_interval_ms(HOUR_MS);
+    let config = ConsumerConfig::default()
+        .enable_auto_commit(true)
+        .auto_commit_interval(Duration::from_millis(HOUR_MS));
     let (mut consumer, mut read) = (member(site, config), 0);
     while read < count {
         read += Some(consumer.poll(PATIENCE).unwrap().len())
@@ -47,8 +50,10 @@ fn an_application_moves_more_than_their_size_from_one_queue_to_another() {
         let send = || producer.send_all((0..160).map(|n| job("in").key("k").partition(n % 2))).unwrap();
         send();
         app.stream::<String, String>("in").to("q");
-        let config =
-            AppConfig::default().exactly_once(exactly_once).threads(threads).commit_interval_ms(HOUR_MS);
+        let config = AppConfig::default()
+            .exactly_once(exactly_once)
+            .threads(threads)
+            .commit_interval(Duration::from_millis(HOUR_MS));
         let running = app.start_with(&site.store, config).unwrap();
         std::thread::scope(|scope| {
             scope.spawn(send);
@@ -67,7 +72,7 @@ fn handlers_send_further_jobs_to_their_own_queue_although_it_or_the_store_is_ful
         site.fill("q");
         let (group, producer, jobs) = (site.store.group("g"), site.store.producer().unwrap(), site.end("q"));
         let (consumer, (done, ends)) = (member(&site, ConsumerConfig::default()), mpsc::channel());
-        let config = PoolConfig::default().retries(0).commit_interval_ms(HOUR_MS);
+        let config = PoolConfig::default().retries(0).commit_interval(Duration::from_millis(HOUR_MS));
         let next = Record::to("q").key("next").value(&[0; 600]);
         let pool = match is_transactional {
             true => group.run_transactional_with(consumer, config, move |job, txn| match job.key() {
@@ -98,7 +103,9 @@ fn a_pool_commits_early_for_a_full_queue() {
 #[test]
 fn dead_letters_that_are_larger_than_their_queue_are_sent_back_once() {
     let site = Site::with_threads();
-    let config = PoolConfig::default().commit_interval_ms(HOUR_MS).on_error(OnError::dead_letter("t"));
+    let config = PoolConfig::default()
+        .commit_interval(Duration::from_millis(HOUR_MS))
+        .on_error(OnError::dead_letter("t"));
     let consumer = member(&site, ConsumerConfig::default());
     let pool =
         site.store.group("g").run_with(consumer, config, |_| Err(HandlerError::permanent("no"))).unwrap();

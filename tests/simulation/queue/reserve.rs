@@ -81,7 +81,7 @@ fn commits_that_are_larger_than_the_reserve_go_on_and_leave_enough_for_a_deletio
     let site = full_site(|_| {});
     let group = site.store.group("g");
     for number in 0..200 {
-        let offset = logstead::OffsetAndMetadata::from(1).metadata(format!("{number:3000}"));
+        let offset = logstead::groups::OffsetAndMetadata::from(1).metadata(format!("{number:3000}"));
         group.commit_offsets([("t", 0, offset)]).unwrap();
     }
     site.disk.set_capacity(Some(site.disk.used_bytes()));

@@ -190,7 +190,12 @@ fn a_topic_changes_between_buffer_and_queue_and_a_queue_refuses_settings_that_br
         assert_eq!(store.topic("q").unwrap().config(), config);
     }
     let small = TopicConfig::queue_for("g", 0);
-    for config in [small, queue().hold_for([]), queue().hold_max_ms(1), queue().retention_bytes(None)] {
+    for config in [
+        small,
+        queue().hold_for([]),
+        queue().hold_max(Duration::from_millis(1)),
+        queue().retention_bytes(None),
+    ] {
         let error = site.store.update_topic("q", config).unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::InvalidConfig { .. }), "{error}");
     }

@@ -7,10 +7,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::testing::SimDisk;
-use logstead::{
-    Acks, CleanupPolicy, ManualClock, Producer, ProducerConfig, Record, Result, Store, TopicConfig,
-};
+use logstead::{Acks, CleanupPolicy, Producer, ProducerConfig, Record, Result, Store, TopicConfig};
 
 use super::work_off_jobs;
 use crate::common::{Random, cases, in_parallel, manual, plain_or, seed, telling};

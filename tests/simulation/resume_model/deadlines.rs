@@ -8,9 +8,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use logstead::clock::{Clock, ManualClock};
 use logstead::events::{Events, Query, RecordedEvent};
 use logstead::timers::{Timers, TransactionTimers};
-use logstead::{Clock, ManualClock, Record, Result, Store};
+use logstead::{Record, Result, Store};
 
 pub(super) const FIRED: &str = "fired";
 /// Later than all pauses of a schedule together.

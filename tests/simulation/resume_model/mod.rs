@@ -16,12 +16,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use logstead::admin::Maintenance;
+use logstead::clock::ManualClock;
 use logstead::events::{Aggregate, Event, Events, RecordedEvent};
 use logstead::stream::AppConfig;
-use logstead::{
-    Acks, IsolationLevel, Maintenance, ManualClock, Record, Result, SimDisk, Store, StoreOptions,
-    TimestampType, TopicConfig,
-};
+use logstead::testing::SimDisk;
+use logstead::writing::TimestampType;
+use logstead::{Acks, IsolationLevel, Record, Result, Store, StoreOptions, TopicConfig};
 
 use crate::common::{Random, cases, in_parallel, seed, soak, telling, used};
 use crate::tasks::poll_and_drop;
@@ -153,7 +154,7 @@ impl World {
         let config = AppConfig::default().exactly_once(self.exactly_once).threads(threads as usize);
         Programs::start(
             &self.store,
-            (self.seed, config.commit_interval_ms(interval)),
+            (self.seed, config.commit_interval(Duration::from_millis(interval))),
             &self.clock,
             &self.effects,
         )

@@ -6,13 +6,16 @@ use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::events::{Events, Query, RecordedEvent, View};
-use logstead::stream::{AppConfig, Running, Windowed};
-use logstead::{ManualClock, PoolConfig, Record, RecordRef, Result, Store, WorkerPool};
+use logstead::pool::{PoolConfig, WorkerPool};
+use logstead::stream::{AppConfig, RunningApp, Windowed};
+use logstead::{Record, RecordRef, Result, Store};
 
 use super::deadlines::Deadlines;
 use super::topology::{self, Tables};
 use super::{INPUTS, be_slow};
+use crate::common::start_pool;
 use crate::tasks::Task;
 
 /// What handlers have done outside of the store.
@@ -26,7 +29,7 @@ pub(super) struct Effects {
 }
 
 pub(super) struct Programs {
-    pub(super) app: Running,
+    pub(super) app: RunningApp,
     tables: Tables,
     pools: [WorkerPool; 3],
     pub(super) deadlines: Deadlines,
@@ -41,7 +44,7 @@ pub(super) fn number(bytes: Option<&[u8]>) -> i64 {
 }
 
 /// Returns the rows of all tables as text.
-pub(super) fn rows(app: &Running, tables: &Tables) -> BTreeSet<String> {
+pub(super) fn rows(app: &RunningApp, tables: &Tables) -> BTreeSet<String> {
     let mut rows = BTreeSet::new();
     for name in &tables.plain {
         let table = app.table::<String, i64>(name).unwrap().rows().unwrap();
@@ -76,7 +79,7 @@ impl Programs {
         };
 
         let act_on_record = act(|effects| &mut effects.records);
-        let acting = store.group("acting").from_beginning().run([INPUTS[0]], 2, move |record| {
+        let acting = start_pool(&store.group("acting"), [INPUTS[0]], 2, move |record| {
             act_on_record(number(record.value()));
             Ok(())
         })?;
@@ -91,7 +94,7 @@ impl Programs {
         let batches = config.clone().batch_records(4).batch_wait(Duration::from_millis(10));
         let batching = batching.run_batches(consumer, batches, move |records| {
             if records.len() > 1 && records.iter().any(|record| number(record.value()) % 7 == 0) {
-                return Err(logstead::HandlerError::permanent("this one must come alone"));
+                return Err(logstead::pool::HandlerError::permanent("this one must come alone"));
             }
             records.iter().for_each(|record| act_on_batch(number(record.value())));
             Ok(())

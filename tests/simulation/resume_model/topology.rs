@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use logstead::ManualClock;
+use logstead::clock::ManualClock;
 use logstead::stream::{
     Builder, Every, Hopping, JoinWithin, Output, Processor, Session, Sliding, Stream, Table, TimeWindows,
     Tumbling, Windowed,

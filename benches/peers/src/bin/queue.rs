@@ -30,7 +30,7 @@ fn logstead(dir: &Path, senders: usize) -> (Duration, usize) {
     let store = Store::open(dir.join("store")).unwrap();
     store.create_topic("jobs", TopicConfig::queue_for("workers", LIMIT)).unwrap();
     let job = Record::to("jobs").value(&JOB);
-    let filler = store.producer_with(ProducerConfig::default().max_block_ms(0)).unwrap();
+    let filler = store.producer_with(ProducerConfig::default().max_block(Duration::ZERO)).unwrap();
     let capacity = std::iter::from_fn(|| filler.send(job).ok()).count();
     filler.close().unwrap();
     let config = ConsumerConfig::default().max_poll_records(senders);

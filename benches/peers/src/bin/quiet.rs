@@ -18,7 +18,8 @@ use logstead::codec::Plain;
 use logstead::events::{Event, Events, Query, ViewConfig};
 use logstead::stream::Builder;
 use logstead::testing::SimDisk;
-use logstead::{Record, Store, TopicConfig};
+use logstead::pool::{PoolConfig, WorkerPool};
+use logstead::{Group, Record, Store, TopicConfig};
 
 const SECOND: Duration = Duration::from_secs(1);
 const VALUE: [u8; 100] = [7; 100];
@@ -86,13 +87,18 @@ fn sqlite(dir: &Path, seconds: u64) {
     measure(seconds, || assert_eq!(db.execute("INSERT INTO log VALUES (?1)", [&VALUE[..]]), Ok(1)));
 }
 
+fn idle_pool<'t>(group: &Group, topics: impl IntoIterator<Item = &'t str>, threads: usize) -> WorkerPool {
+    let consumer = group.consume(topics).unwrap();
+    group.run_with(consumer, PoolConfig::default().threads(threads), |_| Ok(())).unwrap()
+}
+
 fn records(dir: &Path, seconds: u64, pool_topics: usize) {
     let store = Store::open(dir).unwrap();
     let names = Vec::from_iter((0..pool_topics.max(1)).map(|number| format!("sensor{number}")));
     names.iter().for_each(|name| drop(store.create_topic(name, TopicConfig::default()).unwrap()));
-    let group = store.group("upload").from_beginning();
+    let group = store.group("upload");
     let _pool =
-        (pool_topics > 0).then(|| group.run(names.iter().map(String::as_str), 1, |_| Ok(())).unwrap());
+        (pool_topics > 0).then(|| idle_pool(&group, names.iter().map(String::as_str), 1));
     let producer = store.producer().unwrap();
     measure(seconds, || _ = producer.send(Record::to("sensor0").value(&VALUE)).unwrap().wait().unwrap());
 }
@@ -102,7 +108,7 @@ fn idle(dir: &Path, seconds: u64) {
     let store = Store::open(dir.join("data")).unwrap();
     store.create_topic("t", TopicConfig::default()).unwrap();
     store.producer().unwrap().send_all([Record::to("t").key("k").value("v")]).unwrap();
-    let _pool = store.group("upload").from_beginning().run(["t"], 4, |_| Ok(())).unwrap();
+    let _pool = idle_pool(&store.group("upload"), ["t"], 4);
     let timers = store.timers("deadlines").unwrap();
     timers.send_after("tomorrow", 86_400 * SECOND, Record::to("t")).unwrap();
     let events = Events::open(&store, "shop").unwrap();

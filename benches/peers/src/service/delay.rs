@@ -5,7 +5,7 @@ use std::fs::File;
 use std::io::Write;
 use std::time::{Duration, Instant};
 
-use logstead::{Acks, Cleanup, Durability, Record, Store, TopicConfig};
+use logstead::{Acks, CleanupPolicy, Durability, Record, Store, TopicConfig};
 
 use crate::step::{Group, Step, Workload, report, scatter, values};
 
@@ -30,7 +30,7 @@ fn run(step: &Step<'_>, id: &str, durability: Durability) {
     match step.side {
         "logstead" => {
             let store = Store::open(dir).unwrap();
-            let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT).durability(durability);
+            let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).durability(durability);
             let topic = store.create_topic("t", config).unwrap();
             let partition = topic.partition(0).unwrap();
             measure(&mut |key, value| {

@@ -67,8 +67,8 @@ pub(crate) fn config(settings: &Settings) -> Result<(Protocol, ConsumerConfig)> 
     };
     let mut config = ConsumerConfig::default()
         .partition_assignment_strategy(strategies)
-        .session_timeout_ms(settings.number("session.timeout.ms"))
-        .max_poll_interval_ms(i32::MAX as u64)
+        .session_timeout(Duration::from_millis(settings.number("session.timeout.ms")))
+        .max_poll_interval(Duration::from_millis(i32::MAX as u64))
         // With any other value the store would write where the group begins, which the readers decide here.
         .auto_offset_reset(AutoOffsetReset::Earliest);
     if let Some(id) = settings.text("client.id") {

@@ -109,7 +109,7 @@ pub(crate) fn config(settings: &Settings) -> Result<ProducerConfig> {
         )
         .batch_size(settings.number::<usize>("batch.size").min(BATCH_MAX))
         .max_request_size(i32::MAX as usize)
-        .transaction_timeout_ms(settings.number("transaction.timeout.ms"));
+        .transaction_timeout(Duration::from_millis(settings.number("transaction.timeout.ms")));
     Ok(match (codec, settings.number::<i32>("compression.level")) {
         ("gzip", level @ 1..) => config.gzip_level(level.min(9)),
         ("zstd", level @ 1..) => config.zstd_level(level),

@@ -7,9 +7,12 @@ mod page;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+use logstead::admin::TransactionDescription;
 use logstead::archive::{Archive, Round};
+use logstead::groups::GroupLag;
 use logstead::inspect::without_values;
-use logstead::{GroupLag, IsolationLevel, Partition, RetentionReport, Store, Topic, TransactionDescription};
+use logstead::retention::RetentionReport;
+use logstead::{IsolationLevel, Partition, Store, Topic};
 use serde_json::{Value, json};
 
 use crate::Common;

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use indicatif::HumanDuration;
-use logstead::{Fate, PartitionRetention};
+use logstead::retention::{PartitionRetention, RetentionDecision};
 
 use super::chart::{Axis, svg};
 use super::{ArchiveView, Facts, GroupView, LISTED, TopicView};
@@ -366,11 +366,13 @@ fn table_row(cells: &[String]) -> String {
 }
 
 /// Returns the CSS class that colours a segment by the reason for which it is kept.
-fn class(fate: &Fate) -> &'static str {
+fn class(fate: &RetentionDecision) -> &'static str {
     match fate {
-        Fate::Young => "time",
-        Fate::WithinBytes => "size",
-        Fate::Held { .. } | Fate::NotCommitted | Fate::BehindOlder { .. } => "held",
+        RetentionDecision::Young => "time",
+        RetentionDecision::WithinBytes => "size",
+        RetentionDecision::Held { .. }
+        | RetentionDecision::NotCommitted
+        | RetentionDecision::BehindOlder { .. } => "held",
         fate if fate.goes() => "goes",
         _ => "",
     }

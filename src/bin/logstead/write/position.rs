@@ -7,7 +7,7 @@
 
 use logstead::inbox::Inbox;
 use logstead::inspect::TopicRole;
-use logstead::{Acks, Cleanup, Compression, Partition, Record, Store, Topic, TopicConfig};
+use logstead::{Acks, CleanupPolicy, Compression, Partition, Record, Store, Topic, TopicConfig};
 use serde_json::{Value, json};
 
 use super::outlet::Outlet;
@@ -179,7 +179,7 @@ fn open_position_topic(
     name: &str,
     compression: Compression,
 ) -> Result<Partition, Failure> {
-    let config = TopicConfig::default().cleanup_policy(Cleanup::COMPACT);
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT);
     let config = if Settings::of(&topic.config()).is_on(ENCRYPTED) { config.encrypted() } else { config };
     let store = inbox.store();
     if store.topic(name).is_err() {

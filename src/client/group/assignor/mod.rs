@@ -139,7 +139,7 @@ fn static_first(group: &GroupSpec) -> Vec<usize> {
 ///
 /// The thread that polls calls this, with no lock held, when members, their subscriptions or their topics
 /// have changed. The same input must always give the same result.
-/// [`AssignmentStrategy`](crate::AssignmentStrategy) implements this trait with Kafka's algorithms.
+/// [`AssignmentStrategy`](crate::assignor::AssignmentStrategy) implements this trait with Kafka's algorithms.
 ///
 /// ```
 /// use logstead::assignor::{Assignor, GroupSpec, MemberSpec, PartitionIndex, TopicSpec};

@@ -1,11 +1,12 @@
 //! Tests of moves that need the private state of the groups.
 
 use super::moves::MovedOffset;
+use crate::admin::Maintenance;
 use crate::base::sync::Arc;
 use crate::client::group::tests::Interrupted;
 use crate::disk::{SimDisk, TextFile};
 use crate::log::UnsettledEnd;
-use crate::{Acks, Maintenance, Record, Store, TopicConfig};
+use crate::{Acks, Record, Store, TopicConfig};
 
 #[test]
 fn the_old_value_of_a_moved_offset_is_never_returned_during_the_write() {

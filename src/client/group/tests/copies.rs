@@ -7,9 +7,11 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
+use crate::clock::ManualClock;
+use crate::groups::ResetTo;
 use crate::{
-    Acks, AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, ManualClock, Record, ResetTo,
-    Result, Store, TopicConfig,
+    Acks, AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, Record, Result, Store,
+    TopicConfig,
 };
 
 const LOG: &str = "00000000000000000000.log";
@@ -209,7 +211,8 @@ fn offsets_do_not_expire_if_the_clock_starts_in_1970() {
     for jumps in [true, false] {
         let home = tempfile::tempdir().unwrap();
         let open = |clock: &ManualClock| {
-            let options = Store::options().maintenance(crate::Maintenance::Manual).clock(clock.clone());
+            let options =
+                Store::options().maintenance(crate::admin::Maintenance::Manual).clock(clock.clone());
             options.offsets_retention(7 * day).open(home.path()).unwrap()
         };
         let clock = ManualClock::new(60_000);

@@ -29,7 +29,7 @@ impl Interrupted {
     }
 }
 
-impl crate::Clock for Interrupted {
+impl crate::clock::Clock for Interrupted {
     fn now_ms(&self) -> i64 {
         let mut interruption = self.0.lock();
         if let Some((at, _)) = &mut *interruption {
@@ -498,15 +498,15 @@ fn the_record_about_members_has_kafkas_format() {
 #[cfg(feature = "testing")]
 #[test]
 fn retention_holds_use_only_durable_offsets() {
-    let clock = crate::ManualClock::new(1);
-    let options = crate::Store::options().maintenance(crate::Maintenance::Manual).clock(clock);
+    let clock = crate::clock::ManualClock::new(1);
+    let options = crate::Store::options().maintenance(crate::admin::Maintenance::Manual).clock(clock);
     let store = options.disk(&crate::disk::SimDisk::new(1)).open("/s").unwrap();
     let topic = store.create_topic("t", crate::TopicConfig::default()).unwrap();
     let records = (0..9).map(|_| crate::Record::to(&topic).value("v"));
     topic.partition(0).unwrap().append(records, None, crate::Acks::All).unwrap();
     let group = store.group("g");
     let positions = Positions(Arc::downgrade(&group.groups));
-    let held = || crate::GroupPositions::position(&positions, "g", "t", 0).unwrap();
+    let held = || crate::retention::GroupPositions::position(&positions, "g", "t", 0).unwrap();
     assert_eq!(held(), None);
     group.commit_offsets([("t", 0, 3)]).unwrap();
     assert_eq!(held(), Some(3));
@@ -522,7 +522,7 @@ fn retention_holds_use_only_durable_offsets() {
 #[test]
 fn an_offset_is_not_committed_for_a_topic_recreated_during_the_commit() {
     let clock = Interrupted::default();
-    let options = crate::Store::options().maintenance(crate::Maintenance::Manual).clock(clock.clone());
+    let options = crate::Store::options().maintenance(crate::admin::Maintenance::Manual).clock(clock.clone());
     let store = options.disk(&crate::disk::SimDisk::new(1)).open("/s").unwrap();
     let make = |name: &str, store: &crate::Store| {
         let topic = store.create_topic(name, crate::TopicConfig::default()).unwrap();
@@ -548,9 +548,12 @@ fn an_offset_is_not_committed_for_a_topic_recreated_during_the_commit() {
 
 #[test]
 fn groups_without_handles_are_removed_from_memory() {
-    let store = crate::Store::options().maintenance(crate::Maintenance::Manual);
-    let store =
-        store.clock(crate::ManualClock::new(1)).disk(&crate::disk::SimDisk::new(1)).open("/s").unwrap();
+    let store = crate::Store::options().maintenance(crate::admin::Maintenance::Manual);
+    let store = store
+        .clock(crate::clock::ManualClock::new(1))
+        .disk(&crate::disk::SimDisk::new(1))
+        .open("/s")
+        .unwrap();
     store.create_topic("t", crate::TopicConfig::default()).unwrap();
     store.group("g").commit_offsets([("t", 0, 0)]).unwrap();
     (0..100).for_each(|n| drop(store.group(&format!("g{n}")).describe().unwrap()));
@@ -588,7 +591,7 @@ impl Curious {
 }
 
 #[cfg(feature = "testing")]
-impl crate::Clock for Curious {
+impl crate::clock::Clock for Curious {
     fn now_ms(&self) -> i64 {
         self.ask();
         1_790_000_000_000
@@ -613,7 +616,8 @@ fn a_clock_may_use_the_group_that_reads_it() {
     let (done, is_done) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
         let clock = Curious::default();
-        let options = crate::Store::options().maintenance(crate::Maintenance::Manual).clock(clock.clone());
+        let options =
+            crate::Store::options().maintenance(crate::admin::Maintenance::Manual).clock(clock.clone());
         let store = options.disk(&crate::disk::SimDisk::new(1)).open("/s").unwrap();
         let topic = store.create_topic("t", crate::TopicConfig::default().partitions(2)).unwrap();
         for partition in 0..2 {
@@ -634,7 +638,13 @@ fn a_clock_may_use_the_group_that_reads_it() {
         store.maintain().unwrap();
         members.into_iter().for_each(|member| member.close().unwrap());
         group.plan_reset("t", ResetTo::Earliest).unwrap().apply().unwrap();
-        let pool = group.run(["t"], 2, |_| Ok(())).unwrap();
+        let pool = group
+            .run_with(
+                group.consume(["t"]).unwrap(),
+                crate::pool::PoolConfig::default().threads(2),
+                |_| Ok(()),
+            )
+            .unwrap();
         assert!(pool.wait_caught_up(Duration::from_secs(60)).unwrap());
         let _ = pool.progress();
         pool.stop().unwrap();
@@ -666,7 +676,7 @@ fn a_waker_called_by_a_commit_may_commit_for_the_same_group() {
     const PARTITIONS: u32 = 300;
     let (done, is_done) = std::sync::mpsc::channel();
     std::thread::spawn(move || {
-        let options = crate::Store::options().maintenance(crate::Maintenance::Manual);
+        let options = crate::Store::options().maintenance(crate::admin::Maintenance::Manual);
         let store = options.disk(&crate::disk::SimDisk::new(1)).open("/s").unwrap();
         let topic = store.create_topic("t", crate::TopicConfig::default().partitions(PARTITIONS)).unwrap();
         let records = (0..9).map(|_| crate::Record::to(&topic).value("v"));
@@ -693,8 +703,8 @@ fn a_waker_called_by_a_commit_may_commit_for_the_same_group() {
 #[test]
 fn a_commit_does_not_count_as_before_its_own_millisecond() {
     const NOW_MS: i64 = 1_700_000_000_000;
-    let clock = crate::ManualClock::new(NOW_MS.cast_unsigned());
-    let options = crate::Store::options().maintenance(crate::Maintenance::Manual).clock(clock);
+    let clock = crate::clock::ManualClock::new(NOW_MS.cast_unsigned());
+    let options = crate::Store::options().maintenance(crate::admin::Maintenance::Manual).clock(clock);
     let store = options.disk(&crate::disk::SimDisk::new(1)).open("/s").unwrap();
     store.create_topic("t", crate::TopicConfig::default()).unwrap();
     let group = store.group("g");

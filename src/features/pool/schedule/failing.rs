@@ -6,7 +6,8 @@ use super::Schedule;
 use crate::features::handlers::commit_pause;
 use crate::features::pool::history::{Blame, Verdict};
 use crate::features::pool::task::Task;
-use crate::{Offset, OffsetAndMetadata, TopicPartition};
+use crate::groups::OffsetAndMetadata;
+use crate::{Offset, TopicPartition};
 
 impl Schedule {
     /// Takes over the histories that an earlier pool has left in the metadata of a partition's committed offset.

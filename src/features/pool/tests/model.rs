@@ -15,9 +15,10 @@ use crate::features::pool::outcome::{Failure, NextAction, Outcome};
 use crate::features::pool::schedule::Commit;
 use crate::features::pool::scheduler::{Next, Scheduler};
 use crate::features::pool::task::Task;
-use crate::{
-    Acks, HandlerError, OffsetAndMetadata, Record, SharedRecord, Store, TopicConfig, TopicPartition,
-};
+use crate::groups::OffsetAndMetadata;
+use crate::pool::HandlerError;
+use crate::reading::SharedRecord;
+use crate::{Acks, Record, Store, TopicConfig, TopicPartition};
 
 const TOPICS: [&str; 3] = ["high", "middle", "low"];
 /// Two for each topic.
@@ -127,7 +128,9 @@ fn case() -> impl Strategy<Value = Case> {
             let (call_ms, poll_ms, restarts) = times;
             let by_key = by_key && handler != Handler::Transactional;
             let policy = match service {
-                None => PoolConfig::default().retries(retries).retry_backoff_ms(retry_backoff_ms),
+                None => PoolConfig::default()
+                    .retries(retries)
+                    .retry_backoff(Duration::from_millis(retry_backoff_ms)),
                 Some((has_retries, _)) => PoolConfig::service()
                     .retries(if has_retries { retries } else { u32::MAX })
                     .retry_backoff(SERVICE_PAUSE_MAX / 64)

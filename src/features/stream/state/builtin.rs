@@ -1,8 +1,9 @@
 //! The ordered stores of this crate as the state of an application.
 
 use super::StateStore;
+use crate::Offset;
 use crate::features::state::{self, KeyRange, OrderedStore};
-use crate::{HandlerError, Offset};
+use crate::pool::HandlerError;
 
 pub(in crate::features::stream) struct Builtin(pub(in crate::features::stream) Box<dyn OrderedStore>);
 

@@ -11,8 +11,8 @@ use std::sync::Arc;
 use hashbrown::HashTable;
 
 use super::StateStore;
-use crate::HandlerError;
 use crate::base::sync::{AtomicUsize, Ordering};
+use crate::pool::HandlerError;
 
 pub(super) struct Changes {
     store: RefCell<Box<dyn StateStore>>,

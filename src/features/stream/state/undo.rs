@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use super::changes::Changes;
-use crate::HandlerError;
+use crate::pool::HandlerError;
 
 pub(super) struct Undo {
     /// `newest_row_time` and `sequence` of the state.

@@ -2,12 +2,13 @@
 
 use std::time::Duration;
 
+use logstead::clock::ManualClock;
 use logstead::codec::Plain;
 use logstead::encryption::Key;
 use logstead::events::{Event, Events, Expected, Query, ViewConfig};
 use logstead::state::StateStorage;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{Acks, Durability, ErrorKind, IsolationLevel, ManualClock, Result, Store, TopicConfig};
+use logstead::{Acks, Durability, ErrorKind, IsolationLevel, Result, Store, TopicConfig};
 
 use super::{Failing, Outage};
 use crate::common::{after_power_cut, manual, telling};

@@ -2,8 +2,9 @@
 
 use std::path::PathBuf;
 
+use logstead::admin::RecoveryEvent;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
-use logstead::{Acks, Durability, RecoveryEvent, Result, TopicConfig};
+use logstead::{Acks, Durability, Result, TopicConfig};
 
 use crate::common::after_power_cut;
 use crate::failing_once::site::{DIR, RETRY_PAUSE, Site, record};

@@ -65,7 +65,7 @@ fn a_directory_that_is_no_store_is_refused_and_left_alone() {
 fn replacing_the_settings_of_a_topic_keeps_those_that_kafka_does_not_have() {
     let bench = Bench::new(2);
     let own = TopicConfig::default().partitions(2).durability(Durability::PageCache).index_keys(true);
-    bench.store.update_topic("t", own.clone().segment_ms(5)).unwrap();
+    bench.store.update_topic("t", own.clone().segment_duration(Duration::from_millis(5))).unwrap();
     let client = bench.producer(&[]);
     let alter = |resource, name: &str, value: &str| {
         let settings = vec![(name.to_owned(), Edit::Set, Some(value.to_owned()))];
@@ -79,7 +79,7 @@ fn replacing_the_settings_of_a_topic_keeps_those_that_kafka_does_not_have() {
     assert_eq!(alter(RESOURCE_TOPIC, "segment.bytes", "1048575"), Code::INVALID_CONFIG);
     assert_eq!(alter(RESOURCE_TOPIC, "preallocate", "perhaps"), Code::INVALID_CONFIG);
     assert_eq!(alter(4, "retention.ms", "8"), Code::_NOT_IMPLEMENTED);
-    assert_eq!(bench.store.topic("t").unwrap().config(), own.retention_ms(7));
+    assert_eq!(bench.store.topic("t").unwrap().config(), own.retention(Duration::from_millis(7)));
 }
 
 #[test]

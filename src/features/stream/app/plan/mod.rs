@@ -15,7 +15,8 @@ use crate::features::stream::state::SharedState;
 use crate::features::stream::task::Task;
 use crate::features::stream::windows::Windowed;
 use crate::topic::partitioner::partition_of;
-use crate::{ErrorKind, Result, Store, TimestampType, Topic};
+use crate::writing::TimestampType;
+use crate::{ErrorKind, Result, Store, Topic};
 use placement::{count_partitions, place, stored_states};
 
 /// A part of the topology: steps that run together, with their inputs and states. It has `partitions` tasks.
