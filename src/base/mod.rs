@@ -8,7 +8,6 @@ pub(crate) mod error;
 pub(crate) mod failures;
 pub(crate) mod limits;
 pub(crate) mod metrics;
-pub(crate) mod sorted;
 pub(crate) mod sync;
 pub(crate) mod sys;
 pub(crate) mod time;

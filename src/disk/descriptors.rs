@@ -9,7 +9,7 @@
 //! is reopened by a path that is changing.
 #![allow(clippy::disallowed_types, clippy::disallowed_methods, reason = "only storage uses the file system")]
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io;
 use std::ops::{Bound, Deref};
@@ -18,7 +18,6 @@ use std::path::{Path, PathBuf};
 use super::retry::patiently;
 use super::writer::Writer;
 use crate::base::error::{Error, ErrorKind, Result, op};
-use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, AtomicBool, AtomicU64, AtomicUsize, Mutex, Ordering, Rank, RwLock, Weak};
 use crate::base::sys::access::AccessRules;
 use crate::base::sys::{self, OpenMode, uninterrupted};
@@ -128,7 +127,7 @@ pub(super) struct Pool {
 /// The slots of each path, and those whose descriptors are open.
 #[derive(Debug, Default)]
 struct Descriptors {
-    by_path: SortedMap<Arc<Path>, Vec<Arc<Slot>>>,
+    by_path: BTreeMap<Arc<Path>, Vec<Arc<Slot>>>,
     /// The key is the address of the slot.
     open: HashMap<usize, Arc<Slot>>,
 }

@@ -3,18 +3,18 @@
 //!
 //! Invariant: nothing is changed on the disk below. A change that this does not support returns an error.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::{Entry, EntryKind, File, LockGuard, Open, SimDisk, Storage, forward, parent};
 use crate::base::error::{Error, ErrorKind, Result, op};
-use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, Mutex};
 
 #[derive(Debug)]
 pub(crate) struct DryRun {
     disk: Arc<dyn Storage>,
     /// The file that each changed name leads to, or `None` if it was removed.
-    changed: Mutex<SortedMap<PathBuf, Option<Arc<dyn File>>>>,
+    changed: Mutex<BTreeMap<PathBuf, Option<Arc<dyn File>>>>,
 }
 
 impl DryRun {

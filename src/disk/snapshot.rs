@@ -5,11 +5,11 @@
 //! - A file ends where it ended then, even if it has grown since.
 //! - Nothing in the directory can be changed. All other directories are used as they are.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use super::{Contents, Entry, File, LockGuard, Open, Storage, Watch, forward};
 use crate::base::error::{Error, ErrorKind, Result, op};
-use crate::base::sorted::SortedMap;
 use crate::base::sync::Arc;
 
 /// How a snapshot gets at the content of a file.
@@ -38,7 +38,7 @@ pub(crate) struct SnapshotFile {
 pub(crate) struct SnapshotStorage {
     disk: Arc<dyn Storage>,
     dir: Arc<Path>,
-    files: SortedMap<String, SnapshotFile>,
+    files: BTreeMap<String, SnapshotFile>,
 }
 
 impl SnapshotStorage {

@@ -1,10 +1,10 @@
 //! Kafka's small text files: the offset files of a store and the leader epochs of a partition.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::Path;
 
 use crate::base::error::{Error, Result};
-use crate::base::sorted::SortedMap;
 use crate::base::types::Offset;
 use crate::disk::{Storage, read_small, replace};
 
@@ -20,7 +20,7 @@ pub(crate) const HIGH_WATERMARKS: &str = "replication-offset-checkpoint";
 pub(crate) const LEADER_EPOCHS: &str = "leader-epoch-checkpoint";
 
 /// `topic partition offset` lines.
-pub(crate) type Offsets = SortedMap<(String, i32), Offset>;
+pub(crate) type Offsets = BTreeMap<(String, i32), Offset>;
 
 /// Reads an offset file. A missing or empty file has no entries.
 pub(crate) fn read_offsets(storage: &dyn Storage, path: &Path) -> Result<Offsets> {

@@ -24,7 +24,6 @@ use super::LogCore;
 use super::env::LogEnv;
 use super::env::opened::UnsettledEnd;
 use crate::base::error::Result;
-use crate::base::sorted::sort_by_key;
 use crate::base::sync::{AtomicBool, Mutex, Ordering, Rank};
 use crate::disk::{TextFile, remove_if_exists};
 
@@ -134,7 +133,7 @@ impl UnsettledFile {
 
 /// Drops each end that a lower one implies, so that the file does not grow with each open.
 fn lowest(mut ends: Vec<UnsettledEnd>) -> Vec<UnsettledEnd> {
-    sort_by_key(&mut ends, |end| (end.offsets_partition, end.compared_to, end.offset));
+    ends.sort_by_key(|end| (end.offsets_partition, end.compared_to, end.offset));
     ends.dedup_by_key(|end| (end.offsets_partition, end.compared_to));
     ends
 }

@@ -11,7 +11,6 @@ use std::time::{Duration, Instant};
 
 use super::{OpenState, Store, StoreHandle};
 use crate::base::error::{Error, ErrorKind, Result, each};
-use crate::base::sorted::sort_by_key;
 use crate::base::sync::{Arc, Mutex};
 use crate::disk::{EntryKind, Open, Storage, read_small};
 use crate::format::record::crc32c;
@@ -279,7 +278,7 @@ impl InboxDir {
     pub(crate) fn list(&self) -> Result<Listing> {
         let mut entries = unless_not_found(self.storage.list(&self.path))?.unwrap_or_default();
         entries.retain(|entry| entry.kind == EntryKind::File);
-        sort_by_key(&mut entries, |entry| entry.modified_ms);
+        entries.sort_by_key(|entry| entry.modified_ms);
         let files = entries
             .iter()
             .filter(|entry| entry.links <= 1)

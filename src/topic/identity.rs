@@ -9,20 +9,20 @@
 //! - A read-only store compares the id after it has opened a log, and before it uses it. From then on the log's
 //!   follower does so.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use super::TopicInner;
 use super::catalog::{CatalogEntry, TopicId, TopicState};
 use crate::base::error::{Error, ErrorKind, Result, as_hint};
-use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering};
 use crate::disk::{Storage, read_unless_lost};
 
 pub(crate) const METADATA: &str = "partition.metadata";
 
 /// The ids in the directories of a broker's topic, by partition. Brokers before Kafka 2.8 write none.
-pub(crate) type BrokerIds = SortedMap<u32, TopicId>;
+pub(crate) type BrokerIds = BTreeMap<u32, TopicId>;
 
 /// The facts by which a read-only store tells a topic from a later one with its name.
 #[derive(Debug, Default)]

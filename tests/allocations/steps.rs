@@ -43,10 +43,10 @@ fn a_write_of_the_catalog_formats_the_settings_of_each_topic_once() {
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     let store = store();
     store.create_topic("changed", TopicConfig::keep_all()).unwrap();
-    let update = |ms: Option<u64>| {
+    let update = |ms| {
         allocations_of(|| {
             store
-                .update_topic("changed", TopicConfig::default().retention(ms.map(Duration::from_millis)))
+                .update_topic("changed", TopicConfig::default().retention(Duration::from_millis(ms)))
                 .unwrap()
         })
     };

@@ -24,6 +24,8 @@ mod unix;
 #[cfg(windows)]
 mod windows;
 
+use std::collections::BTreeSet;
+
 #[cfg(unix)]
 use unix as system;
 #[cfg(windows)]
@@ -38,7 +40,6 @@ pub(crate) use system::{
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::base::sorted::SortedSet;
 use crate::base::sync::RwLock;
 
 /// Whether the system refuses to delete, replace or truncate files that are in use, and reserves names for devices.
@@ -158,7 +159,7 @@ impl DirUse {
 
 /// The target directories of backups and restores.
 #[derive(Debug, Default)]
-pub(crate) struct Copies(RwLock<SortedSet<PathBuf>>);
+pub(crate) struct Copies(RwLock<BTreeSet<PathBuf>>);
 
 impl Copies {
     pub(crate) fn add(&self, dir: &Path) {

@@ -20,13 +20,12 @@
 //! from the response to a heartbeat. And a member is alive as long as it polls (`max.poll.interval.ms`). By default
 //! that limit does not apply to the only member of a group, because no other member could take over its partitions.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 
 use super::assignor::Assignor;
 use super::losses::Losses;
 use super::slots::{MemberNo, PartitionRef, Slots, TopicLookup};
-use crate::base::sorted::{SortedMap, SortedSet};
 use crate::base::sync::{Arc, AtomicBool, AtomicI64, Mutex, Notify, Ordering, callback};
 
 /// The epoch of a member that has not got or not reached a target yet.
@@ -177,12 +176,12 @@ pub(super) struct Member {
     pub(super) joining: JoinSettings,
     /// The newest epoch whose target it has taken completely.
     pub(super) epoch: i32,
-    pub(super) owned: SortedSet<PartitionRef>,
+    pub(super) owned: BTreeSet<PartitionRef>,
     /// Those of `owned` whose offsets a forced reset has changed. It gives them back, and takes them again.
-    reset: SortedSet<PartitionRef>,
+    reset: BTreeSet<PartitionRef>,
     /// Partitions kept for the next consumer of a static member.
-    kept_for_successor: SortedSet<PartitionRef>,
-    pub(super) target: SortedSet<PartitionRef>,
+    kept_for_successor: BTreeSet<PartitionRef>,
+    pub(super) target: BTreeSet<PartitionRef>,
     /// The epoch of its target, or [`NO_EPOCH`] before the first.
     pub(super) targeted: i32,
     activity: MemberActivity,
@@ -217,7 +216,7 @@ pub(crate) struct Coordinator {
     pub(super) target_epoch: i32,
     /// The name of the assignor that computed the target.
     pub(super) assignor: Option<Arc<str>>,
-    pub(super) members: SortedMap<MemberNo, Member>,
+    pub(super) members: BTreeMap<MemberNo, Member>,
     instances: HashMap<Arc<str>, MemberNo>,
     pub(super) slots: Slots,
     /// The version of the topic registry that `slots` reflects.
@@ -239,7 +238,7 @@ impl Coordinator {
             epoch,
             target_epoch: epoch,
             assignor: None,
-            members: SortedMap::new(),
+            members: BTreeMap::new(),
             instances: HashMap::new(),
             slots: Slots::default(),
             topics_seen: None,
@@ -294,10 +293,10 @@ impl Coordinator {
                     id,
                     joining,
                     epoch: NO_EPOCH,
-                    owned: SortedSet::new(),
-                    reset: SortedSet::new(),
-                    kept_for_successor: SortedSet::new(),
-                    target: SortedSet::new(),
+                    owned: BTreeSet::new(),
+                    reset: BTreeSet::new(),
+                    kept_for_successor: BTreeSet::new(),
+                    target: BTreeSet::new(),
                     targeted: NO_EPOCH,
                     activity: MemberActivity::InPoll,
                 }
@@ -329,7 +328,7 @@ impl Coordinator {
         wake(&old.joining.signal, wakeups);
         old.kept_for_successor.extend(std::mem::take(&mut old.owned));
         // The new consumer owns no partitions yet, so it has none to give back.
-        old.reset = SortedSet::new();
+        old.reset = BTreeSet::new();
         for partition_ref in &old.kept_for_successor {
             *self.slots.owner(*partition_ref) = Some(no);
         }
@@ -495,7 +494,7 @@ impl Coordinator {
         member.activity = MemberActivity::Absent(now);
         self.earliest_expiry = self.earliest_expiry.min(now.saturating_add(member.joining.session_timeout));
         member.kept_for_successor.extend(std::mem::take(&mut member.owned));
-        member.reset = SortedSet::new();
+        member.reset = BTreeSet::new();
         member.epoch = NO_EPOCH;
         // Of the kept partitions, free those that the assignor no longer gives to this member.
         self.free_unwanted(no, now, wakeups);
@@ -644,8 +643,8 @@ impl Coordinator {
     }
 
     /// The topics that at least one member subscribes to.
-    pub(super) fn wanted(&self) -> SortedSet<&Arc<str>> {
-        let mut all = SortedSet::new();
+    pub(super) fn wanted(&self) -> BTreeSet<&Arc<str>> {
+        let mut all = BTreeSet::new();
         let mut previous_list: &[Arc<str>] = &[];
         // Most members of a group have the same subscription.
         for list in self.members.values().map(|member| &*member.joining.wanted) {
@@ -665,7 +664,7 @@ impl Coordinator {
     /// Marks partitions as having no owner, and wakes their next owners: the members to which the assignor has given
     /// them.
     fn free(&mut self, partition_refs: &[PartitionRef], now: Duration, wakeups: &mut Wakeups) {
-        let mut next_owners = SortedSet::new();
+        let mut next_owners = BTreeSet::new();
         for partition_ref in partition_refs {
             *self.slots.owner(*partition_ref) = None;
             next_owners.extend(*self.slots.next_owner(*partition_ref));
@@ -712,7 +711,7 @@ impl Coordinator {
     /// new target.
     pub(super) fn install_targets(
         &mut self,
-        targets: Vec<(MemberNo, SortedSet<PartitionRef>)>,
+        targets: Vec<(MemberNo, BTreeSet<PartitionRef>)>,
         now: Duration,
         wakeups: &mut Wakeups,
     ) {

@@ -13,13 +13,12 @@
 //! - If a compaction passes records that were not read yet, the replay begins again. They may have been tombstones.
 //! - An intact record whose key names no group is not damage. It is ignored.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
 use std::path::PathBuf;
 
 use super::codec::{AWAITED, GroupValue, Key, OffsetValue, START};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::sorted::SortedMap;
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
 use crate::format::record::ControlType;
@@ -48,7 +47,7 @@ pub(super) struct Listed {
 /// Everything that the log contains about one group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GroupOffsets {
-    pub(super) topics: SortedMap<Arc<str>, SortedMap<i32, OffsetEntry>>,
+    pub(super) topics: BTreeMap<Arc<str>, BTreeMap<i32, OffsetEntry>>,
     pub(super) listed: Option<Listed>,
 }
 
@@ -107,9 +106,9 @@ struct UncommittedRecord {
 pub(super) struct Replay {
     partition: i32,
     cursor: Cursor,
-    pub(super) groups: SortedMap<Arc<str>, GroupOffsets>,
+    pub(super) groups: BTreeMap<Arc<str>, GroupOffsets>,
     /// The highest [`OffsetValue::done_to`] that any group committed, by topic and partition.
-    highest: HashMap<Arc<str>, SortedMap<i32, Offset>>,
+    highest: HashMap<Arc<str>, BTreeMap<i32, Offset>>,
     damage: Vec<Damage>,
     /// Offsets that were deleted after a damaged range, with the offset of the deletion. Damage before it
     /// does not matter for them.
@@ -171,7 +170,7 @@ impl Replay {
     pub(super) fn may_have_commit(&self, group: &str) -> bool {
         let is_start = |value: &OffsetValue| value.metadata == START || value.metadata == AWAITED;
         let topics = self.groups.get(group).into_iter().flat_map(|group| group.topics.values());
-        let mut entries = topics.flat_map(SortedMap::values);
+        let mut entries = topics.flat_map(BTreeMap::values);
         let has_only_starts = entries.all(|entry| entry.value.as_ref().is_ok_and(is_start));
         !has_only_starts || self.is_damaged() || self.has_open_transactions()
     }
@@ -459,6 +458,6 @@ impl Damage {
     }
 }
 
-fn entry<'m, T: Default>(map: &'m mut SortedMap<Arc<str>, T>, name: &str) -> &'m mut T {
+fn entry<'m, T: Default>(map: &'m mut BTreeMap<Arc<str>, T>, name: &str) -> &'m mut T {
     map.entry(name.into()).or_default()
 }

@@ -7,12 +7,13 @@
 //! - A partition is new to the group if it was created after a member had subscribed to its topic. All its records
 //!   were written for the group.
 
+use std::collections::BTreeSet;
+
 use super::codec::{AWAITED, START};
 use super::offsets::{Change, Written};
 use super::replay::{GroupOffsets, Replay};
 use super::{GroupCell, Groups, MemberHandle, OFFSETS_TOPIC, OffsetAndMetadata};
 use crate::base::error::Result;
-use crate::base::sorted::SortedSet;
 use crate::base::sync::{Arc, Ordering};
 use crate::base::types::{Offset, TopicPartition};
 use crate::topic::TopicInner;
@@ -73,7 +74,7 @@ impl Groups {
         let log = self.log_of(&cell.id)?;
         let stored = self.stored(cell, &names)?;
         // Find the topics in which the group has an offset: first among these partitions, and below among all others.
-        let mut topics_with_history = SortedSet::new();
+        let mut topics_with_history = BTreeSet::new();
         for ((topic, partition), stored) in partitions.iter().zip(&stored) {
             let (Some(log), Ok(Some(stored))) = (&log, stored) else { continue };
             topics_with_history.insert(topic.index);
@@ -191,7 +192,7 @@ impl Groups {
         let member = state.members.get(&handle.no)?;
         let has_news = member.joining.signal.news.load(Ordering::SeqCst);
         let is_decided = state.target_epoch == state.epoch && !has_news;
-        is_decided.then(|| member.owned.len() < member.target.len())
+        is_decided.then_some(member.owned.len() < member.target.len())
     }
 
     /// Returns `true` if the member has exactly the partitions that the group and its topics give it now.

@@ -1,7 +1,8 @@
 //! Encodes and decodes the records of `__transaction_state` in Kafka's schemas (`TransactionLogKey`,
 //! `TransactionLogValue`). Version 0 is written, and versions 0 and 1 are read. Pure functions.
 
-use crate::base::sorted::SortedSet;
+use std::collections::BTreeSet;
+
 use crate::base::types::Offset;
 use crate::format::record::fields::{Malformed, Reader, Writer};
 use crate::log::producers::names::is_for_transactions;
@@ -154,7 +155,7 @@ impl StateValue {
 
 /// Groups partitions by topic, sorted and without duplicates.
 pub(super) fn by_topic<'t>(partitions: impl Iterator<Item = (&'t str, i32)>) -> Vec<(String, Vec<i32>)> {
-    let sorted: SortedSet<(&str, i32)> = partitions.collect();
+    let sorted: BTreeSet<(&str, i32)> = partitions.collect();
     let mut topics: Vec<(String, Vec<i32>)> = Vec::new();
     for (topic, partition) in sorted {
         match topics.last_mut().filter(|(last, _)| last == topic) {

@@ -3,10 +3,9 @@
 //! The ids of a producer with the name `billing` are `billing`, `billing#1`, `billing#2` and so on. Producers without a
 //! name share `logstead#1`, `logstead#2` and so on. No name of a producer contains `#`.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
 use super::slot::TxnSlot;
-use crate::base::sorted::SortedMap;
 use crate::base::sync::Arc;
 
 /// The beginning of the ids of producers without a name.
@@ -19,9 +18,9 @@ pub(super) struct Ids {
     pub(super) blocked: Option<HashSet<String>>,
     /// The ids whose tombstones are being written. They are not given out.
     expiring: HashSet<String>,
-    taken: SortedMap<String, Arc<TxnSlot>>,
+    taken: BTreeMap<String, Arc<TxnSlot>>,
     /// The ids that were given back and not taken again, each with its producer id and its last epoch.
-    returned: SortedMap<String, (i64, i16)>,
+    returned: BTreeMap<String, (i64, i16)>,
     /// The highest number that was tried after each prefix.
     numbers: HashMap<String, u64>,
     /// The producer ids that this process has created.

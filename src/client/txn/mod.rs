@@ -37,11 +37,11 @@ mod slot;
 mod states;
 mod waves;
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::base::error::{Error, ErrorKind, Result, each};
 use crate::base::failures::Work;
-use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, AtomicBool, AtomicUsize, Mutex, Ordering, Rank, RwLock};
 use crate::log::{Identity, Log, LogEnv};
 use crate::topic::Topics;
@@ -203,7 +203,7 @@ impl Coordinator {
     fn sync_markers<'s>(&self, slots: impl Iterator<Item = &'s Arc<TxnSlot>>) {
         // The map by log instance removes duplicates, so each log is synced once.
         let logs = slots.flat_map(|slot| slot.unsynced()).map(|log| (log.instance(), log));
-        let logs = logs.collect::<SortedMap<_, _>>().into_values().collect();
+        let logs = logs.collect::<BTreeMap<_, _>>().into_values().collect();
         let _ = self.env.pool.for_each(logs, |log: &Arc<Log>| log.sync_all());
     }
 

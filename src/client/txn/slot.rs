@@ -15,13 +15,13 @@
 //!   transaction only when that record is synced, so that recovery cannot mistake records of the next transaction for
 //!   those of the committed one.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
 use super::codec::{StateValue, Status, by_topic};
 use super::states::{StateCache, States};
 use crate::base::error::{Error, ErrorKind, Result, each};
-use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, AtomicBool, Condvar, Mutex, OnceLock, Ordering, Rank, callback};
 use crate::base::types::Offset;
 use crate::format::record::ControlType;
@@ -304,7 +304,7 @@ impl TxnSlot {
             ((log.topic().to_owned(), log.partition()), first.unwrap_or(NO_RECORD))
         };
         // The sorted map gives the order in which the record lists the partitions.
-        let first_offsets: SortedMap<(String, i32), Offset> =
+        let first_offsets: BTreeMap<(String, i32), Offset> =
             self.logs().into_iter().map(first_offset).collect();
         let value = self.state_record(&self.state.lock(), Status::PrepareCommit, now_ms);
         StateValue { first_offsets: first_offsets.into_values().collect(), ..value }

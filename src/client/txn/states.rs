@@ -4,9 +4,10 @@
 //! 50 partitions, and the hash of an id determines its partition. In such a topic, only ids that hash to this store's
 //! partition are given out.
 
+use std::collections::BTreeMap;
+
 use super::codec::{self, StateValue};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::sorted::SortedMap;
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
 use crate::format::record::fields::{Malformed, partition_of};
@@ -30,7 +31,7 @@ pub(crate) struct States {
 /// The last record of each transactional id.
 #[derive(Debug, Default)]
 pub(super) struct LatestStates {
-    pub(super) by_id: SortedMap<String, (i32, StateValue)>,
+    pub(super) by_id: BTreeMap<String, (i32, StateValue)>,
     /// Some records could not be read, so the state of an id may be missing or outdated.
     pub(super) is_damaged: bool,
     /// The error of a partition that could not be opened, and that a recovery may bring back.
@@ -40,7 +41,7 @@ pub(super) struct LatestStates {
 /// Caches the result of [`States::read`] for each instance of the log, so that many transactions in doubt need only one
 /// read.
 #[derive(Default)]
-pub(super) struct StateCache(SortedMap<u64, Result<LatestStates>>);
+pub(super) struct StateCache(BTreeMap<u64, Result<LatestStates>>);
 
 impl StateCache {
     /// Returns states that were read after `log` was opened.

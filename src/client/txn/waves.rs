@@ -16,13 +16,12 @@
 //! - From the first decision of a wave until its markers are written, `decisions` is locked for reading. So a thread
 //!   that locks it for writing finds each transaction either undecided or with all its markers.
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, HashMap};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use super::slot::{COORDINATOR_EPOCH, TxnSlot};
 use super::{Coordinator, StateValue};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::sorted::{SortedMap, sort_by_key};
 use crate::base::sync::{Arc, Condvar, Mutex};
 use crate::base::types::Offset;
 use crate::format::record::ControlType;
@@ -128,7 +127,7 @@ impl Coordinator {
     /// have written to it.
     fn lead(&self, wave: &[Arc<Commit>], progress: &mut WaveProgress) {
         let mut logs: Vec<Arc<Log>> = wave.iter().flat_map(|commit| &commit.logs).cloned().collect();
-        sort_by_key(&mut logs, |log| log.instance());
+        logs.sort_by_key(|log| log.instance());
         logs.dedup_by_key(|log| log.instance());
         if self.env.journal.takes_frames() && self.decide_in_journal(wave, &logs, progress).is_some() {
             return;
@@ -269,7 +268,7 @@ type Producers = Vec<(i64, i16)>;
 fn write_commit_markers(env: &LogEnv, commits: &[&Arc<Commit>]) {
     // Group the producers by log instance. A log that has failed or was closed is left out: `TxnSlot::committed` below
     // takes care of the markers that are missing.
-    let mut by_log: SortedMap<u64, (Arc<Log>, Producers)> = SortedMap::new();
+    let mut by_log: BTreeMap<u64, (Arc<Log>, Producers)> = BTreeMap::new();
     for commit in commits {
         let identity = &commit.slot.identity;
         for log in commit.logs.iter().filter(|log| log.is_in_use()) {

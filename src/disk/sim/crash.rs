@@ -1,14 +1,13 @@
 //! The states that a power loss can leave: any of the unsynced changes may be lost, torn, reordered or replaced by
 //! garbage.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::fmt;
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 use super::SimDisk;
 use super::image::PAGE;
 use super::state::{Child, DirNode, DiskState, FileNode, FileOp, NameOp, Names, ROOT};
-use crate::base::sorted::{SortedMap, SortedSet, sort_by_key};
 use crate::base::sync::Arc;
 
 const SECTOR: u64 = 512;
@@ -119,7 +118,7 @@ impl CrashPoint {
     /// after a crash are left out.
     fn unsynced_ops(&self) -> Vec<UnsyncedOp> {
         // The files and directories that have a durable name or may get one.
-        let mut reachable = SortedSet::new();
+        let mut reachable = BTreeSet::new();
         for dir in self.state.dirs.values() {
             reachable.extend(dir.durable.values().copied());
             reachable.extend(dir.pending.iter().filter_map(|(_, op)| match op {
@@ -146,7 +145,7 @@ impl CrashPoint {
                 }));
             }
         }
-        sort_by_key(&mut unsynced_ops, |op| (op.seq, op.index));
+        unsynced_ops.sort_by_key(|op| (op.seq, op.index));
         unsynced_ops
     }
 
@@ -240,8 +239,8 @@ impl CrashPoint {
     fn apply_plan(&self, unsynced_ops: &[UnsyncedOp], plan: CrashPlan) -> DiskState {
         let effects = self.effects_by_node(unsynced_ops, plan);
         // Rebuild the tree from the root, so that files and directories that have lost their names disappear.
-        let mut files = SortedMap::new();
-        let mut dirs = SortedMap::new();
+        let mut files = BTreeMap::new();
+        let mut dirs = BTreeMap::new();
         let mut todo = vec![ROOT];
         while let Some(id) = todo.pop() {
             let Some(dir) = self.state.dirs.get(&id) else { continue };
@@ -269,8 +268,8 @@ impl CrashPoint {
         &self,
         unsynced_ops: &[UnsyncedOp],
         plan: CrashPlan,
-    ) -> SortedMap<Child, Vec<CrashEffect>> {
-        let mut effects: SortedMap<Child, Vec<CrashEffect>> = SortedMap::new();
+    ) -> BTreeMap<Child, Vec<CrashEffect>> {
+        let mut effects: BTreeMap<Child, Vec<CrashEffect>> = BTreeMap::new();
         for (i, op) in unsynced_ops.iter().enumerate() {
             let node_effects = effects.entry(op.node).or_default();
             if node_effects.len() <= op.index {
@@ -397,7 +396,7 @@ fn tear_positions(position: u64, len: usize) -> Vec<usize> {
     let sector_borders = [first_page, last_page]
         .into_iter()
         .flat_map(|page| (1..8).map(move |i| page * PAGE_BYTES + i * SECTOR));
-    let tear_positions: SortedSet<u64> =
+    let tear_positions: BTreeSet<u64> =
         page_borders.chain(sector_borders).filter(|tear_at| position < *tear_at && *tear_at < end).collect();
     tear_positions.into_iter().map(|tear_at| (tear_at - position) as usize).collect()
 }

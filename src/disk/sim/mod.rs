@@ -34,7 +34,6 @@ use self::inner::SimInner;
 use self::state::{Child, DiskState, NameOp, ROOT, fail, parts};
 use self::windows::Uses;
 use crate::base::error::{Result, op};
-use crate::base::sorted::sort;
 use crate::base::sync::{Arc, Mutex};
 
 /// A disk in memory. Clones refer to the same disk.
@@ -265,7 +264,7 @@ impl SimDisk {
     pub fn files(&self) -> Vec<PathBuf> {
         let inner = self.0.lock();
         let mut files: Vec<PathBuf> = inner.walk().into_iter().map(|(path, _)| path).collect();
-        sort(&mut files);
+        files.sort();
         files
     }
 
@@ -302,7 +301,7 @@ impl SimDisk {
     pub fn content_hash(&self) -> u64 {
         let inner = self.0.lock();
         let mut files = inner.walk();
-        sort(&mut files);
+        files.sort();
         let mut hasher = DefaultHasher::new();
         for (path, id) in files {
             path.hash(&mut hasher);

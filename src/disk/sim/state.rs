@@ -1,11 +1,11 @@
 //! The content of a simulated disk: for each file and directory, what the program sees and what is durable.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::{Component, Path};
 
 use super::image::{Image, PAGE};
 use crate::base::error::{Error, Result};
-use crate::base::sorted::SortedMap;
 use crate::base::sync::Arc;
 
 pub(super) const ROOT: u64 = 0;
@@ -32,7 +32,7 @@ pub(super) enum NameOp {
 }
 
 /// The names in a directory, and what they refer to.
-pub(super) type Names = SortedMap<Arc<str>, Child>;
+pub(super) type Names = BTreeMap<Arc<str>, Child>;
 
 #[derive(Clone, Default)]
 pub(super) struct FileNode {
@@ -44,7 +44,7 @@ pub(super) struct FileNode {
     pub(super) pending: Vec<(u64, FileOp)>,
     /// The pages that a failed sync has lost, each with its first lost byte. No later sync makes them durable, unless
     /// the cache is dropped or the file is truncated to that byte or below.
-    pub(super) lost: SortedMap<u64, u64>,
+    pub(super) lost: BTreeMap<u64, u64>,
     /// The bytes whose reads fail.
     pub(super) unreadable: std::ops::Range<u64>,
     pub(super) links: u64,
@@ -62,8 +62,8 @@ pub(super) struct DirNode {
 /// The whole disk. A clone shares all data with the original until one of them changes.
 #[derive(Clone)]
 pub(super) struct DiskState {
-    pub(super) files: SortedMap<u64, Arc<FileNode>>,
-    pub(super) dirs: SortedMap<u64, Arc<DirNode>>,
+    pub(super) files: BTreeMap<u64, Arc<FileNode>>,
+    pub(super) dirs: BTreeMap<u64, Arc<DirNode>>,
     next: u64,
     /// Whether durable and pending changes are tracked, so that crashes can be simulated.
     pub(super) can_crash: bool,
@@ -137,7 +137,7 @@ impl FileNode {
             })
         };
         let lost_pages = self.lost.iter().map(|(page, first_byte)| (*page, *first_byte));
-        let (still_cached, evicted): (_, SortedMap<u64, u64>) =
+        let (still_cached, evicted): (_, BTreeMap<u64, u64>) =
             lost_pages.partition(|(page, _)| has_pending_write(*page));
         self.lost = still_cached;
         for page in evicted.keys() {
@@ -184,8 +184,8 @@ impl DiskState {
     pub(super) fn new(can_crash: bool) -> DiskState {
         let root = (ROOT, Arc::default());
         DiskState {
-            files: SortedMap::new(),
-            dirs: SortedMap::from([root]),
+            files: BTreeMap::new(),
+            dirs: BTreeMap::from([root]),
             next: ROOT + 1,
             can_crash,
             lossy: false,
@@ -197,8 +197,8 @@ impl DiskState {
     /// Returns the disk that a power loss leaves, with these files and directories.
     pub(super) fn after_power_cut(
         &self,
-        files: SortedMap<u64, Arc<FileNode>>,
-        dirs: SortedMap<u64, Arc<DirNode>>,
+        files: BTreeMap<u64, Arc<FileNode>>,
+        dirs: BTreeMap<u64, Arc<DirNode>>,
     ) -> DiskState {
         let last_ms = files.values().map(|file| file.modified_ms).max();
         let restart_ms = self.restart_ms.max(last_ms.unwrap_or(0));

@@ -15,7 +15,6 @@
 use std::fmt::Write;
 
 use crate::Offset;
-use crate::base::sorted::sort_by_key;
 
 const PREFIX: &str = "logstead-attempts ";
 
@@ -159,7 +158,7 @@ impl CrashNotes {
         if ranges.len() > RANGES_MAX {
             // Too many ranges would not fit into the metadata, so those with the fewest crashes are merged into one. A
             // listed record is handled alone, so the merge only makes more records run alone.
-            sort_by_key(&mut ranges, |range| std::cmp::Reverse(range.crashes));
+            ranges.sort_by_key(|range| std::cmp::Reverse(range.crashes));
             let join = |a: Suspects, b: Suspects| Suspects {
                 first: a.first.min(b.first),
                 last: a.last.max(b.last),

@@ -15,11 +15,11 @@
 //! has lost records (`client/group/moving_back/`). If the metadata is copied to another log, the checksum does not
 //! match.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::Offset;
 use crate::base::limits::OFFSET_METADATA_BYTES_MAX;
-use crate::base::sorted::SortedMap;
 use crate::client::group::DONE_AHEAD;
 
 /// The done list of one partition.
@@ -28,7 +28,7 @@ pub(super) struct DoneAhead {
     /// The ranges of offsets that earlier pools have done, in ascending order.
     earlier_ranges: Vec<Range<Offset>>,
     /// The exceptions from these ranges: the first offset that is not done, by the hash of a key.
-    key_exceptions: SortedMap<u32, Offset>,
+    key_exceptions: BTreeMap<u32, Offset>,
     /// The greatest offset that is done, and the checksum of its batch.
     last: Option<(Offset, u32)>,
     /// The checksum of the topic's id.
@@ -73,7 +73,7 @@ impl DoneAhead {
         let mut parts = word.split(';');
         let word = parts.next()?;
         let topic = parts.next().and_then(|sum| sum.parse().ok());
-        let mut key_exceptions = SortedMap::default();
+        let mut key_exceptions = BTreeMap::default();
         for part in parts {
             let (key, offset) = part.split_once(',')?;
             key_exceptions.insert(key.parse().ok()?, offset.parse().ok()?);

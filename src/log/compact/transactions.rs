@@ -1,10 +1,9 @@
 //! Keeps track of transactions while a pass reads their batches (Kafka's `CleanedTransactionMetadata`).
 //! Data of aborted transactions is removed at once, and a marker when nothing of its transaction is left.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::ops::Range;
 
-use crate::base::sorted::SortedMap;
 use crate::base::types::Offset;
 use crate::format::record::{BatchHeader, ControlType};
 use crate::format::segment::AbortedTxn;
@@ -13,7 +12,7 @@ use crate::format::segment::AbortedTxn;
 #[derive(Debug, Default)]
 pub(super) struct TransactionTracker {
     /// Aborted transactions that begin after the current offset, by their first offset.
-    ahead: SortedMap<(Offset, i64), AbortedTxn>,
+    ahead: BTreeMap<(Offset, i64), AbortedTxn>,
     /// Aborted transactions that span the current offset, by producer id, and whether one of their batches was seen.
     aborted: HashMap<i64, (AbortedTxn, bool)>,
     /// Producers with batches of a transaction that was not aborted and whose marker was not read yet.

@@ -1,8 +1,8 @@
 //! The work that logs pass to the tasks that delete, compact and index.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::base::sorted::SortedMap;
 use crate::base::sync::{AtomicBool, Mutex, Ordering, TaskWaker, Weak};
 use crate::log::Log;
 
@@ -23,9 +23,9 @@ pub(crate) enum CleanerWork {
 #[derive(Debug, Default)]
 pub(crate) struct CheckRequests {
     /// Topics that are new or have new settings, with the time of that on the monotonic clock.
-    pub(crate) topics: SortedMap<String, Duration>,
+    pub(crate) topics: BTreeMap<String, Duration>,
     /// Partitions, with the time that may pass after their last check.
-    pub(crate) partitions: SortedMap<(String, i32), Duration>,
+    pub(crate) partitions: BTreeMap<(String, i32), Duration>,
 }
 
 /// Files of removed segments that will be deleted later.

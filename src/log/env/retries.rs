@@ -1,9 +1,9 @@
 //! A queue of partitions for which maintenance repeats a step that has failed. Each kind of step has its own queue, so
 //! that a lasting failure of one does not lengthen the backoff of another.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
-use crate::base::sorted::SortedSet;
 use crate::base::sync::Mutex;
 
 /// The pause between attempts doubles, because each can read a whole segment.
@@ -15,7 +15,7 @@ pub(crate) struct RetryQueue(Mutex<RetryState>);
 
 #[derive(Debug, Default)]
 struct RetryState {
-    partitions: SortedSet<(String, i32)>,
+    partitions: BTreeSet<(String, i32)>,
     /// When the last attempt began, on the monotonic clock.
     tried_at: Duration,
     pause: Duration,
@@ -33,7 +33,7 @@ impl RetryQueue {
     }
 
     /// Takes the partitions to retry now, and doubles the backoff, or resets it after a long time without attempts.
-    pub(crate) fn take(&self, now: Duration) -> SortedSet<(String, i32)> {
+    pub(crate) fn take(&self, now: Duration) -> BTreeSet<(String, i32)> {
         let mut state = self.0.lock();
         let is_repeat = now < state.tried_at + 2 * PAUSE_MAX;
         state.pause = if is_repeat { (2 * state.pause).clamp(PAUSE_MIN, PAUSE_MAX) } else { PAUSE_MIN };

@@ -5,11 +5,11 @@
 //! A thread that waits for one log needs no wave, because the log lets one thread sync for all
 //! ([`Log::wait_committed`]).
 
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use super::gather::gather;
 use crate::base::error::{Error, Result};
-use crate::base::sorted::{SortedMap, sort_by_key};
 use crate::base::sync::{Arc, Condvar, Mutex, OnceLock};
 use crate::base::types::Offset;
 use crate::log::Log;
@@ -50,7 +50,7 @@ struct SyncTarget {
 }
 
 /// The errors of logs that could not be synced, by `LogCore::instance`.
-type SyncErrors = SortedMap<u64, Error>;
+type SyncErrors = BTreeMap<u64, Error>;
 
 impl SyncRequest {
     /// Creates a request to sync everything that was written to these logs so far, whatever the durability of the
@@ -133,7 +133,7 @@ impl SyncWaves {
             return match target.log.wait_committed(target.end, deadline) {
                 Ok(in_time) => in_time,
                 Err(error) => {
-                    let errors = SortedMap::from([(target.log.instance(), error)]);
+                    let errors = BTreeMap::from([(target.log.instance(), error)]);
                     request.sync_errors.set(Arc::new(errors)).is_ok()
                 }
             };
@@ -207,7 +207,7 @@ fn sync_all_of(wave: &[Arc<SyncRequest>]) -> SyncErrors {
     let mut logs = Vec::from_iter(unreached_targets().map(|target| Arc::clone(&target.log)));
     // One request names each log once.
     if wave.len() > 1 {
-        sort_by_key(&mut logs, |log| log.instance());
+        logs.sort_by_key(|log| log.instance());
         logs.dedup_by_key(|log| log.instance());
     }
     let Some(env) = logs.first().map(|log| &log.env) else { return SyncErrors::new() };
@@ -216,7 +216,7 @@ fn sync_all_of(wave: &[Arc<SyncRequest>]) -> SyncErrors {
     if logs.len() >= 2 && env.journal.takes_frames() {
         env.commit_in_journal(&logs);
     }
-    let mut remaining: SortedMap<u64, SyncTarget> = SortedMap::new();
+    let mut remaining: BTreeMap<u64, SyncTarget> = BTreeMap::new();
     for target in unreached_targets() {
         remaining.entry(target.log.instance()).or_insert_with(|| target.clone()).include(target);
     }

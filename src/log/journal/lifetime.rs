@@ -1,12 +1,12 @@
 //! Decides when a store needs a journal, creates it, and removes it.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::format::FIRST_FRAME;
 use super::{IDLE_TIME, Journal, JournalFile, Phase, files};
 use crate::base::error::Result;
 use crate::base::failures::Work;
-use crate::base::sorted::SortedMap;
 use crate::log::LogEnv;
 
 /// A store gets a journal when it would have saved this many syncs within [`COUNTING_TIME`].
@@ -67,7 +67,7 @@ impl Journal {
                     salt,
                     end: FIRST_FRAME,
                     began_at: now,
-                    logs: SortedMap::new(),
+                    logs: BTreeMap::new(),
                 };
                 state.files = files.into_iter().enumerate().map(journal_file).collect();
                 state.used_at = now;

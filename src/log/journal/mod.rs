@@ -31,12 +31,12 @@ mod sharing;
 mod turnover;
 mod view;
 
+use std::collections::BTreeMap;
 use std::mem::take;
 use std::time::Duration;
 
 use super::Log;
 use crate::base::error::Error;
-use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, Rank};
 use crate::base::types::Offset;
 use crate::disk::{File, HintWriter};
@@ -163,7 +163,7 @@ struct JournalFile {
     /// When the first frame was written.
     began_at: Duration,
     /// The logs with entries, by their instance.
-    logs: SortedMap<u64, JournaledLog>,
+    logs: BTreeMap<u64, JournaledLog>,
 }
 
 /// A log that has entries in a file.

@@ -31,7 +31,6 @@ use std::ops::{Deref, Range};
 use super::{Log, ReadCursor, RecordRef};
 use crate::base::config::IndexedBy;
 use crate::base::error::{ErrorKind, Result, as_hint, unless_lost};
-use crate::base::sorted::sort_by_key;
 use crate::base::sync::{
     Arc, AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Mutex, OnceLock, Ordering, Rank, RwLock, in_parallel,
 };
@@ -206,7 +205,7 @@ impl IndexState {
 
     fn add_runs(&mut self, mut new: Vec<Arc<Run>>) {
         new.extend(self.runs.iter().cloned());
-        sort_by_key(&mut new, |run| run.head.from);
+        new.sort_by_key(|run| run.head.from);
         self.runs = Arc::new(new);
     }
 
@@ -319,7 +318,7 @@ impl LoadedIndex {
             entries.into_iter().filter_map(|entry| Some((range_of(&entry.name)?, entry.name))).collect();
         // An interrupted merge leaves both its input files and its result, which begins at the same offset as the first
         // input. Sort longer ranges first, so that the result is chosen.
-        sort_by_key(&mut files, |(range, _)| (range.start, std::cmp::Reverse(range.end)));
+        files.sort_by_key(|(range, _)| (range.start, std::cmp::Reverse(range.end)));
         // Choose the runs in the order of their offsets. Each must come after the previous one.
         let mut runs: Vec<Arc<Run>> = Vec::new();
         let unread = UnreadRanges::default();

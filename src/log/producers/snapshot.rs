@@ -4,7 +4,8 @@
 //! A file has a version (2 bytes), a CRC-32C of everything that follows (4), the number of producers (4), and
 //! 46 bytes per producer, with only its last batch.
 
-use crate::base::sorted::{SortedSet, sort_by_key};
+use std::collections::BTreeSet;
+
 use crate::base::types::Offset;
 use crate::format::record::{Input, crc32c};
 use crate::log::producers::state::{BatchMeta, NO_OFFSET, NO_SEQUENCE, ProducerEntry, ProducerState};
@@ -17,7 +18,7 @@ const ENTRY_BYTES: usize = 46;
 /// Returns the content of the file for a state. Producers are in the order of their ids.
 pub(crate) fn encode(state: &ProducerState) -> Vec<u8> {
     let mut entries: Vec<(i64, &ProducerEntry)> = state.entries().collect();
-    sort_by_key(&mut entries, |(id, _)| *id);
+    entries.sort_by_key(|(id, _)| *id);
     let mut bytes = Vec::with_capacity(HEADER_BYTES + entries.len() * ENTRY_BYTES);
     bytes.extend(VERSION.to_be_bytes());
     // A placeholder for the checksum, which is filled in at the end.
@@ -96,8 +97,8 @@ fn entry(fields: &mut Input<'_>) -> Option<ProducerEntry> {
 /// segment stays. It has the producers whose records were deleted, and the later snapshots may be damaged or lie beyond
 /// the proven end.
 pub(crate) fn to_remove(
-    snapshots: &SortedSet<Offset>,
-    bases: &SortedSet<Offset>,
+    snapshots: &BTreeSet<Offset>,
+    bases: &BTreeSet<Offset>,
     log_start: Offset,
     end: Offset,
 ) -> Vec<Offset> {
@@ -166,7 +167,7 @@ mod tests {
 
     #[test]
     fn snapshots_outside_of_the_log_are_removed() {
-        let all = SortedSet::from([1, 2, 3, 4, 5]);
+        let all = BTreeSet::from([1, 2, 3, 4, 5]);
         // Kafka also removes the one at the start.
         assert_eq!(to_remove(&all, &all, 1, 3), [4, 5]);
         assert_eq!(to_remove(&all, &all, 2, 4), [1, 5]);
@@ -174,18 +175,18 @@ mod tests {
 
     #[test]
     fn stray_snapshots_are_removed_except_that_of_an_orderly_stop() {
-        let all = SortedSet::from([2, 5, 42]);
-        assert_eq!(to_remove(&all, &SortedSet::from([5]), 0, 42), [2]);
-        assert_eq!(to_remove(&all, &SortedSet::from([42]), 0, 42), [2, 5]);
+        let all = BTreeSet::from([2, 5, 42]);
+        assert_eq!(to_remove(&all, &BTreeSet::from([5]), 0, 42), [2]);
+        assert_eq!(to_remove(&all, &BTreeSet::from([42]), 0, 42), [2, 5]);
     }
 
     #[test]
     fn the_snapshot_of_the_first_segment_stays_beside_that_of_a_stop_at_the_start() {
-        assert!(to_remove(&SortedSet::from([1, 2]), &SortedSet::from([1]), 2, 2).is_empty());
+        assert!(to_remove(&BTreeSet::from([1, 2]), &BTreeSet::from([1]), 2, 2).is_empty());
     }
 
     #[test]
     fn the_last_snapshot_stays_if_all_records_are_deleted() {
-        assert!(to_remove(&SortedSet::from([3]), &SortedSet::from([3]), 3, 3).is_empty());
+        assert!(to_remove(&BTreeSet::from([3]), &BTreeSet::from([3]), 3, 3).is_empty());
     }
 }

@@ -4,11 +4,12 @@
 //! A broker that compacts a log does not update the files of this crate. So they count only if no broker has used the
 //! store.
 
+use std::collections::BTreeSet;
+
 use super::bounds::{SavedBounds, WITHOUT_LOG};
 use super::classify::RecoveryEvent;
 use super::open::{CompactedPart, Opening};
 use crate::base::error::Result;
-use crate::base::sorted::SortedSet;
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
 use crate::format::segment::name;
@@ -22,16 +23,16 @@ impl Opening<'_> {
     /// `.log`, whose other files must be kept.
     ///
     /// A writable store also removes an outdated digest of the last segment.
-    pub(super) fn reconcile_compacted(&mut self) -> Result<SortedSet<Offset>> {
+    pub(super) fn reconcile_compacted(&mut self) -> Result<BTreeSet<Offset>> {
         if !self.hints.is_created_here {
-            return Ok(SortedSet::new());
+            return Ok(BTreeSet::new());
         }
         let storage = self.env.storage.as_ref();
         let sparse_below = self.bounds.cleaned.sparse_below;
         let bases = self.bounds.bases();
         let lost = self.bounds.lost_logs();
         let SavedBounds { entries, logs, cleaned, .. } = &mut self.bounds;
-        let names: SortedSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
+        let names: BTreeSet<&str> = entries.iter().map(|entry| entry.name.as_str()).collect();
         let mut part = CompactedPart::default();
         // A broker does not update the files of this crate, so they are trusted only if no broker has taken the store
         // over.
@@ -106,8 +107,8 @@ impl Opening<'_> {
             let why = if let Some(len) = self.compacted.changed.get(&segment.base()) {
                 segment.set_lost_from(segment.base());
                 format!("it was cut or replaced: a compaction has written it with {len} bytes")
-            } else if let Some(&base) =
-                self.compacted.missing.range(segment.base() + 1..next.base()).next_back()
+            } else if let Some(&base) = self.compacted.missing.range(..next.base()).next_back()
+                && base > segment.base()
                 && !segment.is_contiguous()
             {
                 // A segment with the base `base` is missing, and the one before it may have gaps, so reads would not

@@ -10,7 +10,6 @@
 use std::path::Path;
 
 use crate::base::error::Result;
-use crate::base::sorted::sort_by;
 use crate::base::types::Offset;
 use crate::disk::{Entry, Open, Storage};
 use crate::log::flush::committed_file::{self, LISTING_AT};
@@ -27,7 +26,7 @@ const NEW_PARTITION_FILES: usize = 5;
 /// log start. The store's offset files are written after the checksum, so with stale values from there it does not
 /// match.
 fn listing_sum(mut files: Vec<Entry>, offsets: [Option<Offset>; 2]) -> [u8; 4] {
-    sort_by(&mut files, |one, other| one.name.cmp(&other.name));
+    files.sort_by(|one, other| one.name.cmp(&other.name));
     let mut sum = crc32fast::Hasher::new();
     sum.update(offsets.map(|offset| offset.unwrap_or(-1).to_be_bytes()).as_flattened());
     // `logstead-committed` is left out, because the checksum itself is written to it.

@@ -1,8 +1,8 @@
 //! The open queues of a store, by the groups that read them.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering, Weak};
 use crate::log::Log;
 
@@ -12,7 +12,7 @@ const COMMIT_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Debug, Default)]
 pub(crate) struct Queues {
     /// The logs that are or were queues of each group.
-    by_group: Mutex<SortedMap<String, Arc<Vec<Weak<Log>>>>>,
+    by_group: Mutex<BTreeMap<String, Arc<Vec<Weak<Log>>>>>,
     /// Whether the store has had a queue. It is read without the lock.
     any: AtomicBool,
 }

@@ -3,12 +3,12 @@
 //! The log start, the leader epochs and `logstead-cleaned` come from the cut and never from their files, which may be
 //! newer. Only the producer snapshots at the first and the last segment are captured. A restore computes the others.
 
+use std::collections::BTreeMap;
 use std::hash::Hasher as _;
 use std::path::Path;
 
 use super::state::{ArchivedSegment, Files, LastBatch, PartitionId, RoundState, Summary, Version};
 use crate::base::error::{Error, ErrorKind, Result, op};
-use crate::base::sorted::SortedMap;
 use crate::base::sync::{Arc, Weak};
 use crate::base::types::Offset;
 use crate::disk::{Open, check_sum, read_small, with_sum};
@@ -26,7 +26,7 @@ pub(super) struct Capture {
     /// The time of the wall clock after the cut.
     pub(super) time_ms: i64,
     pub(super) files: Files,
-    pub(super) partitions: SortedMap<PartitionId, CapturedPartition>,
+    pub(super) partitions: BTreeMap<PartitionId, CapturedPartition>,
     /// The partitions that are left out, with the reasons.
     pub(super) failed: Vec<(PartitionId, Error)>,
     /// Strong references, which keep the segments readable after the store has deleted them.
@@ -37,7 +37,7 @@ pub(super) struct CapturedPartition {
     /// Whether the catalog has its topic.
     pub(super) has_settings: bool,
     pub(super) summary: Summary,
-    pub(super) segments: SortedMap<Offset, CapturedSegment>,
+    pub(super) segments: BTreeMap<Offset, CapturedSegment>,
 }
 
 pub(super) struct CapturedSegment {
@@ -102,7 +102,7 @@ impl Capture {
         let mut capture = Capture {
             time_ms: env.clock.now_ms(),
             files: Files::new(),
-            partitions: SortedMap::new(),
+            partitions: BTreeMap::new(),
             failed: Vec::new(),
             held: Vec::new(),
         };
@@ -205,8 +205,8 @@ fn capture_partition(
 fn capture_segments(
     snapshot: &LogSnapshot,
     held: &mut Vec<Arc<Segment>>,
-) -> Result<SortedMap<Offset, CapturedSegment>> {
-    let mut segments = SortedMap::new();
+) -> Result<BTreeMap<Offset, CapturedSegment>> {
+    let mut segments = BTreeMap::new();
     let all = || snapshot.sealed.iter().chain([&snapshot.last]);
     // Pair each segment with its end offset: the base of the next one, or the end of the log.
     for (segment, end) in all().zip(all().skip(1).map(|next| next.base()).chain([snapshot.end])) {
@@ -234,7 +234,7 @@ fn capture_small_files(
     snapshot: &LogSnapshot,
     id: Option<TopicId>,
     archived_files: Option<&Files>,
-    segments: &SortedMap<Offset, CapturedSegment>,
+    segments: &BTreeMap<Offset, CapturedSegment>,
     first_base: Offset,
 ) -> Result<Files> {
     let start = snapshot.log_start;

@@ -8,13 +8,13 @@
 //!
 //! The directory may contain other files too. Only files with the names of archive objects are deleted.
 
+use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
 use super::objects::{Objects, is_random_id, random_id};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::sorted::SortedSet;
 use crate::base::sync::{Arc, AtomicBool, Mutex, Ordering};
 use crate::disk::{EntryKind, LOCK_FILE, Open, Storage, resolve, write_new};
 use crate::store::{ClosedStore, StoreOptions, sync_above};
@@ -38,7 +38,7 @@ struct Inner {
     root: PathBuf,
     is_prepared: AtomicBool,
     /// The objects that a put may have published, or has found, without syncing their folder afterwards.
-    in_doubt: Mutex<SortedSet<PathBuf>>,
+    in_doubt: Mutex<BTreeSet<PathBuf>>,
     /// Serializes the renames of this process, because locking the directory fails instead of waiting.
     renaming: Mutex<()>,
 }

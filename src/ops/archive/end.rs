@@ -1,11 +1,12 @@
 //! Reads the head of an archive, its last round, and checks that the objects which it needs exist.
 
+use std::collections::BTreeSet;
+
 use super::format::{FULL, Header};
 use super::known::RoundCache;
 use super::reader::{Archive, catch_damage};
 use super::state::{ObjectKind, ObjectName, RoundState};
 use crate::base::error::{Error, Result};
-use crate::base::sorted::SortedSet;
 use crate::base::sync::{Arc, Mutex};
 
 /// A round with its state, and the chain of rounds that a restore reads for it.
@@ -19,7 +20,7 @@ pub(super) struct ResolvedRound {
 
 impl ResolvedRound {
     /// Returns the objects that the round needs and that are not in `listed`.
-    pub(super) fn unlisted(&self, listed: &SortedSet<ObjectName>) -> SortedSet<ObjectName> {
+    pub(super) fn unlisted(&self, listed: &BTreeSet<ObjectName>) -> BTreeSet<ObjectName> {
         let rounds = self.chain.iter().map(|number| ObjectName::round(*number));
         rounds.chain(self.state.objects()).filter(|name| !listed.contains(name)).collect()
     }
@@ -35,7 +36,7 @@ pub(super) struct ArchiveHead {
     /// For each level, the last round with that level or a higher one. Empty if the last round cannot be read.
     pub(super) last_by_level: Vec<ResolvedRound>,
     /// The objects that the last round needs, and that are missing.
-    pub(super) lost: SortedSet<ObjectName>,
+    pub(super) lost: BTreeSet<ObjectName>,
     /// Whether all partitions were compared with the store.
     pub(super) is_compared: bool,
 }
@@ -127,7 +128,7 @@ impl ArchiveHead {
 
 impl Archive {
     /// Returns the names of `rounds`, together with all listed extra objects and pieces.
-    pub(super) fn listing(&self, rounds: &[u64]) -> Result<SortedSet<ObjectName>> {
+    pub(super) fn listing(&self, rounds: &[u64]) -> Result<BTreeSet<ObjectName>> {
         let rounds = rounds.iter().map(|number| ObjectName::round(*number));
         Ok(rounds.chain(self.names(ObjectKind::Extra)?).chain(self.names(ObjectKind::Piece)?).collect())
     }
@@ -137,9 +138,9 @@ impl Archive {
     pub(super) fn missing(
         &self,
         round: &ResolvedRound,
-        listed: &SortedSet<ObjectName>,
-    ) -> Result<SortedSet<ObjectName>> {
-        let mut missing = SortedSet::new();
+        listed: &BTreeSet<ObjectName>,
+    ) -> Result<BTreeSet<ObjectName>> {
+        let mut missing = BTreeSet::new();
         for name in round.unlisted(listed) {
             if !self.has(name)? {
                 missing.insert(name);

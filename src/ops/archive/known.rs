@@ -9,10 +9,11 @@
 //! - An index only saves requests. One that is missing, damaged or from another history is ignored.
 //! - A header is used only while its round is listed, and a list only if it has the checksum in its header.
 
+use std::collections::BTreeMap;
+
 use super::format::Header;
 use super::state::ObjectName;
 use crate::base::limits::SMALL_FILE_BYTES_MAX;
-use crate::base::sorted::SortedMap;
 use crate::base::sync::Arc;
 use crate::format::record::Input;
 
@@ -36,8 +37,8 @@ const UNINDEXED_ROUNDS: usize = 4;
 
 #[derive(Default)]
 pub(super) struct RoundCache {
-    headers: SortedMap<u64, Header>,
-    lists: SortedMap<u64, Arc<[u8]>>,
+    headers: BTreeMap<u64, Header>,
+    lists: BTreeMap<u64, Arc<[u8]>>,
     /// How many headers were added since the index was read.
     added: usize,
     /// The indexes in the archive.

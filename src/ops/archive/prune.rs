@@ -13,6 +13,7 @@
 //! - The registrations of other writers are deleted before any round, which fences them: see [`super::registration`].
 //! - Ages follow the clock of retention, so a jump of the wall clock deletes nothing.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use super::directory::UNFINISHED;
@@ -23,7 +24,6 @@ use super::registration::other_writers;
 use super::state::{ObjectKind, ObjectName};
 use super::writer::{ArchiverContext, Basis};
 use crate::base::error::{ErrorKind, Result};
-use crate::base::sorted::{SortedMap, SortedSet};
 use crate::base::sync::Arc;
 use crate::base::time::CheckedTime;
 
@@ -46,7 +46,7 @@ const FIRST_PRUNING_DELAY: Duration = Duration::from_secs(6 * 3_600);
 const FULL_ROUNDS_READ: usize = 3;
 
 /// The rounds of an archive. A damaged one has no header.
-type Rounds = SortedMap<u64, Option<Header>>;
+type Rounds = BTreeMap<u64, Option<Header>>;
 
 /// Why an archive is pruned.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -183,7 +183,7 @@ impl Pruner {
     /// the object of their round. `deleted_rounds` is in descending order, and `rounds` are those that remain.
     fn collect_extras(
         &self,
-        listed: &SortedSet<ObjectName>,
+        listed: &BTreeSet<ObjectName>,
         deleted_rounds: &[u64],
         rounds: &Rounds,
         last_number: u64,
@@ -219,7 +219,7 @@ impl Pruner {
             return Ok(false);
         }
         // Collect the objects of all rounds in the chain, less those that the last round needs.
-        let mut unused = SortedSet::new();
+        let mut unused = BTreeSet::new();
         archive.replay(&last_header, &self.context.cache, |_, _, state| unused.extend(state.objects()))?;
         for name in basis.last.state.objects() {
             unused.remove(&name);
@@ -251,7 +251,7 @@ impl Pruner {
         let ages = clamped_ages(rounds, now);
         let mut expired = Vec::new();
         // Walk from the newest round to the oldest. Only a round with a plausible time counts as the next one.
-        let mut parents_of_kept = SortedSet::new();
+        let mut parents_of_kept = BTreeSet::new();
         let mut next_age = None;
         let mut next_ms = None;
         for ((&number, header), own_age) in rounds.iter().zip(ages).rev() {
@@ -305,7 +305,7 @@ impl Pruner {
         &mut self,
         rounds: &Rounds,
         basis: &Basis,
-        listed: &SortedSet<ObjectName>,
+        listed: &BTreeSet<ObjectName>,
     ) -> Result<()> {
         // A damaged or missing round may refer to any piece, and the user may restore it. So no piece is deleted.
         let has_parent =
@@ -320,7 +320,7 @@ impl Pruner {
             return Ok(());
         };
         let is_old = |name: &&ObjectName| name.kind == ObjectKind::Piece && name.round <= oldest.number;
-        let mut unused: SortedSet<ObjectName> = listed.iter().filter(is_old).copied().collect();
+        let mut unused: BTreeSet<ObjectName> = listed.iter().filter(is_old).copied().collect();
         for name in basis.last.state.objects() {
             unused.remove(&name);
         }

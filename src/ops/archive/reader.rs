@@ -1,5 +1,6 @@
 //! Reads an archive: its rounds, their states, and the bytes that they reference. Every byte is verified by a checksum.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::Duration;
 use std::{fmt, io};
@@ -11,7 +12,6 @@ use super::state::{Change, Extent, ObjectKind, ObjectName, RoundState};
 use super::timeout::GivenUp;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::limits::ARCHIVE_CHAIN_MAX;
-use crate::base::sorted::{SortedMap, SortedSet, sort};
 use crate::base::sync::{Arc, Mutex, in_parallel};
 use crate::base::types::Offset;
 
@@ -133,7 +133,7 @@ impl Archive {
     /// Returns the errors of [`Archive::latest`], except for corruption, which is part of the result.
     pub fn history(&self) -> Result<History> {
         let mut history = History::default();
-        let mut usable = SortedSet::new();
+        let mut usable = BTreeSet::new();
         let headers = self.headers(&self.nonempty_numbers()?, &Mutex::default())?;
         for header in headers.values() {
             match header.as_ref().map(|header| (header, header.parent)) {
@@ -182,7 +182,7 @@ impl Archive {
     pub(super) fn names(&self, kind: ObjectKind) -> Result<Vec<ObjectName>> {
         let files = self.list(kind.folder())?;
         let mut names: Vec<_> = files.iter().filter_map(|file| ObjectName::parse(kind, file)).collect();
-        sort(&mut names);
+        names.sort();
         Ok(names)
     }
 
@@ -251,11 +251,11 @@ impl Archive {
         &self,
         numbers: &[u64],
         cache: &Mutex<RoundCache>,
-    ) -> Result<SortedMap<u64, Result<Header>>> {
-        let results = Mutex::new(SortedMap::new());
+    ) -> Result<BTreeMap<u64, Result<Header>>> {
+        let results = Mutex::new(BTreeMap::new());
         let failure: Mutex<Option<Error>> = Mutex::new(None);
         let mut pending = numbers.to_vec();
-        let mut requested = SortedSet::new();
+        let mut requested = BTreeSet::new();
         // Each pass reads the pending headers. The parents that they name, and that were not requested yet, are pending
         // for the next pass.
         while !pending.is_empty() {
@@ -283,7 +283,7 @@ impl Archive {
                 results.lock().insert(*number, header);
                 Ok(())
             })?;
-            let parents: SortedSet<u64> =
+            let parents: BTreeSet<u64> =
                 results.lock().values().flatten().filter_map(|header| Some(header.parent?.number)).collect();
             pending = parents.difference(&requested).copied().collect();
         }

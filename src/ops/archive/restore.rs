@@ -9,6 +9,7 @@
 //! - Bytes that an interrupted restore has left are used only if they have the checksum of their extent.
 //! - Damaged bytes are written only with `accept_loss`. A [`Repair`] then drops the batches that contain them.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use super::capture::parse_catalog;
@@ -21,7 +22,6 @@ use super::repair::{Loss, Repair};
 use super::state::{Extent, Files, ObjectKind, ObjectName, Partition, PartitionId, RoundState, Version};
 use crate::base::config::TopicConfig;
 use crate::base::error::{Error, ErrorKind, Result, as_hint};
-use crate::base::sorted::{SortedMap, SortedSet};
 use crate::base::sync::{Mutex, in_parallel};
 use crate::client::txn::STATE_TOPIC;
 use crate::disk::{File, Open, is_device_name, write_new};
@@ -349,7 +349,7 @@ impl Archive {
     }
 
     /// Returns the headers of all rounds, and an error for each missing round that another one builds on.
-    fn needed_headers(&self, cache: &Mutex<RoundCache>) -> Result<SortedMap<u64, Result<Header>>> {
+    fn needed_headers(&self, cache: &Mutex<RoundCache>) -> Result<BTreeMap<u64, Result<Header>>> {
         let mut headers = self.headers(&self.nonempty_numbers()?, cache)?;
         for parent in
             Vec::from_iter(headers.values().flatten().filter_map(|header| Some(header.parent?.number)))
@@ -442,10 +442,10 @@ struct Restorer<'r> {
     target: &'r ClosedStore,
     state: &'r RoundState,
     /// The segment files that an interrupted restore has left behind.
-    leftover_logs: SortedSet<PathBuf>,
+    leftover_logs: BTreeSet<PathBuf>,
     accept_loss: bool,
     /// The segment files to which damaged bytes were written.
-    damaged: Mutex<SortedSet<PathBuf>>,
+    damaged: Mutex<BTreeSet<PathBuf>>,
 }
 
 fn log_path(target: &ClosedStore, id: &PartitionId, base: i64) -> PathBuf {
@@ -516,7 +516,7 @@ impl Restorer<'_> {
             }
         }
         // Group the extents by object, so that each object is read with one request.
-        let mut objects: SortedMap<ObjectName, Vec<Destination<'_>>> = SortedMap::new();
+        let mut objects: BTreeMap<ObjectName, Vec<Destination<'_>>> = BTreeMap::new();
         for (log, base, segment) in &logs {
             for (position, extent) in segment.extents_with_positions() {
                 let destination =

@@ -6,9 +6,10 @@
 //! - No round uses an object with a higher number than its own, because such an object counts as a leftover.
 //! - An extra object is used only by the round in its name.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::format::RoundId;
 use super::state::{ArchivedSegment, ObjectName, PartitionId};
-use crate::base::sorted::{SortedMap, SortedSet};
 use crate::base::sync::Arc;
 use crate::base::types::Offset;
 
@@ -28,11 +29,11 @@ pub(super) struct SentPieces {
 
 #[derive(Default)]
 pub(super) struct SentObjects {
-    pub(super) pieces: SortedMap<SegmentId, SentPieces>,
+    pub(super) pieces: BTreeMap<SegmentId, SentPieces>,
     /// The segments that end in an extra object.
-    pub(super) packed: SortedMap<SegmentId, Arc<ArchivedSegment>>,
+    pub(super) packed: BTreeMap<SegmentId, Arc<ArchivedSegment>>,
     /// The objects for the next round that this archiver has put or listed, including those that it cannot use.
-    pub(super) uploaded: SortedSet<ObjectName>,
+    pub(super) uploaded: BTreeSet<ObjectName>,
     /// Whether the whole store is being sent again.
     pub(super) is_resending: bool,
     /// About how many pieces the full round still had to put when it was last interrupted.
@@ -98,8 +99,8 @@ impl SentObjects {
 
     /// Returns the objects that were uploaded for a round with a number above `last`, except those that hold bytes of a
     /// segment which the next attempt can reuse.
-    pub(super) fn unused(&self, last: u64) -> SortedSet<ObjectName> {
-        let mut unused: SortedSet<_> =
+    pub(super) fn unused(&self, last: u64) -> BTreeSet<ObjectName> {
+        let mut unused: BTreeSet<_> =
             self.uploaded.iter().filter(|name| name.round > last).copied().collect();
         if unused.is_empty() {
             return unused;

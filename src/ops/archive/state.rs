@@ -7,15 +7,15 @@
 //! An *extent* always consists of whole batches. A *piece* is an object with one extent of one segment, and outlives
 //! its round while a later one references it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 use crate::base::limits::SEGMENT_BYTES_MAX;
-use crate::base::sorted::{SortedMap, SortedSet};
 use crate::base::sync::Arc;
 use crate::base::types::{Offset, TopicName};
 
 /// Small files by their names.
-pub(super) type Files = SortedMap<String, Arc<[u8]>>;
+pub(super) type Files = BTreeMap<String, Arc<[u8]>>;
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct PartitionId {
@@ -188,7 +188,7 @@ pub(super) struct Summary {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Partition {
     pub(super) summary: Summary,
-    pub(super) segments: SortedMap<Offset, Arc<ArchivedSegment>>,
+    pub(super) segments: BTreeMap<Offset, Arc<ArchivedSegment>>,
 }
 
 impl Partition {
@@ -201,7 +201,7 @@ impl Partition {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct RoundState {
     pub(super) files: Files,
-    pub(super) partitions: SortedMap<PartitionId, Arc<Partition>>,
+    pub(super) partitions: BTreeMap<PartitionId, Arc<Partition>>,
 }
 
 /// An entry in the list of a round. Files and segments belong to the partition that was named last. Files before the
@@ -227,7 +227,7 @@ impl RoundState {
     }
 
     /// Removes from each segment the first extent that lies in one of `objects`, and all later extents.
-    pub(super) fn truncate_before(&mut self, objects: &SortedSet<ObjectName>) {
+    pub(super) fn truncate_before(&mut self, objects: &BTreeSet<ObjectName>) {
         for partition in self.partitions.values_mut() {
             for segment in Arc::make_mut(partition).segments.values_mut() {
                 if let Some(first) =
@@ -333,8 +333,8 @@ impl RoundState {
 
 /// Returns the keys whose values differ, each with the old and the new value.
 fn differences<'m, K: Ord, V: Eq + ?Sized>(
-    before: &'m SortedMap<K, Arc<V>>,
-    now: &'m SortedMap<K, Arc<V>>,
+    before: &'m BTreeMap<K, Arc<V>>,
+    now: &'m BTreeMap<K, Arc<V>>,
 ) -> impl Iterator<Item = (&'m K, Option<&'m Arc<V>>, Option<&'m Arc<V>>)> {
     let removed =
         before.iter().filter(|(key, _)| !now.contains_key(key)).map(|(key, old)| (key, Some(old), None));

@@ -1,10 +1,11 @@
 //! Checks all objects of an archive.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::keep;
 use super::reader::{Archive, History, catch_damage};
 use super::state::{Change, Extent, ObjectName};
 use crate::base::error::{Error, Result};
-use crate::base::sorted::{SortedMap, SortedSet};
 
 impl Archive {
     /// Reads every byte that a [round](crate::archive::Round) or the pruning needs, and returns an
@@ -15,14 +16,14 @@ impl Archive {
     /// Returns the errors of [`Archive::history`].
     pub fn verify(&self, progress: impl Fn(u64, u64)) -> Result<Vec<Error>> {
         let History { rounds, mut damaged } = self.history()?;
-        let mut checked_objects = SortedSet::new();
+        let mut checked_objects = BTreeSet::new();
         for (done, round) in (0..).zip(&rounds) {
             progress(done, rounds.len() as u64);
             let mut round_damage = Vec::new();
             let changes = self.header(round.number).and_then(|header| self.changes(&header));
             // Group the extents that this round adds by their object. If the round's list of changes is damaged, record
             // that damage, and check no extents.
-            let mut objects: SortedMap<ObjectName, Vec<Extent>> = SortedMap::new();
+            let mut objects: BTreeMap<ObjectName, Vec<Extent>> = BTreeMap::new();
             let changes = match catch_damage(changes)? {
                 Ok(changes) => changes,
                 Err(error) => {

@@ -8,6 +8,7 @@
 //! - A round that puts something, or that has a waiter, first checks that the last round still exists.
 //! - If objects of the last round are missing, the next round is full, and uploads again what the store has of them.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use super::capture::Capture;
@@ -25,7 +26,6 @@ use super::sent::SentObjects;
 use super::state::{Change, ObjectKind, ObjectName, RoundState};
 use super::upload::{Pace, Upload, UploadJob};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::sorted::SortedSet;
 use crate::base::sync::{Arc, Mutex};
 use crate::store::{ArchivedStore, ChangingPartitions};
 
@@ -451,7 +451,7 @@ impl Writer {
         self.sent.uploaded.extend(listed.iter().filter(|name| name.round > head.number));
         head.lost = match head.last() {
             Some(last) => self.archive.missing(last, &listed)?,
-            None => SortedSet::new(),
+            None => BTreeSet::new(),
         };
         if head.lost.is_empty() {
             self.audited_at = Some(now);
@@ -691,7 +691,7 @@ impl Writer {
         self.context.cache.lock().add_last(header, list, head.chain());
         // If objects were missing, the new round has replaced them. That counts as a successful audit.
         if !head.lost.is_empty() {
-            head.lost = SortedSet::new();
+            head.lost = BTreeSet::new();
             self.audited_at = Some(self.now());
         }
         // The archive now has the history of this store, and pruning can start from the new round.
@@ -733,7 +733,7 @@ impl Writer {
         let is_unused = |name: &ObjectName| {
             name.round == header.number && (name.kind == ObjectKind::Extra || header.level == FULL)
         };
-        let mut unused: SortedSet<_> =
+        let mut unused: BTreeSet<_> =
             std::mem::take(&mut self.sent.uploaded).into_iter().filter(is_unused).collect();
         unused.remove(&ObjectName::round(header.number));
         if !unused.is_empty() {
@@ -750,7 +750,7 @@ impl Writer {
     /// fit into a round's own object.
     fn remove_extra_of_loser(&mut self, number: u64) -> Result<()> {
         let is_extra = |name: &ObjectName| (name.kind, name.round) == (ObjectKind::Extra, number);
-        let mut unused: SortedSet<_> = self.sent.uploaded.iter().copied().filter(is_extra).collect();
+        let mut unused: BTreeSet<_> = self.sent.uploaded.iter().copied().filter(is_extra).collect();
         self.sent.uploaded.retain(|name| !is_extra(name));
         if unused.is_empty() {
             return Ok(());

@@ -8,10 +8,8 @@
 //! Invariant: from its first check on, a partition is checked at least once in each interval. Callers can only make a
 //! check earlier, so an error or a panic does not take a partition off the schedule.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
-
-use crate::base::sorted::SortedMap;
 
 /// The default of `log.retention.check.interval.ms`.
 const INTERVAL: Duration = Duration::from_secs(300);
@@ -51,7 +49,7 @@ pub(super) struct Deadlines {
     /// When the first checks may delete.
     first_deletion: Duration,
     /// By topic and partition.
-    topics: SortedMap<String, Vec<Deadline>>,
+    topics: BTreeMap<String, Vec<Deadline>>,
     /// A lower bound of all deadlines.
     earliest_due: Duration,
     /// The partitions whose deadline has passed.
@@ -67,7 +65,7 @@ impl Deadlines {
         Deadlines {
             interval,
             first_deletion,
-            topics: SortedMap::new(),
+            topics: BTreeMap::new(),
             earliest_due: Duration::MAX,
             waiting: VecDeque::new(),
         }

@@ -13,11 +13,11 @@
 //!
 //! Earlier versions wrote only the producers, to `logstead-spread`. That file is still read.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::str::Lines;
 
 use crate::base::error::Result;
-use crate::base::sorted::SortedMap;
 use crate::base::types::Offset;
 use crate::disk::{Storage, TextFile};
 
@@ -29,7 +29,7 @@ const OLD_FILE: TextFile = TextFile(OLD_FILE_NAME);
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct GrowthFile {
     pub(super) growths: Vec<Growth>,
-    pub(super) producers: SortedMap<i64, u32>,
+    pub(super) producers: BTreeMap<i64, u32>,
     pub(super) placement: Option<Placement>,
 }
 
@@ -63,7 +63,7 @@ impl GrowthFile {
         Ok(FILE.read(storage, dir, parse)?.unwrap_or_default())
     }
 
-    pub(crate) fn read_old(storage: &dyn Storage, dir: &Path) -> Result<SortedMap<i64, u32>> {
+    pub(crate) fn read_old(storage: &dyn Storage, dir: &Path) -> Result<BTreeMap<i64, u32>> {
         Ok(OLD_FILE.read(storage, dir, parse_old)?.unwrap_or_default())
     }
 
@@ -132,7 +132,7 @@ fn parse(lines: Lines<'_>) -> Option<GrowthFile> {
     Some(file)
 }
 
-fn parse_old(lines: Lines<'_>) -> Option<SortedMap<i64, u32>> {
+fn parse_old(lines: Lines<'_>) -> Option<BTreeMap<i64, u32>> {
     lines.map(parse_producer).collect()
 }
 
@@ -149,7 +149,7 @@ mod tests {
     fn invalid_bytes_are_errors() {
         let old = |bytes: &[u8]| OLD_FILE.parse(bytes, parse_old);
         let good = |body: &str| format!("{body}crc32 {:08x}\n", crc32fast::hash(body.as_bytes()));
-        assert_eq!(old(good("logstead-spread 1\n7 2\n").as_bytes()).unwrap(), SortedMap::from([(7, 2)]));
+        assert_eq!(old(good("logstead-spread 1\n7 2\n").as_bytes()).unwrap(), BTreeMap::from([(7, 2)]));
         for body in ["", "logstead-spread 2\n", "logstead-spread 1\n7\n", "logstead-spread 1\n7 -2\n"] {
             assert!(old(good(body).as_bytes()).is_err(), "{body:?}");
         }

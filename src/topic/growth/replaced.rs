@@ -11,6 +11,7 @@
 //! - The newer record is committed and durable before an older one is removed.
 //! - One thread at a time does this for a topic.
 
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
@@ -18,7 +19,6 @@ use super::newer::{Interrupted, MovedKeysSurvey, NewerKeys, ReplacedRecords};
 use super::{History, has_never_grown};
 use crate::base::config::IsolationLevel;
 use crate::base::error::{ErrorKind, Result};
-use crate::base::sorted::{SortedMap, sort};
 use crate::base::sync::{Arc, Mutex, Turn};
 use crate::base::types::Offset;
 use crate::log::compact::CompactOptions;
@@ -34,7 +34,7 @@ const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Default)]
 pub(super) struct Replacing {
     turn: Turn,
-    partitions: Mutex<SortedMap<i32, SearchProgress>>,
+    partitions: Mutex<BTreeMap<i32, SearchProgress>>,
 }
 
 /// The progress of the search for the records that one partition replaces.
@@ -69,7 +69,7 @@ impl NeededTombstones {
     /// Adds the `needed` tombstones that a search has found from `all_from` to `end`. If the list would become too
     /// long, all tombstones from the first of them on are kept instead.
     fn extend(&mut self, mut needed: Vec<Offset>, end: Offset) {
-        sort(&mut needed);
+        needed.sort();
         self.all_from = end;
         if self.offsets.len() + needed.len() > NEEDED_MAX {
             self.all_from = needed.first().copied().unwrap_or(end);

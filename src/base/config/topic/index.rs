@@ -3,7 +3,6 @@
 use super::{TopicConfig, table};
 use crate::base::config::check;
 use crate::base::error::Result;
-use crate::base::sorted::sort;
 
 /// The keys and headers by which records are indexed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -45,7 +44,7 @@ impl TopicConfig {
     #[must_use]
     pub fn index_headers<'h>(mut self, names: impl IntoIterator<Item = &'h str>) -> Self {
         self.index.headers = names.into_iter().map(str::to_owned).collect();
-        sort(&mut self.index.headers);
+        self.index.headers.sort();
         self.index.headers.dedup();
         self.name(table::INDEX_HEADERS)
     }

@@ -3,7 +3,6 @@
 use super::{TopicConfig, table};
 use crate::base::config::{check, each_once, unknown};
 use crate::base::error::Result;
-use crate::base::sorted::sort;
 
 /// One setting of a configuration, in the form in which it is passed to another process.
 #[derive(Debug)]
@@ -105,7 +104,7 @@ impl TopicConfig {
         // the indexed headers. `is_event_store` is false then, because it requires that index.
         if !self.is_event_store() {
             self.index.headers.push("tag".to_owned());
-            sort(&mut self.index.headers);
+            self.index.headers.sort();
             self.index.headers.dedup();
         }
         Ok(())

@@ -10,7 +10,6 @@ mod sticky;
 mod tests;
 
 use crate::base::config::AssignmentStrategy;
-use crate::base::sorted::{sort_by, sort_by_key};
 use crate::base::sync::Arc;
 
 /// A partition, identified by the index of its topic in [`GroupSpec::topics`].
@@ -107,7 +106,7 @@ impl GroupSpec {
     /// Creates the input of an assignor. `topics` must be sorted by name, because members refer to them by
     /// index.
     pub fn new(topics: Vec<TopicSpec>, mut members: Vec<MemberSpec>) -> Self {
-        sort_by(&mut members, |a, b| a.member_id.cmp(&b.member_id));
+        members.sort_by(|a, b| a.member_id.cmp(&b.member_id));
         GroupSpec { topics, members }
     }
 
@@ -128,7 +127,7 @@ impl GroupSpec {
 /// others by member id. So a static member gets the same partitions when it comes back with a new member id.
 fn static_first(group: &GroupSpec) -> Vec<usize> {
     let mut order: Vec<usize> = (0..group.members.len()).collect();
-    sort_by_key(&mut order, |&member| {
+    order.sort_by_key(|&member| {
         let member = &group.members[member];
         (member.instance_id.is_none(), member.instance_id.as_ref(), &member.member_id)
     });

@@ -1,9 +1,9 @@
 //! The comparisons, writes and reports that are not done yet. Nothing here accesses a file or takes another lock.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::moves::{MovedOffset, UndecidedOffset};
-use crate::base::sorted::SortedMap;
 use crate::base::sync::Arc;
 use crate::client::group::replay::Replay;
 use crate::log::{OpenedLog, PartitionReport};
@@ -91,7 +91,7 @@ pub(super) struct UncomparedLogs {
     /// How many logs were ever added.
     added: usize,
     /// For each partition of the offsets topic, the logs with their numbers in the order of opening.
-    pub(super) logs: SortedMap<i32, Vec<(usize, OpenedLog)>>,
+    pub(super) logs: BTreeMap<i32, Vec<(usize, OpenedLog)>>,
     pub(super) undecided: Vec<UndecidedOffset>,
 }
 

@@ -3,12 +3,12 @@
 
 use std::cell::Cell;
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 
 use super::MovingBack;
 use super::moves::{MovedOffset, committed_beyond, undecided_beyond};
 use super::pending::DueLogs;
 use crate::base::error::{ErrorKind, Result, each};
-use crate::base::sorted::{SortedSet, sort_by_key};
 use crate::base::sync::{Arc, Mutex, callback};
 use crate::client::group::offsets::{Change, Written, partition_count};
 use crate::client::group::replay::{GroupOffsets, Replay};
@@ -94,8 +94,8 @@ impl MovingBack<'_> {
             }
         }
         // Of several ends below one offset, the lowest takes effect and is reported.
-        sort_by_key(&mut moves, |moved| moved.to);
-        let mut reported = SortedSet::new();
+        moves.sort_by_key(|moved| moved.to);
+        let mut reported = BTreeSet::new();
         for moved in moves {
             let MovedOffset { group, topic, partition, .. } = &moved;
             let is_lowest = reported.insert((Arc::clone(group), Arc::clone(topic), *partition));
@@ -144,7 +144,7 @@ impl MovingBack<'_> {
         if let Some(group) = only {
             self.repeat_failed_comparisons(group)?;
         }
-        let mut groups: SortedSet<Arc<str>> =
+        let mut groups: BTreeSet<Arc<str>> =
             self.pending().unwritten.iter().map(|moved| Arc::clone(&moved.group)).collect();
         groups.retain(|group| only.is_none_or(|only| **group == *only));
         each(groups.iter().map(|group| self.write_moved_of(group)))
@@ -162,7 +162,7 @@ impl MovingBack<'_> {
                 moves.clear();
             }
             // After several recoveries the lowest end counts, and the last record of a partition takes precedence.
-            sort_by_key(&mut moves, |moved| Reverse(moved.to));
+            moves.sort_by_key(|moved| Reverse(moved.to));
             let to_change = |moved: &Arc<MovedOffset>| {
                 let value = Some(moved.stored(replay)?.clone().moved_back_to(moved.to));
                 Some(Change::Offset { topic: Arc::clone(&moved.topic), partition: moved.partition, value })

@@ -5,11 +5,10 @@
 //!   withheld, with those that follow it, and counts as buffered.
 //! - A record waits only for records from before a growth that it follows. So no two wait for each other.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
 use super::{RecordQueue, Schedule};
-use crate::base::sorted::{SortedMap, SortedSet};
 use crate::features::pool::task::{Item, QueueId};
 use crate::topic::growth::History;
 use crate::{Offset, TopicPartition};
@@ -17,11 +16,11 @@ use crate::{Offset, TopicPartition};
 #[derive(Debug, Default)]
 pub(super) struct MovedKeys {
     /// The growth histories of the topics whose records still have to be checked for moved keys.
-    pub(super) histories: SortedMap<Arc<str>, Arc<History>>,
+    pub(super) histories: BTreeMap<Arc<str>, Arc<History>>,
     /// The records that wait for earlier records of their keys in other partitions, by the queue that they belong to.
     pub(super) withheld: HashMap<QueueId, VecDeque<Item>>,
     /// For partitions of other members: the offset below which the group has done all records.
-    pub(super) done_elsewhere: SortedMap<TopicPartition, Offset>,
+    pub(super) done_elsewhere: BTreeMap<TopicPartition, Offset>,
 }
 
 impl MovedKeys {
@@ -67,9 +66,9 @@ impl Schedule {
     ///
     /// Returns whether any record was released, and the topics in which records still wait for partitions of other
     /// members of the group.
-    pub(in crate::features::pool) fn release_moved(&mut self) -> (bool, SortedSet<Arc<str>>) {
+    pub(in crate::features::pool) fn release_moved(&mut self) -> (bool, BTreeSet<Arc<str>>) {
         let mut released = Vec::new();
-        let mut topics = SortedSet::default();
+        let mut topics = BTreeSet::default();
         // In each withheld queue, find the first record that still has to wait. The `count` records before it are
         // released.
         for (id, items) in &self.moved.withheld {
@@ -86,7 +85,7 @@ impl Schedule {
             }
         }
         // The map has no order, so the queues are released by the offsets of their first records.
-        crate::base::sorted::sort(&mut released);
+        released.sort();
         for &(_, id, count) in &released {
             self.release_withheld(id, count);
         }

@@ -7,7 +7,6 @@ use super::progress::Placement;
 use super::router::KeyTasks;
 use super::states::{RestoredState, States};
 use super::topics::{numbers, read_last_keys};
-use crate::base::sorted::sort_by_key;
 use crate::features::stream::clock::{Clock, UNKNOWN};
 use crate::features::stream::fault::{Fault, StepResult};
 use crate::features::stream::state::Layout;
@@ -32,7 +31,7 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
         // The first row of a key decides its task. States with windows come first, because their rows depend on the
         // stream time of their task and should stay there.
         let mut ids = part.states.clone();
-        sort_by_key(&mut ids, |id| topology.states[id.0].layout.retention().is_none());
+        ids.sort_by_key(|id| topology.states[id.0].layout.retention().is_none());
         for id in ids {
             let spec = &topology.states[id.0];
             let entries = &mut states.entries[id.0];

@@ -1,9 +1,10 @@
 //! Repairs the files in the root directory of a store: the catalog, the names of producers and the store's id.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::RepairReport;
 use super::backup::Backup;
 use crate::base::error::{ErrorKind, Result, unless_lost};
-use crate::base::sorted::{SortedMap, SortedSet};
 use crate::base::types::TopicName;
 use crate::disk::{read_unless_lost, replace};
 use crate::log::producers::names::{self, ProducerNames};
@@ -67,7 +68,7 @@ impl RootRepair<'_> {
                 self.report.note(root.join(catalog::FILE_NAME), 0, how);
                 // The topic may have got partitions since.
                 let partitions_on_disk =
-                    partition_dirs.get(&name).and_then(SortedSet::last).map_or(0, |last| last + 1);
+                    partition_dirs.get(&name).and_then(BTreeSet::last).map_or(0, |last| last + 1);
                 let mut config = entry.config.clone();
                 config.partitions = partitions_on_disk.max(config.partitions);
                 catalog.topics.insert(name, CatalogEntry { config, ..entry });
@@ -102,7 +103,7 @@ impl RootRepair<'_> {
     fn report_lost_settings(
         &mut self,
         catalog: &Catalog,
-        partition_dirs: &SortedMap<TopicName, SortedSet<u32>>,
+        partition_dirs: &BTreeMap<TopicName, BTreeSet<u32>>,
     ) -> Result<()> {
         for (topic, numbers) in partition_dirs {
             let Some(first) = numbers.first() else { continue };

@@ -9,9 +9,10 @@
 //! - All partitions end between the same two decisions of transactions. So each transaction is decided and has all its
 //!   records in the cut, or has no marker there.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use super::{Cut, partitions, usable};
 use crate::base::error::{Error, ErrorKind, Result};
-use crate::base::sorted::{SortedMap, SortedSet, sort_by_key};
 use crate::base::sync::Arc;
 use crate::client::group::OFFSETS_TOPIC;
 use crate::client::txn::STATE_TOPIC;
@@ -29,11 +30,11 @@ const END_ATTEMPTS: u32 = 2_000;
 
 /// The partitions that the writer has changed during earlier attempts. They are opened first, and their files are the
 /// first to be kept open.
-pub(crate) type ChangingPartitions = SortedSet<(String, i32)>;
+pub(crate) type ChangingPartitions = BTreeSet<(String, i32)>;
 
 /// The partitions whose sync has failed. They keep that error in the cut, because a second sync proves nothing.
 #[derive(Default)]
-struct FailedSyncs(SortedMap<(String, i32), Error>);
+struct FailedSyncs(BTreeMap<(String, i32), Error>);
 
 impl FailedSyncs {
     fn note(&mut self, key: (String, i32), error: &Error) {
@@ -135,7 +136,7 @@ impl Checkpointer<'_> {
             .flat_map(|topic| partitions(topic).map(move |partition| (topic, partition)))
             .collect();
         // The partitions that changed in earlier attempts come first, because `false` sorts before `true`.
-        sort_by_key(&mut other_partitions, |(topic, partition)| !changing.contains(&key(topic, *partition)));
+        other_partitions.sort_by_key(|(topic, partition)| !changing.contains(&key(topic, *partition)));
         let mut file_budget = storage.max_open_files() / 2;
         for (topic, partition) in other_partitions {
             self.check_open()?;
@@ -167,7 +168,7 @@ impl Checkpointer<'_> {
             return Ok(None);
         }
         // The cut is consistent. Group the snapshots by topic.
-        let mut taken: SortedMap<_, _> = taken.into_iter().collect();
+        let mut taken: BTreeMap<_, _> = taken.into_iter().collect();
         taken.extend(failed_syncs.0.iter().map(|(key, error)| (key.clone(), Err(error.clone()))));
         let with_snapshots = |topic: Arc<TopicInner>| {
             let snapshots =

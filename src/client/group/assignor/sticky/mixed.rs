@@ -6,10 +6,9 @@
 //! to be undone to balance the load.
 
 use std::cmp::Reverse;
-use std::collections::{BinaryHeap, HashMap};
+use std::collections::{BTreeSet, BinaryHeap, HashMap};
 
 use super::{Owned, PartitionNumbers};
-use crate::base::sorted::{SortedSet, sort_by_key};
 use crate::client::group::assignor::{GroupSpec, PartitionIndex};
 
 /// Leaves partitions with owners that still subscribe to their topics, and gives each remaining (*free*) partition to
@@ -68,7 +67,7 @@ impl<'g> Balance<'g> {
         let mut topics: Vec<usize> =
             (0..subscribers.len()).filter(|topic| !subscribers[*topic].is_empty()).collect();
         // Topics with few subscribers come first, because their partitions have the fewest possible owners.
-        sort_by_key(&mut topics, |topic| subscribers[*topic].len());
+        topics.sort_by_key(|topic| subscribers[*topic].len());
         let order = topics.into_iter().flat_map(|topic| group.partitions(topic)).collect();
         Balance {
             group,
@@ -218,7 +217,7 @@ impl<'g> Balance<'g> {
 struct Moves {
     count: usize,
     by_number: HashMap<usize, (usize, usize)>,
-    by_pair: HashMap<(usize, (usize, usize)), SortedSet<usize>>,
+    by_pair: HashMap<(usize, (usize, usize)), BTreeSet<usize>>,
 }
 
 impl Moves {

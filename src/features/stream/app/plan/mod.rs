@@ -2,11 +2,11 @@
 
 mod placement;
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use super::progress::{Description, Placement, Spelling};
-use crate::base::sorted::SortedSet;
 use crate::features::stream::graph::{Graph, Topology};
 use crate::features::stream::ids::{StateId, StepId, TopicId};
 use crate::features::stream::keys::{Encode, Respell};
@@ -177,7 +177,7 @@ impl Plan {
         split: &[StateId],
         store: &Store,
     ) -> Result<Plan> {
-        let mut names = SortedSet::new();
+        let mut names = BTreeSet::new();
         if let Some(state) = topology.states.iter().find(|state| !names.insert(&state.name)) {
             let why = format!("two tables have the name {:?}", state.name);
             return Err(ErrorKind::InvalidTopology { app: topology.name.clone(), why }.into());
