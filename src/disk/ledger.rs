@@ -22,7 +22,8 @@ use super::{File, Open, Storage, replace, sync_or_evict};
 use crate::base::error::{Error, Result};
 use crate::base::limits::SMALL_FILE_BYTES_MAX;
 
-/// Files up to this length are always replaced as a whole, because older versions can read only such files.
+/// Files up to this length are always replaced as a whole. That costs little, and damage in such a file never passes for
+/// an interrupted change.
 const ALWAYS_REPLACED_BYTES: u64 = 64 * 1024;
 
 /// The start of each checksum line.
@@ -176,7 +177,7 @@ impl Ledger {
         Ok(true)
     }
 
-    /// Returns true if changes were added since the last replacement. Older versions cannot read such a file.
+    /// Returns true if changes were added since the last replacement.
     pub(crate) fn has_changes(&self) -> bool {
         self.end.is_some_and(|end| end.len > end.replaced_len)
     }

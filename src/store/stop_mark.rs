@@ -2,7 +2,7 @@
 //!
 //! Up to version 0.1.6, a close could write the mark although a transaction had begun concurrently. So a store with
 //! transactions now gets a mark that ends with a line feed, which vouches that all have ended. A broker reads both
-//! alike. Earlier versions take the longer mark for a broker's, and check all partitions.
+//! alike.
 //!
 //! If the line feed is missing, `Store::open` completes or aborts the transactions that `__transaction_state` lists as
 //! open.

@@ -126,7 +126,7 @@ fn check_unchanged<'t>(
         // Before its first attempt, the caller has read where the log of the group's commits ended.
         Some(end) => group.is_unchanged_since(end, &partitions)?,
         None => {
-            // The caller has sent no such end, so each partition must have a commit from before the request began.
+            // The caller could not read that end, so each partition must have a commit from before the request began.
             // These times can be compared only if the store uses the system clock. With another clock, `i64::MIN` makes
             // every commit count as too late.
             let begun_ms = if group.store().has_system_clock() { request.begun_ms } else { i64::MIN };

@@ -948,19 +948,3 @@ fn a_deletion_leaves_other_directories_that_are_named_like_further_partitions() 
     store.delete_topic("t").unwrap();
     assert!(files.iter().all(|(name, _)| dir.path().join(name).exists()));
 }
-
-/// Earlier versions refuse a store with a setting that they do not know, so this text must not grow.
-#[test]
-fn a_topic_with_the_defaults_stores_only_what_earlier_versions_know() {
-    let disk = SimDisk::new(1);
-    options(&disk).open(DIR).unwrap().create_topic("t", TopicConfig::default()).unwrap();
-    let catalog = String::from_utf8(disk.read_file(Path::new(DIR).join("logstead-topics")).unwrap()).unwrap();
-    let settings = " ready num.partitions=1 logstead.durability=disk segment.bytes=1073741824 segment.ms=604800000 \
-        segment.jitter.ms=0 segment.index.bytes=10485760 index.interval.bytes=4096 max.message.bytes=1048588 \
-        flush.ms=1000 message.timestamp.type=CreateTime message.timestamp.before.max.ms=9223372036854775807 \
-        message.timestamp.after.max.ms=9223372036854775807 compression.type=producer cleanup.policy=delete \
-        min.cleanable.dirty.ratio=0.5 min.compaction.lag.ms=0 max.compaction.lag.ms=9223372036854775807 \
-        delete.retention.ms=86400000 retention.ms=604800000 retention.bytes=-1 file.delete.delay.ms=0 \
-        logstead.hold.groups= logstead.hold.max.bytes=-1 logstead.hold.max.ms=-1\n";
-    assert!(catalog.contains(settings), "{catalog}");
-}

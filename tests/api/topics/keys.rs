@@ -483,19 +483,6 @@ fn a_topic_finds_records_that_were_stored_before_it_got_more_partitions() {
 }
 
 #[test]
-fn a_topic_without_an_index_is_saved_as_by_earlier_versions() {
-    let disk = SimDisk::in_memory();
-    let store = Store::options().disk(&disk).open(DIR).unwrap();
-    store.create_topic("plain", TopicConfig::default().index_keys(false)).unwrap();
-    let catalog = || String::from_utf8(disk.read_file(format!("{DIR}/logstead-topics")).unwrap()).unwrap();
-    assert!(!catalog().contains("logstead.index"));
-    let topic = store.create_topic("found", TopicConfig::default().index_keys(true)).unwrap();
-    assert!(catalog().contains("logstead.index.keys=true"));
-    store.update_topic("found", topic.config().index_keys(false)).unwrap();
-    assert!(!catalog().contains("logstead.index"), "{}", catalog());
-}
-
-#[test]
 fn wait_committed_returns_when_records_are_durable_and_refuses_an_end_that_does_not_exist() {
     let disk = SimDisk::new(1);
     let clock = ManualClock::new(0);

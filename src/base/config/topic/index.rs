@@ -80,17 +80,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_are_saved_only_if_they_are_used() {
-        let names = |config: &TopicConfig| {
-            let names = config.saved_properties().into_iter().map(|(name, _)| name);
-            names.filter(|name| name.starts_with("logstead.index")).collect::<Vec<_>>()
-        };
-        assert!(names(&TopicConfig::default()).is_empty());
-        assert!(names(&TopicConfig::default().index_keys(false).index_headers([])).is_empty());
+    fn the_settings_of_an_index_are_read_as_they_were_saved() {
         let config = TopicConfig::default().index_keys(true).index_headers(["type", "tag", "tag"]);
-        assert_eq!(names(&config), [table::INDEX_KEYS, table::INDEX_HEADERS]);
         let mut read = TopicConfig::default();
-        for (name, value) in config.saved_properties() {
+        for (name, value) in config.values() {
             read.set(name, &value).unwrap();
         }
         assert_eq!(read, config);
