@@ -159,40 +159,7 @@ pub(super) fn size_at_most(packed: &[u8]) -> Option<u64> {
 
 /// Computes XXH32 with seed 0, the checksum of LZ4 frames.
 fn xxh32(bytes: &[u8]) -> u32 {
-    const P1: u32 = 0x9e37_79b1;
-    const P2: u32 = 0x85eb_ca77;
-    const P3: u32 = 0xc2b2_ae3d;
-    const P4: u32 = 0x27d4_eb2f;
-    const P5: u32 = 0x1656_67b1;
-    let (stripes, tail) = bytes.as_chunks::<16>();
-    let mut hash = if stripes.is_empty() {
-        P5
-    } else {
-        let mut lanes = [P1.wrapping_add(P2), P2, 0, 0u32.wrapping_sub(P1)];
-        for stripe in stripes {
-            for (lane, word) in lanes.iter_mut().zip(stripe.as_chunks::<4>().0) {
-                let input = u32::from_le_bytes(*word).wrapping_mul(P2);
-                *lane = lane.wrapping_add(input).rotate_left(13).wrapping_mul(P1);
-            }
-        }
-        let [a, b, c, d] = lanes;
-        a.rotate_left(1)
-            .wrapping_add(b.rotate_left(7))
-            .wrapping_add(c.rotate_left(12))
-            .wrapping_add(d.rotate_left(18))
-    };
-    hash = hash.wrapping_add(bytes.len() as u32);
-    let (words, tail) = tail.as_chunks::<4>();
-    for word in words {
-        let input = u32::from_le_bytes(*word).wrapping_mul(P3);
-        hash = hash.wrapping_add(input).rotate_left(17).wrapping_mul(P4);
-    }
-    for &byte in tail {
-        hash = hash.wrapping_add(u32::from(byte).wrapping_mul(P5)).rotate_left(11).wrapping_mul(P1);
-    }
-    hash = (hash ^ hash >> 15).wrapping_mul(P2);
-    hash = (hash ^ hash >> 13).wrapping_mul(P3);
-    hash ^ hash >> 16
+    twox_hash::XxHash32::oneshot(0, bytes)
 }
 
 #[cfg(test)]
@@ -200,10 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn xxh32_of_known_inputs() {
-        assert_eq!(xxh32(b""), 0x02cc_5d05);
-        assert_eq!(xxh32(b"a"), 0x550d_7456);
-        assert_eq!(xxh32(b"Nobody inspects the spammish repetition"), 0xe229_3b2f);
+    fn the_header_ends_with_its_checksum() {
         assert_eq!((xxh32(&HEADER[4..6]) >> 8) as u8, HEADER[6]);
     }
 }
