@@ -401,7 +401,7 @@ impl fmt::Display for Stats {
             self.topics.len(),
             partitions.len(),
             self.open_files,
-            size(self.pinned_bytes as f64),
+            size(self.pinned_bytes),
         )?;
         if let Some(age) = self.oldest_transaction {
             write!(f, " | open transactions: {}, the oldest for {}", self.open_transactions, seconds(age))?;
@@ -464,7 +464,7 @@ impl Stats {
         let offset =
             |of: fn(&PartitionStats) -> Offset| partition.map(|p| of(p).to_string()).unwrap_or_default();
         let records_per_second = |traffic: Traffic| rate(self.per_second(traffic.records));
-        let bytes_per_second = |traffic: Traffic| size(self.per_second(traffic.bytes));
+        let bytes_per_second = |traffic: Traffic| size(self.per_second(traffic.bytes).round() as u64);
         let percentiles = [50.0, 99.0, 100.0].map(|percent| figures.syncs.percentile(percent).map(seconds));
         let sync_times = match percentiles.into_iter().collect::<Option<Vec<_>>>() {
             Some(times) => times.join(" / "),
@@ -473,7 +473,7 @@ impl Stats {
         [
             name,
             figures.records.to_string(),
-            size(figures.bytes as f64),
+            size(figures.bytes),
             figures.segments.to_string(),
             offset(|p| p.log_start),
             offset(|p| p.high_watermark),
@@ -484,7 +484,7 @@ impl Stats {
             bytes_per_second(figures.read),
             figures.syncs.count().to_string(),
             sync_times,
-            size(figures.pinned_bytes as f64),
+            size(figures.pinned_bytes),
         ]
     }
 }
@@ -521,17 +521,8 @@ pub(super) fn table<const N: usize>(
 }
 
 /// Formats a number of bytes with a binary unit, such as `1.5 MiB`.
-pub(super) fn size(bytes: f64) -> String {
-    let mut amount = bytes;
-    let mut units = ["B", "KiB", "MiB", "GiB", "TiB"].iter();
-    let mut unit = units.next().unwrap_or(&"");
-    while amount >= 1_024.0
-        && let Some(larger) = units.next()
-    {
-        amount /= 1_024.0;
-        unit = larger;
-    }
-    if bytes < 1_024.0 { format!("{amount:.0} {unit}") } else { format!("{amount:.1} {unit}") }
+pub(super) fn size(bytes: u64) -> String {
+    bytesize::ByteSize(bytes).display().iec().to_string()
 }
 
 fn rate(per_second: f64) -> String {

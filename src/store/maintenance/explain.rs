@@ -156,7 +156,7 @@ impl fmt::Display for RetentionReport {
             self.topic,
             self.cleanup,
             limit(self.retention_ms.map(span)),
-            limit(self.retention_bytes.map(|bytes| size(bytes as f64))),
+            limit(self.retention_bytes.map(size)),
             date(self.now_ms),
         )?;
         if !self.clock_ahead.is_zero() {
@@ -197,7 +197,7 @@ impl SegmentRetention {
         [
             self.base.to_string(),
             format!("{}..{}", self.base, self.end),
-            size(self.bytes as f64),
+            size(self.bytes),
             format!("{}{aged_by}", at(self.aged_ms)),
             at(self.until_ms),
             self.fate.to_string(),
@@ -214,39 +214,11 @@ fn span(ms: u64) -> String {
     format!("{} {name}", ms / unit)
 }
 
-/// Formats a time as date and time in UTC.
+/// Formats a time as date and time in UTC, or as its number if it has no year of four digits.
 fn date(ms: i64) -> String {
-    let days = ms.div_euclid(86_400_000);
-    let ms = ms.rem_euclid(86_400_000);
-    let (year, month, day) = civil_date(days);
-    let hour = ms / 3_600_000;
-    let minute = ms / 60_000 % 60;
-    let second = ms / 1_000 % 60;
-    format!("{year:04}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02}")
-}
-
-/// Converts days since 1970 into a date of the proleptic Gregorian calendar. The calculation uses years that
-/// begin in March, so that the leap day is the last day of a year.
-fn civil_date(days: i64) -> (i64, i64, i64) {
-    const ERA_DAYS: i64 = 146_097; // 400 years
-    // Days since 0000-03-01.
-    let days = days + 719_468;
-    let era = days.div_euclid(ERA_DAYS);
-    let day_of_era = days.rem_euclid(ERA_DAYS);
-    // Remove the leap days: one every 4 years (1,460 days), none every 100 years (36,524 days), and one every 400
-    // years.
-    let year_of_era =
-        (day_of_era - day_of_era / 1_460 + day_of_era / 36_524 - day_of_era / (ERA_DAYS - 1)) / 365;
-    let day_of_year = day_of_era - (365 * year_of_era + year_of_era / 4 - year_of_era / 100);
-    // From March on, the lengths of the months repeat every five months, or 153 days: 31, 30, 31, 30, 31.
-    let months_since_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * months_since_march + 2) / 5 + 1;
-    let year = era * 400 + year_of_era;
-    // January and February belong to the next calendar year.
-    if months_since_march < 10 {
-        (year, months_since_march + 3, day)
-    } else {
-        (year + 1, months_since_march - 9, day)
+    match jiff::Timestamp::from_millisecond(ms) {
+        Ok(time) => time.strftime("%F %T").to_string(),
+        Err(_) => format!("{ms} ms"),
     }
 }
 
@@ -265,25 +237,7 @@ mod tests {
         assert_eq!(date(951_782_400_000), "2000-02-29 00:00:00");
         assert_eq!(date(-1), "1969-12-31 23:59:59");
         assert_eq!(date(4_107_542_400_000), "2100-03-01 00:00:00");
-        // Checks every day from 1600 to 2400.
-        let (mut days, mut before) = (-135_140, (1600, 1, 1));
-        assert_eq!(civil_date(days), before);
-        while before.0 < 2400 {
-            days += 1;
-            let (year, month, day) = civil_date(days);
-            let leap = year % 4 == 0 && (year % 100 != 0 || year % 400 == 0);
-            let next = match before {
-                (y, m, d) if (y, m, d + 1) == (year, month, day) => true,
-                (y, 12, 31) => (year, month, day) == (y + 1, 1, 1),
-                (y, 2, d) => (year, month, day) == (y, 3, 1) && d == if leap { 29 } else { 28 },
-                (y, m, d) => {
-                    (year, month, day) == (y, m + 1, 1)
-                        && d == if [4, 6, 9, 11].contains(&m) { 30 } else { 31 }
-                }
-            };
-            assert!(next, "{before:?} is followed by {:?}", (year, month, day));
-            before = (year, month, day);
-        }
+        assert_eq!(date(i64::MAX), "9223372036854775807 ms");
     }
 
     #[test]
