@@ -8,6 +8,7 @@ pub(crate) mod error;
 pub(crate) mod failures;
 pub(crate) mod limits;
 pub(crate) mod metrics;
+pub(crate) mod random;
 pub(crate) mod sync;
 pub(crate) mod sys;
 pub(crate) mod time;

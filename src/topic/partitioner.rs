@@ -46,16 +46,13 @@ pub(crate) struct Sticky {
     current: AtomicU32,
     /// About how much was sent to the current partition.
     bytes: AtomicUsize,
-    random: AtomicU64,
+    seed: AtomicU64,
 }
 
 impl Sticky {
     pub(crate) fn new(seed: u64, partitions: u32) -> Self {
-        let sticky = Sticky {
-            current: AtomicU32::new(0),
-            bytes: AtomicUsize::new(0),
-            random: AtomicU64::new(seed | 1),
-        };
+        let sticky =
+            Sticky { current: AtomicU32::new(0), bytes: AtomicUsize::new(0), seed: AtomicU64::new(seed) };
         sticky.current.store(sticky.random_below(partitions), Ordering::Relaxed);
         sticky
     }
@@ -94,14 +91,11 @@ impl Sticky {
         self.current.store(partition, Ordering::Relaxed);
     }
 
-    /// The xorshift algorithm, which is random enough to distribute load.
     fn random_below(&self, limit: u32) -> u32 {
-        let mut x = self.random.load(Ordering::Relaxed);
-        x ^= x << 13;
-        x ^= x >> 7;
-        x ^= x << 17;
-        self.random.store(x, Ordering::Relaxed);
-        ((x >> 11) % u64::from(limit.max(1))) as u32
+        let mut random = fastrand::Rng::with_seed(self.seed.load(Ordering::Relaxed));
+        let number = random.u32(..limit.max(1));
+        self.seed.store(random.get_seed(), Ordering::Relaxed);
+        number
     }
 }
 

@@ -5,6 +5,9 @@ use std::hash::Hasher as _;
 
 use siphasher::sip::SipHasher13;
 
+use crate::base::error::Result;
+use crate::base::random::random_bytes;
+
 /// Hashes keys and headers for the index.
 #[derive(Clone, Debug)]
 pub(crate) struct Hasher {
@@ -14,11 +17,8 @@ pub(crate) struct Hasher {
 }
 
 impl Hasher {
-    pub(crate) fn random() -> Self {
-        let mut secret = [0; 16];
-        // If this fails, the hashes still work, but their secret is predictable.
-        let _ = getrandom::fill(&mut secret);
-        Hasher::new(secret)
+    pub(crate) fn random() -> Result<Self> {
+        random_bytes().map(Hasher::new)
     }
 
     pub(crate) fn new(secret: [u8; 16]) -> Self {

@@ -185,14 +185,14 @@ fn names_have_the_offsets() {
 
 #[test]
 fn a_header_never_has_the_hash_of_an_equal_key_or_of_another_split() {
-    let hasher = Hasher::random();
+    let hasher = Hasher::random().unwrap();
     assert_eq!(hasher.key(b"ab"), Hasher::new(hasher.secret).key(b"ab"));
     let hashes = [
         hasher.key(b"ab"),
         hasher.header(b"", b"ab"),
         hasher.header(b"a", b"b"),
         hasher.header(b"ab", b""),
-        Hasher::random().key(b"ab"),
+        Hasher::random().unwrap().key(b"ab"),
     ];
     for (i, hash) in hashes.iter().enumerate() {
         assert!(*hash < 1 << 48 && !hashes[..i].contains(hash));

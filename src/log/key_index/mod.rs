@@ -335,7 +335,10 @@ impl LoadedIndex {
                 let _ = storage.remove_file(&log.dir.join(name));
             }
         }
-        let hasher = runs.first().map_or_else(Hasher::random, |run| Hasher::new(run.head.secret));
+        let hasher = match runs.first() {
+            Some(run) => Hasher::new(run.head.secret),
+            None => Hasher::random()?,
+        };
         let end = runs.last().map_or(log_start, |run| run.head.to);
         let spec = Some(Arc::new(IndexSpec { by: by.clone(), checksum, hasher, unread }));
         let tail = RecentEntries::new(end, self.memory.run_entries);

@@ -4,7 +4,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::base::error::op;
+use crate::base::random::random_bytes;
 
 /// Named objects that never change, such as the files of a [`Directory`](super::Directory) or the objects of a bucket.
 ///
@@ -71,7 +71,7 @@ impl<T: Objects + ?Sized> Objects for Arc<T> {
 
 /// Returns a random id for the name of an object, so that concurrent writers do not collide.
 pub(super) fn random_id() -> crate::Result<u64> {
-    getrandom::u64().map_err(|error| crate::Error::io("getrandom".as_ref(), op::READ, &error.into()))
+    random_bytes().map(u64::from_ne_bytes)
 }
 
 /// Returns whether `name` is a [`random_id`] as it appears in names: 16 hexadecimal digits.

@@ -9,8 +9,9 @@ use std::time::{Duration, Instant};
 use super::format::{self, ANSWER, Answer, Op, Outcome, REQUEST, Request, Ticket, refused};
 use super::{apply, records};
 use crate::admin::Maintenance;
-use crate::base::error::{Error, ErrorKind, Result, op};
+use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::limits::{INBOX_FILES_MAX, REQUEST_BYTES_MAX};
+use crate::base::random::random_bytes;
 use crate::base::sync::{Mutex, callback};
 use crate::base::sys::now_ms;
 use crate::disk::{Open, Watch};
@@ -211,7 +212,7 @@ impl Caller {
         }
         // Pad the file, so that an error answer can overwrite it without allocating space.
         bytes.resize(bytes.len().max(FILE_BYTES_MIN), 0);
-        let id = *posted.insert(u128::from_be_bytes(random()?));
+        let id = *posted.insert(u128::from_be_bytes(random_bytes()?));
         // If the disk is full, a request other than a send may use the space of the store's reserve file.
         let may_use_reserve = !matches!(request.op, Op::Send { .. });
         let written = self.dir.write(id, &bytes, may_use_reserve);
@@ -414,11 +415,4 @@ fn in_doubt(cause: &Error, is_running: bool, ticket: &Ticket) -> Error {
 fn store_id(dir: &InboxDir) -> Result<Option<(u64, u64)>> {
     Ok(unless_not_found(dir.storage.open(&dir.path.with_file_name(origin::FILE_NAME), Open::Read))?
         .map(|file| file.id()))
-}
-
-fn random() -> Result<[u8; 16]> {
-    let mut bytes = [0; 16];
-    getrandom::fill(&mut bytes)
-        .map_err(|error| Error::io(Path::new("getrandom"), op::READ, &error.into()))?;
-    Ok(bytes)
 }

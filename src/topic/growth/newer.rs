@@ -104,7 +104,7 @@ impl<'k> NewerKeys<'k> {
             history,
             options,
             partition: log.partition(),
-            indexes: OffsetMap::new(bytes, offsets.end.abs_diff(offsets.start)),
+            indexes: OffsetMap::new(bytes, offsets.end.abs_diff(offsets.start))?,
             records: Vec::new(),
             has_moved_keys: false,
             offset_budget: (bytes / size_of::<Offset>()).max(1),

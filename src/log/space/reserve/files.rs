@@ -155,16 +155,9 @@ fn empty_files_of(part: u64) -> Range<u64> {
     part * PART_INODES..(part + 1) * PART_INODES
 }
 
-/// Returns bytes that cannot be compressed, by the xorshift algorithm.
+/// Returns bytes that cannot be compressed.
 fn noise(seed: u64, count: usize) -> Vec<u8> {
-    let mut state = (seed + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let mut bytes = Vec::with_capacity(count + size_of::<u64>());
-    while bytes.len() < count {
-        state ^= state << 13;
-        state ^= state >> 7;
-        state ^= state << 17;
-        bytes.extend_from_slice(&state.to_le_bytes());
-    }
-    bytes.truncate(count);
+    let mut bytes = vec![0; count];
+    fastrand::Rng::with_seed(seed).fill(&mut bytes);
     bytes
 }
