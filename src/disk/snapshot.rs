@@ -107,21 +107,10 @@ impl Storage for SnapshotStorage {
         Ok(Arc::new(PinnedFile::Prefix(file, listed.entry.len)))
     }
 
-    /// Creates the hard link `to`, which must be outside of `self.dir`, the directory of the snapshot. Returns `false`
-    /// if the file system cannot link the file. If `from` is in the snapshot and the writer has replaced the file
-    /// since, the link is removed again and the file counts as missing.
     fn hard_link(&self, from: &Path, to: &Path) -> Result<bool> {
+        self.check_outside(from)?;
         self.check_outside(to)?;
-        let Some(name) = self.name(from) else { return self.disk.hard_link(from, to) };
-        let listed = self.find(from, name)?;
-        if !self.disk.hard_link(&self.dir.join(&listed.name), to)? {
-            return Ok(false);
-        }
-        if self.disk.open(to, Open::Read)?.id() == listed.entry.file {
-            return Ok(true);
-        }
-        self.disk.remove_file(to)?;
-        Err(gone(from))
+        self.disk.hard_link(from, to)
     }
 
     fn create_dir(&self, dir: &Path) -> Result<()> {

@@ -57,8 +57,8 @@ impl Verify {
 
 /// Copy the store to a directory; later calls add what is new
 ///
-/// This works while another program writes to the store. On the same device, closed segments are hard links. For a copy
-/// that survives the loss of the device, name a directory on another one.
+/// This works while another program writes to the store. For a copy that survives the loss of the device, name a
+/// directory on another one.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example:
   logstead -d data backup /backup/data && logstead -d /backup/data verify")]

@@ -205,7 +205,19 @@ impl SimDisk {
         self.0.lock().sync_time = time;
     }
 
-    /// Sets whether a file can have several names (hard links). If not, stores copy files.
+    /// Gives the file `from` the further name `to`, durably, as `ln` does.
+    ///
+    /// # Errors
+    /// Returns an error if `from` does not exist, or if `to` does.
+    #[doc(hidden)]
+    pub fn link_file(&self, from: impl AsRef<Path>, to: impl AsRef<Path>) -> Result<()> {
+        use super::Storage as _;
+        let to = to.as_ref();
+        self.hard_link(from.as_ref(), to)?;
+        self.sync_dir(to.parent().unwrap_or(to))
+    }
+
+    /// Sets whether a file can have several names (hard links).
     pub fn set_hard_links(&self, allowed: bool) {
         self.0.lock().hard_links = allowed;
     }

@@ -136,8 +136,9 @@ impl Capture {
         // The files of the store itself: its ids, the catalog as of the cut, and the names of producers.
         let mut catalog_at_cut = Catalog::empty(&env.root);
         catalog_at_cut.topics = catalog;
+        let meta = read_small(env.storage.as_ref(), &env.root.join(origin::FILE_NAME))?;
         let files = [
-            (origin::FILE_NAME, read_small(env.storage.as_ref(), &env.root.join(origin::FILE_NAME))?),
+            (origin::FILE_NAME, meta.map(|meta| intact_meta(meta, archived))),
             (catalog::FILE_NAME, Some(with_sum(catalog_at_cut.text()))),
             // Read after the cut, so that each named producer has at least the epoch of its records in the cut.
             (names::FILE_NAME, env.producers.names.text().map(with_sum)),
@@ -149,6 +150,14 @@ impl Capture {
     /// Returns the id of the captured store. See [`store_id`].
     pub(super) fn store(&self) -> u64 {
         store_id(self.files.get(origin::FILE_NAME).map_or(&[], |meta| meta))
+    }
+}
+
+/// Returns the store's `meta.properties`. If that is corrupt outside of its ids, the archive keeps its own.
+fn intact_meta(own: Vec<u8>, archived: &RoundState) -> Vec<u8> {
+    match archived.files.get(origin::FILE_NAME) {
+        Some(kept) if origin::has_wrong_sum(&own) && store_id(kept) == store_id(&own) => kept.to_vec(),
+        _ => own,
     }
 }
 

@@ -233,6 +233,12 @@ impl Caller {
         Ok(is_served.then_some(listing.files.len()))
     }
 
+    fn remember_store(&self) {
+        if let Ok(id) = store_id(&self.dir) {
+            *self.store_id.lock() = id;
+        }
+    }
+
     /// Returns an error if the store was replaced by another one that no program has open. That may be an incomplete
     /// copy, which opening it would truncate.
     fn check_not_replaced(&self) -> Result<()> {
@@ -267,9 +273,7 @@ impl Caller {
                 Ok(Some(INBOX_FILES_MAX..)) => {}
                 // A writer serves the inbox. Remember which store it has, for `check_not_replaced`.
                 Ok(Some(_)) => {
-                    if let Ok(id) = store_id(&self.dir) {
-                        *self.store_id.lock() = id;
-                    }
+                    self.remember_store();
                     return Ok(None);
                 }
                 // Try to open the store before returning an error of the listing, because the error of the open is more
@@ -278,7 +282,8 @@ impl Caller {
                     self.check_not_replaced()?;
                     let opened = options.clone().open(&self.root);
                     let Err(ErrorKind::Locked { path, holder }) = opened.as_ref().map_err(Error::kind) else {
-                        return opened.map(Some);
+                        // The open of a store of version 0.1 replaces the file that identifies it.
+                        return opened.inspect(|_| self.remember_store()).map(Some);
                     };
                     listing_result?;
                     // Print the message about a long wait, once.
@@ -411,7 +416,7 @@ fn in_doubt(cause: &Error, is_running: bool, ticket: &Ticket) -> Error {
     Error::with_request(ErrorKind::RequestInDoubt { why, is_running }, format::encode(REQUEST, ticket))
 }
 
-/// Returns the file id of `meta.properties`, which identifies the store because a store never replaces that file.
+/// Returns the file id of `meta.properties`, which identifies the store because a store keeps that file.
 fn store_id(dir: &InboxDir) -> Result<Option<(u64, u64)>> {
     Ok(unless_not_found(dir.storage.open(&dir.path.with_file_name(origin::FILE_NAME), Open::Read))?
         .map(|file| file.id()))

@@ -47,7 +47,7 @@ fn checkpoints_under_full_write_load_open_with_all_that_was_committed_before() {
     // at `u64::MAX`.
     let (allowed, more) = (Mutex::new(2_000), Condvar::new());
     let rounds = if soak() { 300 } else { common::cases(4, 10) };
-    let (mut linked, mut kept, mut records) = (0, 0, 0);
+    let (mut copied, mut kept, mut records) = (0, 0, 0);
     std::thread::scope(|scope| {
         for (t, name) in ["disk", "cache"].iter().enumerate() {
             for p in 0..2 {
@@ -84,7 +84,7 @@ fn checkpoints_under_full_write_load_open_with_all_that_was_committed_before() {
                 let fresh = round % 5 == 4;
                 let dir = home.path().join(if fresh { format!("fresh-{round}") } else { "copy".to_owned() });
                 let ends = all.map(|(topic, p)| {
-                    // On a busy machine the writers could be so far behind that there are few segments to link.
+                    // On a busy machine the writers could be so far behind that there are few segments to copy.
                     let (partition, began) =
                         (store.topic(topic).unwrap().partition(p).unwrap(), Instant::now());
                     while partition.try_high_watermark().unwrap() < 1_000 * (round + 1) {
@@ -96,7 +96,7 @@ fn checkpoints_under_full_write_load_open_with_all_that_was_committed_before() {
                 *allowed.lock().unwrap() += 2_000;
                 more.notify_all();
                 let done = store.checkpoint(&dir).unwrap();
-                (linked, kept) = (linked + done.segments_linked, kept + done.segments_kept);
+                (copied, kept) = (copied + done.segments_copied, kept + done.segments_kept);
                 if round % 10 == 4 || round % 10 == 8 {
                     let report = Store::verify(&dir).unwrap();
                     assert!(report.is_sound() && report.uncommitted_bytes == 0, "{report}");
@@ -136,8 +136,8 @@ fn checkpoints_under_full_write_load_open_with_all_that_was_committed_before() {
         more.notify_all();
         done.unwrap();
     });
-    eprintln!("{rounds} checkpoints, {linked} segments linked, {kept} kept, {records} records read");
-    assert!(linked.min(kept) > common::cases(10, 50), "{linked} linked, {kept} kept");
+    eprintln!("{rounds} checkpoints, {copied} segments copied, {kept} kept, {records} records read");
+    assert!(copied.min(kept) > common::cases(10, 50), "{copied} copied, {kept} kept");
     let report = Store::verify(home.path().join("data")).unwrap();
     assert!(report.is_sound(), "{report}");
     store.close().unwrap();
@@ -531,9 +531,8 @@ fn a_repeated_checkpoint_copies_only_new_records() {
         fill(&store, "t", &mut sent, 7, 100);
         let size = store.topic("t").unwrap().partition(0).unwrap().try_size_bytes().unwrap();
         let first = store.checkpoint(COPY).unwrap();
-        assert!(first.segments_linked + first.segments_copied > 3, "{first}");
-        assert_eq!(first.segments_linked == 0, !hard_links, "{first}");
-        assert!(if hard_links { first.bytes_copied < size } else { first.bytes_copied == size }, "{first}");
+        assert!(first.segments_copied > 3, "{first}");
+        assert_eq!((first.segments_linked, first.bytes_copied), (0, size), "{first}");
 
         let before = disk.counts();
         let idle = store.checkpoint(COPY).unwrap();
@@ -789,6 +788,10 @@ fn truncating_a_shared_segment_does_not_change_the_copy() {
         .into_iter()
         .filter(|f| f.starts_with(DATA) && f.extension().is_some_and(|e| e == "log"));
     let second = second.into_iter().nth(1).unwrap();
+    // Version 0.1 has made such links.
+    let link = Path::new(COPY).join("t-0").join(second.file_name().unwrap());
+    crashed.delete_file(&link).unwrap();
+    crashed.link_file(&second, link).unwrap();
     crashed.rot(&second, 5_000, 0xff).unwrap();
     let shared = |dir: &str| {
         let name = Path::new(dir).join("t-0").join(second.file_name().unwrap());

@@ -5,4 +5,6 @@ mod checkpoint_cut;
 mod checkpoints;
 mod of_broker;
 mod refresh;
+mod second_copy;
 mod standby;
+mod store_id;

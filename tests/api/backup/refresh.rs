@@ -92,9 +92,7 @@ fn half_of_a_transaction_is_reported_after_a_refresh_that_has_failed() {
 
 #[test]
 fn damage_in_a_checkpoint_is_reported_until_the_repaired_store_has_replaced_it() {
-    for (has_links, is_compacted, is_copied_first) in
-        [false, true].into_iter().flat_map(|it| [(true, it, true), (true, it, false), (false, it, false)])
-    {
+    for is_compacted in [false, true] {
         let disk = SimDisk::new(1);
         let store = on(&disk).open(DATA).unwrap();
         let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).segment_bytes(300);
@@ -106,23 +104,18 @@ fn damage_in_a_checkpoint_is_reported_until_the_repaired_store_has_replaced_it()
         if is_compacted {
             store.compact_now("t").unwrap();
         }
-        disk.set_hard_links(false);
         store.checkpoint("/good").unwrap();
         store.close().unwrap();
-        disk.set_hard_links(has_links);
         let refresh = || on(&disk).open_read_only(DATA).unwrap().checkpoint(COPY);
-        if is_copied_first {
-            refresh().unwrap();
-        }
         disk.rot(format!("{DATA}/t-0/00000000000000000000.log"), 70, 1).unwrap();
-        for _ in 0..if is_copied_first { 0 } else { 3 } {
+        for _ in 0..3 {
             assert!(matches!(refresh().unwrap_err().kind(), ErrorKind::Damaged { .. }));
         }
         assert!(!on(&disk).verify(COPY).unwrap().is_sound());
         assert!(Repair::from_checkpoint("/good").options(on(&disk)).execute(DATA).unwrap().is_complete());
         refresh().unwrap();
         let report = on(&disk).verify(COPY).unwrap();
-        assert!(report.is_sound(), "{has_links} {is_compacted} {is_copied_first}: {report}");
+        assert!(report.is_sound(), "{is_compacted}: {report}");
     }
 }
 

@@ -60,18 +60,15 @@ fn the_second_file_of_the_catalog_is_durably_removed_before_the_first_forgets_it
 
 /// A refresh keeps these files without reading them.
 #[test]
-fn the_index_by_key_is_durable_in_a_checkpoint_whether_it_is_linked_or_copied() -> Result<()> {
+fn the_index_by_key_is_durable_in_a_checkpoint() -> Result<()> {
     const INDEX: &str = "/copy/t-0/keys-";
-    for has_links in [true, false] {
-        let (disk, store) = store_with(small().index_keys(true))?;
-        disk.set_hard_links(has_links);
-        append(&store, "a", "indexed")?;
-        assert!(store.topic("t")?.last_of("a")?.is_some());
-        store.close()?;
-        options(&disk).open(DIR)?.checkpoint(COPY)?;
-        assert!(!paths_of(&disk, INDEX).is_empty());
-        check_all_durable(&disk, INDEX);
-    }
+    let (disk, store) = store_with(small().index_keys(true))?;
+    append(&store, "a", "indexed")?;
+    assert!(store.topic("t")?.last_of("a")?.is_some());
+    store.close()?;
+    options(&disk).open(DIR)?.checkpoint(COPY)?;
+    assert!(!paths_of(&disk, INDEX).is_empty());
+    check_all_durable(&disk, INDEX);
     Ok(())
 }
 

@@ -142,8 +142,9 @@ fn a_segment_that_was_shared_with_a_checkpoint_keeps_its_old_and_new_records() -
     append(&store, "a", "old")?;
     clock.advance(Duration::from_secs(3_600));
     store.maintain()?;
-    assert_eq!(store.checkpoint("/copy")?.segments_linked, 1);
     store.close()?;
+    // Version 0.1 has made such links.
+    disk.link_file(segment_file(0, "log"), "/shared.log")?;
     let disk = disk.kill();
     // Without the empty segment after it, the shared one takes the next records.
     for file in [segment_file(1, "log"), segment_file(1, "index"), segment_file(1, "timeindex")] {

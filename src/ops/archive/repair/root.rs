@@ -172,7 +172,12 @@ impl RootRepair<'_> {
                     self.report.remaining.push(finding.clone());
                 }
             } else if self.report.repaired.iter().all(|repaired| repaired.file != finding.file) {
-                self.report.note(finding.file.clone(), 0, "it is written again");
+                // Only a backup has the id of the store.
+                if finding.why == origin::WRONG_SUM {
+                    self.report.remaining.push(finding.clone());
+                } else {
+                    self.report.note(finding.file.clone(), 0, "it is written again");
+                }
             }
         }
         self.report
