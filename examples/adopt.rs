@@ -65,8 +65,7 @@ pub fn from_kafka(log_dir: &Path, topic: &str, store: &Path) -> Result<String> {
     Store::open_read_only(log_dir)?.topic(topic)?;
     let at = store.display().to_string();
     let store = Store::open(store)?;
-    // Without this, the default `retention.ms` of seven days would delete old records soon.
-    let copied = store.take_from_broker(log_dir, topic, TopicConfig::default().retention(None))?;
+    let copied = store.take_from_broker(log_dir, topic, TopicConfig::default())?;
     store.close()?;
     Ok(format!("{topic}: {copied} are in {at}{}", doubt(&copied)))
 }

@@ -78,7 +78,6 @@ fn open_topic(store: &Store, options: &Options) -> Result<Topic> {
     match store.topic(&options.topic) {
         Ok(topic) => options.check_partitions(topic.partitions()).map(|()| topic),
         Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {
-            // The default settings would delete the flights, because they are older than 7 days.
             let config = TopicConfig::keep_all().partitions(options.partitions.unwrap_or(4));
             Ok(store.create_topic(&options.topic, config)?)
         }

@@ -290,7 +290,7 @@ mod tests {
     #[test]
     fn a_segment_is_written_for_a_quarter_of_the_retention_unless_its_time_is_set() {
         assert_eq!(span_ms(&TopicConfig::keep_all()), None);
-        assert_eq!(span_ms(&TopicConfig::default()), Some(TopicConfig::WEEK_MS / 4));
+        assert_eq!(span_ms(&TopicConfig::default()), None);
         assert_eq!(
             span_ms(&TopicConfig::default().retention(Duration::from_secs(8)).segment_bytes(MIB)),
             Some(2_000)

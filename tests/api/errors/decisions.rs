@@ -276,15 +276,20 @@ fn decisions_neither_displace_warnings_nor_wait_for_a_later_logger() {
     }
     let scene = Scene::new(&install(|_| ()));
     scene.subscriber("odrers");
+    // A hold that reaches its limit causes a warning, and one more decision.
+    let config = TopicConfig::default().retention_bytes(0).hold_for(["late"]).hold_max_bytes(0);
+    scene.store.create_topic("held", config).unwrap();
+    scene.store.maintain().unwrap();
     log::set_max_level(log::LevelFilter::Debug);
     scene.expect(&[]);
-    for _ in 0..1_005 {
+    for _ in 0..1_004 {
         scene.store.consumer().unwrap().poll(Duration::ZERO).unwrap();
     }
-    scene.store.create_topic("week", TopicConfig::default()).unwrap();
+    scene.store.producer().unwrap().send(Record::to("held")).unwrap().wait().unwrap();
+    scene.store.run_retention_now().unwrap();
     scene.store.maintain().unwrap();
     let lines = Vec::from_iter(scene.lines.try_iter());
-    assert!(lines[0].starts_with("WARN") && lines[0].contains("after 7 days"));
+    assert!(lines[0].starts_with("WARN") && lines[0].contains("deleted unread"));
     assert!(lines[1..].iter().all(|line| line.starts_with("DEBUG")));
     assert!(lines[1_001].ends_with("5 debug messages were left out"));
 }

@@ -56,30 +56,6 @@ impl Logged {
 }
 
 #[test]
-fn a_topic_that_deletes_by_an_age_which_the_program_has_not_named_is_logged() {
-    if ran_alone(a_topic_that_deletes_by_an_age_which_the_program_has_not_named_is_logged) {
-        return;
-    }
-    let logged = Logged::new();
-    let store = &logged.store;
-    store.open_topic("all", TopicConfig::keep_all()).unwrap();
-    store.open_topic("week", TopicConfig::default().retention(7 * DAY)).unwrap();
-    store.open_topic("table", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
-    store.open_topic("queue", TopicConfig::queue_for("g", 20_000_000)).unwrap();
-    store.open_topic("all", TopicConfig::default()).unwrap();
-    Events::open(store, "events").unwrap().append("s", 0, [Event::new("k", "v")]).unwrap();
-    store.timers("later").unwrap().send_after("id", DAY, Record::to("all")).unwrap();
-    store.group("g").catch_up(["all"], |_| Ok(())).unwrap();
-    logged.expect(&[]);
-
-    for _ in 0..2 {
-        store.open_topic("orders", TopicConfig::default().partitions(2)).unwrap();
-    }
-    store.create_topic("sized", TopicConfig::default().retention_bytes(1 << 30)).unwrap();
-    logged.expect(&["topic \"orders\" deletes its records after 7 days", "topic \"sized\""]);
-}
-
-#[test]
 fn a_group_that_skips_records_without_being_asked_to_is_logged() {
     if ran_alone(a_group_that_skips_records_without_being_asked_to_is_logged) {
         return;

@@ -104,7 +104,8 @@ fn a_store_that_was_closed_after_a_full_disk_is_sound() {
 fn records_that_are_too_old_when_they_arrive_stay_for_half_a_minute() {
     let machine = Machine::new();
     let store = machine.open();
-    let partition = store.create_topic("t", TopicConfig::default()).unwrap().partition(0).unwrap();
+    let config = TopicConfig::default().retention(168 * HOUR);
+    let partition = store.create_topic("t", config).unwrap().partition(0).unwrap();
     partition.append([Record::to("t").value("v").timestamp_ms(5)], None, Acks::All).unwrap();
     assert_eq!(store.maintain().unwrap().next_due, Some(Duration::from_secs(1)));
     for (seconds, start) in [(29, 0), (2, 1)] {

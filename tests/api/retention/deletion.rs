@@ -175,7 +175,7 @@ fn a_record_outlives_retention_ms_by_the_span_of_one_segment() {
     for (config, hours) in [
         (daily(), 24 + 6),
         (daily().segment_duration(Duration::from_millis(3 * DAY as u64)), 24 + 72),
-        (TopicConfig::default(), 168 + 42),
+        (TopicConfig::default().retention(Duration::from_millis(7 * DAY as u64)), 168 + 42),
     ] {
         let bench = Bench::new();
         let partition = bench.store.create_topic("t", config).unwrap().partition(0).unwrap();

@@ -297,7 +297,7 @@ fn a_disk_that_one_segment_has_filled_can_be_freed_in_each_way() {
             .unwrap()
             .send_all((0..20).map(|number| Record::to(&other).partition(number)))
             .unwrap();
-        bench.topic(TopicConfig::default());
+        bench.topic(TopicConfig::default().retention(7 * DAY));
         bench.clock.advance(DAY);
         bench.store.maintain().unwrap();
         let (topic, used) = (bench.store.topic("t").unwrap(), crate::common::used(&bench.disk));
@@ -578,7 +578,8 @@ fn a_consumer_that_is_told_of_the_deletion_of_its_topic_keeps_none_of_its_space(
 #[test]
 fn all_writers_go_on_when_one_of_them_has_freed_the_disk() {
     let bench = Bench::new(|options| options);
-    let topic = bench.store.create_topic("t", TopicConfig::default().partitions(4)).unwrap();
+    let topic =
+        bench.store.create_topic("t", TopicConfig::default().retention(7 * DAY).partitions(4)).unwrap();
     let append =
         |shard: &logstead::Partition| shard.append([Record::to(&topic).value(&[7; 50_000])], None, Acks::All);
     for _ in 0..5 {

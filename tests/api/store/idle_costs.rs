@@ -96,7 +96,8 @@ fn a_timer_a_retry_and_a_commit_follow_a_clock_that_is_moved_whether_or_not_it_w
 fn a_manual_clock_wakes_the_maintenance() {
     let clock = ManualClock::new(1_800_000_000_000);
     let store = Store::options().disk(&SimDisk::new(1)).clock(clock.clone()).open("/data").unwrap();
-    let partition = store.create_topic("t", TopicConfig::default()).unwrap().partition(0).unwrap();
+    let partition =
+        store.create_topic("t", TopicConfig::default().retention(DAY)).unwrap().partition(0).unwrap();
     store.producer().unwrap().send(Record::to("t")).unwrap().wait().unwrap();
     until(|| {
         clock.advance(DAY);

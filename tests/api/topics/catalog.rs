@@ -65,7 +65,7 @@ fn a_program_that_opens_its_topic_runs_again_and_hears_only_of_settings_that_it_
     let other = TopicConfig::default().retention(Duration::from_millis(5)).segment_bytes(1_000);
     assert_eq!(differs(other), "retention.ms is -1, not 5; segment.bytes is 1073741824, not 1000");
     let same_as_another = store.create_topic("u", TopicConfig::default()).unwrap().config();
-    assert!(differs(same_as_another).contains("retention.ms is -1, not 604800000"));
+    assert!(differs(same_as_another).contains("num.partitions is 4, not 1"));
     assert_eq!(store.topic("t").unwrap().config(), config, "nothing was changed");
     let invalid = store.open_topic("t", TopicConfig::default().partitions(0)).unwrap_err();
     assert!(matches!(invalid.kind(), ErrorKind::InvalidConfig { .. }));

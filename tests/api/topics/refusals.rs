@@ -30,10 +30,8 @@ fn a_buffer_or_a_queue_gets_another_retention_time_only_together_with_its_size()
         let topic = store.create_topic("t", config).unwrap();
         let month = || TopicConfig::default().retention(MONTH);
         assert!(advice(&store, month()).contains("name retention.bytes too"));
-        for change in [month(), TopicConfig::default().unset("retention.ms").unwrap()] {
-            let error = store.update_topic("t", change).unwrap_err();
-            assert!(matches!(error.kind(), ErrorKind::InvalidConfig { name: "retention.ms", .. }), "{error}");
-        }
+        let error = store.update_topic("t", month()).unwrap_err();
+        assert!(matches!(error.kind(), ErrorKind::InvalidConfig { name: "retention.ms", .. }), "{error}");
         store
             .update_topic(
                 "t",

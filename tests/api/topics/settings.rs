@@ -152,9 +152,23 @@ fn a_topic_that_becomes_a_buffer_loses_its_limit_of_the_age() {
 }
 
 #[test]
-fn a_topic_with_the_default_retention_can_become_append_only() {
+fn a_topic_keeps_its_records_until_the_program_sets_a_limit() {
+    let (disk, clock) = (SimDisk::in_memory(), ManualClock::new(NOW as _));
+    let store = open(&disk, &clock);
+    let partition = store.create_topic("t", TopicConfig::default()).unwrap().partition(0).unwrap();
+    store.producer().unwrap().send(Record::to("t").value("v")).unwrap().wait().unwrap();
+    clock.advance(3_650 * DAY);
+    store.run_retention_now().unwrap();
+    assert_eq!(partition.try_log_start_offset().unwrap(), 0);
+    store.update_topic("t", TopicConfig::default().retention(7 * DAY)).unwrap();
+    store.run_retention_now().unwrap();
+    assert_eq!(partition.try_log_start_offset().unwrap(), 1);
+}
+
+#[test]
+fn a_topic_with_the_retention_of_earlier_versions_can_become_append_only() {
     let store = Store::in_memory().unwrap();
-    let topic = store.create_topic("t", TopicConfig::default()).unwrap();
+    let topic = store.create_topic("t", TopicConfig::default().retention(7 * DAY)).unwrap();
     store.update_topic("t", TopicConfig::default().append_only()).unwrap();
     assert_eq!(topic.config(), TopicConfig::default().append_only());
 }

@@ -31,6 +31,9 @@ const SHARED_SETTINGS: [&str; 7] = [
     "retention.ms",
 ];
 
+/// Kafka's default of `retention.ms`. A copy gets it if the program has not set one, so that it cannot fill a cluster.
+const KAFKA_RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
+
 /// The time between two looks at the producer's queue.
 const PAUSE: Duration = Duration::from_millis(1);
 
@@ -69,7 +72,9 @@ pub(crate) fn copy(bridge: &Bridge, status: &Status) -> Result<Copied> {
 
 /// Creates the topic in Kafka if it is missing, and adds partitions if it has too few.
 fn open_copy(cluster: &Cluster<'_>, topic: &Topic, partitions: i32) -> Result<()> {
-    let mut settings = topic.config().properties();
+    let config = topic.config();
+    let config = if config.is_set("retention.ms") { config } else { config.retention(KAFKA_RETENTION) };
+    let mut settings = config.properties();
     settings.retain(|(name, _)| SHARED_SETTINGS.contains(name));
     match cluster.open_topic(topic.name(), partitions, &settings) {
         // Kafka before 3.6 does not know this setting, and by default takes every timestamp. Kafka 4 needs it, or it

@@ -1,6 +1,7 @@
 //! The requests of an admin client. A store answers them like a cluster of one broker.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use logstead::groups::{GroupDescription, GroupState};
 use logstead::{IsolationLevel, Store, TopicConfig};
@@ -14,6 +15,21 @@ pub(crate) const BROKER_ID: i32 = 1;
 
 /// The host of the members of groups, and the id of the cluster.
 pub(crate) const HOST: &std::ffi::CStr = c"logstead";
+
+const RETENTION_MS: &str = "retention.ms";
+
+/// A broker's default of `retention.ms`. A store's default is no limit.
+const KAFKA_RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
+
+/// Returns the settings of a topic for which a client has set none.
+pub(crate) fn default_config() -> TopicConfig {
+    TopicConfig::default().retention(KAFKA_RETENTION)
+}
+
+/// Returns whether a broker would list this setting as the topic's own, and not as a default.
+fn is_own(config: &TopicConfig, name: &str) -> bool {
+    if name == RETENTION_MS { config.get_retention() != Some(KAFKA_RETENTION) } else { config.is_set(name) }
+}
 
 /// The type of a resource whose settings are read or changed.
 pub(crate) const RESOURCE_TOPIC: i32 = 2;
@@ -250,9 +266,12 @@ fn check_placement(subject: &Subject, new_partitions: u32) -> Result<()> {
 /// Returns the configuration with these settings and partitions.
 fn config(settings: &BTreeMap<String, String>, partitions: u32) -> Result<TopicConfig> {
     let partitions = partitions.to_string();
+    let names_retention = settings.contains_key(RETENTION_MS);
     let has_effect = |(name, value): &(&str, &str)| without_effect(name, value).is_none();
     let settings = settings.iter().map(|(name, value)| (name.as_str(), value.as_str())).filter(has_effect);
-    TopicConfig::from_properties(settings.chain([("num.partitions", partitions.as_str())])).map_err(|error| {
+    let config = TopicConfig::from_properties(settings.chain([("num.partitions", partitions.as_str())]));
+    let config = config.map(|config| if names_retention { config } else { config.retention(KAFKA_RETENTION) });
+    config.map_err(|error| {
         let of_partitions =
             matches!(error.kind(), logstead::ErrorKind::InvalidConfig { name: "num.partitions", .. });
         Error {
@@ -265,12 +284,12 @@ fn config(settings: &BTreeMap<String, String>, partitions: u32) -> Result<TopicC
 /// Returns the settings that were set for a topic.
 fn own_settings(config: &TopicConfig) -> BTreeMap<String, String> {
     let own =
-        config.properties().into_iter().filter(|(name, _)| *name != "num.partitions" && config.is_set(name));
+        config.properties().into_iter().filter(|(name, _)| *name != "num.partitions" && is_own(config, name));
     own.map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
 fn edit(settings: &mut BTreeMap<String, String>, subject: &Subject) -> Result<()> {
-    let defaults = TopicConfig::default().properties();
+    let defaults = default_config().properties();
     for (name, edit, value) in &subject.settings {
         let value = match value.as_deref() {
             Some(value) if *edit != Edit::Delete => value,
@@ -336,7 +355,7 @@ fn add_partitions(store: &Store, subject: &Subject, validates_only: bool) -> Res
 fn describe_settings(store: &Store, name: &str) -> Result<Detail> {
     let config = store.topic(name)?.config();
     let settings = config.properties().into_iter().filter(|(name, _)| *name != "num.partitions");
-    Ok(Detail::Settings(settings.map(|(name, value)| (name, value, config.is_set(name))).collect()))
+    Ok(Detail::Settings(settings.map(|(name, value)| (name, value, is_own(&config, name))).collect()))
 }
 
 fn alter_settings(
@@ -351,7 +370,9 @@ fn alter_settings(
     settings.retain(|name, _| is_incremental || name.starts_with("logstead."));
     edit(&mut settings, subject)?;
     let mut config = config(&settings, topic.partitions())?;
-    for name in own_settings(&topic.config()).keys().filter(|name| !settings.contains_key(*name)) {
+    // `config` has given `retention.ms` a broker's default already.
+    let is_reset = |name: &&String| !settings.contains_key(*name) && *name != RETENTION_MS;
+    for name in own_settings(&topic.config()).keys().filter(is_reset) {
         config = config.unset(name)?;
     }
     if !validates_only {

@@ -8,9 +8,10 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::thread::{self, JoinHandle};
 use std::time::Instant;
 
-use logstead::{IsolationLevel, Store, TopicConfig};
+use logstead::{IsolationLevel, Store};
 use parking_lot::{Mutex, RwLock};
 
+use crate::admin::default_config;
 use crate::client::Client;
 use crate::error::{Code, Consequence, Error, Result};
 use crate::fork::check_process;
@@ -155,7 +156,7 @@ impl Base {
         match store.topic(name) {
             Err(_) if creates => {
                 check_collision(&store, name)?;
-                Ok(store.open_topic(name, TopicConfig::default())?)
+                Ok(store.open_topic(name, default_config())?)
             }
             found => Ok(found?),
         }

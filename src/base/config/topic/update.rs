@@ -19,8 +19,6 @@ impl TopicConfig {
     /// Returns the setting with this name to its default, so that [`TopicConfig::is_set`] is false for it.
     /// [`Store::update_topic`](crate::Store::update_topic) then does the same in the topic.
     ///
-    /// The default of `retention.ms` is 7 days. To keep records forever, use `retention(None)`.
-    ///
     /// ```
     /// use logstead::{Store, TopicConfig};
     ///
@@ -53,8 +51,6 @@ impl TopicConfig {
             config.name_property(name);
             Ok(())
         })?;
-        // An append-only topic does not get the default `retention.ms`.
-        config.clear_default_retention();
         Ok(config)
     }
 
@@ -75,8 +71,8 @@ impl TopicConfig {
                 }
             }
         }
-        // As in a new append-only topic, the default retention does not apply.
-        if new.append_only && !new.is_set(table::RETENTION_MS) {
+        // Every topic of 0.1 has a limit that its program may never have chosen. It must not prevent this update.
+        if new.append_only && !self.append_only && !changes.named.specified.contains(table::RETENTION_MS) {
             new.retention.ms = None;
         }
         let keeps_limit_unasked =

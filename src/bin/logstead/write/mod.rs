@@ -246,8 +246,7 @@ impl Write {
 
     /// Returns the configuration of a topic for `--create`. `partitions` applies if that option has no number.
     fn new_config(&self, common: &Common, partitions: u32) -> TopicConfig {
-        // The rows may be old, and with the default retention of seven days they would be deleted at once.
-        let config = TopicConfig::keep_all().partitions(self.create.flatten().unwrap_or(partitions));
+        let config = TopicConfig::default().partitions(self.create.flatten().unwrap_or(partitions));
         if common.key_file.is_some() { config.encrypted() } else { config }
     }
 

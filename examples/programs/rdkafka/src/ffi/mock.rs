@@ -3,10 +3,11 @@
 use std::ffi::{CString, c_char};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use logstead::{Store, TopicConfig};
+use logstead::Store;
 
 use super::client::Handle;
 use super::raw::{Opaque, Text};
+use crate::admin::default_config;
 use crate::error::{Code, Error, Result};
 use crate::message::c_text;
 use crate::stores::{MOCK, PORT, register, unregister};
@@ -67,7 +68,7 @@ exports!(
 
     /// The topic has one replica.
     fn rd_kafka_mock_topic_create(mock: &Mock, name: Text, partitions: i32, _replicas: i32) -> Code {
-        let config = TopicConfig::default().partitions(partitions.cast_unsigned());
+        let config = default_config().partitions(partitions.cast_unsigned());
         code(mock.store.create_topic(&name.string(), config))
     }
 
