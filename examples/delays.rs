@@ -59,7 +59,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let mut args = std::env::args().skip(1);
     let csv = std::fs::read_to_string(args.next().unwrap_or_else(|| SAMPLE.to_owned()))?;
     let store = args.next().map_or_else(Store::in_memory, Store::open)?;
-    store.open_topic("flights", TopicConfig::keep_all().partitions(4))?;
+    store.open_topic("flights", TopicConfig::default().partitions(4))?;
     run(&store, &csv, |carriers| {
         println!("\ncarrier   flights   mean delay      longest");
         for (carrier, delays) in carriers {
@@ -134,7 +134,7 @@ mod tests {
         let (flights, minutes) =
             delays.fold((0, 0), |(flights, minutes), delay| (flights + 1, minutes + delay));
         let store = Store::in_memory().unwrap();
-        store.create_topic("flights", TopicConfig::keep_all().partitions(4)).unwrap();
+        store.create_topic("flights", TopicConfig::default().partitions(4)).unwrap();
         let carriers = run(&store, &csv, |_| ()).unwrap();
         assert_eq!(carriers.iter().map(|(_, delays)| delays.flights).sum::<u64>(), flights);
         assert_eq!(carriers.iter().map(|(_, delays)| delays.minutes).sum::<i64>(), minutes);

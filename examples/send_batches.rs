@@ -57,7 +57,7 @@ fn measure(name: &str, work: impl FnOnce(&TcpStream) -> Result<()>) -> Result<()
 fn main() -> Result<()> {
     let dir = tempfile::tempdir()?;
     let store = Store::open(dir.path())?;
-    let topic = store.create_topic("frames", TopicConfig::keep_all())?;
+    let topic = store.create_topic("frames", TopicConfig::default())?;
     let partition = topic.partition(0)?;
     for _ in 0..1_000 {
         partition.append((0..100).map(|_| Record::to(&topic).value(&[7; 1_024][..])), None, Acks::Leader)?;

@@ -78,7 +78,7 @@ fn open_topic(store: &Store, options: &Options) -> Result<Topic> {
     match store.topic(&options.topic) {
         Ok(topic) => options.check_partitions(topic.partitions()).map(|()| topic),
         Err(error) if matches!(error.kind(), ErrorKind::UnknownTopic { .. }) => {
-            let config = TopicConfig::keep_all().partitions(options.partitions.unwrap_or(4));
+            let config = TopicConfig::default().partitions(options.partitions.unwrap_or(4));
             Ok(store.create_topic(&options.topic, config)?)
         }
         Err(error) => Err(error.into()),

@@ -113,7 +113,7 @@ impl Topic {
     /// ```
     /// # use logstead::{IsolationLevel, Record, Store, TopicConfig};
     /// # let store = Store::in_memory()?;
-    /// let accounts = store.create_topic("accounts", TopicConfig::keep_all().index_keys(true))?;
+    /// let accounts = store.create_topic("accounts", TopicConfig::default().index_keys(true))?;
     /// let committed = accounts.clone().isolation_level(IsolationLevel::ReadCommitted);
     /// let producer = store.producer()?;
     /// let transaction = producer.begin()?;
@@ -139,7 +139,7 @@ impl Topic {
     /// ```
     /// # use logstead::{Record, Store, TopicConfig};
     /// # let store = Store::in_memory()?;
-    /// let prices = store.create_topic("prices", TopicConfig::keep_all().index_keys(true))?;
+    /// let prices = store.create_topic("prices", TopicConfig::default().index_keys(true))?;
     /// store.producer()?.send_all(["40", "45"].map(|cents| Record::to("prices").key("apple").value(cents)))?;
     /// assert_eq!(prices.last_of("apple")?.unwrap().value(), Some(b"45".as_slice()));
     /// assert!(prices.last_of("pear")?.is_none());
@@ -176,7 +176,7 @@ impl Topic {
     /// ```
     /// # use logstead::{Record, Store, TopicConfig};
     /// # let store = Store::in_memory()?;
-    /// let prices = store.create_topic("prices", TopicConfig::keep_all().index_keys(true))?;
+    /// let prices = store.create_topic("prices", TopicConfig::default().index_keys(true))?;
     /// store.producer()?.send_all(["40", "45"].map(|cents| Record::to("prices").key("apple").value(cents)))?;
     /// let newest_first = prices.of_key("apple", ..)?.rev().collect::<Result<Vec<_>, _>>()?;
     /// assert_eq!(newest_first[1].value(), Some(b"40".as_slice()));

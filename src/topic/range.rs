@@ -46,7 +46,7 @@ impl Partition {
     /// use logstead::{Acks, Record, Store, TopicConfig};
     ///
     /// let store = Store::in_memory()?;
-    /// let partition = store.open_topic("orders", TopicConfig::keep_all())?.partition(0)?;
+    /// let partition = store.open_topic("orders", TopicConfig::default())?.partition(0)?;
     /// partition.append(["a", "b", "c"].map(|value| Record::to("orders").value(value)), None, Acks::All)?;
     /// assert_eq!(partition.range(..)?.count(), 3);
     ///

@@ -19,7 +19,7 @@ impl Partition {
     /// ```
     /// # use logstead::{Acks, Record, Store, TopicConfig};
     /// # let store = Store::in_memory()?;
-    /// let shard = store.create_topic("wal", TopicConfig::keep_all())?.partition(0)?;
+    /// let shard = store.create_topic("wal", TopicConfig::default())?.partition(0)?;
     /// let applied = shard.append([Record::without_topic().value("put a 1")], None, Acks::All)?;
     /// shard.release_before(applied.offsets.end)?;
     /// assert_eq!(shard.live_bytes()?, 0);
@@ -40,7 +40,7 @@ impl Partition {
     /// ```
     /// # use logstead::{Record, Store, TopicConfig};
     /// # let store = Store::in_memory()?;
-    /// # let orders = store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # let orders = store.create_topic("orders", TopicConfig::default())?;
     /// # let records = ["2 apples", "1 pear"].map(|order| Record::to("orders").key("ada").value(order));
     /// # store.producer()?.send_all(records)?;
     /// let shard = orders.partition(0)?;
@@ -73,7 +73,7 @@ impl Partition {
     /// # use logstead::{Acks, Record, Store, TopicConfig};
     /// # let store = Store::in_memory()?;
     /// // A replica has loaded a snapshot with the entries before 5,000.
-    /// let shard = store.create_topic("wal", TopicConfig::keep_all())?.partition(0)?;
+    /// let shard = store.create_topic("wal", TopicConfig::default())?.partition(0)?;
     /// shard.skip_to(5_000)?;
     /// let receipt = shard.append([Record::without_topic().value("put a 1")], None, Acks::All)?;
     /// assert_eq!(receipt.offsets, 5_000..5_001);

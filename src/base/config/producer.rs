@@ -146,7 +146,7 @@ impl ProducerConfig {
     /// ```
     /// # use logstead::{ProducerConfig, Record, Store, TopicConfig};
     /// # let store = Store::in_memory()?;
-    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.create_topic("orders", TopicConfig::default())?;
     /// let config = ProducerConfig::default().producer_name("import");
     /// store.producer_with(config.clone())?.send(Record::to("orders").value("2 apples"))?.wait()?;
     ///

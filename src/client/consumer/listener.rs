@@ -66,7 +66,7 @@ use crate::base::types::TopicPartition;
 ///
 /// fn main() -> Result<()> {
 ///     let store = Store::in_memory()?;
-///     store.open_topic("orders", TopicConfig::keep_all())?;
+///     store.open_topic("orders", TopicConfig::default())?;
 ///     store.producer()?.send_all(["1", "2", "3"].map(|amount| Record::to("orders").value(amount)))?;
 ///
 ///     let database = Database::default();

@@ -32,7 +32,7 @@ const COPIES: i32 = 2;
 /// let store = Store::options().keyring(key.clone()).open(dir.path())?;
 /// // The first call sets the passphrase.
 /// key.unlock(&store, "correct horse battery staple")?;
-/// store.open_topic("notes", TopicConfig::keep_all().encrypted())?;
+/// store.open_topic("notes", TopicConfig::default().encrypted())?;
 ///
 /// let typo = key.unlock(&store, "correct house battery staple").unwrap_err();
 /// assert!(matches!(typo.kind(), ErrorKind::WrongPassphrase { .. }));

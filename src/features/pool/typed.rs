@@ -20,7 +20,7 @@ impl<K: 'static, V: 'static> TypedTopic<K, V> {
     ///
     /// let store = Store::in_memory()?;
     /// let orders = TypedTopic::<String, u32>::new("orders", Plain, Plain);
-    /// store.create_topic(orders.name(), TopicConfig::keep_all())?;
+    /// store.create_topic(orders.name(), TopicConfig::default())?;
     /// orders.send(&store.producer()?, &"alice".to_owned(), &2)?.wait()?;
     ///
     /// let handler = orders.handler(|order| {

@@ -10,7 +10,7 @@
 //! use logstead::{Record, Store, TopicConfig};
 //!
 //! let store = Store::in_memory()?;
-//! store.create_topic("pages", TopicConfig::keep_all())?;
+//! store.create_topic("pages", TopicConfig::default())?;
 //! store.producer()?.send(Record::to("pages").key("alice").value("/docs"))?.wait()?;
 //!
 //! let app = Builder::new("statistics");

@@ -58,7 +58,7 @@ impl Timers {
     /// use logstead::{Record, Store, TopicConfig};
     ///
     /// let store = Store::in_memory()?;
-    /// store.open_topic("reports", TopicConfig::keep_all())?;
+    /// store.open_topic("reports", TopicConfig::default())?;
     /// let timers = store.timers("schedule")?;
     /// timers.repeat("sales", Duration::from_secs(3_600), Record::to("reports").key("sales"))?;
     /// assert_eq!(timers.get("sales")?.unwrap().due_ms() % 3_600_000, 0);

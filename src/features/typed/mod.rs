@@ -11,7 +11,7 @@
 //!
 //! let store = Store::in_memory()?;
 //! let delays = TypedTopic::<String, i32>::new("delays", Plain, Plain);
-//! store.create_topic(delays.name(), TopicConfig::keep_all())?;
+//! store.create_topic(delays.name(), TopicConfig::default())?;
 //! delays.send(&store.producer()?, &"UA".to_owned(), &12)?.wait()?;
 //!
 //! let mut consumer = store.consumer()?;

@@ -117,7 +117,7 @@ impl Archive {
     /// # let dir = tempfile::tempdir().unwrap();
     /// # let dir = dir.path();
     /// # let store = Store::open(dir.join("data"))?;
-    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.create_topic("orders", TopicConfig::default())?;
     /// # let on_request = ArchiveConfig::default().interval(None);
     /// # let archiver = store.archive_to(Directory::new(dir.join("archive")), on_request)?;
     /// # let archive = Archive::new(Directory::new(dir.join("archive")));

@@ -68,7 +68,7 @@ impl Restore {
     /// # let dir = tempfile::tempdir().unwrap();
     /// # let dir = dir.path();
     /// # let store = Store::open(dir.join("data"))?;
-    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.create_topic("orders", TopicConfig::default())?;
     /// # let on_request = ArchiveConfig::default().interval(None);
     /// # let archiver = store.archive_to(Directory::new(dir.join("archive")), on_request)?;
     /// # let archive = Archive::new(Directory::new(dir.join("archive")));
@@ -94,7 +94,7 @@ impl Restore {
     /// # let dir = tempfile::tempdir().unwrap();
     /// # let dir = dir.path();
     /// # let store = Store::open(dir.join("data"))?;
-    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.create_topic("orders", TopicConfig::default())?;
     /// # let on_request = ArchiveConfig::default().interval(None);
     /// # let archiver = store.archive_to(Directory::new(dir.join("archive")), on_request)?;
     /// # let archive = Archive::new(Directory::new(dir.join("archive")));
@@ -120,7 +120,7 @@ impl Restore {
     /// # let dir = tempfile::tempdir().unwrap();
     /// # let dir = dir.path();
     /// # let store = Store::open(dir.join("data"))?;
-    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.create_topic("orders", TopicConfig::default())?;
     /// # let on_request = ArchiveConfig::default().interval(None);
     /// # let archiver = store.archive_to(Directory::new(dir.join("archive")), on_request)?;
     /// # let archive = Archive::new(Directory::new(dir.join("archive")));
@@ -170,7 +170,7 @@ impl Restore {
     /// # let dir = tempfile::tempdir().unwrap();
     /// # let dir = dir.path();
     /// # let store = Store::open(dir.join("data"))?;
-    /// # store.create_topic("orders", TopicConfig::keep_all())?;
+    /// # store.create_topic("orders", TopicConfig::default())?;
     /// # let on_request = ArchiveConfig::default().interval(None);
     /// # let archiver = store.archive_to(Directory::new(dir.join("archive")), on_request)?;
     /// # let archive = Archive::new(Directory::new(dir.join("archive")));

@@ -28,7 +28,7 @@ fn main() -> Result<(), Error> {
     let store = Store::open(dir.path())?;
     let config = TopicConfig::default().partitions(2).segment_bytes(1 << 18).retention(Duration::from_secs(10));
     store.create_topic("orders", config.hold_for(["reports"]).hold_max_bytes(1 << 30))?;
-    store.create_topic("invoices", TopicConfig::keep_all())?;
+    store.create_topic("invoices", TopicConfig::default())?;
 
     let address = exporter::serve(&store, dir.path(), SocketAddr::from((Ipv4Addr::LOCALHOST, port)))?;
     println!("figures: http://{address}/metrics");

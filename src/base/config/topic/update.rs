@@ -23,9 +23,9 @@ impl TopicConfig {
     /// use logstead::{Store, TopicConfig};
     ///
     /// let store = Store::in_memory()?;
-    /// let topic = store.create_topic("t", TopicConfig::keep_all().segment_bytes(1 << 20))?;
+    /// let topic = store.create_topic("t", TopicConfig::default().segment_bytes(1 << 20))?;
     /// store.update_topic("t", TopicConfig::default().unset("segment.bytes")?)?;
-    /// assert_eq!(topic.config(), TopicConfig::keep_all());
+    /// assert_eq!(topic.config(), TopicConfig::default());
     /// # Ok::<(), logstead::Error>(())
     /// ```
     ///

@@ -20,7 +20,7 @@ use crate::{ErrorKind, Result, Store, Topic};
 /// use logstead::{Store, TopicConfig};
 ///
 /// let store = Store::in_memory()?;
-/// store.create_topic("orders", TopicConfig::keep_all())?;
+/// store.create_topic("orders", TopicConfig::default())?;
 /// let app = Builder::new("sales");
 /// app.stream::<String, String>("orders").group_by_key().count().named("totals");
 /// app.start(&store)?.stop()?;
