@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, Cursor, Read};
 
 use csv::{ByteRecord, StringRecord};
+use encoding_rs::{Encoding, UTF_8};
 use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 use logstead::ErrorKind;
 
@@ -111,26 +112,16 @@ impl Rows {
 fn decode(mut rest: Box<dyn Read>) -> Result<(Vec<u8>, Box<dyn Read>)> {
     let mut head = Vec::new();
     rest.by_ref().take(HEAD_BYTES).read_to_end(&mut head)?;
-    // Without a mark, UTF-16 is recognized by two ASCII characters.
-    let utf_16: Option<fn([u8; 2]) -> u16> = match head[..] {
-        [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
-            return Err("it is UTF-32: save it as UTF-8".into());
-        }
-        [0xff, 0xfe, ..] | [1..=0xff, 0, 1..=0xff, 0, ..] => Some(u16::from_le_bytes),
-        [0xfe, 0xff, ..] | [0, 1..=0xff, 0, 1..=0xff, ..] => Some(u16::from_be_bytes),
-        _ => None,
-    };
-    if let Some(unit) = utf_16 {
+    let (encoding, mark_bytes) = Encoding::for_bom(&head).unwrap_or((UTF_8, 0));
+    head.drain(..mark_bytes);
+    if encoding != UTF_8 {
         rest.read_to_end(&mut head)?;
-        let (pairs, odd) = head.as_chunks();
-        let units: Vec<u16> = pairs.iter().copied().map(unit).collect();
-        head = match String::from_utf16(&units) {
-            Ok(text) if odd.is_empty() => text.into(),
-            _ => return Err("the text is not valid UTF-16: save it as UTF-8".into()),
-        };
+        let text = encoding.decode_without_bom_handling_and_without_replacement(&head);
+        head = text.ok_or("the text is not valid UTF-16: save it as UTF-8")?.into_owned().into();
     }
-    if head.starts_with("\u{feff}".as_bytes()) {
-        head.drain(..3);
+    if head.iter().take_while(|byte| **byte != b'\n').any(|byte| *byte == 0) {
+        let why = "it has zero bytes, like a compressed file, UTF-32, or UTF-16 without a byte-order mark";
+        return Err(format!("{why}; unpack it, or save it as UTF-8").into());
     }
     if !head.contains(&b'\n') && head.split_last().is_some_and(|(_, before)| before.contains(&b'\r')) {
         rest.read_to_end(&mut head)?;
@@ -179,6 +170,12 @@ fn csv_reader<R: Read>(text: R, separator: u8) -> csv::Reader<R> {
         .from_reader(text)
 }
 
+/// Ignores case, a byte-order mark, and the difference between spaces, dashes and underscores.
+fn is_name(field: &str, name: &str) -> bool {
+    let plain = |c: char| if c == ' ' || c == '-' { '_' } else { c.to_ascii_lowercase() };
+    field.trim_start_matches('\u{feff}').trim().chars().map(plain).eq(name.chars())
+}
+
 struct Header {
     separator: u8,
     rows_above: usize,
@@ -196,8 +193,7 @@ impl Header {
             let rows = csv_reader(head, separator).into_records().take(HEAD_ROWS).map_while(|row| row.ok());
             for (rows_above, mut row) in rows.enumerate() {
                 row.trim();
-                let column =
-                    |name| row.iter().position(|n| n.to_lowercase().replace([' ', '-'], "_") == name);
+                let column = |name| row.iter().position(|field| is_name(field, name));
                 match (column(KEY), column(TIME)) {
                     (Some(key), Some(time)) => {
                         let width = row.len() - row.iter().rev().take_while(|name| name.is_empty()).count();
@@ -245,7 +241,9 @@ impl Table {
                 let error = error.utf8_error();
                 row.bad(format!("field {} is {}", error.field() + 1, not_utf_8(error.valid_up_to())))
             })?;
-            if !self.fields.as_slice().trim().is_empty() {
+            // Files that were joined have their header again.
+            let is_header = self.fields.get(time).is_some_and(|field| is_name(field, TIME));
+            if !is_header && !self.fields.as_slice().trim().is_empty() {
                 break;
             }
         }
@@ -275,14 +273,20 @@ impl Table {
     }
 }
 
-/// A time without an offset is in the user's time zone. A number counts as seconds since 1970 if that is before
-/// the year 5138, and otherwise as milliseconds.
+/// A time without an offset is in the user's time zone. A number counts as seconds or milliseconds since 1970,
+/// unless it can be a year, a spreadsheet's day or a date without separators.
 fn parse_time(text: &str) -> Option<i64> {
     let local = || TimeZone::system().to_timestamp(text.parse::<DateTime>().ok()?).ok();
     if let Some(time) = text.parse::<Timestamp>().ok().or_else(local) {
         return Some(time.as_millisecond());
     }
     let number: i64 = text.parse().ok()?;
+    let is_date = ["%Y%m%d%H", "%Y%m%d%H%M", "%Y%m%d%H%M%S"].iter().any(|form| {
+        text.len() == form.len() + 2 && DateTime::strptime(form, text).is_ok_and(|time| time.year() >= 1970)
+    });
+    if is_date || (1_000..100_000_000).contains(&number) {
+        return None;
+    }
     Some(if number.unsigned_abs() < 100_000_000_000 { number * 1_000 } else { number })
 }
 
@@ -318,7 +322,7 @@ mod tests {
             format!("Flights\n\n{}", TABLE.replace("time_hour", "Time Hour")).into(),
             utf_16(&marked, u16::to_le_bytes),
             utf_16(&marked, u16::to_be_bytes),
-            utf_16(TABLE, u16::to_le_bytes),
+            TABLE.replace("NA,", "\u{feff}tailnum,to,time_hour\nNA,").into(),
             marked.into(),
         ];
         for form in forms {
@@ -343,7 +347,10 @@ mod tests {
             (b"tailnum,time_hour\nN1,01/02/2013\n", "line 2: time_hour \"01/02/2013\" is not a time"),
             (b"tailnum,hour\n", "the first rows have no header with \"tailnum\" and \"time_hour\""),
             (b"\xff\xfea\0b", "the text is not valid UTF-16"),
-            (b"\xff\xfe\0\0", "it is UTF-32"),
+            (b"\xff\xfe\0\0", "it has zero bytes"),
+            (b"a\0b\0", "it has zero bytes"),
+            (b"\x1f\x8b\x08\0", "it has zero bytes, like a compressed file"),
+            (b"tailnum,time_hour\nN1,202603140930\n", "line 2: time_hour \"202603140930\" is not a time"),
         ] {
             let error = read(bytes).unwrap_err().to_string();
             assert!(error.starts_with(why), "{error}");

@@ -23,6 +23,7 @@ mod inbox;
 mod manual;
 #[cfg(target_os = "linux")]
 mod memory_maps;
+mod ordinary_files;
 mod queues;
 mod read;
 mod shell;

@@ -62,7 +62,7 @@ fn a_file_that_can_not_be_read_right_is_refused_whole() {
         (
             "dates.csv",
             FLIGHTS.replace("2013-01-01T06:00:00Z", "01/02/2013").into(),
-            "line 3: time_hour \"01/02/2013\" is not a time",
+            "line 3: time_hour \"01/02/2013\" can be 2013-02-01 or 2013-01-02",
         ),
         ("wide.csv", FLIGHTS.replace("größe", "a,b").into(), "line 3: it has 4 fields, but the header has 3"),
         ("cut.csv", FLIGHTS.replace(",größe", "").into(), "line 3: it has 2 fields"),

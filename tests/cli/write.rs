@@ -149,7 +149,9 @@ fn endless_and_oversized_input_is_refused_within_512_mib() {
 #[test]
 fn a_table_on_standard_input_is_stored_as_it_arrives() {
     let utf16 = |text: &str| text.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>();
-    for (options, start) in [("--format csv", b"a;b\n1;2\n".to_vec()), ("--key b", utf16("a,b\n1,2\n"))] {
+    for (options, start) in
+        [("--format csv", b"a;b\n1;2\n".to_vec()), ("--key b", utf16("\u{feff}a,b\n1,2\n"))]
+    {
         let shell = Shell::new();
         shell.good(&words("create t flush.ms=1"));
         let mut writer = shell.start(&words(&format!("write t {options}")));
@@ -174,12 +176,12 @@ fn endless_standard_input_ends_when_the_store_takes_no_more() {
 }
 
 #[test]
-fn spaces_in_quotes_are_kept_and_times_in_other_units_are_refused() {
+fn spaces_in_quotes_are_kept_and_times_in_unknown_units_are_refused() {
     let shell = Shell::new();
     shell.file("spaces.csv", "id,note\n\" a\",\" x \"\n a , y \n");
     shell.good(&words("write t spaces.csv --key id --create"));
     assert_eq!(shell.values("t"), [" a, x ", "a,y"]);
-    for time in ["20260102030405", "1767322800000000"] {
+    for time in ["20261302030405", "639029196000000000"] {
         shell.file("times.csv", format!("id,at\na,{time}\n"));
         assert_has(
             &shell.bad(1, &words("write t times.csv --time at")),

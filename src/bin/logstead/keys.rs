@@ -30,13 +30,8 @@ pub(crate) fn read(file: &Path) -> Result<Vec<Key>, Failure> {
 
 /// Decodes a text file by its byte order mark. PowerShell writes UTF-16, and some editors begin UTF-8 with a mark.
 fn decode_text(bytes: &[u8]) -> String {
-    match bytes {
-        [0xff, 0xfe, utf_16 @ ..] => {
-            let (pairs, _odd_byte) = utf_16.as_chunks();
-            String::from_utf16_lossy(&Vec::from_iter(pairs.iter().copied().map(u16::from_le_bytes)))
-        }
-        [0xef, 0xbb, 0xbf, utf_8 @ ..] | utf_8 => String::from_utf8_lossy(utf_8).into_owned(),
-    }
+    let (text, _encoding, _has_errors) = encoding_rs::UTF_8.decode(bytes);
+    text.into_owned()
 }
 
 /// Parses a key of 64 hexadecimal digits.

@@ -3,7 +3,7 @@
 use logstead::inspect::decode_headers;
 use logstead::{Compression, ProducerConfig, TopicConfig};
 
-use crate::rows::{ROW_BYTES_MAX, Row};
+use crate::rows::{ROW_BYTES_MAX, Refused, Row, refused};
 use crate::when::now_ms;
 
 pub(crate) const ENCRYPTED: &str = "logstead.encrypted";
@@ -51,6 +51,7 @@ pub(crate) fn producer_config(compression: Compression) -> ProducerConfig {
 }
 
 /// The rules of a topic for its records, so that a row can be refused before anything is stored.
+#[derive(Clone, Copy)]
 pub(crate) struct Limits {
     /// The size of the largest batch, and the setting that limits it.
     batch: (usize, &'static str),
@@ -126,6 +127,17 @@ impl Limits {
             )),
             _ => Ok(()),
         }
+    }
+
+    /// Passes on a result of `Rows::next`, unless the topic would refuse its row.
+    pub(crate) fn checked<'r>(
+        &self,
+        next: Result<Option<(u64, Row<'r>)>, Refused>,
+    ) -> Result<Option<(u64, Row<'r>)>, Refused> {
+        if let Ok(Some((line, row))) = &next {
+            self.check(row).map_err(|why| refused(*line, why))?;
+        }
+        next
     }
 }
 

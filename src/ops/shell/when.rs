@@ -60,7 +60,7 @@ fn as_time(number: i64) -> Option<String> {
 }
 
 /// Parses digits of the form `YYYY[MM[DD[hh[mm[ss]]]]]`, with a year from 1970 to 2099. Further digits are ignored.
-fn as_date(digits: &str) -> Option<DateTime> {
+pub fn as_date(digits: &str) -> Option<DateTime> {
     let two_digits = |at: usize, default: i8| match digits.get(at..at + 2) {
         Some(two_digits) => two_digits.parse().ok(),
         None => Some(default),
@@ -84,7 +84,7 @@ fn as_date(digits: &str) -> Option<DateTime> {
 }
 
 /// Returns the user's time zone, or `None` if `TZ` names one that is not known.
-fn local_zone() -> Option<TimeZone> {
+pub fn local_zone() -> Option<TimeZone> {
     if let Ok(zone) = TimeZone::try_system()
         && !zone.is_unknown()
     {

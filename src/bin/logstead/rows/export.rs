@@ -9,10 +9,38 @@ use serde::de::{Deserialize, Deserializer, Error as _, SeqAccess, Visitor};
 
 use super::json::fields;
 use super::lines::Lines;
-use super::{Notes, Refused, Row, refused};
+use super::{Layout, Notes, Refused, Row, refused};
 
 /// The most headers that a record can have.
 const HEADERS_MAX: usize = 1_000;
+
+pub(super) const NEEDS_FORMAT: &str = "it is an export of \"read --format json\"; add --format records, without --key and \
+    --time, to store its records, or --format jsonl to store its lines as they are";
+pub(super) const TABLE_IS_NO_COPY: &str = "this is the header of \"read --format csv\", which cannot restore the records; \
+    export them with --format json, or add --format csv to store the rows as they are";
+
+/// Returns whether the next line with text is an exported record. Consumes nothing, and waits for one line at most.
+pub(super) fn comes_next(lines: &mut Lines) -> Result<bool, Refused> {
+    const EMPTY_LINES_MAX: usize = 100;
+    while lines.look_ahead()? {
+        let line = lines.ahead().back().map(|line| line.trim_ascii()).unwrap_or_default();
+        if !line.is_empty() {
+            let names = ["type", "partition", "offset", "timestamp", "key", "value", "headers"];
+            let found = str::from_utf8(line).ok().and_then(|line| fields(line, names).ok());
+            return Ok(found.is_some_and(|found| found[0] == Some("\"record\"") && !found.contains(&None)));
+        }
+        if lines.may_wait() || lines.ahead().len() >= EMPTY_LINES_MAX {
+            break;
+        }
+    }
+    Ok(false)
+}
+
+/// Returns whether a table has the columns that `read --format csv` prints.
+pub(super) fn is_table(layout: &Layout) -> bool {
+    const COLUMNS: [&str; 6] = ["partition", "offset", "time", "key", "headers", "value"];
+    layout.names.iter().flatten().take(COLUMNS.len()).eq(COLUMNS)
+}
 
 /// The record that was read last.
 #[derive(Default)]
@@ -63,8 +91,11 @@ impl Export {
         let [key, value, headers, time, partition, committed, erased, key_as, value_as] =
             fields(line, names)?;
         if key_as.is_some() || value_as.is_some() {
-            return Err("its key or value is decoded; export it without --readable, --key-as and --value-as"
-                .to_owned());
+            return Err(
+                "its key or value is decoded; export it without --readable, --key-as and --value-as, or \
+                        add --format jsonl to store the lines as they are"
+                    .to_owned(),
+            );
         }
         // A missing field must not be taken for null, which would be a tombstone.
         let value = value

@@ -171,8 +171,10 @@ pub(super) fn read(
     is_stream: bool,
     notes: &mut Notes,
 ) -> Result<Layout, Refused> {
+    // A line that was already read ahead may be enough, and the next one may be long in coming.
+    let mut has_unseen_line = !lines.ahead().is_empty();
     let (layout, first_data_line) = loop {
-        let has_read_line = lines.look_ahead()?;
+        let has_read_line = std::mem::take(&mut has_unseen_line) || lines.look_ahead()?;
         let count = lines.ahead().len();
         let bytes = lines.ahead().iter().map(Vec::len).sum::<usize>();
         if !has_read_line || count >= HEAD_LINES || bytes >= HEAD_BYTES {
@@ -231,8 +233,16 @@ fn find(lines: &Lines, reading: &Reading) -> Result<(Layout, u64), Refused> {
         );
         return Err(refused(row.line, why));
     }
+    let is_twice = |name: &str| row.fields.iter().filter(|field| *field == name).count() > 1;
     let column = |name: &Option<String>| match name {
         None => Ok(None),
+        Some(name) if has_header && is_twice(name) => {
+            let why = format!(
+                "two columns are named {name:?}; rename one, or give its number with --no-header --skip-lines {}",
+                row.end - 1
+            );
+            Err(refused(row.line, why))
+        }
         Some(name) if has_header => Ok(row.column(name)),
         Some(number) => column_by_number(number, &start).map(Some),
     };

@@ -8,18 +8,23 @@ use serde_json::Value;
 use serde_json::value::RawValue;
 
 use super::lines::Lines;
-use super::times::time_of;
+use super::times::TimeColumn;
 use super::{Notes, Reading, Refused, Row, refused};
 
 pub(super) struct Objects {
     /// The names of the fields with the key and the time.
     names: [Option<String>; 2],
     key: Option<String>,
+    times: TimeColumn,
 }
 
 impl Objects {
     pub(super) fn new(reading: &Reading) -> Objects {
-        Objects { names: [reading.key.clone(), reading.time.clone()], key: None }
+        Objects {
+            names: [reading.key.clone(), reading.time.clone()],
+            key: None,
+            times: TimeColumn::new(reading),
+        }
     }
 
     pub(super) fn next<'a>(
@@ -41,7 +46,7 @@ impl Objects {
         let text =
             |name: &str, field: Option<&str>| text_of(field.ok_or(format!("it has no field {name:?}"))?);
         self.key = key_name.map(|name| text(name, key)).transpose()?;
-        let time_ms = time_name.map(|name| time_of(name, &text(name, time)?)).transpose()?;
+        let time_ms = time_name.map(|name| self.times.time_of(&text(name, time)?)).transpose()?;
         Ok(Row::of_text(value, self.key.as_deref(), time_ms))
     }
 }

@@ -1,5 +1,7 @@
 //! The columns of a table.
 
+use super::fields::Fields;
+
 /// How the rows of a table are read.
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
@@ -14,6 +16,40 @@ pub(crate) struct Layout {
 }
 
 impl Layout {
+    /// Returns whether a field is the name of a column.
+    pub(super) fn is_name(&self, field: &[u8]) -> bool {
+        self.names.iter().flatten().any(|name| name.as_bytes().eq_ignore_ascii_case(field.trim_ascii()))
+    }
+
+    /// Returns whether a row is the header again, as in files that were joined. It is an error if the row has the
+    /// names in another order, or if it may as well be data.
+    pub(super) fn is_header_again(&self, row: &Fields) -> Result<bool, String> {
+        let Some(names) = &self.names else { return Ok(false) };
+        if row.len() < self.width || !row.iter().all(|field| self.is_name(field) || field.is_empty()) {
+            return Ok(false);
+        }
+        let plain = |field: &[u8]| field.trim_ascii().to_ascii_lowercase();
+        let mut found: Vec<_> = row.iter().take(self.width).map(plain).collect();
+        let mut expected: Vec<_> = names.iter().map(|name| plain(name.as_bytes())).collect();
+        let line = self.line;
+        if found == expected && self.width == 1 {
+            return Err(format!(
+                "it can be the header again, or a value; remove it, or add --no-header --skip-lines {line} to store it"
+            ));
+        }
+        if found == expected {
+            return Ok(true);
+        }
+        found.sort();
+        expected.sort();
+        if found == expected {
+            return Err(format!(
+                "it has the columns of the header (line {line}) in another order; store each table from its own file"
+            ));
+        }
+        Ok(false)
+    }
+
     /// Returns the error for a row with another number of fields.
     pub(super) fn other_width(&self, fields: usize) -> String {
         let Layout { width, line, separator, .. } = self;

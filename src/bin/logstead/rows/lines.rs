@@ -40,12 +40,26 @@ impl Lines {
     /// none.
     pub(super) fn advance_to_text(&mut self, empty: &mut u64) -> Result<bool, Refused> {
         while self.advance()? {
+            self.drop_file_marks();
             if !self.text()?.trim().is_empty() {
                 return Ok(true);
             }
             *empty += 1;
         }
         Ok(false)
+    }
+
+    /// Removes from the current line what joining files leaves between them: a byte-order mark, or the Ctrl-Z with
+    /// which `copy` of Windows ends its result.
+    pub(super) fn drop_file_marks(&mut self) {
+        const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
+        const END_OF_FILE: &[u8] = b"\x1a";
+        if self.line.starts_with(BYTE_ORDER_MARK) {
+            self.line.drain(..BYTE_ORDER_MARK.len());
+        }
+        if self.line == END_OF_FILE {
+            self.line.clear();
+        }
     }
 
     /// Adds a line to [`Lines::ahead`]. Returns `false` if there is none.
@@ -96,8 +110,11 @@ impl Lines {
 fn read_line(reader: &mut impl BufRead, line: &mut Vec<u8>, number: u64) -> Result<(), Refused> {
     line.clear();
     let read = reader.take(ROW_BYTES_MAX as u64).read_until(b'\n', line);
-    if read.map_err(|error| refused(number, error.to_string()))? == ROW_BYTES_MAX && !line.ends_with(b"\n") {
-        return Err(refused(number, "it is longer than 32 MiB, the limit of a row; is this a text file?"));
+    let unreadable = |why: String| Refused::Rest { line: number, why };
+    if read.map_err(|error| unreadable(error.to_string()))? == ROW_BYTES_MAX && !line.ends_with(b"\n") {
+        return Err(unreadable(
+            "it is longer than 32 MiB, the limit of a row; is this a text file?".to_owned(),
+        ));
     }
     Ok(())
 }

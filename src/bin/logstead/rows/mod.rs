@@ -3,6 +3,7 @@
 //! Each row is either returned, or the input is refused with the line and the cause. Lines that are no rows, such as a
 //! title or an empty line, are counted in [`Notes`] for the command's summary.
 
+mod dates;
 mod doubts;
 mod encoding;
 mod export;
@@ -19,12 +20,14 @@ use std::fmt;
 use std::io::{self, Cursor, Read};
 
 pub(crate) use doubts::Doubts;
+pub(crate) use encoding::check_unconverted;
 pub(crate) use fields::write_row;
 pub(crate) use header::Dialect;
 pub(crate) use json::compact;
 pub(crate) use layout::Layout;
 pub(crate) use lines::ROW_BYTES_MAX;
 pub(crate) use notes::Notes;
+pub(crate) use times::TimeFormat;
 
 use lines::Lines;
 
@@ -45,11 +48,45 @@ pub(crate) enum Format {
 #[derive(Clone, Debug)]
 pub(crate) struct Reading {
     pub(crate) format: Format,
+    /// Whether the user has named the format. Otherwise an export is recognized by its first line.
+    pub(crate) is_format_named: bool,
     /// The columns or fields with the key and the time of a row.
     pub(crate) key: Option<String>,
     pub(crate) time: Option<String>,
+    pub(crate) time_format: Option<TimeFormat>,
     pub(crate) skip_lines: Option<u64>,
     pub(crate) dialect: Dialect,
+}
+
+impl Reading {
+    /// Returns the options of a command that names only the format.
+    #[cfg(test)]
+    pub(crate) fn of(format: Format) -> Reading {
+        let dialect = Dialect::default();
+        Reading {
+            format,
+            is_format_named: true,
+            key: None,
+            time: None,
+            time_format: None,
+            skip_lines: None,
+            dialect,
+        }
+    }
+
+    pub(crate) fn has_columns(&self) -> bool {
+        self.key.is_some() || self.time.is_some()
+    }
+}
+
+/// How the input arrives.
+#[derive(Clone, Copy, PartialEq)]
+enum Arrival {
+    Whole,
+    /// It is still being written, so a detection waits for as few lines as possible.
+    Stream,
+    /// Only the first chunk has the first line, so the options alone must say how the others are parsed.
+    Chunks,
 }
 
 /// One row, as the parts of a record.
@@ -78,8 +115,11 @@ const WHOLE_INPUT: u64 = 0;
 /// The reason why the input cannot be read.
 #[derive(Debug)]
 pub(crate) enum Refused {
-    /// The content is invalid. `line` counts from 1, or is [`WHOLE_INPUT`].
+    /// The content is invalid. `line` counts from 1, or is [`WHOLE_INPUT`]. After this error of
+    /// [`Rows::next`], the next row can be read.
     Text { line: u64, why: String },
+    /// From this line on it is unknown where the rows begin, or what their columns mean.
+    Rest { line: u64, why: String },
     /// The input ends inside the quotes of a row that begins in this line.
     OpenQuote { line: u64 },
     /// The operating system returned an error.
@@ -90,7 +130,7 @@ impl fmt::Display for Refused {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Refused::Text { line: WHOLE_INPUT, why } => f.write_str(why),
-            Refused::Text { line, why } => write!(f, "line {line}: {why}"),
+            Refused::Text { line, why } | Refused::Rest { line, why } => write!(f, "line {line}: {why}"),
             Refused::OpenQuote { line } => {
                 write!(f, "line {line}: a quote is never closed; {}", fields::QUOTES_ARE_TEXT)
             }
@@ -122,24 +162,24 @@ pub(crate) struct Rows {
 enum Parser {
     Lines,
     Table(Box<table::Table>),
-    Objects(json::Objects),
+    Objects(Box<json::Objects>),
     Export(export::Export),
 }
 
 impl Rows {
     /// Reads a whole file, in any encoding that it may have.
     pub(crate) fn of_file(input: impl Read + 'static, reading: &Reading) -> Result<Rows, Refused> {
-        Rows::begin(Lines::new(encoding::decoded(input)?, 0), reading, false)
+        Rows::begin(Lines::new(encoding::decoded(input)?, 0), reading, Arrival::Whole)
     }
 
     /// Reads the output of a program that is still writing. It blocks for no more lines than it needs.
     pub(crate) fn of_stream(input: impl Read + 'static, reading: &Reading) -> Result<Rows, Refused> {
-        Rows::begin(Lines::new(encoding::decoded(input)?, 0), reading, true)
+        Rows::begin(Lines::new(encoding::decoded(input)?, 0), reading, Arrival::Stream)
     }
 
     /// Reads the first chunk of a UTF-8 file, including its title and header.
     pub(crate) fn of_first_part(part: Vec<u8>, reading: &Reading) -> Result<Rows, Refused> {
-        Rows::begin(Lines::new(Box::new(Cursor::new(part)), 0), reading, false)
+        Rows::begin(Lines::new(Box::new(Cursor::new(part)), 0), reading, Arrival::Chunks)
     }
 
     /// Reads a later chunk of a file, which is preceded by `above` lines. `layout` is that of the first chunk.
@@ -157,16 +197,24 @@ impl Rows {
     }
 
     /// Creates the reader of the rows. Skips the lines of `--skip-lines` and, for CSV, detects and consumes the header.
-    /// `is_stream` says that the input is still being written, so the detection waits for as few lines as possible.
-    fn begin(mut lines: Lines, reading: &Reading, is_stream: bool) -> Result<Rows, Refused> {
-        let mut notes = Notes::default();
+    fn begin(mut lines: Lines, reading: &Reading, arrival: Arrival) -> Result<Rows, Refused> {
+        let mut notes = Notes { is_export: reading.format == Format::Records, ..Notes::default() };
         while lines.number() < reading.skip_lines.unwrap_or(0) && lines.advance()? {
             // Remember the skipped line, which is usually a title, for the notes that the user gets on how the file was
             // read.
             notes.add_title(lines.number(), lines.raw());
         }
-        if reading.format == Format::Csv {
-            notes.layout = Some(header::read(&mut lines, reading, is_stream, &mut notes)?);
+        if !reading.is_format_named && export::comes_next(&mut lines)? {
+            if reading.has_columns() || arrival == Arrival::Chunks {
+                return Err(refused(WHOLE_INPUT, export::NEEDS_FORMAT));
+            }
+            notes.is_export = true;
+        } else if reading.format == Format::Csv {
+            let layout = header::read(&mut lines, reading, arrival == Arrival::Stream, &mut notes)?;
+            if !reading.is_format_named && !reading.has_columns() && export::is_table(&layout) {
+                return Err(refused(layout.line, export::TABLE_IS_NO_COPY));
+            }
+            notes.layout = Some(layout);
         }
         let has_header = notes.layout.as_ref().is_some_and(|layout| layout.names.is_some());
         Ok(Rows { has_header, ..Rows::with(lines, reading, notes) })
@@ -176,7 +224,8 @@ impl Rows {
     fn with(lines: Lines, reading: &Reading, notes: Notes) -> Rows {
         let parser = match (&notes.layout, reading.format) {
             (Some(layout), _) => Parser::Table(Box::new(table::Table::new(layout.clone(), reading))),
-            (None, Format::Jsonl) => Parser::Objects(json::Objects::new(reading)),
+            (None, _) if notes.is_export => Parser::Export(export::Export::default()),
+            (None, Format::Jsonl) => Parser::Objects(Box::new(json::Objects::new(reading))),
             (None, Format::Records) => Parser::Export(export::Export::default()),
             (None, Format::Lines | Format::Csv) => Parser::Lines,
         };
@@ -206,6 +255,11 @@ impl Rows {
         (self.lines.number(), self.lines.bytes())
     }
 
+    /// Counts a row that `--skip-invalid` leaves out.
+    pub(crate) fn count_invalid(&mut self) {
+        self.notes.invalid_rows += 1;
+    }
+
     pub(crate) fn notes(&self) -> &Notes {
         &self.notes
     }
@@ -216,8 +270,7 @@ mod tests {
     use super::*;
 
     fn values(text: String) -> Result<Vec<(u64, String)>, Refused> {
-        let (key, dialect) = (Some("b".to_owned()), Dialect::default());
-        let reading = Reading { format: Format::Csv, key, time: None, skip_lines: None, dialect };
+        let reading = Reading { key: Some("b".to_owned()), ..Reading::of(Format::Csv) };
         let mut rows = Rows::of_file(Cursor::new(text.into_bytes()), &reading)?;
         let mut values = Vec::new();
         while let Some((line, Row { value, key, .. })) = rows.next()? {

@@ -15,6 +15,12 @@ pub(crate) struct Notes {
     pub(super) lines_above: u64,
     pub(super) titles: Vec<String>,
     pub(super) empty_rows: u64,
+    /// How often the header comes again.
+    pub(super) repeated_headers: u64,
+    /// The rows that `--skip-invalid` has left out.
+    pub(crate) invalid_rows: u64,
+    /// Whether the rows are exported records.
+    pub(crate) is_export: bool,
     /// The number of rows that span several lines, and the line of the first. They are reported because two stray
     /// quotes have the same effect.
     pub(super) joined: Option<(u64, u64)>,
@@ -65,6 +71,8 @@ impl Notes {
     fn left_out(&self) -> impl Iterator<Item = String> {
         let counts = [
             (self.empty_rows, "empty rows"),
+            (self.repeated_headers, "repetitions of the header"),
+            (self.invalid_rows, "invalid rows"),
             (self.uncommitted, "records that were not committed"),
             (self.erased, "erased records"),
         ];
@@ -83,7 +91,8 @@ impl Notes {
         }
         let left_out = json!({
             "lines_above": self.lines_above, "titles": self.titles, "empty_rows": self.empty_rows,
-            "uncommitted": self.uncommitted, "erased": self.erased,
+            "uncommitted": self.uncommitted, "erased": self.erased, "repeated_headers": self.repeated_headers,
+            "invalid_rows": self.invalid_rows,
         });
         fields.insert("left_out".to_owned(), left_out);
         fields

@@ -23,7 +23,7 @@ use super::{HANDOVER_TIME, Write, Written, can_hand_over};
 use crate::Common;
 use crate::failure::{Done, Failure, warn};
 use crate::output::progress;
-use crate::rows::{Doubts, Format, Notes, Reading, Refused, Row, Rows, refused};
+use crate::rows::{Doubts, Notes, Reading, Refused, Row, Rows, refused};
 use crate::settings::Limits;
 
 /// Rows with up to this many bytes are kept. In debug builds the limit is low, so that the tests exceed it.
@@ -70,6 +70,7 @@ struct Input<'a> {
     /// The size at the start, so that both passes read the same bytes of a file that grows. `None` for a pipe. Reading
     /// a pipe fails after [`PIPE_BYTES`].
     initial_len: Option<u64>,
+    limits: Limits,
 }
 
 /// The result of the first pass over a file.
@@ -101,14 +102,15 @@ pub(super) fn write(
     let metadata = file.metadata().map_err(unusable)?;
     // The files in /proc have content, although their size is 0.
     let initial_len = (metadata.is_file() && metadata.len() > 0).then_some(metadata.len());
-    let input = Input { command, reading, path, file, initial_len };
     let (settings, limits) = command.topic_rules(common)?;
-    // This command adds a header with the row number to each record, which counts against the size limits. Records from
-    // an export (`Format::Records`) get no such header.
-    let limits = limits.with_header(if reading.format == Format::Records { 0 } else { ROW_HEADER_BYTES });
-    let checked = input.check(&limits);
+    let input = Input { command, reading, path, file, initial_len, limits };
+    let checked = input.check();
     let mut checked =
         checked.map_err(|why| Failure::Data(format!("{}: {why}; nothing was stored", path.display())))?;
+    if checked.rows == 0 && checked.notes.invalid_rows > 0 {
+        return Err(Failure::Data(format!("{}: no row is valid; nothing was stored", path.display())));
+    }
+    command.warn_if_times_are_replaced(&settings, checked.notes.is_export);
     for doubt in checked.doubts.take_all() {
         warn(doubt);
     }
@@ -136,10 +138,12 @@ pub(super) fn write(
 impl Input<'_> {
     /// Reads the file from its start with a progress bar labelled `doing`, and calls `visit` with the line number and
     /// the content of each row. Returns a hash of the rows, the notes on how the file was parsed, and the doubts:
-    /// warnings about rows that do not look like data.
+    /// warnings about rows that do not look like data. A row that `--skip-invalid` leaves out goes to `skip`, and is
+    /// neither hashed nor numbered.
     fn pass<E: From<Refused>>(
         &self,
         doing: &'static str,
+        skip: impl Fn(Refused),
         mut visit: impl FnMut(u64, &Row<'_>) -> Result<(), E>,
     ) -> Result<(u128, Notes, Doubts), E> {
         let mut file = self.file.try_clone().map_err(Refused::Io)?;
@@ -157,8 +161,24 @@ impl Input<'_> {
         // hash covers the topic, `--key` and `--time` too, so that storing the same file with others starts anew.
         let columns = rows.notes().layout.as_ref().map_or((None, None), |layout| (layout.key, layout.time));
         (&self.command.topic, &self.reading.key, &self.reading.time, columns).hash(&mut hasher);
-        while let Some((line, row)) = rows.next()? {
-            if self.reading.format == Format::Records {
+        if let Some(format) = &self.reading.time_format {
+            format.as_str().hash(&mut hasher);
+        }
+        let is_export = rows.notes().is_export;
+        // Each record that is not from an export gets a header with its row number, which counts against the limits.
+        let limits = self.limits.with_header(if is_export { 0 } else { ROW_HEADER_BYTES });
+        loop {
+            let (line, row) = match limits.checked(rows.next()) {
+                Ok(Some(next)) => next,
+                Ok(None) => break,
+                Err(why) => {
+                    let why = self.command.skippable(why)?;
+                    bar.suspend(|| skip(why));
+                    rows.count_invalid();
+                    continue;
+                }
+            };
+            if is_export {
                 (row.key, row.value, row.headers, row.time_ms, row.partition).hash(&mut hasher);
             } else {
                 // The key and the time are derived from the value and the columns. The terminator 0xff never occurs in
@@ -171,13 +191,13 @@ impl Input<'_> {
         Ok((hasher.finish128().as_u128(), rows.notes().clone(), rows.doubts))
     }
 
-    /// The first pass: validates all rows against `limits` without storing them, and buffers them if they fit into
+    /// The first pass: validates all rows without storing them, and buffers them if they fit into
     /// memory.
-    fn check(&self, limits: &Limits) -> Result<Checked, Refused> {
+    fn check(&self) -> Result<Checked, Refused> {
         let kept = Some(Kept::new(if self.initial_len.is_some() { KEPT_BYTES } else { PIPE_BYTES }));
         let mut checked = Checked { kept, ..Checked::default() };
-        let (hash, notes, doubts) = self.pass("checking", |line, row| {
-            limits.check(row).map_err(|why| refused(line, why))?;
+        let list = |why| warn(format_args!("{}: {why}; it is left out", self.path.display()));
+        let (hash, notes, doubts) = self.pass("checking", list, |line, row| {
             // Buffer the row. If it does not fit, drop the whole buffer: the second pass then reads the file again.
             if let Some(kept) = &mut checked.kept
                 && !kept.add(row)
@@ -211,7 +231,7 @@ impl Input<'_> {
         }
         // Usually the progress is found from a header with the row number in each record. Records from an export get no
         // such header, so their progress is saved in an extra topic, which `Position` manages.
-        if self.reading.format == Format::Records {
+        if checked.notes.is_export {
             // The empty string says that no options decide to which partition a row goes.
             let mut position = Position::open(inbox, topic, checked.hash as u64, String::new(), compression)?;
             self.send(inbox, checked, &mut position.sender, run)?;
@@ -257,7 +277,7 @@ impl Input<'_> {
         };
         let sent = match &checked.kept {
             Some(kept) => send_kept(kept, checked.rows, send),
-            None => match self.pass("storing", |_, row| send(row)) {
+            None => match self.pass("storing", drop, |_, row| send(row)) {
                 Ok((hash, ..)) if hash != checked.hash => {
                     let why = "it was changed after the check, and what it has now was stored";
                     return Err(Failure::Data(format!("{}: {why}", self.path.display())));
@@ -299,13 +319,12 @@ fn send_kept(kept: &Kept, rows: u64, mut send: impl FnMut(&Row<'_>) -> Done) -> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::rows::Dialect;
+    use crate::rows::Format;
 
     #[test]
     fn a_pipe_of_endless_empty_lines_is_refused() {
         for format in [Format::Jsonl, Format::Records] {
-            let reading =
-                Reading { format, key: None, time: None, skip_lines: None, dialect: Dialect::default() };
+            let reading = Reading::of(format);
             let rows = Rows::of_file(Pipe(io::repeat(b'\n').take(100_000)), &reading);
             let refused = rows.and_then(|mut rows| rows.next().map(drop)).unwrap_err();
             assert!(refused.to_string().contains("192 MiB"), "{format:?}: {refused}");

@@ -21,7 +21,9 @@ use super::{HANDOVER_TIME, Write, can_hand_over};
 use crate::Common;
 use crate::failure::{Done, Failure, warn};
 use crate::output::{self, short};
-use crate::rows::{Doubts, Format, Layout, ROW_BYTES_MAX, Reading, Refused, Rows, refused};
+use crate::rows::{
+    Doubts, Format, Layout, ROW_BYTES_MAX, Reading, Refused, Rows, check_unconverted, refused,
+};
 use crate::settings::{Limits, Settings};
 
 const POLL: Duration = Duration::from_millis(100);
@@ -147,6 +149,7 @@ fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_f
         return Err(unusable(&error));
     }
     let (settings, _) = command.topic_rules(common)?;
+    command.warn_if_times_are_replaced(&settings, reading.format == Format::Records);
     // At the first open the command does not ask another command for the store, because two commands that never end
     // would take it from each other for ever.
     let stay = if !can_hand_over(&settings) {
@@ -166,7 +169,11 @@ fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_f
         hasher.write(log.path.as_os_str().as_encoded_bytes());
         // The options that decide the partition of a row. An interrupted run must be continued with the same ones.
         let key = reading.key.as_ref().map(|key| format!(" --key {key}")).unwrap_or_default();
-        let options = format!("--format {:?}", reading.format).to_lowercase() + &key;
+        // The format of the times decides which rows are valid, and so which rows the saved counts stand for.
+        let time_format =
+            reading.time_format.as_ref().map(|format| format!(" --time-format {}", format.as_str()));
+        let time_format = time_format.unwrap_or_default();
+        let options = format!("--format {:?}", reading.format).to_lowercase() + &key + &time_format;
         let position = Position::open(inbox, topic, hasher.finish(), options, command.compression)?;
         let state = match &position.place {
             Value::Null => {
@@ -400,6 +407,9 @@ impl Follower<'_> {
             let reaches_end = bytes.len() < size;
             // Padding is a byte order mark or a run of zeros at the start of the file.
             let padding = if place.lines == 0 { padding_at_start(bytes) } else { 0 };
+            if place.lines == 0 && padding == 0 && !self.state.is_skipping {
+                check_unconverted(bytes, self.reading.format == Format::Lines)?;
+            }
             let is_end = file_end == FileEnd::Final && reaches_end;
             let text = if is_end { bytes } else { whole_lines(bytes) };
             let mut consumed = Consumed { last_line: place.lines, bytes: padding };

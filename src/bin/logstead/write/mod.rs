@@ -23,7 +23,7 @@ use logstead::{Compression, Error, ErrorKind, Topic, TopicConfig, inspect};
 use crate::Common;
 use crate::failure::{Done, Failure, warn};
 use crate::output::{self, count};
-use crate::rows::{Dialect, Format, Notes, Reading};
+use crate::rows::{Dialect, Format, Notes, Reading, Refused, TimeFormat, refused};
 use crate::settings::{ENCRYPTED, Limits, Settings};
 
 pub(crate) use position::restore_positions;
@@ -38,18 +38,24 @@ pub(crate) use position::restore_positions;
   logstead -d data write flights flights.csv --key tailnum --time time_hour --create=4
   logstead -d data write events events.jsonl --key user
   logstead -d data write log --follow app.log                 each line once, also over rotation
-  logstead -d copy write orders export.jsonl --format records --create
+  logstead -d copy write orders export.jsonl --create         an export keeps its keys and times
+  logstead -d data write flights flights.csv --time time_hour --skip-invalid --create
 
 A key that is empty is no key.
 Times without an offset are in your time zone; TZ=UTC before the command makes them UTC.
 A row can have 32 MiB and 65,536 fields.
 
-Files may be UTF-8, with or without a byte-order mark, or UTF-16, with any line ends. Times may have
-any offset, and must not be before 1970. A number is a time in seconds or milliseconds since 1970,
-unless it is a date like 20260102. A date like 01/02/2026 is refused, because it can mean two days.
+Files may be UTF-8, or UTF-16 with a byte-order mark, with any line ends. Unpack a compressed file first.
+
+A time can be ISO 8601, or a date like 2026/03/14, 14.03.2026 or Sat, 14 Mar 2026, with a clock and
+with UTC, GMT or an offset. A number is seconds, milliseconds, microseconds or nanoseconds since 1970,
+unless it is a date like 20260102 or 20260102150405. No time may be before 1970. What can mean two
+instants is refused, such as 01/02/2026, 202603140930, 2026 or a spreadsheet's 46095. --time-format
+then says what is meant.
 
 A record's value is the row as standard CSV, with commas between the fields. Empty rows, and spaces
-around fields that are not in quotes, are left out. The names of columns may differ in letter case.
+around fields that are not in quotes, are left out, and so is a header that comes again. The names
+of columns may differ in letter case.
 
 The header is the first row that has the columns of --key and --time. Without these options it is
 the first row. A title above the header is left out. Lines count as a title if each has only one
@@ -73,7 +79,8 @@ pub(crate) struct Write {
     topic: String,
     /// The file; standard input if it is - or missing
     file: Option<PathBuf>,
-    /// The format of the rows; by default it follows from the extension: .csv or .tsv, .jsonl or .ndjson, else lines
+    /// The format of the rows; by default it follows from the extension: .csv or .tsv; .jsonl, .ndjson or
+    /// .json; else lines, or csv with --key or --time. An export is recognized by its first line
     #[arg(long, value_enum)]
     format: Option<Format>,
     /// The column or JSON field that gives each record its key
@@ -82,6 +89,12 @@ pub(crate) struct Write {
     /// The column or JSON field that gives each record its time
     #[arg(short, long, value_name = "COLUMN")]
     time: Option<String>,
+    /// How the times are written: seconds, milliseconds, or a pattern of strptime such as '%d/%m/%Y %H:%M'
+    #[arg(long, value_name = "FORMAT", requires = "time")]
+    time_format: Option<TimeFormat>,
+    /// Name each row that cannot be stored and continue, instead of refusing the input
+    #[arg(long)]
+    skip_invalid: bool,
     /// Create the topic if it does not exist, with N partitions; it keeps all its records. With --key-file it is
     /// encrypted
     #[arg(long, value_name = "N", num_args = 0..=1, require_equals = true)]
@@ -107,9 +120,6 @@ pub(crate) struct Write {
     /// Keep storing the lines that are added to the file, and continue where the last run has stopped
     #[arg(short, long, requires = "file", help_heading = "A file that grows")]
     follow: bool,
-    /// Name each line that cannot be stored and continue, instead of stopping there
-    #[arg(long, requires = "follow", help_heading = "A file that grows")]
-    skip_invalid: bool,
     /// Continue although a rotated file with unread lines is gone
     #[arg(long, requires = "follow", help_heading = "A file that grows")]
     skip_missing: bool,
@@ -204,6 +214,8 @@ impl Write {
         };
         Ok(Reading {
             format,
+            is_format_named: self.format.is_some(),
+            time_format: self.time_format.clone(),
             key: self.key.clone(),
             time: self.time.clone(),
             skip_lines: self.skip_lines,
@@ -233,15 +245,27 @@ impl Write {
             let why = "there is no --key-file";
             return Err(Error::from(ErrorKind::NoKeyring { topic, why }).into());
         }
+        Ok((settings, Limits::of(&config, self.compression)))
+    }
+
+    fn warn_if_times_are_replaced(&self, settings: &Settings, is_export: bool) {
         let replaces_times = settings.text("message.timestamp.type") == "LogAppendTime";
-        let rows_have_times = self.time.is_some() || self.format == Some(Format::Records);
-        if replaces_times && rows_have_times {
+        if replaces_times && (self.time.is_some() || is_export) {
             warn(format_args!(
                 "warning: {} replaces the times of the rows (message.timestamp.type)",
                 self.topic
             ));
         }
-        Ok((settings, Limits::of(&config, self.compression)))
+    }
+
+    /// Decides on an error in the rows of a file or of standard input. Returns it if the row may be left out, and
+    /// otherwise fails with it.
+    fn skippable(&self, why: Refused) -> Result<Refused, Refused> {
+        match why {
+            Refused::Text { .. } if self.skip_invalid => Ok(why),
+            Refused::Text { line, why } => Err(refused(line, why + "; --skip-invalid leaves out such rows")),
+            why => Err(why),
+        }
     }
 
     /// Returns the configuration of a topic for `--create`. `partitions` applies if that option has no number.

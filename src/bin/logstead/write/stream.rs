@@ -98,10 +98,20 @@ fn send_rows(
 ) -> Result<Notes, Failure> {
     let mut rows = Rows::of_stream(io::stdin(), reading)?;
     let mut has_warned = false;
-    while let Some((line, row)) = rows.next()? {
-        limits.check(&row).map_err(|why| refused(line, why))?;
+    let command = lock(stream).command;
+    command.warn_if_times_are_replaced(settings, rows.notes().is_export);
+    loop {
+        let (line, row) = match limits.checked(rows.next()) {
+            Ok(Some(next)) => next,
+            Ok(None) => break,
+            Err(why) => {
+                warn(format_args!("standard input, {}; it is left out", command.skippable(why)?));
+                rows.count_invalid();
+                continue;
+            }
+        };
         if !has_warned && row.time_ms.is_some_and(|ms| settings.has_expired(ms)) {
-            lock(stream).command.warn_of_retention();
+            command.warn_of_retention();
             has_warned = true;
         }
         lock(stream).send(&row).map_err(|why| refused(line, why.to_string()))?;

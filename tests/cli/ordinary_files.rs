@@ -1,0 +1,198 @@
+//! Files as people really have them: joined, compressed, exported, or with a few bad rows. Each is read as it is meant,
+//! or refused with the cause, as a file, as standard input and with `--follow`.
+
+use crate::shell::{Ran, Shell, assert_has, orders, words};
+
+/// Writes `bytes` to the topic `file` from a file, and to the topic `input` from standard input.
+fn both_ways(shell: &Shell, bytes: impl AsRef<[u8]>, options: &str) -> [(&'static str, Ran); 2] {
+    shell.file("rows", &bytes);
+    let from_file = shell.run(&words(format!("write file rows --create {options}").trim_end()));
+    let from_input = shell.fed(&words(format!("write input --create {options}").trim_end()), bytes.as_ref());
+    [("file", from_file), ("input", from_input)]
+}
+
+#[track_caller]
+fn assert_refused(bytes: impl AsRef<[u8]>, options: &str, said: &[&str]) {
+    for (_, ran) in both_ways(&Shell::new(), bytes, options) {
+        assert_eq!(ran.code, 1, "{}{}", ran.out, ran.err);
+        assert_has(&ran.err, said);
+    }
+}
+
+#[test]
+fn a_time_with_two_readings_is_refused_until_its_format_is_named() {
+    for (text, options) in
+        [("id,at\na,202603140930\n", "--time at"), ("{\"at\":202603140930}\n", "--time at --format jsonl")]
+    {
+        assert_refused(text, options, &["2026-03-14T09:30", "1976-06-02", "--time-format %Y%m%d%H%M"]);
+        let shell = Shell::new();
+        for (topic, ran) in both_ways(&shell, text, &format!("{options} --time-format %Y%m%d%H%M")) {
+            assert_eq!(shell.stored(topic)[0].time_ms, 1_773_480_600_000, "{}", ran.err);
+        }
+    }
+}
+
+#[test]
+fn a_time_without_an_offset_is_refused_in_an_unknown_time_zone() {
+    let shell = Shell::new();
+    shell.file("a.csv", "at\n2026-03-14 09:30 UTC\n2026-03-14 09:30\n");
+    let mut command = shell.command(&words("write t a.csv --time at --create"));
+    let ran = crate::shell::ran(command.env("TZ", "Europe/Berlim").output().unwrap());
+    assert_has(&ran.err, &["line 3: ", "TZ is not known", "nothing was stored"]);
+}
+
+#[test]
+fn an_export_is_recognized_without_its_format() {
+    let (from, to) = (orders(), Shell::new());
+    let export = from.good(&words("read orders --format json"));
+    for (topic, ran) in both_ways(&to, format!("\u{feff}\r\n{export}"), "") {
+        assert_eq!(to.stored(topic), from.stored("orders"), "{}", ran.err);
+    }
+    to.file("a.jsonl", &export);
+    to.good(&words("write named a.jsonl --create"));
+    assert_eq!(to.stored("named"), from.stored("orders"));
+    to.good(&words("write lines a.jsonl --create --format jsonl"));
+    assert!(to.values("lines").iter().eq(export.lines()));
+}
+
+#[test]
+fn an_export_that_would_lose_its_keys_is_refused() {
+    let shell = orders();
+    for (name, read, write, said) in [
+        ("a.jsonl", "--json", " --key key", "--format records"),
+        ("a.jsonl", "--json", " --follow", "--format records"),
+        ("a.jsonl", "--json --readable", "", "--format jsonl"),
+        ("a.csv", "--format csv", "", "--format json"),
+    ] {
+        shell.file(name, shell.good(&words(&format!("read orders {read}"))));
+        assert_has(&shell.bad(1, &words(&format!("write copy {name} --create=2{write}"))), &[said]);
+    }
+    assert_eq!(shell.stored("copy"), []);
+}
+
+#[test]
+fn files_that_were_joined_give_the_rows_of_each() {
+    for text in [
+        "id,n\na,1\nid,n\nb,2\n",
+        "\u{feff}id;n\r\na;1\r\n\u{feff}\"ID\"; n\r\nb;2\r\n\x1a",
+        "Stock\n\nid,n,\na,1,\nid,n,\n\u{feff}b,2,\n",
+    ] {
+        let shell = Shell::new();
+        for (topic, ran) in both_ways(&shell, text, "--key id --time n") {
+            assert_has(&ran.out, &["left out: repetitions of the header: 1"]);
+            assert_eq!(shell.values(topic), ["a,1", "b,2"]);
+        }
+    }
+    let shell = Shell::new();
+    for (topic, ran) in both_ways(&shell, "\u{feff}{}\r\n\u{feff}{}\r\n\x1a", "--format jsonl") {
+        assert_eq!(shell.values(topic), ["{}", "{}"], "{}", ran.err);
+    }
+}
+
+#[test]
+fn a_row_with_some_names_of_columns_is_a_record() {
+    let shell = Shell::new();
+    for (topic, _) in both_ways(&shell, "id,no\nid,id\nno,\n", "--format csv") {
+        assert_eq!(shell.values(topic), ["id,id", "no,"]);
+    }
+}
+
+#[test]
+fn a_header_that_comes_again_in_a_followed_file_is_no_record() {
+    let shell = Shell::new();
+    // Each run stops at the last line, so the second one continues in the middle of the file.
+    for text in ["id,n\na,1\nend\n", "id,n\na,1\nid,n\nb,2\nend\n"] {
+        shell.file("a.csv", text);
+        assert_has(&shell.run(&words("write t a.csv --follow --create")).err, &["it has 1 fields"]);
+    }
+    assert_eq!(shell.values("t"), ["a,1", "b,2"]);
+}
+
+#[test]
+fn tables_that_do_not_belong_together_are_refused_even_with_skip_invalid() {
+    for (text, said) in [
+        ("id,n\na,1\nn,id\n2,b\n", "line 3: it has the columns of the header (line 1) in another order"),
+        ("id\na\nid\n", "line 3: it can be the header again, or a value"),
+        ("May,\nid,n\na,1\nJune,\n\nid,n\nb,2\n", "line 4: it can be a row, or the title"),
+        ("id,id\na,1\n", "line 1: two columns are named \"id\""),
+        ("id,n\na,\"1\nb,2\nc,\"3\" m\n", "line 2: field 2 has text after its closing quote"),
+        ("id,n\na,\"1\nb,2\n", "line 2: a quote is never closed"),
+    ] {
+        assert_refused(text, "--key id --skip-invalid", &[said]);
+    }
+}
+
+#[test]
+fn a_file_that_is_no_text_is_refused_with_what_it_is() {
+    for (bytes, said) in [
+        (&b"\x1f\x8b\x08\0\0\0\0\0\0\x03"[..], "compressed with gzip"),
+        (b"\x28\xb5\x2f\xfd\x04\x58", "compressed with zstd"),
+        (b"\x04\x22\x4d\x18\x64", "compressed with lz4"),
+        (b"\xfd7zXZ\0", "compressed with xz"),
+        (b"BZh91AY&SY\xc1", "compressed with bzip2"),
+        (b"PK\x03\x04\x14\0", ".xlsx"),
+        (b"PAR1\x15\x04", "Parquet"),
+        (b"a\0,\0b\0\n\0", "UTF-16 without a byte-order mark"),
+        (b"\x2d\x4e\n\0", "UTF-16 without a byte-order mark"),
+        (b"\xff\xfe\0\0a\0\0\0", "UTF-32"),
+    ] {
+        assert_refused(bytes, "--skip-invalid", &[said]);
+        let shell = Shell::new();
+        shell.file("a.csv", bytes);
+        assert_has(&shell.bad(1, &words("write t a.csv --follow --create")), &[said]);
+    }
+    assert_refused(b"id,n\na,1\nb\0,\x002\0", "--key id", &["line 3: it has zero bytes"]);
+}
+
+#[test]
+fn a_file_that_cannot_be_followed_is_refused_with_the_cause() {
+    for (bytes, said) in [(&b"\xff\xfea\0\n\0"[..], "it is UTF-16"), (b"id,n\ra,1\r", "carriage returns")] {
+        let shell = Shell::new();
+        shell.file("a.csv", bytes);
+        assert_has(&shell.bad(1, &words("write t a.csv --follow --create --skip-invalid")), &[said]);
+    }
+}
+
+#[test]
+fn skip_invalid_stores_the_valid_rows_and_lists_the_others() {
+    let large = "x".repeat(2 << 20);
+    let table = format!("id,at\na,1\nb,NA\nc\n{large},2\nd,3\n");
+    let objects = format!("\n{{\"at\":1}}\n{{\"at\":null}}\n{{\n{{\"at\":2,\"{large}\":0}}\n{{\"at\":3}}\n");
+    for (text, options) in [(table, "--time at"), (objects, "--time at --format jsonl")] {
+        assert_refused(&text, options, &["line 3: ", "--skip-invalid"]);
+        let shell = Shell::new();
+        for (topic, ran) in both_ways(&shell, &text, &format!("{options} --skip-invalid")) {
+            assert_has(&ran.err, &["line 3: at ", "line 4: ", "line 5: it needs"]);
+            assert_has(&ran.out, &["stored 2 records", "left out: invalid rows: 3"]);
+            assert!(shell.stored(topic).iter().map(|record| record.time_ms).eq([1_000, 3_000]));
+        }
+    }
+}
+
+#[test]
+fn a_file_without_a_valid_row_is_refused_even_with_skip_invalid() {
+    let shell = Shell::new();
+    shell.file("a.jsonl", "{\"id\":1}\n");
+    assert_has(
+        &shell.bad(1, &words("write t a.jsonl --key di --skip-invalid --create")),
+        &["no row is valid"],
+    );
+    assert!(!shell.store().exists());
+}
+
+#[cfg(unix)]
+#[test]
+fn an_interrupted_import_with_skipped_rows_stores_each_valid_row_once() {
+    let shell = Shell::new();
+    let row = |n: usize| format!("{n:0900},{}\n", if n % 500 == 7 { "NA" } else { "1" });
+    let part = |first: usize| "id,at\n".to_owned() + &(first..first + 1_000).map(row).collect::<String>();
+    shell.file("a.csv", [0, 1_000, 2_000].map(part).concat());
+    let line = "write t a.csv --time at --skip-invalid --create";
+    let full = shell.script(&format!("trap '' XFSZ; ulimit -f 3000; exec \"$L\" {line}"));
+    assert_has(&full.err, &["repeat the command"]);
+    let ran = shell.run(&words(line));
+    assert_has(&ran.out, &["were stored before", "invalid rows: 6"]);
+    assert_eq!(ran.err.lines().count(), 6, "{}", ran.err);
+    let valid = (0..3_000).filter(|n| n % 500 != 7).map(row);
+    assert!(shell.values("t").into_iter().map(|value| value + "\n").eq(valid));
+}
