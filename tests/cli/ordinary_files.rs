@@ -170,6 +170,13 @@ fn skip_invalid_stores_the_valid_rows_and_lists_the_others() {
 }
 
 #[test]
+fn a_skipped_row_of_several_lines_is_listed_with_all_of_them() {
+    for (_, ran) in both_ways(&Shell::new(), "id,n\n\"a,1\nb,2\nc,3\"\nd,4\n", "--key id --skip-invalid") {
+        assert_has(&ran.err, &["lines 2 to 4 are left out"]);
+    }
+}
+
+#[test]
 fn a_file_without_a_valid_row_is_refused_even_with_skip_invalid() {
     let shell = Shell::new();
     shell.file("a.jsonl", "{\"id\":1}\n");

@@ -255,9 +255,16 @@ impl Rows {
         (self.lines.number(), self.lines.bytes())
     }
 
-    /// Counts a row that `--skip-invalid` leaves out.
-    pub(crate) fn count_invalid(&mut self) {
+    /// Counts the row that was just refused as left out, and returns the words that tell the user so.
+    pub(crate) fn leave_out(&mut self, why: &Refused) -> String {
         self.notes.invalid_rows += 1;
+        let last = self.lines.number();
+        match why {
+            Refused::Text { line, .. } if *line < last => {
+                format!("{why}; lines {line} to {last} are left out")
+            }
+            _ => format!("{why}; it is left out"),
+        }
     }
 
     pub(crate) fn notes(&self) -> &Notes {

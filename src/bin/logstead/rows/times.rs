@@ -237,6 +237,7 @@ fn before_2400(ms: i64) -> Result<i64, String> {
 fn other_reading(number: &Number<'_>, as_date: Option<DateTime>) -> Option<(String, String)> {
     const WITH_CENTURY: &str = "%Y%m%d%H%M";
     const WITHOUT_CENTURY: &str = "%y%m%d%H%M%S";
+    const WITH_YEAR_LAST: [&str; 2] = ["%d%m%Y%H%M", "%m%d%Y%H%M"];
     let Number { digits, whole, fraction } = *number;
     let by_pattern =
         |time: DateTime, pattern: &str| Some((time.to_string(), format!("add --time-format {pattern}")));
@@ -248,9 +249,22 @@ fn other_reading(number: &Number<'_>, as_date: Option<DateTime>) -> Option<(Stri
     if may_lack_century && let Ok(time) = DateTime::strptime(&WITHOUT_CENTURY[..digits.len()], digits) {
         return by_pattern(time, &WITHOUT_CENTURY[..digits.len()]);
     }
+    let with_year_last = |pattern: &'static str| {
+        let time =
+            DateTime::strptime(pattern, digits).ok().filter(|time| (1970..2100).contains(&time.year()))?;
+        by_pattern(time, pattern)
+    };
+    if digits.len() == 12
+        && let Some(reading) = WITH_YEAR_LAST.into_iter().find_map(with_year_last)
+    {
+        return Some(reading);
+    }
+    // Such as the clocks 0930 and 9.30.
+    let is_padded = digits.starts_with('0') && whole > 0;
+    let is_short_decimal = whole < DOUBTFUL_SECONDS.start && !fraction.is_empty();
     let (other, advice) = if SPREADSHEET_DAYS.contains(&whole) {
         ("a day as spreadsheets count them", "format the column as a date before you save it")
-    } else if DOUBTFUL_SECONDS.contains(&whole) || (whole < DOUBTFUL_SECONDS.start && !fraction.is_empty()) {
+    } else if DOUBTFUL_SECONDS.contains(&whole) || is_padded || is_short_decimal {
         ("a date or a time of day", "name its form with --time-format, such as %d%m%Y")
     } else if digits.len() == 11 {
         ("milliseconds in 1970", "add --time-format milliseconds")
@@ -298,6 +312,8 @@ mod tests {
             ("202603140930", ["2026-03-14T09:30", "1976-06-02"], "%Y%m%d%H%M", "2026-03-14 09:30"),
             ("2026031409", ["2026-03-14T09:00", "2034-03-15"], "%Y%m%d%H", "2026-03-14 09:00"),
             ("260314093000", ["2026-03-14T09:30", "1978-04-01"], "%y%m%d%H%M%S", "2026-03-14 09:30"),
+            ("140320260930", ["2026-03-14T09:30", "1974-06-13"], "%d%m%Y%H%M", "2026-03-14 09:30"),
+            ("0930", ["a time of day", "1970-01-01"], "seconds", "1970-01-01T00:15:30Z"),
             ("202603", ["2026-03-01", "1970-01-03"], "%Y%m", "2026-03-01"),
             ("2026", ["2026-01-01", "1970-01-01"], "%Y", "2026-01-01"),
             ("2026", ["2026-01-01", "1970-01-01"], "seconds", "1970-01-01T00:33:46Z"),

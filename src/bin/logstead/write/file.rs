@@ -143,7 +143,7 @@ impl Input<'_> {
     fn pass<E: From<Refused>>(
         &self,
         doing: &'static str,
-        skip: impl Fn(Refused),
+        skip: impl Fn(String),
         mut visit: impl FnMut(u64, &Row<'_>) -> Result<(), E>,
     ) -> Result<(u128, Notes, Doubts), E> {
         let mut file = self.file.try_clone().map_err(Refused::Io)?;
@@ -173,8 +173,8 @@ impl Input<'_> {
                 Ok(None) => break,
                 Err(why) => {
                     let why = self.command.skippable(why)?;
-                    bar.suspend(|| skip(why));
-                    rows.count_invalid();
+                    let notice = rows.leave_out(&why);
+                    bar.suspend(|| skip(notice));
                     continue;
                 }
             };
@@ -196,7 +196,7 @@ impl Input<'_> {
     fn check(&self) -> Result<Checked, Refused> {
         let kept = Some(Kept::new(if self.initial_len.is_some() { KEPT_BYTES } else { PIPE_BYTES }));
         let mut checked = Checked { kept, ..Checked::default() };
-        let list = |why| warn(format_args!("{}: {why}; it is left out", self.path.display()));
+        let list = |notice| warn(format_args!("{}: {notice}", self.path.display()));
         let (hash, notes, doubts) = self.pass("checking", list, |line, row| {
             // Buffer the row. If it does not fit, drop the whole buffer: the second pass then reads the file again.
             if let Some(kept) = &mut checked.kept

@@ -105,8 +105,8 @@ fn send_rows(
             Ok(Some(next)) => next,
             Ok(None) => break,
             Err(why) => {
-                warn(format_args!("standard input, {}; it is left out", command.skippable(why)?));
-                rows.count_invalid();
+                let why = command.skippable(why)?;
+                warn(format_args!("standard input, {}", rows.leave_out(&why)));
                 continue;
             }
         };
