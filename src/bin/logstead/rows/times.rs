@@ -24,6 +24,8 @@ const PRESENT_SECONDS: Range<i64> = 1_000_000_000..2_100_000_000;
 const SPREADSHEET_DAYS: Range<i64> = 25_569..73_051;
 /// The digits of a day without separators, which ISO 8601 allows.
 const DAY_DIGITS: usize = 8;
+/// The digits of milliseconds since the year 2001. No date has as many.
+const MILLISECOND_DIGITS: usize = 13;
 
 /// What `--time-format` says.
 #[derive(Clone, Debug)]
@@ -131,6 +133,9 @@ impl TimeColumn {
         if digits.starts_with('-') {
             return Ok(number.seconds_as_ms());
         }
+        if digits.len() == MILLISECOND_DIGITS {
+            return before_2400(whole);
+        }
         let is_present = |per_second: i64| PRESENT_SECONDS.contains(&(whole / per_second));
         let as_date = if digits.len() == DAY_DIGITS { digits.parse().ok() } else { when::as_date(digits) };
         let (ms, unit) = match (digits.len(), as_date) {
@@ -202,10 +207,14 @@ struct Number<'t> {
 
 impl<'t> Number<'t> {
     fn of(text: &'t str) -> Option<Number<'t>> {
-        let sign_bytes = usize::from(text.starts_with(['-', '+']));
-        let end = sign_bytes + text.bytes().skip(sign_bytes).take_while(u8::is_ascii_digit).count();
-        let (digits, rest) = text.split_at(end);
-        let fraction = if rest.is_empty() { rest } else { rest.strip_prefix(['.', ','])? };
+        // ISO 8601 is the most common form, and this keeps it from being scanned twice.
+        if matches!(text.as_bytes(), [_, _, _, _, b'-', ..]) {
+            return None;
+        }
+        if let Ok(whole) = text.parse() {
+            return Some(Number { digits: text, whole, fraction: "" });
+        }
+        let (digits, fraction) = text.split_once(['.', ','])?;
         if !fraction.bytes().all(|byte| byte.is_ascii_digit()) {
             return None;
         }
