@@ -111,8 +111,7 @@ fn a_header_that_comes_again_in_a_followed_file_is_no_record() {
 #[test]
 fn tables_that_do_not_belong_together_are_refused_even_with_skip_invalid() {
     for (text, said) in [
-        ("id,n\na,1\nn,id\n2,b\n", "line 3: it has the columns of the header (line 1) in another order"),
-        ("id\na\nid\n", "line 3: it can be the header again, or a value"),
+        ("id,n\na,1\nn,id\n2,b\n", "line 3: it has the columns of the header in another order"),
         ("May,\nid,n\na,1\nJune,\n\nid,n\nb,2\n", "line 4: it can be a row, or the title"),
         ("id,id\na,1\n", "line 1: two columns are named \"id\""),
         ("id,n\na,\"1\nb,2\nc,\"3\" m\n", "line 2: field 2 has text after its closing quote"),
@@ -120,6 +119,15 @@ fn tables_that_do_not_belong_together_are_refused_even_with_skip_invalid() {
     ] {
         assert_refused(text, "--key id --skip-invalid", &[said]);
     }
+    let shell = Shell::new();
+    shell.file("a.csv", "id,n\na,1\nn,id\n2,b\n");
+    assert_has(&shell.bad(1, &words("write t a.csv --follow --create --skip-invalid")), &["another order"]);
+    assert_eq!(shell.values("t"), ["a,1"]);
+}
+
+#[test]
+fn the_name_of_a_single_column_is_not_dropped_on_a_guess() {
+    assert_refused("id\na\nid\n", "--key id", &["line 3: it can be the header again, or a value"]);
 }
 
 #[test]

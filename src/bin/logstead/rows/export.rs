@@ -14,10 +14,10 @@ use super::{Layout, Notes, Refused, Row, refused};
 /// The most headers that a record can have.
 const HEADERS_MAX: usize = 1_000;
 
-pub(super) const NEEDS_FORMAT: &str = "it is an export of \"read --format json\"; add --format records, without --key and \
-    --time, to store its records, or --format jsonl to store its lines as they are";
-pub(super) const TABLE_IS_NO_COPY: &str = "this is the header of \"read --format csv\", which cannot restore the records; \
-    export them with --format json, or add --format csv to store the rows as they are";
+pub(super) const NEEDS_FORMAT: &str = "it is an export of \"read --format json\"; add --format records, \
+    without --key and --time, to store its records, or --format jsonl to store its lines as they are";
+pub(super) const TABLE_IS_NO_COPY: &str = "this is the header of \"read --format csv\", which cannot restore \
+    the records; export them with --format json, or add --format csv to store the rows as they are";
 
 /// Returns whether the next line with text is an exported record. Consumes nothing, and waits for one line at most.
 pub(super) fn comes_next(lines: &mut Lines) -> Result<bool, Refused> {

@@ -1,6 +1,7 @@
 //! The columns of a table.
 
 use super::fields::Fields;
+use super::{Refused, refused};
 
 /// How the rows of a table are read.
 #[derive(Clone, Debug)]
@@ -23,7 +24,7 @@ impl Layout {
 
     /// Returns whether a row is the header again, as in files that were joined. It is an error if the row has the
     /// names in another order, or if it may as well be data.
-    pub(super) fn is_header_again(&self, row: &Fields) -> Result<bool, String> {
+    pub(super) fn is_header_again(&self, row: &Fields, line: u64) -> Result<bool, Refused> {
         let Some(names) = &self.names else { return Ok(false) };
         if row.len() < self.width || !row.iter().all(|field| self.is_name(field) || field.is_empty()) {
             return Ok(false);
@@ -31,23 +32,19 @@ impl Layout {
         let plain = |field: &[u8]| field.trim_ascii().to_ascii_lowercase();
         let mut found: Vec<_> = row.iter().take(self.width).map(plain).collect();
         let mut expected: Vec<_> = names.iter().map(|name| plain(name.as_bytes())).collect();
-        let line = self.line;
         if found == expected && self.width == 1 {
-            return Err(format!(
-                "it can be the header again, or a value; remove it, or add --no-header --skip-lines {line} to store it"
-            ));
+            let why = format!(
+                "it can be the header again, or a value; to store it, add --no-header --skip-lines {}",
+                self.line
+            );
+            return Err(refused(line, why));
         }
         if found == expected {
             return Ok(true);
         }
         found.sort();
         expected.sort();
-        if found == expected {
-            return Err(format!(
-                "it has the columns of the header (line {line}) in another order; store each table from its own file"
-            ));
-        }
-        Ok(false)
+        if found == expected { Err(Refused::OtherOrder { line }) } else { Ok(false) }
     }
 
     /// Returns the error for a row with another number of fields.

@@ -118,8 +118,10 @@ pub(crate) enum Refused {
     /// The content is invalid. `line` counts from 1, or is [`WHOLE_INPUT`]. After this error of
     /// [`Rows::next`], the next row can be read.
     Text { line: u64, why: String },
-    /// From this line on it is unknown where the rows begin, or what their columns mean.
+    /// From this line on it is unknown where the rows begin, or which lines are rows.
     Rest { line: u64, why: String },
+    /// This line has the columns of the header in another order, so the rows below it would be misread.
+    OtherOrder { line: u64 },
     /// The input ends inside the quotes of a row that begins in this line.
     OpenQuote { line: u64 },
     /// The operating system returned an error.
@@ -131,6 +133,10 @@ impl fmt::Display for Refused {
         match self {
             Refused::Text { line: WHOLE_INPUT, why } => f.write_str(why),
             Refused::Text { line, why } | Refused::Rest { line, why } => write!(f, "line {line}: {why}"),
+            Refused::OtherOrder { line } => write!(
+                f,
+                "line {line}: it has the columns of the header in another order; store each table from its own file"
+            ),
             Refused::OpenQuote { line } => {
                 write!(f, "line {line}: a quote is never closed; {}", fields::QUOTES_ARE_TEXT)
             }

@@ -7,7 +7,8 @@ use super::lines::{Lines, not_utf_8};
 use super::times::TimeColumn;
 use super::{Layout, Notes, Reading, Refused, Row, refused};
 
-const MAY_BE_TITLE: &str = "it can be a row, or the title of the header that comes again below it; store each table from its own file";
+const MAY_BE_TITLE: &str = "it can be a row, or the title of the header that comes again below it; \
+    store each table from its own file";
 
 pub(super) struct Table {
     layout: Layout,
@@ -44,7 +45,7 @@ impl Table {
                 return Ok(Some((line, self.standard_row(lines.text()?).map_err(|why| refused(line, why))?)));
             }
             self.split_row(lines)?;
-            if self.layout.is_header_again(&self.fields).map_err(|why| Refused::Rest { line, why })? {
+            if self.layout.is_header_again(&self.fields, line)? {
                 if let Some(line) = self.short_row.filter(|_| self.layout.line > 1) {
                     return Err(Refused::Rest { line, why: MAY_BE_TITLE.to_owned() });
                 }

@@ -113,12 +113,12 @@ impl TimeColumn {
     }
 
     fn date(&self, text: &str) -> Result<i64, String> {
-        // A `DateTime` would ignore the name of a zone in brackets.
-        if text.ends_with(']') && text.parse::<Timestamp>().is_err() && when::is_date(text) {
-            return when::time(text, Timestamp::UNIX_EPOCH, None).map_err(|why| format!("is refused: {why}"));
-        }
         if let Ok(time) = text.parse::<Timestamp>() {
             return Ok(time.as_millisecond());
+        }
+        // A `DateTime` would ignore the name of a zone in brackets.
+        if matches!(text.as_bytes(), [.., b']']) && when::is_date(text) {
+            return when::time(text, Timestamp::UNIX_EPOCH, None).map_err(|why| format!("is refused: {why}"));
         }
         if let Ok(time) = text.parse::<DateTime>() {
             return self.in_zone(time, None);

@@ -516,6 +516,7 @@ impl Follower<'_> {
                     Err(why) => refused(line, why),
                 },
                 Err(Refused::OpenQuote { .. }) if !is_end => return Ok(()),
+                Err(why @ Refused::OtherOrder { .. }) => return Err(why.into()),
                 Err(why) => why,
             };
             self.leave_out(&why, Consumed::of(rows).last_line)?;
