@@ -16,6 +16,9 @@ pub(crate) trait PlacementWatch: Send + Sync {
 
     /// Makes durable what an append at `log_end` changes for the topic. With `has_chosen_keys`, it disarms the watch.
     fn before_append(&self, partition: i32, log_end: Offset, has_chosen_keys: bool) -> Result<()>;
+
+    /// Returns where a partition ended at each recorded growth. It takes no lock.
+    fn growth_ends(&self, partition: i32) -> Result<Vec<Offset>>;
 }
 
 /// Holds the [`PlacementWatch`] of a log. Only user topics have one, because only they can get more partitions.
@@ -26,6 +29,11 @@ impl PlacementGate {
     /// Must be called before other threads can append to the log.
     pub(crate) fn set_watch(&self, watch: Arc<dyn PlacementWatch>) {
         self.0.get_or_init(|| watch);
+    }
+
+    /// See [`PlacementWatch::growth_ends`].
+    pub(in crate::log) fn growth_ends(&self, partition: i32) -> Result<Vec<Offset>> {
+        self.0.get().map_or(Ok(Vec::new()), |watch| watch.growth_ends(partition))
     }
 
     #[inline]

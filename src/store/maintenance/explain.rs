@@ -46,6 +46,9 @@ pub struct PartitionRetention {
     pub log_start: Offset,
     /// The segments in ascending order. The last one is the active segment.
     pub segments: Vec<SegmentRetention>,
+    /// In a compacted topic, the slowest of the groups for which tombstones stay until they are read. `None` if all have
+    /// read to the end, or if the topic has set `delete.retention.ms`.
+    pub tombstones_kept_for: Option<String>,
 }
 
 /// Whether retention deletes one segment (a file of a partition) or keeps it, why, and until when.
@@ -131,6 +134,7 @@ fn explain(cleaner: &Cleaner, topic: &TopicInner) -> Result<RetentionReport> {
             partition,
             log_start: input.rules.log_start,
             segments: segments.collect(),
+            tombstones_kept_for: cleaner.group_keeping_tombstones(topic, &log),
         });
     }
     Ok(RetentionReport {
@@ -172,6 +176,9 @@ impl fmt::Display for RetentionReport {
         }
         for partition in &self.partitions {
             writeln!(f, "\n{}-{} starts at {}", self.topic, partition.partition, partition.log_start)?;
+            if let Some(group) = &partition.tombstones_kept_for {
+                writeln!(f, "its tombstones stay until group {group:?} has read them")?;
+            }
             let mut rows = vec![COLUMNS.map(str::to_owned)];
             rows.extend(partition.segments.iter().map(SegmentRetention::row));
             let left_aligned_columns = [0, 1, 3, 4, 5];

@@ -23,6 +23,7 @@ pub(super) struct Promise {
     pub(super) dir: PathBuf,
     /// Appends must be checked, because the file may have the promise, or a running growth may give it.
     is_armed: AtomicBool,
+    may_have_grown: AtomicBool,
     pub(super) known: Mutex<KnownGrowth>,
 }
 
@@ -40,13 +41,20 @@ pub(super) struct KnownGrowth {
 impl Promise {
     pub(super) fn new(env: &Arc<LogEnv>, dir: PathBuf, may_have_grown: bool) -> Promise {
         let known = Mutex::ranked(Rank::Growth, KnownGrowth::default());
-        Promise { env: Arc::clone(env), dir, is_armed: AtomicBool::new(may_have_grown), known }
+        Promise {
+            env: Arc::clone(env),
+            dir,
+            is_armed: may_have_grown.into(),
+            may_have_grown: may_have_grown.into(),
+            known,
+        }
     }
 
     /// Makes appends report to the promise. Call it before a growth reads the ends of the partitions.
     pub(super) fn arm(&self) {
         let mut known = self.known.lock();
         known.is_broken = false;
+        self.may_have_grown.store(true, Ordering::SeqCst);
         self.is_armed.store(true, Ordering::SeqCst);
     }
 
@@ -79,6 +87,14 @@ impl Promise {
 impl PlacementWatch for Promise {
     fn is_armed(&self) -> bool {
         self.is_armed.load(Ordering::SeqCst)
+    }
+
+    fn growth_ends(&self, partition: i32) -> Result<Vec<Offset>> {
+        if !self.may_have_grown.load(Ordering::SeqCst) {
+            return Ok(Vec::new());
+        }
+        let growths = self.read_unless_damaged()?.growths;
+        Ok(growths.into_iter().filter_map(|growth| growth.ends?.get(partition as usize).copied()).collect())
     }
 
     /// Durably withdraws the promise that the hash has placed all keys, if this append breaks it: if a sender has

@@ -9,9 +9,7 @@ use logstead::events::{
     Aggregate, Aggregates, Event, EventType, Events, Query, RecordedEvent, TypedAggregate, ViewConfig,
 };
 use logstead::testing::SimDisk;
-use logstead::{
-    Acks, AutoOffsetReset, CleanupPolicy, Consumer, ConsumerConfig, Record, Store, StoreOptions, TopicConfig,
-};
+use logstead::{Acks, AutoOffsetReset, Consumer, ConsumerConfig, Record, Store, StoreOptions, TopicConfig};
 use serde::{Deserialize, Serialize};
 
 use super::failures::install;

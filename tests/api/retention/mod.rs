@@ -8,3 +8,4 @@ mod indexes;
 mod progress;
 mod resume;
 mod space;
+mod tombstones;
