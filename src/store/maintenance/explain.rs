@@ -46,8 +46,8 @@ pub struct PartitionRetention {
     pub log_start: Offset,
     /// The segments in ascending order. The last one is the active segment.
     pub segments: Vec<SegmentRetention>,
-    /// In a compacted topic, the slowest of the groups for which tombstones stay until they are read. `None` if all have
-    /// read to the end, or if the topic has set `delete.retention.ms`.
+    /// In a compacted topic, the slowest of the groups for which tombstones stay until they are read. `None` if all
+    /// have read to the end, or if the topic has set `delete.retention.ms`.
     pub tombstones_kept_for: Option<String>,
 }
 
