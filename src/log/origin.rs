@@ -1,4 +1,5 @@
-//! Reads from `meta.properties` whether a broker has ever used the directory of a store, and whether the file is intact.
+//! Reads from `meta.properties` whether a broker has ever used the directory of a store, and whether the file is
+//! intact.
 //!
 //! Its last line is a comment with the checksum of the others. A broker that rewrites the file drops that comment.
 

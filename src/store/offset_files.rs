@@ -12,6 +12,7 @@ use crate::base::failures::Work;
 use crate::base::sync::{Arc, Mutex, Ordering, Rank};
 use crate::base::types::{Offset, TopicName};
 use crate::disk::replace_name;
+use crate::log::compact::erased;
 use crate::log::offset_files::{
     CLEANER_OFFSETS, HIGH_WATERMARKS, LOG_STARTS, Offsets, RECOVERY_POINTS, offsets_text, read_offsets,
     write_offsets,
@@ -58,6 +59,11 @@ impl OffsetFiles {
         } else {
             None
         }
+    }
+
+    /// Returns the recovery points that are durable in their file.
+    pub(super) fn recovery_points(&self) -> Offsets {
+        self.saved.lock().0.recovery_points.clone()
     }
 
     /// Writes the files whose offsets have changed.
@@ -202,6 +208,7 @@ impl SavedOffsets {
             (LOG_STARTS, &mut self.log_starts),
             (CLEANER_OFFSETS, &mut self.cleaned),
         ];
+        erased::forget(env, name);
         let partitions = (name.to_string(), 0)..=(name.to_string(), i32::MAX);
         for (file, saved) in files {
             let has_topic = saved.range(partitions.clone()).next().is_some();

@@ -166,3 +166,28 @@ fn a_damaged_length_is_reported_and_not_allocated() {
         names_checksum(other.take_from_broker(&root, "t", TopicConfig::keep_all()).unwrap_err())
     });
 }
+
+#[test]
+fn a_close_saves_one_index_by_key_at_a_time() {
+    if ran_alone(a_close_saves_one_index_by_key_at_a_time) {
+        return;
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path()).unwrap();
+    let producer = store.producer().unwrap();
+    for number in 0..24 {
+        let config = TopicConfig::default().index_keys(true);
+        let topic = store.create_topic(&format!("carts-{number}"), config).unwrap();
+        producer.send(Record::to(&topic).key("cart").value("")).unwrap().wait().unwrap();
+        // This loads the index.
+        topic.last_of("cart").unwrap();
+        for key in 0..30_000_u32 {
+            producer.send(Record::to(&topic).key(&key.to_be_bytes()).value("")).unwrap();
+        }
+        producer.flush().unwrap();
+    }
+    let before = status_bytes("VmHWM:");
+    store.close().unwrap();
+    let growth = status_bytes("VmHWM:") - before;
+    assert!(growth < 8 << 20, "{growth} bytes");
+}

@@ -54,3 +54,30 @@ fn the_first_sends_after_a_kill_find_the_synced_records_in_the_page_cache() {
     let bytes_read = device_bytes_read() - before;
     assert!(bytes_read < 2_000_000, "{bytes_read}");
 }
+
+/// A failed sync can have lost that page. On a file system with large folios, it is in a group with the pages before it.
+#[test]
+fn a_recovery_evicts_the_page_with_the_end_of_the_log() {
+    if ran_alone(a_recovery_evicts_the_page_with_the_end_of_the_log) {
+        return;
+    }
+    let dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let store = Store::open(dir.path().join("running")).unwrap();
+    for topic in 0..TOPICS {
+        // A file of nearly 64 KiB is cached as one group.
+        send(&store, topic, &vec![7; 65_000]).unwrap();
+    }
+    let killed = dir.path().join("killed");
+    copy_synced(&dir.path().join("running"), &killed);
+    let read_logs = || {
+        let before = device_bytes_read();
+        let _store = Store::open(&killed).unwrap();
+        for topic in 0..TOPICS {
+            fs::read(killed.join(format!("t{topic}-0/00000000000000000000.log"))).unwrap();
+        }
+        device_bytes_read() - before
+    };
+    let bytes_read = read_logs();
+    // A file system in memory reads nothing at all.
+    assert!(bytes_read >= TOPICS as u64 * 4_096 || device_bytes_read() == 0, "{bytes_read}");
+}

@@ -39,19 +39,13 @@ fn page_cache() -> TopicConfig {
 }
 
 #[test]
-fn a_wrong_recovery_point_misleads_nobody_and_is_named_and_repaired() -> Result<()> {
-    for (config, is_closed) in
-        [(page_cache(), true), (TopicConfig::keep_all(), true), (TopicConfig::keep_all(), false)]
-    {
-        let mut disk = SimDisk::new(1);
+fn a_wrong_recovery_point_of_a_closed_store_misleads_nobody_and_is_named_and_repaired() -> Result<()> {
+    for config in [page_cache(), TopicConfig::keep_all()] {
+        let disk = SimDisk::new(1);
         let store = options(&disk).open(DIR)?;
         store.create_topic("t", config)?;
         append(&store, "t", 10)?;
-        if is_closed {
-            store.close()?;
-        } else {
-            disk = disk.kill();
-        }
+        store.close()?;
         disk.write_file(RECOVERY_POINTS, "0\n1\nt 0 90\n")?;
         let report = options(&disk).verify(DIR)?;
         let blamed = Vec::from_iter(report.damaged.iter().map(|finding| finding.file.to_str().unwrap()));
@@ -64,6 +58,24 @@ fn a_wrong_recovery_point_misleads_nobody_and_is_named_and_repaired() -> Result<
         assert!(repaired.lost.is_empty() && repaired.remaining.is_empty(), "{repaired:?}");
         assert!(options(&disk).verify(DIR)?.is_sound());
     }
+    Ok(())
+}
+
+/// Nothing tells this from records that were zeroed after the last write of `logstead-committed`.
+#[test]
+fn a_recovery_point_that_is_too_high_after_a_crash_is_a_gap_and_costs_no_record() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let store = options(&disk).open(DIR)?;
+    store.create_topic("t", TopicConfig::keep_all())?;
+    append(&store, "t", 10)?;
+    let disk = disk.kill();
+    disk.write_file(RECOVERY_POINTS, "0\n1\nt 0 90\n")?;
+    let store = options(&disk).open(DIR)?;
+    append(&store, "t", 1)?;
+    store.close()?;
+    let lost = Repair::default().options(options(&disk)).accept_loss(true).execute(DIR)?.lost;
+    assert_eq!(Vec::from_iter(lost.iter().map(|loss| (loss.offsets.start, loss.offsets.end))), [(10, 90)]);
+    assert_eq!(count(&options(&disk).open(DIR)?, "t")?, 11);
     Ok(())
 }
 

@@ -23,6 +23,8 @@ pub(crate) struct IndexMemory {
     pub(super) backlog_entries: usize,
     bytes_max: usize,
     used: AtomicUsize,
+    /// A close saves one index at a time, because each takes memory beyond the limit meanwhile.
+    pub(super) saving: Mutex<()>,
     /// The logs whose indexes grew, the latest last.
     logs: Mutex<VecDeque<Weak<Log>>>,
 }
@@ -33,7 +35,7 @@ impl IndexMemory {
         let backlog_entries = (bytes_max / BUILDERS / BUILT_ENTRY_BYTES).clamp(run_entries, run_entries * 4);
         let used = AtomicUsize::new(0);
         let logs = Mutex::default();
-        IndexMemory { run_entries, backlog_entries, bytes_max, used, logs }
+        IndexMemory { run_entries, backlog_entries, bytes_max, used, saving: Mutex::default(), logs }
     }
 
     /// Updates the total for an index whose memory has changed from `before` to `now` bytes.

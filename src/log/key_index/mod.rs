@@ -730,7 +730,12 @@ impl<'l> KeyIndex<'l> {
         // synced first. If the sync fails, closing the log returns the error. If the update fails, the records are
         // indexed after the next open.
         let backlog = self.log.log_end() - index.state.read().tail.recent.to();
-        if backlog <= BEHIND_MAX && self.log.sync_all().is_ok() {
+        let can_update = backlog <= BEHIND_MAX && self.log.sync_all().is_ok();
+        // Exempt from the lock order: no lock is held here, and the holder waits for no other close. The clock is
+        // frozen, because the user's code must not run under the lock.
+        let _frozen = self.log.env.freeze_clock();
+        let _one_at_a_time = index.memory.saving.lock_unordered();
+        if can_update {
             let _ = index.update(self.log, &config.index, self.log.high_watermark());
         }
         index.save_tail(self.log);

@@ -7,7 +7,8 @@
 //! - The directory cannot be opened before all its files are durable.
 //! - Each object is read once. Round objects are read first, because they are pruned first.
 //! - Bytes that an interrupted restore has left are used only if they have the checksum of their extent.
-//! - Damaged bytes are written only with `accept_loss`. A [`Repair`] then drops the batches that contain them.
+//! - Damaged bytes are written only with `accept_loss`. A [`Repair`] then drops the batches that contain them, before
+//!   the directory can be opened. Its losses stay in a file until the report has them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -18,7 +19,7 @@ use super::indexes::{Indexer, LogFile};
 use super::known::RoundCache;
 use super::progress::{Counter, Progress};
 use super::reader::{Archive, Round, catch_damage};
-use super::repair::{Loss, Repair};
+use super::repair::{Loss, Repair, Unreported};
 use super::state::{Extent, Files, ObjectKind, ObjectName, Partition, PartitionId, RoundState, Version};
 use crate::base::config::TopicConfig;
 use crate::base::error::{Error, ErrorKind, Result, as_hint};
@@ -228,8 +229,8 @@ impl Archive {
     /// left at the time of the [round](crate::archive::Round), and is closed and durable when this returns.
     ///
     /// If this is interrupted, the directory cannot be opened. Call it again: what has arrived is not fetched again.
-    /// After an error in the last steps the store can be complete already. Then the second call is refused, and the
-    /// store opens.
+    /// After an error in the last steps the store can be complete already, and opens. The second call is then refused,
+    /// unless it has losses to report.
     ///
     /// **Timers and worker pools act at once** when a program uses the new store. They repeat what was done after the
     /// time of the round.
@@ -249,54 +250,74 @@ impl Archive {
                        by their names, or restore on another system";
             return Err(ErrorKind::InvalidTopic { topic: id.topic.to_string(), why }.into());
         }
-        let logs = state
-            .partitions
-            .iter()
-            .flat_map(|(id, partition)| partition.segments.keys().map(move |base| (id, *base)));
-        let mut leftover_logs = logs.map(|(id, base)| log_path(&target, id, base)).collect();
-        // This shrinks `leftover_logs` to the segment files that an interrupted restore has left.
-        let lock = target.begin_restore(&mut leftover_logs)?;
-        let accept_loss = what.accept_loss;
-        let damaged = Mutex::default();
-        let restorer =
-            Restorer { archive: self, target: &target, state: &state, leftover_logs, accept_loss, damaged };
-        // Write the files. A missing object is reported as damage, but an archiver may have pruned the round meanwhile.
-        // So after damage, check whether the round still exists.
-        let filled = catch_damage(restorer.fill(catalog, &what.progress))?;
-        let has_met_damage = filled.is_err() || !restorer.damaged.lock().is_empty();
-        if has_met_damage && !self.has(ObjectName::round(header.number))? {
-            return Err(
-                self.refused(format!("round {} was pruned during the restore; restore again", header.number))
-            );
-        }
-        filled?;
-        // The repair and the open below take the directory's lock themselves.
-        drop(lock);
-        // With `accept_loss`: drop the batches that have damaged bytes.
-        let has_damaged_bytes = !restorer.damaged.lock().is_empty();
-        let lost = if has_damaged_bytes {
-            self.give_up_damage(&header, &what.options, &target.root)?
+        let unreported = Unreported::read(&target)?;
+        let lost = if unreported.restored_round == Some(header.number) && target.is_restored()? {
+            Some(unreported.lost)
         } else {
-            Vec::new()
+            self.fill(&target, &header, (&state, catalog), &what)?
         };
         // Open the store once, and check its offsets against the round.
         let store = target.open()?;
         self.check_offsets(&store, &header, &state)?;
         let expiring = expiring_topics(&store)?;
         store.close()?;
+        if lost.is_some() {
+            Unreported::remove(&target);
+        }
+        let lost = lost.unwrap_or_default();
         let round = Round::of(&header);
         let partitions = state.partitions.len() as u64;
         Ok(RestoreReport { round, partitions, bytes: state.bytes(), expiring, lost, skipped_rounds })
     }
 
-    /// Repairs the restored store in `root` by dropping its damaged batches, and returns the records that are lost.
-    fn give_up_damage(&self, header: &Header, options: &StoreOptions, root: &Path) -> Result<Vec<Loss>> {
-        let report = Repair::default().accept_loss(true).options(options.clone()).execute(root)?;
+    /// Makes `target` a complete checkpoint of a round. Returns the lost records if it has given up damage.
+    fn fill(
+        &self,
+        target: &ClosedStore,
+        header: &Header,
+        (state, catalog): (&RoundState, Catalog),
+        what: &Restore,
+    ) -> Result<Option<Vec<Loss>>> {
+        let logs = state
+            .partitions
+            .iter()
+            .flat_map(|(id, partition)| partition.segments.keys().map(move |base| (id, *base)));
+        let mut leftover_logs = logs.map(|(id, base)| log_path(target, id, base)).collect();
+        // This shrinks `leftover_logs` to the segment files that an interrupted restore has left.
+        let lock = target.begin_restore(&mut leftover_logs)?;
+        let accept_loss = what.accept_loss;
+        let damaged = Mutex::default();
+        let restorer = Restorer { archive: self, target, state, leftover_logs, accept_loss, damaged };
+        // Write the files. A missing object is reported as damage, but an archiver may have pruned the round meanwhile.
+        // So after damage, check whether the round still exists.
+        let filled = catch_damage(restorer.fill(catalog, &what.progress))?;
+        let has_damaged_bytes = !restorer.damaged.lock().is_empty();
+        if (filled.is_err() || has_damaged_bytes) && !self.has(ObjectName::round(header.number))? {
+            return Err(
+                self.refused(format!("round {} was pruned during the restore; restore again", header.number))
+            );
+        }
+        filled?;
+        // The repair and the open that follow take the directory's lock themselves.
+        drop(lock);
+        has_damaged_bytes.then(|| self.give_up_damage(header, &what.options, target)).transpose()
+    }
+
+    /// Repairs the restored store by dropping its damaged batches, and returns the records that are lost.
+    fn give_up_damage(
+        &self,
+        header: &Header,
+        options: &StoreOptions,
+        target: &ClosedStore,
+    ) -> Result<Vec<Loss>> {
+        Unreported::of_restore(header.number).write(target)?;
+        let report = Repair::default().accept_loss(true).options(options.clone()).execute_in(target)?;
         if let Some(finding) = report.remaining.first() {
             let why =
                 format!("the restored store is still damaged after its losses were given up ({finding})");
             return Err(self.damaged(ObjectName::round(header.number), why));
         }
+        target.finish_damaged_restore()?;
         Ok(report.lost)
     }
 
@@ -564,7 +585,8 @@ impl Restorer<'_> {
         let tails = partitions.iter().filter_map(|(id, partition)| {
             partition.segments.last_key_value().map(|(base, last)| (id.to_string(), (*base, last.len())))
         });
-        self.target.finish_restore(tails.collect())
+        let has_damaged_bytes = !self.damaged.lock().is_empty();
+        self.target.finish_restore(tails.collect(), has_damaged_bytes)
     }
 
     /// Fetches extents of one object, and writes each to its segment. Valid bytes from an interrupted restore are not

@@ -281,7 +281,7 @@ fn transfers_that_would_lose_records_are_refused_and_change_nothing() {
     );
     hand(
         &|disk| disk.rot(Path::new(STORE).join("orders-1/00000000000000000000.log"), 7, 1).unwrap(),
-        "is damaged at byte 0: its offset does not follow",
+        "is damaged at byte 0: the base offset is invalid",
     );
 
     let disk = SimDisk::new(5);
@@ -736,4 +736,29 @@ fn a_topic_that_has_lost_its_last_segments_is_not_taken() {
         error.to_string().contains("orders-1 lacks the offsets") && store.topic("orders").is_err(),
         "{error}"
     );
+}
+
+#[test]
+fn a_compacted_segment_whose_last_batch_is_zeroed_is_not_handed_over() {
+    const BATCH_BYTES: usize = 70;
+    let disk = SimDisk::new(7);
+    plant_broker(&disk, 1);
+    let store = open(&disk, STORE);
+    let config = TopicConfig::default().cleanup_policy(logstead::CleanupPolicy::COMPACT);
+    let partition = store.create_topic("orders", config).unwrap().partition(0).unwrap();
+    let append =
+        |key| partition.append([Record::without_topic().key(key).value("x")], None, Acks::All).unwrap();
+    for key in ["a", "a", "b", "c"] {
+        append(key);
+    }
+    store.compact_now("orders").unwrap();
+    append("d");
+    store.close().unwrap();
+    let log = Path::new(STORE).join("orders-0/00000000000000000000.log");
+    let mut bytes = disk.read_file(&log).unwrap();
+    let last_batch = bytes.len() - BATCH_BYTES;
+    bytes[last_batch..].fill(0);
+    disk.write_file(&log, bytes).unwrap();
+    let error = open(&disk, STORE).hand_to_broker("orders", BROKER).unwrap_err();
+    assert!(error.to_string().contains("00000000000000000000.log"), "{error}");
 }

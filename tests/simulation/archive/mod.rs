@@ -2,9 +2,11 @@
 
 mod archiver;
 mod bad_day;
+mod forks;
 mod history;
 mod hostile;
 mod interference;
+mod losses;
 mod model;
 mod repair;
 mod restore;

@@ -148,7 +148,7 @@ fn transactions(commits: &[bool]) -> Site {
 }
 
 #[test]
-fn giving_up_a_marker_neither_shows_an_aborted_record_nor_hides_a_committed_one() {
+fn giving_up_a_marker_shows_no_aborted_record_and_lists_each_committed_one_that_it_hides() {
     let commits = [false, true, true, true, false, false, true, false, true];
     let sound = transactions(&commits);
     for (value, has_index) in
@@ -167,8 +167,10 @@ fn giving_up_a_marker_neither_shows_an_aborted_record_nor_hides_a_committed_one(
         .unwrap();
         let report = Repair::default().accept_loss(true).options(site.options()).execute(DATA).unwrap();
         let is_listed = report.lost.iter().any(|loss| loss.transaction.is_some());
-        assert!(report.remaining.is_empty() && !(has_index && is_listed), "{value}: {report:?}");
         let mut expected = sound.values();
+        // The index proves an abort. It proves no commit, because a run on the damaged log may have written it.
+        let is_proven = has_index && !expected.contains(value);
+        assert!(report.remaining.is_empty() && !(is_proven && is_listed), "{value}: {report:?}");
         expected.retain(|other| other != value || !is_listed);
         assert_eq!(site.values(), expected, "{value}, {has_index}");
     }

@@ -26,7 +26,8 @@ pub(crate) mod code {
         win::ERROR_DEVICE_HARDWARE_ERROR as i32,
     ];
     /// The file system has found an inconsistency in its own structures.
-    pub(crate) const FILE_SYSTEM_CORRUPT: &[i32] = &[win::ERROR_FILE_CORRUPT as i32];
+    pub(crate) const FILE_SYSTEM_CORRUPT: &[i32] =
+        &[win::ERROR_FILE_CORRUPT as i32, win::ERROR_DISK_CORRUPT as i32];
     pub(crate) const TOO_MANY_FILES: &[i32] = &[win::ERROR_TOO_MANY_OPEN_FILES as i32];
     /// The file system cannot sync a directory.
     pub(crate) const NO_DIRECTORY_SYNC: &[i32] =

@@ -1,6 +1,6 @@
 //! The comparisons, writes and reports that are not done yet. Nothing here accesses a file or takes another lock.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::time::Duration;
 
 use super::moves::{MovedOffset, UndecidedOffset};
@@ -18,8 +18,8 @@ const RETRY_MAX: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(in crate::client::group) struct PendingMoves {
     pub(super) uncompared: UncomparedLogs,
-    /// Offsets that were beyond the end of their partition. Each stays here until its new value is durable.
-    pub(super) unwritten: Vec<Arc<MovedOffset>>,
+    /// Offsets that were beyond the end of their partition, by group. Each stays here until its new value is durable.
+    pub(super) unwritten: BTreeMap<Arc<str>, Vec<Arc<MovedOffset>>>,
     /// Offsets that were moved back, for the report of `Store::open` or `Store::recover`.
     pub(super) unreported: Vec<PartitionReport>,
     pub(super) retry_pause: Duration,
@@ -29,7 +29,7 @@ impl PendingMoves {
     pub(in crate::client::group) fn new() -> Self {
         PendingMoves {
             uncompared: UncomparedLogs::default(),
-            unwritten: Vec::new(),
+            unwritten: BTreeMap::new(),
             unreported: Vec::new(),
             retry_pause: RETRY,
         }
@@ -46,12 +46,26 @@ impl PendingMoves {
         partition: i32,
     ) -> impl Iterator<Item = &'m MovedOffset> {
         let undecided = self.uncompared.undecided.iter().map(|offset| &offset.if_committed);
-        let moves = self.unwritten.iter().map(Arc::as_ref).chain(undecided);
+        let moves = self.unwritten.values().flatten().map(Arc::as_ref).chain(undecided);
         moves.filter(move |moved| moved.partition == partition && *moved.topic == *topic)
     }
 
     pub(super) fn unwritten_of(&self, group: &str) -> Vec<Arc<MovedOffset>> {
-        self.unwritten.iter().filter(|moved| *moved.group == *group).cloned().collect()
+        self.unwritten.get(group).cloned().unwrap_or_default()
+    }
+
+    pub(super) fn add_unwritten(&mut self, moved: Arc<MovedOffset>) {
+        self.unwritten.entry(Arc::clone(&moved.group)).or_default().push(moved);
+    }
+
+    /// Removes the moves of a group that are durable now.
+    pub(super) fn remove_written(&mut self, group: &str, written: &[Arc<MovedOffset>]) {
+        let Some(moves) = self.unwritten.get_mut(group) else { return };
+        let written: HashSet<_> = written.iter().map(Arc::as_ptr).collect();
+        moves.retain(|moved| !written.contains(&Arc::as_ptr(moved)));
+        if moves.is_empty() {
+            self.unwritten.remove(group);
+        }
     }
 
     /// Doubles the pause after an attempt that could not read the offsets, and resets it after any other.

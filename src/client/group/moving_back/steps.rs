@@ -106,7 +106,7 @@ impl MovingBack<'_> {
                     .warn(format_args!("recovery of {topic}-{partition}: {}", moved.event()));
                 pending.unreported.push(moved.report());
             }
-            pending.unwritten.push(Arc::new(moved));
+            pending.add_unwritten(Arc::new(moved));
         }
     }
 
@@ -143,10 +143,10 @@ impl MovingBack<'_> {
     pub(super) fn write_moved(&self, only: Option<&str>) -> Result<()> {
         if let Some(group) = only {
             self.repeat_failed_comparisons(group)?;
+            let has_moves = self.pending().unwritten.contains_key(group);
+            return if has_moves { self.write_moved_of(group) } else { Ok(()) };
         }
-        let mut groups: BTreeSet<Arc<str>> =
-            self.pending().unwritten.iter().map(|moved| Arc::clone(&moved.group)).collect();
-        groups.retain(|group| only.is_none_or(|only| **group == *only));
+        let groups = Vec::from_iter(self.pending().unwritten.keys().cloned());
         each(groups.iter().map(|group| self.write_moved_of(group)))
     }
 
@@ -173,9 +173,7 @@ impl MovingBack<'_> {
         };
         // The ordinary `rewrite` cannot be used, because it writes the moved offsets first.
         self.groups.rewrite_as_written(&*self.groups.cell(group)?, decide)?;
-        let settled = settled.into_inner();
-        let is_settled = |moved: &Arc<MovedOffset>| settled.iter().any(|other| Arc::ptr_eq(other, moved));
-        self.pending().unwritten.retain(|moved| !is_settled(moved));
+        self.pending().remove_written(group, &settled.into_inner());
         Ok(())
     }
 

@@ -27,7 +27,9 @@ fn the_old_value_of_a_moved_offset_is_never_returned_during_the_write() {
     };
     let moves = [moved("b"), moved("a")];
     let [a, b] = groups;
-    a.groups.moving_back().pending().unwritten.extend(moves);
+    for moved in moves {
+        a.groups.moving_back().pending().add_unwritten(moved);
+    }
 
     let told = |group: &crate::Group| group.committed().unwrap().first().map(|(_, told)| told.offset);
     let of_b = b.clone();

@@ -162,6 +162,14 @@ fn record_section<'b>(header: &BatchHeader, batch: &'b [u8]) -> Option<Cow<'b, [
     Some(section)
 }
 
+/// Returns whether a batch has the record at `offset`. One whose records cannot be read counts as having it.
+pub(super) fn has_record_at(header: &BatchHeader, batch: &[u8], offset: Offset) -> bool {
+    let has_it =
+        |section: Cow<'_, [u8]>| RecordIter::new(&section).any(|record| offset_of(header, &record) == offset);
+    (header.base_offset..header.next_offset()).contains(&offset)
+        && record_section(header, batch).is_none_or(has_it)
+}
+
 fn offset_of(header: &BatchHeader, record: &RawRecord<'_>) -> Offset {
     header.base_offset + Offset::from(record.offset_delta)
 }

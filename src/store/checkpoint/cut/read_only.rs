@@ -32,32 +32,6 @@ const END_ATTEMPTS: u32 = 2_000;
 /// first to be kept open.
 pub(crate) type ChangingPartitions = BTreeSet<(String, i32)>;
 
-/// The partitions whose sync has failed. They keep that error in the cut, because a second sync proves nothing.
-#[derive(Default)]
-struct FailedSyncs(BTreeMap<(String, i32), Error>);
-
-impl FailedSyncs {
-    fn note(&mut self, key: (String, i32), error: &Error) {
-        if error.is_caused_by_sync() {
-            self.0.entry(key).or_insert_with(|| error.clone());
-        }
-    }
-
-    /// Returns the logs of these topics that can be opened.
-    fn open<'t>(&mut self, topics: impl Iterator<Item = &'t Arc<TopicInner>>) -> Vec<Arc<Log>> {
-        let mut logs = Vec::new();
-        for topic in topics {
-            for partition in partitions(topic) {
-                match topic.log(partition) {
-                    Ok(log) => logs.push(log),
-                    Err(error) => self.note(key(topic, partition), &error),
-                }
-            }
-        }
-        logs
-    }
-}
-
 /// The ends of all partitions between two decisions.
 struct EndsBetweenDecisions {
     states: Vec<Arc<Log>>,
@@ -76,9 +50,9 @@ impl Checkpointer<'_> {
     pub(super) fn cut_read_only(&self, changing: &mut ChangingPartitions) -> Result<Cut> {
         journal::check_for_backup(self.env, &self.store.report)?;
         let mut starts = Offsets::new();
-        let mut failed_syncs = FailedSyncs::default();
         for _ in 0..ATTEMPTS {
-            if let Some(cut) = self.try_cut(changing, &mut starts, &mut failed_syncs)? {
+            if let Some(mut cut) = self.try_cut(changing, &mut starts)? {
+                self.sync_committed_ends(&mut cut.topics);
                 // Read the names of producers after the records, so that the backup has the name of each named producer
                 // with records in the cut. If a name were missing there, a new producer could get the id that belongs
                 // to that name.
@@ -94,12 +68,7 @@ impl Checkpointer<'_> {
 
     /// Makes one attempt at a cut. Returns `None` if a concurrent change of the writer has made it inconsistent, and
     /// adds the partitions concerned to `changing`. `starts` has the log starts that earlier attempts have seen.
-    fn try_cut(
-        &self,
-        changing: &mut ChangingPartitions,
-        starts: &mut Offsets,
-        failed_syncs: &mut FailedSyncs,
-    ) -> Result<Option<Cut>> {
+    fn try_cut(&self, changing: &mut ChangingPartitions, starts: &mut Offsets) -> Result<Option<Cut>> {
         let storage = self.env.storage.as_ref();
         // Raise `starts` to the log starts in `log-start-offset-checkpoint`, before the offsets of groups are read. If
         // that file is damaged, the check of the log starts below can fail this attempt, but it leaves the right values
@@ -108,7 +77,7 @@ impl Checkpointer<'_> {
             let start = starts.entry(key).or_default();
             *start = saved_start.max(*start);
         }
-        let decided_ends = self.ends_between_decisions(failed_syncs)?;
+        let decided_ends = self.ends_between_decisions()?;
         // Take the snapshots of `__consumer_offsets` first. In `taken`, `Ok(None)` marks a partition that the writer
         // has changed, so that the attempt fails.
         let is_offsets = |topic: &Arc<TopicInner>| topic.name.as_str() == OFFSETS_TOPIC;
@@ -154,7 +123,7 @@ impl Checkpointer<'_> {
         }
         for (key, snapshot) in &taken {
             if let Err(error) = snapshot {
-                failed_syncs.note(key.clone(), error);
+                self.store.syncs_of_cuts.note_failure(key.clone(), error);
             }
         }
         let changed = taken.iter().filter(|(_, snapshot)| matches!(snapshot, Ok(None)));
@@ -169,7 +138,6 @@ impl Checkpointer<'_> {
         }
         // The cut is consistent. Group the snapshots by topic.
         let mut taken: BTreeMap<_, _> = taken.into_iter().collect();
-        taken.extend(failed_syncs.0.iter().map(|(key, error)| (key.clone(), Err(error.clone()))));
         let with_snapshots = |topic: Arc<TopicInner>| {
             let snapshots =
                 partitions(&topic).filter_map(|partition| taken.remove(&key(&topic, partition))?.transpose());
@@ -180,6 +148,20 @@ impl Checkpointer<'_> {
         // The records of `__transaction_state` that name the partitions of open transactions may be missing. So a copy
         // with transactions is not clean, and its recovery searches all partitions.
         Ok(Some(Cut { topics, catalog: usable(&on_disk.catalog), clean: decided_ends.is_none() }))
+    }
+
+    /// Returns the logs of these topics that can be opened.
+    fn readable_logs<'t>(&self, topics: impl Iterator<Item = &'t Arc<TopicInner>>) -> Vec<Arc<Log>> {
+        let mut logs = Vec::new();
+        for topic in topics {
+            for partition in partitions(topic) {
+                match topic.log(partition) {
+                    Ok(log) => logs.push(log),
+                    Err(error) => self.store.syncs_of_cuts.note_failure(key(topic, partition), &error),
+                }
+            }
+        }
+        logs
     }
 
     fn check_open(&self) -> Result<()> {
@@ -202,7 +184,7 @@ impl Checkpointer<'_> {
     /// and the markers after that. So it is enough that this topic has the same ends before and after the other ends
     /// are read: each transaction is then either decided with all its records below these ends, or has no marker below
     /// them.
-    fn ends_between_decisions(&self, failed_syncs: &mut FailedSyncs) -> Result<Option<EndsBetweenDecisions>> {
+    fn ends_between_decisions(&self) -> Result<Option<EndsBetweenDecisions>> {
         for attempt in 0..END_ATTEMPTS {
             self.check_open()?;
             // `has_transactions_now` reads the writer's list of topics again, and is called only at the first and every
@@ -211,13 +193,13 @@ impl Checkpointer<'_> {
                 return Ok(None);
             }
             let topics = self.topics.sorted();
-            let mut logs_of =
-                |name: &str| failed_syncs.open(topics.iter().filter(|topic| topic.name.as_str() == name));
+            let logs_of =
+                |name: &str| self.readable_logs(topics.iter().filter(|topic| topic.name.as_str() == name));
             let is_other =
                 |topic: &&Arc<TopicInner>| ![STATE_TOPIC, OFFSETS_TOPIC].contains(&topic.name.as_str());
             let state_logs = logs_of(STATE_TOPIC);
             let offset_logs = logs_of(OFFSETS_TOPIC);
-            let other_logs = failed_syncs.open(topics.iter().filter(is_other));
+            let other_logs = self.readable_logs(topics.iter().filter(is_other));
             // Read the ends of `__transaction_state` first, and those of the offsets of groups before the records.
             let mut between = EndsBetweenDecisions { ends: ends_of(&state_logs)?, states: state_logs };
             between.ends.extend(ends_of(&offset_logs)?);

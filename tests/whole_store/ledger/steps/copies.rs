@@ -37,13 +37,12 @@ pub(super) fn checkpoint_of_reader(world: &mut World, dice: &mut Dice) -> Outcom
         faults::plan_outage(world, dice, FaultOp::SyncData, 8);
     }
     let mut dir = COPY_DIR.to_owned();
-    // The limits state that the checkpoint can then link to lost bytes, or have records that a recovery drops.
+    // The failure model states that the checkpoint can have records that a recovery drops, if the reader has not seen
+    // the failure itself.
     if may_have_failed_before {
-        world.disk.set_hard_links(false);
         dir = format!("{COPY_DIR}-{}", world.next_number());
     }
     let made = reader.checkpoint(&dir);
-    world.configure_disk();
     if reading::drops_outdated_reader(world, &made) {
         return checkpoint_of_reader(world, dice);
     }

@@ -7,7 +7,6 @@ use logstead::archive::Repair;
 
 use super::{Step, crashes, step};
 use crate::ledger::audit::{Audit, right_or_error};
-use crate::ledger::plan::Switch;
 use crate::ledger::world::{World, add};
 use crate::outcome::{Outcome, Stop, require};
 use crate::plan::Dice;
@@ -16,12 +15,7 @@ use crate::world::DIR;
 pub(super) const STEPS: &[Step] = &[step!(corrupt, 1)];
 
 fn corrupt(world: &mut World, dice: &mut Dice) -> Outcome {
-    // With hard links the bit would flip in the checkpoint too.
-    if !world.is_reliable()
-        || !world.trap.is_idle()
-        || world.may_have_lost_pages
-        || world.has(Switch::HardLinks)
-    {
+    if !world.is_reliable() || !world.trap.is_idle() || world.may_have_lost_pages {
         return Err(Stop::Impossible);
     }
     world.reader = None;

@@ -3,7 +3,6 @@
 
 use std::path::{Path, PathBuf};
 
-use logstead::admin::Finding;
 use logstead::archive::{Loss, Repair, RepairReport};
 use logstead::testing::SimDisk;
 
@@ -12,6 +11,7 @@ use crate::ledger::answers::optional;
 use crate::ledger::audit::{Audit, right_or_error};
 use crate::ledger::entries::{Entry, Id, Place, Policy};
 use crate::ledger::mishap::{Disturbed, Mishaps};
+use crate::ledger::removal::RETENTION;
 use crate::ledger::world::{World, add};
 use crate::outcome::{Outcome, Stop, require};
 use crate::plan::Dice;
@@ -37,11 +37,7 @@ fn repair_after_crash(world: &mut World, dice: &mut Dice) -> Outcome {
         open = optional(transactions::leave_open(world, dice, None))?;
     }
     let backup = format!("/backup-{}", world.next_number());
-    // With hard links the damage would be in the checkpoint too.
-    world.disk.set_hard_links(false);
-    let made = world.store().checkpoint(&backup);
-    world.configure_disk();
-    world.call("checkpoint", made)?;
+    world.call("checkpoint", world.store().checkpoint(&backup))?;
     // The records after the backup are never committed, so the audit requires the same ones as in the backup.
     let has_later_records = open.is_some() && dice.one_in(2);
     if has_later_records {
@@ -51,20 +47,13 @@ fn repair_after_crash(world: &mut World, dice: &mut Dice) -> Outcome {
     add!(world, "[{crash:?}]");
     let disk = crash.remains_of(&world.disk);
     damage_log(world, dice, &disk)?;
-    let has_run = dice.one_in(2);
-    if has_run {
+    if dice.one_in(2) {
         run_once(world, dice, &disk)?;
     }
     let (disk, report) = repair(world, dice, disk, &backup)?;
-    // The failure model states that a run can take damage for a torn write. If it then appends, the partition has
-    // another history than the backup, which the repair reports.
-    let is_other_history =
-        |finding: &Finding| has_run && finding.why.contains("the backup has other records");
-    require(report.remaining.iter().all(is_other_history), "a repair leaves no damage", &report)?;
+    require(report.remaining.is_empty(), "a repair leaves no damage", &report)?;
     let lost = &report.lost;
-    // The guide on backups states that a run before the repair can make it list records that the backup has.
-    let may_list_losses =
-        has_run || has_later_records || lost.iter().all(|loss| loss.offsets.end == i64::MAX);
+    let may_list_losses = has_later_records || lost.iter().all(|loss| loss.offsets.end == i64::MAX);
     require(may_list_losses, "a repair restores what the backup has", lost)?;
     audit_repaired(world, dice, &disk, &report)
 }
@@ -132,14 +121,22 @@ fn damage_log(world: &mut World, dice: &mut Dice, disk: &SimDisk) -> Outcome {
 fn run_once(world: &mut World, dice: &mut Dice, disk: &SimDisk) -> Outcome {
     add!(world, "run");
     let Ok(store) = world.options_on(disk).open(DIR) else { return Ok(()) };
-    // The limits state that damage at the end of a log can pass for an interrupted write after a crash.
-    right_or_error(with_excused(world, |_, _| true, |world| world.audit(dice, &store, Audit::CorruptCopy)))?;
+    right_or_error(world.audit(dice, &store, Audit::CorruptCopy))?;
+    // The run lasts longer than any record or tombstone must stay. Its cleaning may fail at the damage.
+    for _ in 0..dice.below(3) {
+        add!(world, "clean");
+        world.advance(2 * RETENTION.as_millis() as u64);
+        let _ = store.maintain();
+        for name in store.topic_names() {
+            let _ = store.compact_now(&name);
+        }
+    }
     let _ = store.close();
     Ok(())
 }
 
 /// Repairs the store, at times after a first attempt that is disturbed. Returns the disk, and the report with the
-/// losses of both attempts.
+/// losses that the operator has learned of.
 fn repair(
     world: &mut World,
     dice: &mut Dice,
@@ -149,14 +146,21 @@ fn repair(
     let repair_on =
         |world: &World, disk: &SimDisk| Repair::from_checkpoint(backup).options(world.options_on(disk));
     add!(world, "plan");
-    let lost = repair_on(world, &disk).plan(DIR)?.lost;
-    let accepts_loss = !lost.is_empty();
+    let planned = repair_on(world, &disk).plan(DIR)?.lost;
+    let accepts_loss = !planned.is_empty();
+    let mut lost = Vec::new();
     if dice.one_in(2) {
         add!(world, "repair:");
         let mishaps = if accepts_loss { Mishaps::NoFailedReads } else { Mishaps::Any };
         let first = repair_on(world, &disk).accept_loss(accepts_loss);
-        let Disturbed { disk: remains, .. } = world.disturb(dice, &disk, mishaps, || first.execute(DIR));
+        let Disturbed { disk: remains, answer } = world.disturb(dice, &disk, mishaps, || first.execute(DIR));
         disk = remains;
+        lost = match answer {
+            Some(Ok(report)) => report.lost,
+            // The crash may have come between the last change and the return.
+            None if disk.read_file(format!("{DIR}/logstead-losses")).is_err() => planned,
+            _ => Vec::new(),
+        };
     }
     add!(world, "repair");
     let mut report = repair_on(world, &disk).accept_loss(accepts_loss).execute(DIR)?;
@@ -177,8 +181,7 @@ fn audit_repaired(world: &mut World, dice: &mut Dice, disk: &SimDisk, report: &R
                 |place: Place| place.partition == loss.partition && loss.offsets.contains(&place.offset);
             loss.topic == topic && entry.place.is_none_or(contains)
         };
-        let is_of_topic = |finding: &Finding| finding.file.to_string_lossy().contains(&format!("/{topic}-"));
-        report.lost.iter().any(may_be_in) || report.remaining.iter().any(is_of_topic)
+        report.lost.iter().any(may_be_in)
     };
     with_excused(world, is_listed, |world| world.audit(dice, &store, Audit::Copy)).map(drop)
 }
