@@ -161,16 +161,16 @@ fn events_rows_and_records_are_stored_and_read_with_the_types_that_their_errors_
     impl EventType for Old {}
     impl EventType for New {}
     impl EventType for Upgraded {
-        fn upgrade(kind: &mut String, _: &mut serde_json::Value) {
+        const UPGRADES: &[logstead::events::Upgrade] = &[|kind, _| {
             *kind = kind.replace("Measured", "Weighed");
-        }
+        }];
     }
     let store = with_abc(&SimDisk::new(1));
     let events = Events::open(&store, "e").unwrap();
     told(events.append("s", 0, [Event::encode(&Old::Measured(f64::NAN))]), "change the value");
     events.append("s", 0, [Event::encode(&Old::Measured(2.0))]).unwrap();
     let stored = events.get(0).unwrap().unwrap();
-    told(stored.decode::<New>(), "EventType::upgrade");
+    told(stored.decode::<New>(), "EventType::UPGRADES");
     told(stored.decode::<New>(), "EventType::RENAMED");
     told(stored.decode::<New>(), "#[serde(default)]");
     assert!(matches!(stored.decode().unwrap(), Upgraded::Weighed(2.0)));

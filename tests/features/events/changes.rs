@@ -4,7 +4,9 @@ use std::fmt::Debug;
 use std::time::Duration;
 
 use logstead::codec::CodecError;
-use logstead::events::{Append, Event, EventType, Events, Expected, Query, RecordedEvent, TypedAggregate};
+use logstead::events::{
+    Append, Event, EventType, Events, Expected, Query, RecordedEvent, TypedAggregate, Upgrade,
+};
 use logstead::testing::SimDisk;
 use logstead::{Error, ErrorKind, Result, TopicConfig};
 use serde::{Deserialize, Serialize};
@@ -76,13 +78,11 @@ fn a_tagged_enum_is_renamed_by_its_kind_its_tag_or_its_list() {
     impl EventType for Order {
         const RENAMED: &[(&str, &str)] = &[("Listed", "Submitted")];
 
-        fn upgrade(kind: &mut String, data: &mut Value) {
-            match kind.as_str() {
-                "ByKind" => *kind = "Submitted".into(),
-                "ByTag" => data["type"] = "Submitted".into(),
-                _ => {}
-            }
-        }
+        const UPGRADES: &[Upgrade] = &[|kind, data| match kind.as_str() {
+            "ByKind" => *kind = "Submitted".into(),
+            "ByTag" => data["type"] = "Submitted".into(),
+            _ => {}
+        }];
     }
     let (_store, events) = open_manual(&SimDisk::new(1));
     let old = |kind| Event::new(kind, json!({ "type": kind, "count": 1 }).to_string());
@@ -137,14 +137,12 @@ event_types! {
 }
 
 impl EventType for Offer {
-    fn upgrade(kind: &mut String, _: &mut Value) {
-        match kind.as_str() {
-            "Greeted" => *kind = "Welcomed".into(),
-            "Revoked" => *kind = "Withdrawn".into(),
-            "Foreign" => panic!("a part of the test"),
-            _ => {}
-        }
-    }
+    const UPGRADES: &[Upgrade] = &[|kind, _| match kind.as_str() {
+        "Greeted" => *kind = "Welcomed".into(),
+        "Revoked" => *kind = "Withdrawn".into(),
+        "Foreign" => panic!("a part of the test"),
+        _ => {}
+    }];
 
     fn split(kind: &str, _: &[u8]) -> Result<Option<Vec<Offer>>, CodecError> {
         Ok(match kind {
@@ -253,7 +251,7 @@ fn a_condition_sees_an_earlier_kind_that_is_committed_or_only_written() {
 
 #[test]
 fn a_request_from_before_a_rename_is_repeated_or_an_error_and_never_decided_again() {
-    event_types! { enum Old { Greeted } enum Listed { Welcomed, Withdrawn } }
+    event_types! { enum Old { Greeted, Revoked } enum Listed { Welcomed, Withdrawn } }
     impl EventType for Old {}
     impl EventType for Listed {
         const RENAMED: &[(&str, &str)] = &[("Greeted", "Welcomed"), ("Revoked", "Withdrawn")];

@@ -10,7 +10,7 @@ use logstead::clock::ManualClock;
 use logstead::codec::Plain;
 use logstead::encryption::{Key, SubjectKeys};
 use logstead::events::{
-    Append, Event, EventType, Events, Expected, Query, TypedAggregate, TypedView, ViewConfig,
+    Append, Event, EventType, Events, Expected, Query, TypedAggregate, TypedView, Upgrade, ViewConfig,
 };
 use logstead::state::StateStorage;
 use logstead::stream::{AppConfig, Builder};
@@ -363,11 +363,11 @@ struct Booked(u64);
 impl EventType for Booked {
     const CONVERTED_KINDS: Option<&'static [&'static str]> = Some(&["reserved"]);
 
-    fn upgrade(kind: &mut String, _: &mut serde_json::Value) {
+    const UPGRADES: &[Upgrade] = &[|kind, _| {
         if kind == "reserved" {
             *kind = "Booked".to_owned();
         }
-    }
+    }];
 }
 
 #[test]
@@ -382,11 +382,11 @@ fn a_conversion_of_a_kind_that_is_not_listed_is_an_error() -> Result<()> {
         const RENAMED: &'static [(&'static str, &'static str)] = &[("renamed", "Closed")];
         const CONVERTED_KINDS: Option<&'static [&'static str]> = Some(&["listed"]);
 
-        fn upgrade(kind: &mut String, _: &mut serde_json::Value) {
+        const UPGRADES: &[Upgrade] = &[|kind, _| {
             if kind == "listed" || kind == "upgraded" {
                 *kind = "Closed".to_owned();
             }
-        }
+        }];
 
         fn split(kind: &str, _: &[u8]) -> Result<Option<Vec<Self>>, logstead::codec::CodecError> {
             Ok((kind == "split").then(|| vec![Change::Closed]))

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use logstead::codec::{CodecError, Json};
-use logstead::events::{Append, EventType, Events, Query, TypedAggregate};
+use logstead::events::{Append, EventType, Events, Query, TypedAggregate, Upgrade};
 use logstead::testing::SimDisk;
 use logstead::{Error, Offset};
 use serde::{Deserialize, Serialize};
@@ -71,11 +71,11 @@ enum Second {
 }
 
 impl EventType for Second {
-    fn upgrade(kind: &mut String, data: &mut serde_json::Value) {
+    const UPGRADES: &[Upgrade] = &[|kind, data| {
         if kind == "Greeted" {
             (*kind, data["customer"]) = ("Welcomed".into(), data["who"].take());
         }
-    }
+    }];
 }
 
 impl Version for Second {
@@ -109,9 +109,7 @@ enum Third {
 impl EventType for Third {
     const RENAMED: &[(&str, &str)] = &[("Greeted", "Welcomed"), ("Welcomed", "Offered")];
 
-    fn upgrade(kind: &mut String, data: &mut serde_json::Value) {
-        Second::upgrade(kind, data);
-    }
+    const UPGRADES: &[Upgrade] = Second::UPGRADES;
 
     fn split(kind: &str, data: &[u8]) -> Result<Option<Vec<Third>>, CodecError> {
         Ok(match kind {

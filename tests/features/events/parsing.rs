@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Debug};
 
 use logstead::Store;
-use logstead::events::{Event, EventType, Events, Expected, RecordedEvent};
+use logstead::events::{Event, EventType, Events, Expected, RecordedEvent, Upgrade};
 use proptest::prelude::*;
 use proptest::sample::select;
 use serde::de::{EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor};
@@ -42,13 +42,13 @@ impl EventType for Change<false> {
 impl EventType for Change<true> {
     const RENAMED: &'static [(&'static str, &'static str)] = RENAMED;
 
-    fn upgrade(_: &mut String, _: &mut Value) {}
+    const UPGRADES: &[Upgrade] = &[|_, _| {}];
 }
 
 impl EventType for Whole<false> {}
 
 impl EventType for Whole<true> {
-    fn upgrade(_: &mut String, _: &mut Value) {}
+    const UPGRADES: &[Upgrade] = &[|_, _| {}];
 }
 
 /// A variant for each request that a `Deserialize` can make.
@@ -362,14 +362,12 @@ enum Probe<const UPGRADES: bool> {
 impl EventType for Probe<false> {}
 
 impl EventType for Probe<true> {
-    fn upgrade(kind: &mut String, data: &mut Value) {
-        assert_eq!(kind, "Seen", "decoding calls it only with stored events");
-        Probe::<false>::upgrade(kind, data);
-    }
+    const UPGRADES: &[Upgrade] =
+        &[|kind, _| assert_eq!(kind, "Seen", "decoding calls it only with stored events")];
 }
 
 #[test]
-fn only_a_type_without_upgrade_is_parsed_directly() -> logstead::Result<()> {
+fn only_an_event_that_takes_no_step_is_parsed_directly() -> logstead::Result<()> {
     let events = Events::open(&Store::in_memory()?, "e")?;
     events.append("s", 0, [Event::new("Seen", r#"{"by":true}"#)])?;
     let event = events.get(0)?.unwrap();

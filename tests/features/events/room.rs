@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use logstead::Store;
 use logstead::clock::ManualClock;
-use logstead::events::{EventType, Events, TypedAggregate};
+use logstead::events::{EventType, Events, TypedAggregate, Upgrade};
 use logstead::testing::SimDisk;
 use serde::{Deserialize, Serialize};
 
@@ -27,11 +27,11 @@ impl EventType for Change {
         }
     }
 
-    fn upgrade(kind: &mut String, data: &mut serde_json::Value) {
+    const UPGRADES: &[Upgrade] = &[|kind, data| {
         if kind == "reserved" {
             (*kind, *data) = ("Booked".to_owned(), serde_json::json!({ "day": data.take() }));
         }
-    }
+    }];
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use logstead::events::{EventType, Query, TypedAggregate};
+use logstead::events::{EventType, Query, TypedAggregate, Upgrade};
 use serde::{Deserialize, Serialize};
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ impl EventType for Change {
     }
 
     /// The first version of the service called the guest `name`, and did not store who has cancelled.
-    fn upgrade(kind: &mut String, data: &mut serde_json::Value) {
+    const UPGRADES: &[Upgrade] = &[|kind, data| {
         let Some(fields) = data.as_object_mut() else { return };
         if let Some(name) = fields.remove("name") {
             fields.insert("guest".to_owned(), name);
@@ -51,7 +51,7 @@ impl EventType for Change {
         if kind == "Cancelled" {
             fields.entry("by").or_insert("Unknown".into());
         }
-    }
+    }];
 }
 
 /// Why a request has failed.

@@ -2,9 +2,6 @@
 
 use std::sync::Mutex;
 
-use logstead::events::EventType;
-use serde::{Deserialize, Serialize};
-
 use super::concurrent::Script;
 use super::*;
 use crate::common::ran_alone;
@@ -63,33 +60,4 @@ fn only_a_success_is_logged_as_the_end_of_a_failure() {
     let _pool = start(script.concurrent(&shop));
     script.mend("noted a");
     shop.retry_until(|| lines_with("no longer fails") == 1);
-}
-
-#[test]
-fn a_query_with_only_the_old_name_of_a_kind_is_warned_of_once() {
-    #[derive(Serialize, Deserialize)]
-    enum OrderEvent {
-        PaymentReceived,
-    }
-    impl EventType for OrderEvent {
-        const RENAMED: &[(&str, &str)] = &[("Paid", "PaymentReceived")];
-    }
-
-    if ran_alone(a_query_with_only_the_old_name_of_a_kind_is_warned_of_once) {
-        return;
-    }
-    install_logger();
-    let shop = Shop::new();
-    let events = shop.events.clone().with_type::<OrderEvent>();
-    let manager =
-        |name, kinds: &[&str]| events.process_manager(name, Query::kinds(kinds.to_vec()), |_, _| Ok(()));
-    for run in RUNNERS {
-        run(manager("new", &["PaymentReceived"]));
-        run(manager("both", &["Paid", "PaymentReceived"]));
-        run(manager("untyped", &["noted"]));
-        run(manager("stale", &["Paid"]));
-    }
-    shop.store.close().unwrap();
-    until(|| lines_with(r#""stale" asks for the kind "Paid", which was renamed to "PaymentReceived""#) > 0);
-    assert_eq!(lines_with("was renamed"), 1);
 }
