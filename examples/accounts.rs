@@ -17,7 +17,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use logstead::{ConsumerConfig, IsolationLevel, ProducerConfig, Record, Store, TopicConfig};
+use logstead::{ConsumerConfig, ProducerConfig, Record, Store, TopicConfig};
 
 const ACCOUNTS: u64 = 100;
 const ORDERS: u64 = if cfg!(test) { 4_000 } else { 20_000 };
@@ -83,7 +83,7 @@ fn work(store: &Store, reports: bool) -> Result<(), Box<dyn Error>> {
     // If another worker still runs, the name keeps it from committing anything.
     let producer = store.producer_with(ProducerConfig::default().producer_name("bank"))?;
     let config = ConsumerConfig::default().max_poll_records(5);
-    let mut consumer = store.group("bank").from_beginning().consumer_with(config)?;
+    let mut consumer = store.group("bank").consumer_with(config)?;
     consumer.subscribe(["orders"])?;
     loop {
         let orders = consumer.poll(Duration::ZERO)?;
@@ -124,7 +124,7 @@ fn audit(store: &Store) -> Result<(i64, u64), Box<dyn Error>> {
     let mut entries = 0;
     let accounts = store.topic("accounts")?;
     for partition in 0..accounts.partitions() as i32 {
-        let partition = accounts.partition(partition)?.isolation_level(IsolationLevel::ReadCommitted);
+        let partition = accounts.partition(partition)?;
         for records in partition.scan(0) {
             for record in &records? {
                 sum += std::str::from_utf8(record.value().unwrap_or_default())?.parse::<i64>()?;

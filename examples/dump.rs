@@ -19,7 +19,7 @@ use std::process::ExitCode;
 
 use logstead::reading::ControlType;
 use logstead::writing::TimestampType;
-use logstead::{ErrorKind, Offset, Partition, RecordRef, Store};
+use logstead::{ErrorKind, IsolationLevel, Offset, Partition, RecordRef, Store};
 
 const READ_BYTES: usize = 1 << 20;
 /// The metadata log of a Kafka cluster. It is not a topic, and its records are not data.
@@ -97,7 +97,7 @@ pub fn dump(dir: &Path, only: Option<&str>, out: &mut impl Write) -> Result<usiz
     partitions.sort_by(|a, b| a.0.cmp(&b.0));
     for (name, topic, p) in &partitions {
         let printed = match topic.partition(*p) {
-            Ok(partition) => print(&partition, name, out),
+            Ok(partition) => print(&partition.isolation_level(IsolationLevel::ReadUncommitted), name, out),
             // A broker may have only some partitions of a topic.
             Err(error) if matches!(error.kind(), ErrorKind::UnknownPartition { .. }) => continue,
             Err(error) => Err(error.into()),

@@ -113,16 +113,6 @@ fn the_index_lists_every_guide() {
 }
 
 #[test]
-fn the_readme_and_the_front_page_have_one_list_of_traps() {
-    let traps = |text: &str| {
-        let (_, section) = text.split_once("# Traps\n\n").unwrap();
-        section.split("\n\n").next().unwrap().to_owned()
-    };
-    let front_page = read("src/lib.rs").replace("//! ", "").replace("//!", "");
-    assert_eq!(traps(&read("README.md")), traps(&front_page));
-}
-
-#[test]
 fn the_table_of_layers_names_every_module() {
     let design = read("docs/design.md");
     let table = design.lines().skip_while(|line| !line.starts_with("| folder |"));

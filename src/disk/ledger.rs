@@ -22,8 +22,8 @@ use super::{File, Open, Storage, replace, sync_or_evict};
 use crate::base::error::{Error, Result};
 use crate::base::limits::SMALL_FILE_BYTES_MAX;
 
-/// Files up to this length are always replaced as a whole. That costs little, and damage in such a file never passes for
-/// an interrupted change.
+/// Files up to this length are always replaced as a whole. That costs little, and damage in such a file never passes
+/// for an interrupted change.
 const ALWAYS_REPLACED_BYTES: u64 = 64 * 1024;
 
 /// The start of each checksum line.

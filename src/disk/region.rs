@@ -3,9 +3,13 @@
 use std::fmt;
 use std::ops::Range;
 
-use super::Map;
+use super::{File, Map};
+use crate::base::error::Result;
 use crate::base::metrics::{Pin, Pins};
 use crate::base::sync::Arc;
+
+/// How much of a file is read at once, to learn whether the device can supply it.
+const PROBE_BYTES: u64 = 64 * 1024;
 
 /// A shared slice that is cheap to clone. It keeps its map or buffer alive.
 #[derive(Clone)]
@@ -46,6 +50,32 @@ impl Region {
 
     fn held(bytes: Vec<u8>, pin: Option<Pin>) -> Region {
         Region { start: 0, end: bytes.len(), owner: Owner::Heap(Arc::new(Held { bytes, _pin: pin })) }
+    }
+
+    /// Returns the first `len` bytes of a file that does not change, from a map if `may_map` is set and one is
+    /// available. The file is read in any case, because a bad block is an error only there, and kills the process in a
+    /// map.
+    pub(crate) fn of_file(file: &dyn File, len: u64, may_map: bool) -> Result<Region> {
+        let map = if may_map && len > 0 { file.map(len, len)? } else { None };
+        if let Some(map) = map {
+            let mut probe = vec![0; len.min(PROBE_BYTES) as usize];
+            let mut readable = 0;
+            for position in (0..len).step_by(probe.len()) {
+                readable += file.read_at(&mut probe, position)? as u64;
+            }
+            map.publish(len);
+            if readable >= len
+                && let Some(region) = Region::map(map, 0..len)
+            {
+                return Ok(region);
+            }
+        }
+        let mut bytes = vec![0; usize::try_from(len).unwrap_or(usize::MAX)];
+        if !bytes.is_empty() {
+            let read = file.read_at(&mut bytes, 0)?;
+            bytes.truncate(read);
+        }
+        Ok(Region::heap(bytes))
     }
 
     /// Creates a region of a range of a map. Returns `None` if the range is not published.

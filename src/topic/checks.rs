@@ -1,7 +1,7 @@
 //! The checks that `Producer`, `Writer` and `Partition::append` share.
 
 use super::appender::Codec;
-use super::{Record, TopicInner};
+use super::{Record, TopicInner, TopicRef};
 use crate::base::config::{ProducerConfig, TopicConfig};
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::Ordering;
@@ -15,6 +15,24 @@ pub(crate) const OFFSETS_TOPIC: &str = TopicRole::Offsets.text();
 pub(crate) const STATE_TOPIC: &str = TopicRole::Transactions.text();
 
 impl TopicInner {
+    /// Returns an error if a record that is appended to `partition` names another topic or partition.
+    #[inline(always)]
+    pub(crate) fn check_destination(&self, record: &Record<'_>, partition: i32) -> Result<()> {
+        let is_for_this_topic = match record.to {
+            // The handle can be that of an earlier topic with this name, or of one in another store.
+            TopicRef::Handle(topic) => {
+                std::ptr::eq(&*topic.inner, self) || topic.name() == self.name.as_str()
+            }
+            TopicRef::Name(name) => name.is_empty() || name == self.name.as_str(),
+        };
+        if is_for_this_topic && record.partition.is_none_or(|named| named == partition) {
+            return Ok(());
+        }
+        let why = "it names another topic or partition than the one that it is appended to; send it with \
+                   Producer::send, or make it with Record::without_topic";
+        Err(ErrorKind::InvalidRecord { why }.into())
+    }
+
     /// Rejects the topics that only the store writes to.
     pub(crate) fn check_user_topic(&self) -> Result<()> {
         let why = match self.name.as_str() {

@@ -8,15 +8,14 @@ use crate::base::config::IsolationLevel;
 use crate::base::error::Result;
 use crate::base::types::{Offset, offset_range};
 use crate::log::key_index::KeyRecords;
-use crate::log::{SearchTerm, SharedRecord};
+use crate::log::{SearchTerm, SharedRecord, Visible};
 
 impl Partition {
     /// Returns the last record with this key. The topic needs an index:
     /// [`TopicConfig::index_keys`](crate::TopicConfig::index_keys).
     ///
-    /// The record can be a tombstone, which has no value. Everything that was committed before the call is found.
-    /// With [`IsolationLevel::ReadCommitted`](crate::IsolationLevel::ReadCommitted) this includes records behind a
-    /// transaction that is still open, where reads end. See [`guide::keys`](crate::guide::keys).
+    /// The record can be a tombstone, which has no value. Everything that was committed before the call is found,
+    /// also behind a transaction that is still open. See [`guide::keys`](crate::guide::keys).
     ///
     /// ```
     /// use logstead::{Acks, Record, Store, TopicConfig};
@@ -38,7 +37,7 @@ impl Partition {
     /// [`ErrorKind::IndexBehind`](crate::ErrorKind::IndexBehind).
     pub fn last_of<K: AsRef<[u8]> + ?Sized>(&self, key: &K) -> Result<Option<SharedRecord>> {
         let wanted = || SearchTerm::Key(key.as_ref().to_vec());
-        self.with_log(|log| log.key_index().last_of(wanted(), self.level()))
+        self.with_log(|log| log.key_index().last_of(wanted(), Visible::at(self.isolation_level)))
     }
 
     /// Returns the records with this key and with offsets in `offsets`, in order. `rev()` returns the last one
@@ -99,14 +98,16 @@ impl Partition {
     }
 
     fn find(&self, wanted: &SearchTerm, offsets: Range<Offset>) -> Result<KeyRecords> {
-        self.with_log(|log| log.key_index().find(wanted.clone(), offsets.clone(), self.level()))
+        self.with_log(|log| {
+            log.key_index().find(wanted.clone(), offsets.clone(), Visible::at(self.isolation_level))
+        })
     }
 }
 
 impl Topic {
-    /// Returns a handle whose searches treat open transactions as this level says. By default they return the records
-    /// of open transactions. With [`IsolationLevel::ReadCommitted`] they return only committed records, also those
-    /// behind an open transaction. No search of a topic returns a record of an aborted transaction.
+    /// Returns a handle whose searches treat open transactions as this level says. By default they return only
+    /// committed records, also those behind an open transaction. With [`IsolationLevel::ReadUncommitted`] they return
+    /// the records of open transactions too. No search of a topic returns a record of an aborted transaction.
     ///
     /// The partitions that the handle returns have this level too: see [`Partition::isolation_level`].
     ///
@@ -114,18 +115,17 @@ impl Topic {
     /// # use logstead::{IsolationLevel, Record, Store, TopicConfig};
     /// # let store = Store::in_memory()?;
     /// let accounts = store.create_topic("accounts", TopicConfig::default().index_keys(true))?;
-    /// let committed = accounts.clone().isolation_level(IsolationLevel::ReadCommitted);
+    /// let uncommitted = accounts.clone().isolation_level(IsolationLevel::ReadUncommitted);
     /// let producer = store.producer()?;
     /// let transaction = producer.begin()?;
     /// transaction.send(Record::to(&accounts).key("ada").value("100"))?.wait()?;
-    /// assert!(committed.last_of("ada")?.is_none());
-    /// transaction.commit()?;
-    /// assert!(committed.last_of("ada")?.is_some());
+    /// assert!(accounts.last_of("ada")?.is_none());
+    /// assert!(uncommitted.last_of("ada")?.is_some());
     /// # Ok::<(), logstead::Error>(())
     /// ```
     #[must_use]
     pub fn isolation_level(mut self, level: IsolationLevel) -> Self {
-        self.isolation_level = Some(level);
+        self.isolation_level = level;
         self
     }
 
@@ -156,8 +156,8 @@ impl Topic {
             let last = match group[..] {
                 [(partition, Range { start: 0, end: Offset::MAX })] => {
                     let wanted = || SearchTerm::Key(key.as_ref().to_vec());
-                    let level = self.isolation_level.unwrap_or_default();
-                    self.inner.with_log(partition, |log| log.key_index().last_not_aborted(wanted(), level))?
+                    let visible = Visible::without_aborted(self.isolation_level);
+                    self.inner.with_log(partition, |log| log.key_index().last_of(wanted(), visible))?
                 }
                 _ => self.search(key.as_ref(), group, &(0..Offset::MAX))?.next_back().transpose()?,
             };
@@ -234,10 +234,8 @@ impl Topic {
     }
 
     fn find_in(&self, partition: i32, wanted: SearchTerm, offsets: Range<Offset>) -> Result<KeyRecords> {
-        let level = self.isolation_level.unwrap_or_default();
-        self.inner.with_log(partition, |log| {
-            log.key_index().find_not_aborted(wanted.clone(), offsets.clone(), level)
-        })
+        let visible = Visible::without_aborted(self.isolation_level);
+        self.inner.with_log(partition, |log| log.key_index().find(wanted.clone(), offsets.clone(), visible))
     }
 
     /// Returns the offset ranges that can have the key, each with its partition, in groups. All records of a group were

@@ -143,7 +143,7 @@ type Next = Result<Option<Result<SharedRecord>>>;
 
 impl RecordRange {
     fn new(partition: &Partition, offsets: Range<Offset>, is_start_open: bool) -> Result<RecordRange> {
-        let level = partition.isolation_level.unwrap_or(IsolationLevel::ReadCommitted);
+        let level = partition.isolation_level;
         let log = partition.log()?;
         let end = log.read_end(level)?.min(offsets.end);
         let log_start = log.log_start();

@@ -164,6 +164,10 @@ pub(crate) fn sorted(mut lines: Vec<String>) -> Vec<String> {
     lines
 }
 
+pub(crate) fn latest() -> logstead::ConsumerConfig {
+    logstead::ConsumerConfig::default().auto_offset_reset(logstead::AutoOffsetReset::Latest)
+}
+
 pub(crate) fn topic_config(durability: Durability) -> TopicConfig {
     TopicConfig::default().durability(durability).segment_bytes(SEGMENT_BYTES).index_interval_bytes(1_024)
 }
@@ -409,5 +413,7 @@ pub(crate) fn start_pool<'t>(
     threads: usize,
     handler: impl Fn(logstead::RecordRef<'_>) -> Result<(), HandlerError> + Send + Sync + 'static,
 ) -> logstead::Result<WorkerPool> {
-    group.run_with(group.consume(topics)?, PoolConfig::default().threads(threads), handler)
+    let mut consumer = group.consumer()?;
+    consumer.subscribe(topics)?;
+    group.run_with(consumer, PoolConfig::default().threads(threads), handler)
 }

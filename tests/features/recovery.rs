@@ -219,8 +219,10 @@ fn a_named_producer_goes_on_if_only_records_of_others_were_dropped() {
 #[test]
 fn a_record_that_was_sent_before_last_offset_does_not_follow_a_gap() {
     let (site, producer) = importing(page_cache());
+    site.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+    site.store.topic("t").unwrap().sync().unwrap_err();
     let lingering = producer.send(record("c")).unwrap();
-    site.drop_unsynced("t");
+    site.store.recover("t", 0).unwrap();
     assert_eq!(producer.last_offset("t", 0).unwrap(), Some(0));
     told(lingering.wait(), "open the producer again");
 }

@@ -87,6 +87,10 @@ impl Visible {
     pub(crate) fn to_read(level: IsolationLevel) -> Visible {
         if level == IsolationLevel::ReadCommitted { Visible::CommittedBeforeOpen } else { Visible::All }
     }
+
+    pub(crate) fn to_look_up(level: IsolationLevel) -> Visible {
+        if level == IsolationLevel::ReadCommitted { Visible::Committed } else { Visible::All }
+    }
 }
 
 /// The records that a call asks for.

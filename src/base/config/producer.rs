@@ -301,6 +301,10 @@ impl ProducerConfig {
         waits.transaction_timeout(Duration::from_millis(i32::MAX as u64)).max_request_size(BATCH_BYTES_MAX)
     }
 
+    pub(crate) fn is_driven(&self) -> bool {
+        self.space_wait_ms.is_some()
+    }
+
     /// Returns how long a sender waits for free space in a queue.
     pub(crate) fn space_wait(&self) -> std::time::Duration {
         std::time::Duration::from_millis(self.space_wait_ms.unwrap_or(self.max_block_ms))

@@ -61,8 +61,8 @@ impl Consumer {
     /// whenever retention or [`Store::delete_records`](crate::Store::delete_records) has deleted records that were not
     /// read.
     ///
-    /// Of more than 10,000 gaps the oldest are dropped. [`PartitionMetrics::missed`](crate::stats::PartitionMetrics::missed)
-    /// counts all of them.
+    /// Of more than 10,000 gaps the oldest are dropped.
+    /// [`PartitionMetrics::missed`](crate::stats::PartitionMetrics::missed) counts all of them.
     ///
     /// ```
     /// # use std::time::Duration;

@@ -55,7 +55,7 @@ impl Consumer {
     fn log_to_watch(&self, assigned: &Assigned) -> Option<Arc<Log>> {
         let log = assigned.topic.opened_log(assigned.partition)?;
         let has_backlog = assigned.known_position().is_some_and(|position| position < log.log_end());
-        let needs_end = self.config.get_isolation_level() == IsolationLevel::ReadCommitted;
+        let needs_end = self.config.isolation_level == IsolationLevel::ReadCommitted;
         (needs_end || !has_backlog).then_some(log)
     }
 

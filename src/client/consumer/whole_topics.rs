@@ -26,6 +26,10 @@ impl WholeTopics {
         self.topics.is_empty()
     }
 
+    pub(super) fn includes(&self, topic: &TopicInner) -> bool {
+        self.topics.iter().any(|(whole, _)| whole.index == topic.index)
+    }
+
     /// Returns `true` if the store knows partitions that are not assigned yet.
     #[inline]
     pub(super) fn have_grown(&self) -> bool {
@@ -34,8 +38,8 @@ impl WholeTopics {
 }
 
 impl Consumer {
-    /// Reads from all partitions of these topics. The next `poll` chooses where reading starts. Partitions that are
-    /// added later are included, and are read from their first record, unless `auto.offset.reset` is `none` or a
+    /// Reads from all partitions of these topics, each from where [`Consumer::assign`] would start. Partitions that
+    /// are added later are included, and are read from their first record, unless `auto.offset.reset` is `none` or a
     /// duration. In a read-only store, `poll` finds them within a second.
     ///
     /// # Errors

@@ -60,9 +60,6 @@ pub(super) struct Slots {
     topics: HashMap<usize, TopicSlot>,
     next_index: usize,
     by_name: HashMap<Arc<str>, usize>,
-    /// Whether the group had subscribed by a pattern before its present members. `None` until the first of them needs
-    /// it.
-    pub(super) had_pattern: Option<bool>,
 }
 
 impl Slots {

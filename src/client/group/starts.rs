@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use super::codec::{AWAITED, START};
 use super::offsets::{Change, Written};
 use super::replay::{GroupOffsets, Replay};
-use super::{GroupCell, Groups, MemberHandle, OFFSETS_TOPIC, OffsetAndMetadata};
+use super::{GroupCell, Groups, MemberHandle, OffsetAndMetadata};
 use crate::base::error::Result;
 use crate::base::sync::{Arc, Ordering};
 use crate::base::types::{Offset, TopicPartition};
@@ -35,33 +35,26 @@ pub(crate) enum GroupStart {
     Noted(Offset),
     /// No consumer has begun, and the partition is new to the group.
     New,
-    /// No consumer has begun, but the group has read the topic before, or has waited for it.
+    /// No consumer has begun, but the group has read the topic before.
     Added,
     /// No consumer has begun, and the group has no history in the topic.
     Open,
 }
 
-/// How a consumer gets its partitions. From `Names` on, it subscribes and is a member of the group.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd)]
+/// How a consumer gets its partitions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Route {
     Partitions,
     WholeTopics,
-    Names,
-    Pattern,
-}
-
-impl Route {
-    /// Returns `true` if the consumer subscribes, and so is a member of the group.
-    fn is_member(self) -> bool {
-        self >= Route::Names
-    }
+    /// It subscribes, and so is a member of the group.
+    Member,
 }
 
 impl Groups {
     /// Returns what the group knows about where to begin in each of these partitions. That is a committed offset, or
     /// the offset at which an earlier consumer began (its start). Without either, the result says whether the partition
-    /// is new, and whether the group has a history in the topic, which means that it has offsets there or has waited
-    /// for the topic. `route` says how the consumer gets its partitions.
+    /// is new, and whether the group has a history in the topic, which means that it has offsets there.
+    /// `route` says how the consumer gets its partitions.
     pub(crate) fn starts_of(
         &self,
         cell: &GroupCell,
@@ -79,14 +72,13 @@ impl Groups {
             let (Some(log), Ok(Some(stored))) = (&log, stored) else { continue };
             topics_with_history.insert(topic.index);
             // For a member, remember the stored offset, so that a commit of the same position writes nothing.
-            if route.is_member() {
+            if route == Route::Member {
                 let at = TopicPartition { topic: topic.name.shared(), partition: *partition };
                 cell.commits.lock().remember_read(log, &at, topic.index, stored);
             }
         }
-        // Search the group's offsets in all partitions of these topics. The closure also returns whether the group has
-        // subscribed by a pattern before, which is stored as an entry that waits for `OFFSETS_TOPIC`.
-        let had_pattern = self.with_replay(cell, |replay| {
+        // Search the group's offsets in all partitions of these topics.
+        self.with_replay(cell, |replay| {
             let group = replay.groups.get(&cell.id)?;
             for (topic, _) in
                 partitions.chunk_by(|(a, _), (b, _)| a.index == b.index).filter_map(<[_]>::first)
@@ -102,19 +94,16 @@ impl Groups {
                     topics_with_history.insert(topic.index);
                 }
             }
-            Some(group.awaits(OFFSETS_TOPIC))
+            Some(())
         })?;
         // The slots keep the first member's answers about the history for all members, because the starts that these
         // members write themselves must not count as history.
         let slots = &mut cell.state.lock().slots;
-        // A group that has subscribed by a pattern before has waited for every topic that matches.
-        let by_pattern =
-            route == Route::Pattern && *slots.had_pattern.get_or_insert(had_pattern == Some(Some(true)));
         let mut starts = Vec::with_capacity(partitions.len());
         for ((topic, partition), stored) in partitions.iter().zip(stored) {
             let mut slot =
-                if route.is_member() { slots.find_mut(topic.name.as_str(), topic.index) } else { None };
-            let mut was_read = by_pattern || topics_with_history.contains(&topic.index);
+                if route == Route::Member { slots.find_mut(topic.name.as_str(), topic.index) } else { None };
+            let mut was_read = topics_with_history.contains(&topic.index);
             if let Some(slot) = &mut slot {
                 was_read = *slot.was_read.get_or_insert(was_read);
             }
@@ -141,22 +130,20 @@ impl Groups {
     }
 
     /// Durably stores `starts`, the offsets at which the group begins to read partitions, in `__consumer_offsets`.
-    /// `awaited` names subscribed topics that do not exist yet, which are stored so that the group later reads them
-    /// from their first record. A partition that already has an offset is skipped. A consumer that is no member may
-    /// store starts only while the group is empty.
+    /// A partition that already has an offset is skipped. A consumer that is no member may store starts only while the
+    /// group is empty.
     pub(crate) fn store_starts(
         &self,
         cell: &GroupCell,
         route: Route,
         starts: &[(Arc<TopicInner>, i32, Offset)],
-        awaited: &[Arc<str>],
     ) -> Result<()> {
         for log in starts.iter().filter_map(|(topic, partition, _)| topic.opened_log(*partition)) {
             self.moving_back().before_start(&log)?;
         }
         let commit_ms = self.env.clock.now_ms();
         let decide = |group: &GroupOffsets, written: &Written, _: &Replay| {
-            if !route.is_member() {
+            if route != Route::Member {
                 cell.check_empty(&cell.state.lock())?;
             }
             // Skip the topics that were deleted or created again meanwhile.
@@ -164,11 +151,9 @@ impl Groups {
                 self.lookup_topic(topic.name.as_str())
                     .is_some_and(|(current_index, _)| current_index == topic.index)
             });
-            let starts =
-                starts.map(|(topic, partition, offset)| (topic.name.shared(), *partition, *offset, START));
-            // An awaited topic is stored as offset 0 of its partition 0.
-            let all = starts.chain(awaited.iter().map(|topic| (Arc::clone(topic), 0, 0, AWAITED)));
-            let changes = all.filter_map(|(topic, partition, offset, metadata)| {
+            let changes = starts.filter_map(|(topic, partition, offset)| {
+                let topic = topic.name.shared();
+                let partition = *partition;
                 // The offsets that were read back from the log lack those of a transaction that is being committed. So
                 // while there is such a transaction, skip each partition for which an offset was written.
                 let is_pending = written.undecided > 0 && written.partitions(&topic).any(|p| p == partition);
@@ -177,7 +162,7 @@ impl Groups {
                 if is_pending || has_offset {
                     return None;
                 }
-                let value = cell.value(&OffsetAndMetadata::from(offset).metadata(metadata), commit_ms);
+                let value = cell.value(&OffsetAndMetadata::from(*offset).metadata(START), commit_ms);
                 Some(Change::Offset { topic, partition, value: Some(value) })
             });
             Ok(changes.collect())

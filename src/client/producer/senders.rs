@@ -62,6 +62,8 @@ struct Sender {
     thread: Weak<()>,
     /// The first error that the flush of another thread has returned.
     error: Option<Error>,
+    /// The first error that only the flush or the sync of another thread has returned, for the next sync of this one.
+    error_for_sync: Option<Error>,
 }
 
 impl Senders {
@@ -84,7 +86,7 @@ impl Senders {
     #[cold]
     fn add(&mut self, thread: &Arc<()>) {
         self.0.retain(|sender| sender.thread.strong_count() > 0);
-        self.0.push(Sender { thread: Arc::downgrade(thread), error: None });
+        self.0.push(Sender { thread: Arc::downgrade(thread), error: None, error_for_sync: None });
     }
 
     /// Removes the current thread, and returns the error that was kept for it.
@@ -99,6 +101,17 @@ impl Senders {
         for sender in &mut self.0 {
             sender.error.get_or_insert_with(|| error.clone());
         }
+    }
+
+    pub(super) fn keep_for_syncs(&mut self, error: &Error) {
+        for sender in &mut self.0 {
+            sender.error_for_sync.get_or_insert_with(|| error.clone());
+        }
+    }
+
+    pub(super) fn take_for_sync(&mut self) -> Option<Error> {
+        let index = THREAD.try_with(|thread| self.index_of(thread)).ok()??;
+        self.0[index].error_for_sync.take()
     }
 
     pub(super) fn clear(&mut self) {

@@ -156,7 +156,7 @@ impl PassphraseKey {
 
 /// Returns the last record of one partition, and its offset.
 fn last(topic: &Topic, partition: i32) -> Result<Option<(Offset, Wrapped)>> {
-    let records = topic.partition(partition)?.last(1)?;
+    let records = topic.raw_partition(partition)?.last(1)?;
     let Some(record) = records.iter().next() else { return Ok(None) };
     let wrapped = Wrapped::parse(record.value().unwrap_or_default()).ok_or_else(|| {
         let why = "its last record is not an encrypted key, or was written by a newer version of logstead";
@@ -190,7 +190,7 @@ fn keep_only(topic: &Topic, wrapped: &Wrapped) -> Result<()> {
         _ => append(topic, partition, wrapped, None),
     }))?;
     each((0..COPIES).map(|number| {
-        let partition = topic.partition(number)?;
+        let partition = topic.raw_partition(number)?;
         let mut offsets = Vec::new();
         for records in partition.scan(0) {
             offsets.extend(records?.iter().map(|record| record.offset()));

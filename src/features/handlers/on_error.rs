@@ -17,8 +17,8 @@ pub enum OnError {
     /// the failure (see [`WorkerPool`]).
     ///
     /// Give the topic a `max.message.bytes` that is 64 KiB more than that of its sources. Otherwise the letter of a
-    /// record just below their limit loses its value. [`PoolConfig::service`](crate::pool::PoolConfig::service) creates such
-    /// a topic.
+    /// record just below their limit loses its value. [`PoolConfig::service`](crate::pool::PoolConfig::service) creates
+    /// such a topic.
     ///
     /// While there is no space for the letter, its thread waits, and [`Store::stats`](crate::Store::stats) lists the
     /// failure. A stop during that wait leaves the record for the next pool, and returns the error of a full disk or

@@ -34,7 +34,7 @@ pub(super) fn topic_checksum(group: &Group, name: &TopicPartition) -> Option<u32
 /// checksum `last.sum`, or if the log starts after it. A compaction rewrites batches, so after one it is enough that
 /// the topic is the same.
 fn has_batch(group: &Group, name: &TopicPartition, last: &LastDone) -> Result<bool> {
-    let partition = group.store().topic(&name.topic)?.partition(name.partition)?;
+    let partition = group.store().topic(&name.topic)?.raw_partition(name.partition)?;
     Ok(last.offset < partition.try_log_start_offset()?
         || partition.get(last.offset)?.is_some_and(|record| record.batch_crc() == last.sum)
         || partition.was_rewritten()? && last.topic.is_some() && last.topic == topic_checksum(group, name))

@@ -5,7 +5,7 @@ use std::fmt::Display;
 
 use super::ids::StateId;
 use crate::features::codec::reason;
-use crate::pool::HandlerError;
+use crate::features::handlers::HandlerError;
 use crate::{Error, ErrorKind};
 
 /// The result of a step for one record.

@@ -28,7 +28,7 @@ use super::state::{Layout, Rows, StateLookup};
 use super::table::{Getter, Table, TableNode};
 use super::task::{MemorySlot, Task, TaskLocal};
 use crate::base::types::TopicRole;
-use crate::pool::HandlerError;
+use crate::features::handlers::HandlerError;
 
 /// What a left row requests from the right side, for its former or its current foreign key.
 #[derive(Clone, Copy, PartialEq, Eq)]

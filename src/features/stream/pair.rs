@@ -2,7 +2,7 @@
 
 use super::fault::Refusal;
 use super::serde::{Stored, store_some};
-use crate::pool::HandlerError;
+use crate::features::handlers::HandlerError;
 
 /// The bits of the byte that says which values a pair has.
 const HAS_FIRST: u8 = 1;

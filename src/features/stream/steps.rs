@@ -11,7 +11,7 @@ use super::ids::{StepId, TopicId};
 use super::keys::SourceKey;
 use super::serde::{Data, Stored, store_some};
 use super::task::Task;
-use crate::pool::HandlerError;
+use crate::features::handlers::HandlerError;
 
 /// A stream of records with keys and values of these types.
 ///

@@ -9,8 +9,8 @@ use super::graph::StepKind;
 use super::keys::SourceKey;
 use super::steps::{Partitioning, Stream};
 use crate::features::codec::CodecError;
+use crate::features::handlers::HandlerError;
 use crate::features::typed::TypedTopic;
-use crate::pool::HandlerError;
 
 fn fault(what: &'static str) -> impl Fn(CodecError) -> Box<Fault> {
     move |why| Fault::record(what, &HandlerError::from(why))

@@ -8,7 +8,7 @@ use super::edge::{Edge, Records};
 use super::serde::{Data, Serde, Stored};
 use super::steps::{Partitioning, Stream, decode};
 use super::windows::{TimeWindows, Windowed, split_time};
-use crate::pool::HandlerError;
+use crate::features::handlers::HandlerError;
 
 impl Builder {
     /// Reads a topic to which an application has written the results of these tumbling, hopping or sliding windows.

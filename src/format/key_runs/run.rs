@@ -143,8 +143,10 @@ fn take<const N: usize>(rest: &mut &[u8]) -> Option<[u8; N]> {
 
 #[derive(Debug)]
 enum RunSource {
-    /// The whole file, mapped, or in memory if it could not be written.
-    Region(Region),
+    /// The whole file, which could not be written.
+    Memory(Region),
+    /// A block is first read from the file, because a bad one would kill the process in the map.
+    Mapped(Region, Arc<dyn File>),
     /// Blocks are read when they are needed, because the file cannot be mapped.
     File(Arc<dyn File>),
 }
@@ -179,17 +181,21 @@ impl Run {
             }
             None => None,
         };
-        Ok(Some(Run::new(head, region.map_or(RunSource::File(file), RunSource::Region))))
+        let source = match region {
+            Some(region) => RunSource::Mapped(region, file),
+            None => RunSource::File(file),
+        };
+        Ok(Some(Run::new(head, source)))
     }
 
     /// Creates a run that exists only in memory. `bytes` are those of a file.
     pub(crate) fn in_memory(head: Head, bytes: Vec<u8>) -> Run {
-        Run::new(head, RunSource::Region(Region::heap(bytes)))
+        Run::new(head, RunSource::Memory(Region::heap(bytes)))
     }
 
     fn new(head: Head, source: RunSource) -> Run {
         let blocks = match &source {
-            RunSource::Region(_) => head.body_bytes().div_ceil(BLOCK_BYTES),
+            RunSource::Memory(_) | RunSource::Mapped(..) => head.body_bytes().div_ceil(BLOCK_BYTES),
             RunSource::File(_) => 0,
         };
         Run { head, source, checked: (0..blocks.div_ceil(64)).map(|_| AtomicU64::new(0)).collect() }
@@ -198,7 +204,7 @@ impl Run {
     /// Returns the memory that the run occupies besides mapped files.
     pub(crate) fn memory_bytes(&self) -> usize {
         match &self.source {
-            RunSource::Region(region) if !region.is_mapped() => region.len(),
+            RunSource::Memory(region) => region.len(),
             _ => 0,
         }
     }
@@ -245,7 +251,7 @@ impl Run {
     /// Like [`Run::entry`], for a hint. Returns `None` if it would need a read of the file, or is damaged.
     pub(crate) fn peek(&self, index: usize) -> Option<Entry> {
         match self.source {
-            RunSource::Region(_) => self.entry(index).ok(),
+            RunSource::Memory(_) | RunSource::Mapped(..) => self.entry(index).ok(),
             RunSource::File(_) => None,
         }
     }
@@ -364,7 +370,7 @@ impl Run {
     fn body<'b>(&'b self, range: Range<usize>, copy: &'b mut Vec<u8>) -> Result<&'b [u8]> {
         let blocks = range.start / BLOCK_BYTES..range.end.div_ceil(BLOCK_BYTES);
         let bytes = match &self.source {
-            RunSource::Region(region) => {
+            RunSource::Memory(region) | RunSource::Mapped(region, _) => {
                 self.verify_blocks_once(region, blocks)?;
                 region.bytes().get(HEAD_BYTES + range.start..HEAD_BYTES + range.end)
             }
@@ -387,9 +393,12 @@ impl Run {
             if is_verified {
                 continue;
             }
-            let block_range = self.block(block);
-            let sum = region.bytes().get(self.sum_at(block)..).and_then(<[u8]>::first_chunk);
-            self.verify_block(region.bytes().get(block_range), sum)?;
+            if let RunSource::Mapped(_, file) = &self.source {
+                self.read_verified_blocks(file.as_ref(), block..block + 1, &mut Vec::new())?;
+            } else {
+                let sum = region.bytes().get(self.sum_at(block)..).and_then(<[u8]>::first_chunk);
+                self.verify_block(region.bytes().get(self.block(block)), sum)?;
+            }
             if let Some(word) = word {
                 word.fetch_or(bit, Ordering::Relaxed);
             }

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use super::read::Table;
+use super::table::Table;
 use super::{Segment, offset_index};
 use crate::base::limits::PAGE_BYTES;
 use crate::base::sync::{AtomicU64, Ordering};

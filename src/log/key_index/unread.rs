@@ -7,12 +7,11 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::{IndexSpec, SearchTerm};
-use crate::base::config::IsolationLevel;
 use crate::base::error::{Error, ErrorKind, Result};
 use crate::base::sync::RwLock;
 use crate::base::types::Offset;
 use crate::format::key_runs::{Entry, Hasher, Run};
-use crate::log::{Log, ReadOptions, SharedRecord};
+use crate::log::{Log, ReadOptions, SharedRecord, Visible};
 
 /// How many bytes are read at once.
 const READ_BYTES: usize = 256 * 1024;
@@ -85,14 +84,8 @@ pub(super) fn search_unread(
     log: &Log,
     wanted: &SearchTerm,
     offsets: Range<Offset>,
-    isolation_level: IsolationLevel,
 ) -> VecDeque<Result<SharedRecord>> {
-    let mut options = ReadOptions {
-        max_bytes: READ_BYTES,
-        isolation_level,
-        up_to: offsets.end,
-        ..ReadOptions::for_replay()
-    };
+    let mut options = ReadOptions { max_bytes: READ_BYTES, up_to: offsets.end, ..ReadOptions::for_replay() };
     // A search by key needs no values, and keys are not encrypted. So it reads without values, and does not fail at a
     // record of another key whose value cannot be decrypted.
     if matches!(wanted, SearchTerm::Key(_)) {
@@ -106,9 +99,8 @@ pub(super) fn search_unread(
                 let matches =
                     records.iter().filter(|record| record.offset() < offsets.end && wanted.is_in(record));
                 // Each match is read again on its own, because this read may have left out the values.
-                results.extend(
-                    matches.filter_map(|record| log.get(record.offset(), isolation_level).transpose()),
-                );
+                results
+                    .extend(matches.filter_map(|record| log.get(record.offset(), Visible::All).transpose()));
                 next_offset = records.next_offset().unwrap_or(offsets.end);
             }
             Err(error) => {

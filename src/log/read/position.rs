@@ -11,7 +11,7 @@ use crate::format::record::BatchHeader;
 use crate::format::segment::Segment;
 use crate::log::recovery::start::read_records_end;
 use crate::log::retry::retried;
-use crate::log::{Log, RecordRef};
+use crate::log::{Log, RecordRef, Visible};
 
 /// Returns a checksum by which a stored position recognizes the last record before it. It is a part of file formats.
 pub(crate) fn record_sum(record: &RecordRef<'_>) -> u32 {
@@ -90,7 +90,7 @@ pub(crate) fn still_has(log: &Log, offset: Offset, is_same: &dyn Fn(&RecordRef<'
     if offset >= log.high_watermark() {
         return Ok(false);
     }
-    match log.get(offset, IsolationLevel::ReadUncommitted) {
+    match log.get(offset, Visible::All) {
         Ok(Some(found)) => Ok(found.record().is_erased() || is_same(&found.record())),
         // No record has the offset. It was compacted away, unless a transaction marker has taken its place.
         Ok(None) => Ok(!batch_with(log, offset).is_some_and(|batch| batch.is_control())),

@@ -11,8 +11,6 @@ fn compacted() -> TopicConfig {
     page_cache().cleanup_policy(CleanupPolicy::COMPACT)
 }
 
-const UNCOMMITTED: IsolationLevel = IsolationLevel::ReadUncommitted;
-
 const HINTS: OpenHints = OpenHints {
     recovery_point: None,
     log_start: None,
@@ -462,7 +460,7 @@ fn a_tombstone_replaces_its_key_and_stays_until_its_horizon() {
         let horizon = Some(NOW_MS as i64 + 1_000);
         assert_eq!(horizons, [None, None, horizon, horizon]);
         // Their timestamps are unchanged.
-        let tombstone = log.get(4, UNCOMMITTED).unwrap().unwrap();
+        let tombstone = log.get(4, Visible::All).unwrap().unwrap();
         assert_eq!((tombstone.record().value(), tombstone.record().timestamp_ms()), (None, 9));
 
         bench.clock.advance(Duration::from_millis(1_000));
@@ -568,7 +566,7 @@ fn large_batches_are_compacted_and_a_damaged_one_ends_the_pass() {
         puts(&log, &["1"]);
         clean(&log);
         assert_eq!(keys(&log), [(0, "0".to_owned()), (2, "1".to_owned())]);
-        assert_eq!(log.get(0, UNCOMMITTED).unwrap().unwrap().record().value().unwrap().len(), large.len());
+        assert_eq!(log.get(0, Visible::All).unwrap().unwrap().record().value().unwrap().len(), large.len());
 
         puts(&log, &["0", "0"]);
         log.roll_active().unwrap();
@@ -787,7 +785,7 @@ fn remaining_records_are_unchanged() {
                 assert_eq!(found, first, "{codec} {timestamp_type:?} at {time}");
             }
             for record in &before {
-                let found = log.get(record.0, UNCOMMITTED).unwrap().map(|found| found.record().offset());
+                let found = log.get(record.0, Visible::All).unwrap().map(|found| found.record().offset());
                 assert_eq!(found, expected.iter().any(|e| e.0 == record.0).then_some(record.0));
             }
         }
@@ -893,7 +891,7 @@ fn flipped_bits_that_the_checksum_does_not_cover_are_detected_in_a_compacted_seg
             assert_eq!(found.len(), right.len() - 1, "bit {bit} of the batch at {start}: {found:?}");
             assert!(found.iter().all(|found| right.contains(found)), "{found:?}");
             for (offset, key) in &right {
-                if let Ok(Some(record)) = log.get(*offset, UNCOMMITTED) {
+                if let Ok(Some(record)) = log.get(*offset, Visible::All) {
                     assert_eq!(
                         (record.record().offset(), record.record().key()),
                         (*offset, Some(key.as_bytes()))

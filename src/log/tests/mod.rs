@@ -403,7 +403,7 @@ fn garbage_indexes_are_rebuilt_by_recovery() {
         }
         let (log, _) = bench.open(&config);
         for i in 0..100 {
-            assert_eq!(log.get(i, Default::default()).unwrap().unwrap().record().offset(), i);
+            assert_eq!(log.get(i, Visible::All).unwrap().unwrap().record().offset(), i);
             assert_eq!(log.offset_for_time(i * 10).unwrap(), Some((i, i * 10)));
             let next = (i < 99).then(|| (i + 1, (i + 1) * 10));
             assert_eq!(log.offset_for_time(i * 10 + 1).unwrap(), next);
@@ -735,7 +735,7 @@ fn assert_thirty(log: &Arc<Log>) {
     assert_eq!(offsets(log), (0..30).collect::<Vec<_>>());
     for i in 0..30 {
         assert_eq!(log.offset_for_time(i * 10).unwrap(), Some((i, i * 10)));
-        assert_eq!(log.get(i, Default::default()).unwrap().unwrap().record().timestamp_ms(), i * 10);
+        assert_eq!(log.get(i, Visible::All).unwrap().unwrap().record().timestamp_ms(), i * 10);
     }
     assert_eq!(log.offset_for_time(291).unwrap(), None);
 }
@@ -1159,8 +1159,7 @@ fn a_search_that_has_to_index_a_deleted_log_returns_the_deletion_as_the_reason()
     log.sync_all().unwrap();
     log.abandon(ErrorKind::TopicDeleted { topic: "t".to_owned() });
     let wanted = super::key_index::SearchTerm::Key(b"k".to_vec());
-    let level = crate::base::config::IsolationLevel::ReadUncommitted;
-    let refused = log.key_index().last_of(wanted, level).unwrap_err();
+    let refused = log.key_index().last_of(wanted, Visible::All).unwrap_err();
     assert!(matches!(refused.kind(), ErrorKind::TopicDeleted { .. }), "{refused}");
 }
 

@@ -280,7 +280,10 @@ impl Caller {
                 // precise.
                 listing_result => {
                     self.check_not_replaced()?;
-                    let opened = options.clone().open(&self.root);
+                    // The visibility in these options is for the case that another process writes the store.
+                    let mut for_writer = options.clone();
+                    for_writer.shows = None;
+                    let opened = for_writer.open(&self.root);
                     let Err(ErrorKind::Locked { path, holder }) = opened.as_ref().map_err(Error::kind) else {
                         // The open of a store of version 0.1 replaces the file that identifies it.
                         return opened.inspect(|_| self.remember_store()).map(Some);

@@ -10,7 +10,7 @@ use logstead::{
     Acks, CleanupPolicy, ErrorKind, Group, ProducerConfig, Record, RecordRef, Result, Store, TopicConfig,
 };
 
-use crate::common::manual;
+use crate::common::{latest, manual};
 
 fn store_on(disk: &SimDisk) -> Result<Store> {
     manual(&ManualClock::new(0)).disk(disk).open("/data")
@@ -85,7 +85,7 @@ fn both_calls_begin_at_the_first_record_and_continue_at_the_commits() -> Result<
 #[test]
 fn a_group_that_has_started_at_the_end_and_committed_nothing_gets_all_records() -> Result<()> {
     let store = numbers(&SimDisk::new(1), 1, 3)?;
-    let mut consumer = store.group("g").consumer()?;
+    let mut consumer = store.group("g").consumer_with(latest())?;
     consumer.subscribe(["t"])?;
     assert!(consumer.poll(Duration::ZERO)?.is_empty());
     drop(consumer);

@@ -20,7 +20,7 @@ use logstead::{
     Result, Store, StoreOptions, TopicConfig, TopicPartition,
 };
 
-use crate::common::Caller;
+use crate::common::{Caller, latest};
 use crate::tasks::{Task, poll_and_drop};
 
 const OFFSETS: &str = "__consumer_offsets";
@@ -957,10 +957,6 @@ fn a_group_from_the_beginning_reads_what_is_there_and_then_goes_on_where_it_comm
     let mut consumer = group.consumer().unwrap();
     consumer.subscribe(["t"]).unwrap();
     assert_eq!(poll(&mut consumer), []);
-    // Other handles of the group keep Kafka's default.
-    let mut other = bench.store.group("other").consumer().unwrap();
-    other.subscribe(["t"]).unwrap();
-    assert_eq!(poll(&mut other), []);
 }
 
 #[test]
@@ -970,7 +966,7 @@ fn the_lag_of_a_group_without_members_and_offsets_is_what_a_new_member_would_rea
     let total = |lag: Result<logstead::groups::GroupLag>| lag.unwrap().total;
     let (new, beginning) = (bench.store.group("new"), bench.store.group("new").from_beginning());
     assert_eq!((total(new.lag()), total(beginning.lag())), (0, 0), "it uses no topic yet");
-    assert_eq!((total(new.lag_of(["t"])), total(beginning.lag_of(["t"]))), (0, 3));
+    assert_eq!((total(new.lag_of(["t"])), total(beginning.lag_of(["t"]))), (3, 3));
     new.commit_offsets([("t", 0, 1)]).unwrap();
     bench.fill("t", 1, 4);
     assert_eq!((total(new.lag()), total(new.lag_of(["t"])), total(beginning.lag_of(["t"]))), (2, 6, 6));
@@ -1027,8 +1023,8 @@ fn the_lag_of_a_group_that_never_committed_is_what_its_members_have_not_read() {
     let bench = Bench::new();
     bench.fill("t", 0, 100);
     let lag = || bench.group().lag().unwrap().total;
-    // With Kafka's default the consumer starts at the end, and existing records do not count.
-    let mut late = member(&bench.group(), ConsumerConfig::default().max_poll_records(2));
+    // The consumer starts at the end, and existing records do not count.
+    let mut late = member(&bench.group(), latest().max_poll_records(2));
     poll(&mut late);
     assert_eq!(lag(), 0);
     bench.fill("t", 0, 5);
@@ -1658,7 +1654,7 @@ fn an_automatic_commit_is_made_also_while_the_consumer_waits() {
 #[test]
 fn a_topic_that_was_created_after_a_subscription_is_read_whole_also_after_the_next_one() {
     let store = Store::in_memory().unwrap();
-    let mut consumer = store.group("g").consumer().unwrap();
+    let mut consumer = store.group("g").consumer_with(latest()).unwrap();
     consumer.subscribe_matching(|name| name.starts_with("orders")).unwrap();
     assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
     for name in ["orders", "other"] {
@@ -1713,7 +1709,7 @@ fn by_default_a_member_is_removed_after_five_minutes_without_a_poll() {
 fn from_beginning_has_no_effect_after_the_commit_of_an_empty_poll() {
     let bench = Bench::new();
     bench.fill("t", 0, 3);
-    let mut first = member(&bench.group(), ConsumerConfig::default());
+    let mut first = member(&bench.group(), latest());
     assert_eq!(poll(&mut first), []);
     first.commit().unwrap();
     first.close().unwrap();

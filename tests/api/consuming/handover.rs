@@ -13,7 +13,7 @@ use logstead::{
     Transaction,
 };
 
-use crate::common::manual;
+use crate::common::{latest, manual};
 
 /// A store without threads, with the topics `t` and `out`.
 struct Bench {
@@ -274,15 +274,14 @@ fn a_consumer_that_could_not_go_back_neither_reads_on_nor_commits() {
 
 #[test]
 fn a_partition_that_was_added_while_the_group_was_off_is_read_from_its_first_record() {
-    let latest = ConsumerConfig::default().auto_offset_reset(AutoOffsetReset::Latest);
     for (commits, by_hand, config, expected) in [
         (true, false, ConsumerConfig::default(), &[(0, 1), (1, 0), (1, 1)][..]),
         (false, false, ConsumerConfig::default(), &[(0, 1), (1, 0), (1, 1)]),
         (true, true, ConsumerConfig::default(), &[(0, 1), (1, 0), (1, 1)]),
-        (true, false, latest, &[(0, 1)]),
+        (true, false, latest(), &[(0, 1)]),
     ] {
         let mut bench = Bench::new(1, 1);
-        let mut first = bench.member_with(config.clone());
+        let mut first = bench.member_with(latest());
         assert_eq!(poll(&mut first), []);
         if commits {
             first.commit().unwrap();
@@ -307,7 +306,7 @@ fn all_members_of_a_new_group_begin_at_the_end() {
     let (bench, database) = (Bench::new(2, 1), Database::default());
     // The first member joins and begins nowhere, so each of the two is the first reader of its partition.
     database.failures.lock().unwrap().push("error");
-    let mut members = [0, 1].map(|_| bench.member_with(ConsumerConfig::default()));
+    let mut members = [0, 1].map(|_| bench.member_with(latest()));
     members[0].on_rebalance(database);
     assert!(fails(&mut members[0]));
     members[0].on_rebalance(Silent);

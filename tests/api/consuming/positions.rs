@@ -12,7 +12,7 @@ use logstead::{
     Store, TopicConfig, Transaction,
 };
 
-use crate::common::{Caller, after_power_cut, manual};
+use crate::common::{Caller, after_power_cut, latest, manual};
 use crate::tasks::Task;
 
 const NOW_MS: u64 = 1_800_000_000_000;
@@ -185,8 +185,6 @@ fn a_consumer_that_was_removed_from_its_group_commits_in_no_way() {
     bench.fill(0, 2);
     let mut consumer = bench.member(earliest().max_poll_interval(Duration::from_secs(1)));
     poll(&mut consumer);
-    let txn = bench.begin();
-    txn.commit_offsets(&consumer).unwrap();
     bench.clock.advance(Duration::from_secs(2));
     for way in OF_POSITIONS.iter().chain(&BY_NAME) {
         assert_eq!(refusal(way(&bench, &mut consumer)), "RemovedFromGroup");
@@ -195,6 +193,11 @@ fn a_consumer_that_was_removed_from_its_group_commits_in_no_way() {
     for way in OF_POSITIONS.iter().chain(&BY_NAME) {
         assert_eq!(refusal(way(&bench, &mut consumer)), "RemovedFromGroup", "also after it was told");
     }
+    assert_eq!(poll(&mut consumer).len(), 2);
+    let txn = bench.begin();
+    txn.commit_offsets(&consumer).unwrap();
+    bench.clock.advance(Duration::from_secs(2));
+    assert_eq!(refusal(consumer.poll(Duration::ZERO).map(drop)), "RemovedFromGroup");
     // It joins again and gets the same records, so the transaction would have handled them twice.
     assert_eq!(poll(&mut consumer).len(), 2);
     assert_eq!(refusal(txn.commit_offsets(&consumer)), "NotOwner");
@@ -262,10 +265,10 @@ fn the_end_is_before_an_open_transaction_for_every_call_that_reads_committed_rec
     let mut consumers = [
         bench.reader(committed_only()),
         bench.reader(committed_only().auto_offset_reset(recent)),
-        bench.member(committed_only()),
+        bench.member(latest()),
         bench.reader(committed_only()),
         bench.reader(committed_only()),
-        bench.reader(committed_only()),
+        bench.reader(latest()),
     ];
     consumers[3].seek_to_end().unwrap();
     consumers[4].seek_to_time(i64::MAX).unwrap();
@@ -316,7 +319,7 @@ fn a_time_stands_for_the_first_record_that_a_read_returns() {
 
 #[test]
 fn a_second_member_begins_where_the_first_one_did() {
-    for (config, old_records) in [(ConsumerConfig::default(), 0), (earliest(), 3)] {
+    for (config, old_records) in [(latest(), 0), (earliest(), 3)] {
         let bench = Bench::new(2);
         (0..2).for_each(|partition| bench.fill(partition, 3));
         let mut first = bench.member(config);
@@ -333,7 +336,7 @@ fn a_second_member_begins_where_the_first_one_did() {
 fn a_start_at_the_end_survives_a_power_cut() {
     let mut bench = Bench::new(1);
     bench.fill(0, 3);
-    let mut consumer = bench.member(ConsumerConfig::default());
+    let mut consumer = bench.member(latest());
     assert_eq!(poll(&mut consumer), []);
     bench.fill(0, 1);
     assert_eq!(poll(&mut consumer), [(0, 3)]);
@@ -372,7 +375,7 @@ fn partitions_that_are_created_after_the_subscription_are_read_from_their_first_
     for by_pattern in [false, true] {
         let bench = Bench::new(1);
         bench.fill(0, 3);
-        let mut consumer = bench.store.group("g").consumer().unwrap();
+        let mut consumer = bench.store.group("g").consumer_with(latest()).unwrap();
         match by_pattern {
             true => consumer.subscribe_matching(|_| true).unwrap(),
             false => consumer.subscribe(["t", "u"]).unwrap(),
@@ -472,7 +475,7 @@ fn members_of_a_new_group_with_a_pattern_all_begin_at_the_end() {
     bench.store.create_topic("u", TopicConfig::default()).unwrap();
     ["t", "u"].iter().for_each(|topic| fill(&bench.store, topic, 0, 1));
     let _members = ["t", "u"].map(|topic| {
-        let mut consumer = bench.store.group("g").consumer().unwrap();
+        let mut consumer = bench.store.group("g").consumer_with(latest()).unwrap();
         consumer.subscribe_matching(move |name| name == topic).unwrap();
         assert_eq!(poll(&mut consumer), []);
         consumer
@@ -484,7 +487,7 @@ fn consumers_that_share_a_topic_by_hand_each_begin_at_the_end() {
     let bench = Bench::new(2);
     for partition in 0..2 {
         bench.fill(partition, 1);
-        let mut consumer = bench.store.group("g").consumer().unwrap();
+        let mut consumer = bench.store.group("g").consumer_with(latest()).unwrap();
         consumer.assign([("t", partition)]).unwrap();
         assert_eq!(poll(&mut consumer), []);
     }
@@ -677,7 +680,9 @@ fn the_lag_is_zero_exactly_if_a_member_would_get_no_record() {
     let topic = store.create_topic("t", TopicConfig::keep_all()).unwrap();
     let (producer, group) = (store.producer().unwrap(), store.group("g"));
     let read_all = |group: logstead::Group| {
-        let mut consumer = group.consumer().unwrap();
+        let mut consumer = group
+            .consumer_with(ConsumerConfig::default().isolation_level(IsolationLevel::ReadUncommitted))
+            .unwrap();
         consumer.subscribe(["t"]).unwrap();
         let records = consumer.poll(Duration::ZERO).unwrap();
         consumer.commit().unwrap();
@@ -685,7 +690,7 @@ fn the_lag_is_zero_exactly_if_a_member_would_get_no_record() {
     };
     let open = [(); 2].map(|()| producer.begin().unwrap());
     open.iter().for_each(|txn| _ = txn.send(Record::to("t").value("v")).unwrap().wait().unwrap());
-    assert_eq!(read_all(group.clone().from_beginning()), 2);
+    assert_eq!(read_all(group.clone()), 2);
     open.into_iter().for_each(|txn| txn.commit().unwrap());
     topic.partition(0).unwrap().wait_committed(4, None).unwrap();
     assert_eq!(group.lag().unwrap().total, 0, "only markers are left");
@@ -693,29 +698,6 @@ fn the_lag_is_zero_exactly_if_a_member_would_get_no_record() {
     store.update_topic("t", topic.config().partitions(2)).unwrap();
     producer.send(Record::to("t").partition(1).value("v")).unwrap().wait().unwrap();
     assert_eq!((group.lag().unwrap().total, read_all(group.clone()), group.lag().unwrap().total), (1, 1, 0));
-}
-
-#[test]
-fn a_group_for_which_a_topic_keeps_records_begins_at_the_first_one_unless_it_is_told_otherwise() {
-    let held = TopicConfig::default().hold_for(["upload"]).hold_max_bytes(1 << 20);
-    for config in [TopicConfig::buffer_for("upload", 1 << 20), held] {
-        let at_end = ConsumerConfig::default().auto_offset_reset(logstead::AutoOffsetReset::Latest);
-        let cases = [
-            ("upload", ConsumerConfig::default(), 3),
-            ("upload", at_end, 0),
-            ("other", ConsumerConfig::default(), 0),
-        ];
-        for (group, settings, expected) in cases {
-            let store = Store::in_memory().unwrap();
-            store.create_topic("t", config.clone()).unwrap();
-            store.producer().unwrap().send_all([Record::to("t").value("v"); 3]).unwrap();
-            let waiting = if group == "upload" { 3 } else { 0 };
-            assert_eq!(store.group(group).lag_of(["t"]).unwrap().total, waiting, "{group}");
-            let mut consumer = store.group(group).consumer_with(settings).unwrap();
-            consumer.subscribe(["t"]).unwrap();
-            assert_eq!(consumer.poll(Duration::ZERO).unwrap().len(), expected, "{group}");
-        }
-    }
 }
 
 #[test]

@@ -6,10 +6,10 @@ use crossbeam_channel::Receiver;
 use logstead::clock::ManualClock;
 use logstead::events::{EventType, Events, Query};
 use logstead::testing::SimDisk;
-use logstead::{Acks, CleanupPolicy, Consumer, ConsumerConfig, Record, Store, TopicConfig};
+use logstead::{Acks, CleanupPolicy, Consumer, Record, Store, TopicConfig};
 
 use super::failures::install;
-use crate::common::{manual, ran_alone};
+use crate::common::{latest, manual, ran_alone};
 
 const HANG: Duration = Duration::from_secs(60);
 const HOUR: Duration = Duration::from_secs(3_600);
@@ -50,7 +50,7 @@ impl Scene {
     }
 
     fn subscriber(&self, topic: &str) -> Consumer {
-        let mut consumer = self.store.group("billing").consumer().unwrap();
+        let mut consumer = self.store.group("billing").consumer_with(latest()).unwrap();
         consumer.subscribe([topic]).unwrap();
         poll_often(&mut consumer);
         consumer
@@ -100,12 +100,12 @@ fn each_cause_in_the_guide_is_logged_once() {
 fn starts(scene: Scene) {
     scene.subscriber("orders");
     scene.expect(&[
-        "orders-0: a consumer of group \"billing\" begins at offset 3, the end, because auto.offset.reset is latest",
+        "orders-0: a consumer of group \"billing\" begins at offset 3, the end, because it has no group or auto.offset.reset is latest",
     ]);
     scene.subscriber("orders");
     scene.expect(&["because it has committed nothing"]);
     assert_eq!(scene.store.group("billing").consume(["orders"]).unwrap().poll(HANG).unwrap().len(), 3);
-    scene.expect(&["begins at offset 0, the start, because auto.offset.reset is earliest"]);
+    scene.expect(&["begins at offset 0, the start, because the group has committed nothing"]);
     scene.store.group("billing").commit_offsets([("orders", 0, 3)]).unwrap();
     let mut consumer = scene.subscriber("orders");
     for _ in 0..3 {
@@ -115,13 +115,17 @@ fn starts(scene: Scene) {
     }
     scene.expect(&["which the group has committed"]);
     drop(consumer);
-    scene.store.create_topic("jobs", TopicConfig::queue_for("billing", 1 << 20)).unwrap();
-    scene.subscriber("jobs");
-    scene.expect(&["the partition is new or holds records for the group"]);
+    let mut consumer = scene.store.group("billing").consumer_with(latest()).unwrap();
+    consumer.subscribe(["jobs"]).unwrap();
+    poll_often(&mut consumer);
+    scene.expect(&["waits for topics that do not exist: [\"jobs\"]"]);
+    scene.store.create_topic("jobs", TopicConfig::default()).unwrap();
+    poll_often(&mut consumer);
+    scene.expect(&["because the partition is new"]);
 }
 
 fn seeks(scene: Scene) {
-    let mut consumer = scene.store.consumer_with(ConsumerConfig::default().client_id("mail")).unwrap();
+    let mut consumer = scene.store.consumer_with(latest().client_id("mail")).unwrap();
     poll_often(&mut consumer);
     scene.expect(&["consumer \"mail\" has no partitions, because it has no subscription and no assignment"]);
     consumer.assign_all(["orders"]).unwrap();
@@ -244,7 +248,7 @@ fn only_the_first_of_many_calls_of_catch_up_logs_its_start() {
         assert_eq!(scene.store.group("billing").catch_up(["orders"], |_| Ok(())).unwrap(), 3);
         scene.append(3);
     }
-    scene.expect(&["because auto.offset.reset is earliest"]);
+    scene.expect(&["because the group has committed nothing"]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use logstead::events::{
     Aggregate, Aggregates, Event, EventType, Events, Query, RecordedEvent, TypedAggregate, ViewConfig,
 };
 use logstead::testing::SimDisk;
-use logstead::{Acks, AutoOffsetReset, Consumer, ConsumerConfig, Record, Store, StoreOptions, TopicConfig};
+use logstead::{Acks, Consumer, ConsumerConfig, Record, Store, StoreOptions, TopicConfig};
 use serde::{Deserialize, Serialize};
 
 use super::failures::install;
@@ -54,39 +54,6 @@ impl Logged {
 }
 
 #[test]
-fn a_group_that_skips_records_without_being_asked_to_is_logged() {
-    if ran_alone(a_group_that_skips_records_without_being_asked_to_is_logged) {
-        return;
-    }
-    let logged = Logged::new();
-    let store = &logged.store;
-    for name in ["t", "u", "empty"] {
-        store.create_topic(name, TopicConfig::keep_all().partitions(2)).unwrap();
-    }
-    let records =
-        [("t", 0), ("t", 0), ("t", 1), ("u", 0)].map(|(to, number)| Record::to(to).partition(number));
-    store.producer().unwrap().send_all(records).unwrap();
-    let read = |group: &str, config: ConsumerConfig, topic: &str, prepare: fn(&mut Consumer)| {
-        let mut consumer = store.group(group).consumer_with(config).unwrap();
-        consumer.subscribe([topic]).unwrap();
-        prepare(&mut consumer);
-        consumer.poll(Duration::ZERO).unwrap();
-    };
-    let default = ConsumerConfig::default;
-    read("latest", default().auto_offset_reset(AutoOffsetReset::Latest), "t", |_| ());
-    read("earliest", default().auto_offset_reset(AutoOffsetReset::Earliest), "t", |_| ());
-    read("seeking", default(), "t", |consumer| consumer.seek_to_end().unwrap());
-    read("a", default(), "empty", |_| ());
-    logged.expect(&[]);
-
-    for (group, topic) in [("a", "t"), ("a", "t"), ("a", "u"), ("b", "u")] {
-        read(group, default(), topic, |_| ());
-    }
-    logged
-        .expect(&["\"a\" is new and starts at the end, so it skips the offsets 0..2 of t-0", "0..1 of u-0"]);
-}
-
-#[test]
 fn a_batch_that_is_older_than_the_retention_is_logged() {
     if ran_alone(a_batch_that_is_older_than_the_retention_is_logged) {
         return;
@@ -116,26 +83,6 @@ fn a_batch_that_is_older_than_the_retention_is_logged() {
     store.update_topic("all", TopicConfig::default().retention(DAY)).unwrap();
     send("all", 0, &[in_seconds]);
     logged.expect(&["t-1 has got a batch that is older than its retention.ms", "u-0", "in milliseconds"]);
-}
-
-#[test]
-fn a_record_that_is_appended_to_another_partition_than_it_names_is_logged() {
-    if ran_alone(a_record_that_is_appended_to_another_partition_than_it_names_is_logged) {
-        return;
-    }
-    let logged = Logged::new();
-    let create = |name| logged.store.create_topic(name, TopicConfig::keep_all().partitions(2)).unwrap();
-    let [t, u, v] = ["t", "u", "v"].map(create);
-    let right = [Record::to("t"), Record::to(&t).partition(1), Record::without_topic()];
-    t.partition(1).unwrap().append(right, None, Acks::All).unwrap();
-    logged.expect(&[]);
-
-    for (topic, record) in [(&t, Record::to("u")), (&u, Record::to(&t)), (&v, Record::to(&v).partition(1))] {
-        for partition in topic.iter_partitions() {
-            partition.append([Record::to(topic), record], None, Acks::All).unwrap();
-        }
-    }
-    logged.expect(&["in t-0, although the record names topic \"u\"", "names topic \"t\"", "names v-1"]);
 }
 
 #[derive(Serialize, Deserialize)]

@@ -24,7 +24,8 @@ struct Handles {
 
 impl Handles {
     fn of(reader: &Store) -> Result<Handles> {
-        let mut consumer = reader.consumer()?;
+        // A consumer that starts at the end would open the partitions now.
+        let mut consumer = reader.group("g").consumer()?;
         consumer.assign_all(["t"])?;
         Ok(Handles { topic: reader.topic("t")?, consumer })
     }

@@ -17,7 +17,7 @@ use logstead::{
 };
 use tempfile::TempDir;
 
-use crate::common::{copy_dir, manual};
+use crate::common::{copy_dir, latest, manual};
 use crate::tasks::Task;
 use crate::waiting::{PATIENCE, until};
 
@@ -571,7 +571,7 @@ fn a_forced_reset_wakes_the_member_that_waits_at_the_end() {
     let (_dir, store, inbox) = start(Store::options());
     send(&inbox, &["again"]).unwrap();
     let group = store.group("g");
-    let mut member = group.consumer().unwrap();
+    let mut member = group.consumer_with(latest()).unwrap();
     member.subscribe(["t"]).unwrap();
     let mut task = Task::pending(member.recv_async());
     assert!(task.run().is_none());

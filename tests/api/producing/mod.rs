@@ -5,5 +5,7 @@ mod codecs;
 mod delays;
 mod page_cache;
 mod producer;
+mod sent;
 mod stored_batches;
 mod transactions;
+mod visible;

@@ -15,7 +15,7 @@ use logstead::{
     RecordRef, Store, TopicConfig, Transaction,
 };
 
-use crate::common::{self, Random, different_states, in_parallel, manual, seed, soak, telling};
+use crate::common::{self, Random, different_states, in_parallel, latest, manual, seed, soak, telling};
 
 const DIR: &str = "/s/data";
 const NOW_MS: u64 = 1_700_000_000_000;
@@ -177,7 +177,7 @@ fn offsets_count_if_and_only_if_the_transaction_is_committed() {
         } else {
             txn.abort().unwrap()
         }
-        assert_eq!(told(&consumer), (value != "x").then_some(2));
+        assert_eq!(told(&consumer), (value != "x").then_some(1));
     }
     assert_eq!(committed(&store, "out"), [["y"]]);
     // Another member has taken the partition, so the first one must not commit.
@@ -186,10 +186,10 @@ fn offsets_count_if_and_only_if_the_transaction_is_committed() {
     txn.commit_offsets(&consumer).unwrap();
     drop(consumer);
     let mut next = member(&store);
-    assert_eq!(next.poll(Duration::ZERO).unwrap().iter().next().unwrap().offset(), 2);
+    assert_eq!(next.poll(Duration::ZERO).unwrap().iter().next().unwrap().offset(), 1);
     let refused = txn.commit().unwrap_err();
     assert!(matches!(refused.kind(), ErrorKind::RemovedFromGroup { .. }), "{refused}");
-    assert_eq!((told(&next), committed(&store, "out")), (Some(2), vec![vec!["y".to_owned()]]));
+    assert_eq!((told(&next), committed(&store, "out")), (Some(1), vec![vec!["y".to_owned()]]));
 }
 
 #[test]
@@ -555,9 +555,9 @@ fn a_consumer_can_go_back_to_what_its_group_has_committed() {
     let store = Store::in_memory().unwrap();
     store.create_topic("in", TopicConfig::default()).unwrap();
     let producer = store.producer().unwrap();
-    let mut consumer = store.group("g").consumer().unwrap();
-    consumer.subscribe(["in"]).unwrap();
+    let mut consumer = store.group("g").consumer_with(latest()).unwrap();
     producer.send(Record::to("in").value("before the group")).unwrap().wait().unwrap();
+    consumer.subscribe(["in"]).unwrap();
     assert!(consumer.poll(Duration::ZERO).unwrap().is_empty());
     producer.send(Record::to("in").value("v")).unwrap().wait().unwrap();
     assert_eq!(consumer.poll(Duration::ZERO).unwrap().len(), 1);
@@ -574,7 +574,10 @@ fn a_consumer_can_go_back_to_what_its_group_has_committed() {
         consumer.seek_to_committed().unwrap();
         assert_eq!(consumer.position("in", 0).unwrap(), 2);
     }
-    assert!(matches!(store.consumer().unwrap().seek_to_committed().unwrap_err().kind(), ErrorKind::NoGroup));
+    assert!(matches!(
+        store.consumer_with(latest()).unwrap().seek_to_committed().unwrap_err().kind(),
+        ErrorKind::NoGroup
+    ));
 }
 
 /// Stops the threads of a test, also if it fails.

@@ -140,7 +140,7 @@ fn handles_of_another_store_are_refused() {
     let [own, other] = [(); 2].map(|()| Store::in_memory().unwrap());
     let [ours, theirs] = [&own, &other].map(|store| store.create_topic("t", TopicConfig::default()).unwrap());
     let producer = own.producer().unwrap();
-    let txn = producer.begin().unwrap();
+    let txn = producer.clone().begin().unwrap();
     // Before and after the producer knows its own topic with this name and number.
     for _ in 0..2 {
         for refused in [producer.send(Record::to(&theirs)), txn.send(Record::to(&theirs))] {
@@ -201,4 +201,13 @@ fn closing_a_store_whose_lock_another_program_has_taken_fails_and_changes_no_fil
     assert!(is_lost(error.clone()), "{error}");
     assert_eq!(files(&data.join("orders-0")), before);
     assert!(!data.join(".kafka_cleanshutdown").exists());
+}
+
+#[test]
+fn options_for_a_reader_open_no_writable_store() {
+    let dir = tempfile::tempdir().unwrap();
+    let options = Store::options().read_only(logstead::reading::ReadVisibility::Committed);
+    let error = options.open(dir.path().join("data")).unwrap_err();
+    assert!(error.to_string().contains("open_read_only"), "{error}");
+    assert!(!dir.path().join("data").exists());
 }

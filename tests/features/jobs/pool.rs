@@ -1035,12 +1035,16 @@ fn a_pool_that_dies_at_its_first_record_gets_it_again() {
     world.fill(1, 3, 1);
     let start = |store: &Store, gate: &Gate| {
         let gate = gate.clone();
-        start_pool(&store.group("g"), ["t"], 1, move |record| gate.handle(record, OrderBy::Partition))
+        let group = store.group("g");
+        let mut consumer = group.consumer_with(crate::common::latest()).unwrap();
+        consumer.subscribe(["t"]).unwrap();
+        group
+            .run_with(consumer, PoolConfig::default(), move |record| gate.handle(record, OrderBy::Partition))
             .unwrap()
     };
     let pool = start(&world.store, &world.gate);
     until("it has begun", || !pool.progress().partitions.is_empty());
-    assert!(pool.wait_caught_up(PATIENCE).unwrap(), "by default what was there before is not read");
+    assert!(pool.wait_caught_up(PATIENCE).unwrap(), "what was there before is not read");
     world.fill(1, 5, 1);
     world.gate.waits((0, 3));
     // The process is killed while this record is being handled.

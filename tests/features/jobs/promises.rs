@@ -9,7 +9,6 @@ use logstead::{
 };
 
 use super::{PATIENCE, World, committed, number, until};
-use crate::common::start_pool;
 
 #[test]
 fn a_handler_gets_committed_records_only_unless_the_program_has_chosen_otherwise() {
@@ -154,7 +153,10 @@ fn the_retries_of_a_bad_record_do_not_pause_the_others() {
 fn a_new_group_gets_every_record_that_is_sent_after_its_pool_was_started() {
     let world = World::new();
     for number in 0..20 {
-        let pool = start_pool(&world.store.group(&format!("g{number}")), ["t"], 1, |_| Ok(())).unwrap();
+        let group = world.store.group(&format!("g{number}"));
+        let mut consumer = group.consumer_with(crate::common::latest()).unwrap();
+        consumer.subscribe(["t"]).unwrap();
+        let pool = group.run_with(consumer, PoolConfig::default(), |_| Ok(())).unwrap();
         assert_eq!(pool.progress().partitions.len(), 1);
         world.send("t", [number]);
         assert!(pool.wait_caught_up(PATIENCE).unwrap());
@@ -350,7 +352,6 @@ fn a_pool_gets_no_record_of_an_open_transaction() {
     let producer = world.store.producer().unwrap();
     let txn = producer.begin().unwrap();
     txn.send(Record::to("t").value("1")).unwrap().wait().unwrap();
-    assert_eq!(world.member("plain", &["t"]).1.poll(PATIENCE).unwrap().len(), 2);
     let ((group, consumer), (sender, handled)) = (world.member("g", &["t"]), mpsc::channel());
     let _pool = group
         .run_with(consumer, PoolConfig::default(), move |record| Ok(sender.send(number(record))?))

@@ -76,6 +76,7 @@ impl Player {
                     ("enable.auto.commit", &call["auto"].to_string()),
                     ("max.poll.records", &call["records"].to_string()),
                 ])?;
+                let config = config.keep_key_order(false);
                 self.consumers.insert(int(&call["consumer"]), self.store.group("g").consumer_with(config)?);
             }
             "close" => {
@@ -141,8 +142,8 @@ impl Player {
 
     fn send(&mut self, call: &Value) -> Result<Value> {
         let (topic, number) = partition(text(&call["partition"]));
-        let begin = || self.producer.begin().unwrap();
-        let txn = call["txn"].as_i64().map(|txn| &*self.transactions.entry(txn).or_insert_with(begin));
+        let txn = call["txn"].as_i64();
+        let txn = txn.map(|txn| &*self.transactions.entry(txn).or_insert_with(|| begin(&self.store)));
         let send = |record: &Value| {
             let to = Record::to(topic).partition(number).timestamp_ms(int(&record[2]));
             let record = to.key(text(&record[0])).value(text(&record[1]));
@@ -153,7 +154,7 @@ impl Player {
     }
 
     fn end(&mut self, call: &Value) -> Result<()> {
-        let txn = self.transactions.remove(&int(&call["txn"])).map_or_else(|| self.producer.begin(), Ok)?;
+        let txn = self.transactions.remove(&int(&call["txn"])).unwrap_or_else(|| begin(&self.store));
         if let Some(consumer) = call["consumer"].as_i64().map(|number| &self.consumers[&number]) {
             match call["offsets"].is_object() {
                 true => txn.commit_offsets_of(&consumer.group_metadata()?, offsets(call))?,
@@ -178,6 +179,11 @@ impl Player {
             .map(|(at, offset)| (at.to_string(), json!([offset.offset, offset.metadata])))
             .collect()
     }
+}
+
+/// Each transaction has its own producer, because one that has aborted would refuse to commit positions.
+fn begin(store: &Store) -> Transaction {
+    store.producer().unwrap().begin().unwrap()
 }
 
 /// Polls until nothing more comes. Returns the records and the errors of each partition.

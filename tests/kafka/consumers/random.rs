@@ -20,6 +20,7 @@ const ROLL_MS: i64 = 20_000_000_000_000;
 struct Reader {
     is_subscribed: bool,
     commits_automatically: bool,
+    starts_at_end: bool,
     /// Its last known positions.
     positions: Value,
     /// Its positions at each of its commits.
@@ -163,8 +164,10 @@ impl Writer {
     /// `call` may name a consumer and offsets.
     fn end(&mut self, txn: i64, mut call: Value) {
         self.transactions.remove(&txn);
-        (call["call"], call["txn"], call["commit"]) =
-            (json!("end"), json!(txn), json!(!self.random.one_in(3)));
+        // Unlike in Kafka, an abort would rewind a consumer whose positions it has.
+        let has_positions = call["consumer"].is_i64() && !call["offsets"].is_object();
+        let commits = has_positions || !self.random.one_in(3);
+        (call["call"], call["txn"], call["commit"]) = (json!("end"), json!(txn), json!(commits));
         self.call(call);
     }
 
@@ -194,7 +197,9 @@ impl Writer {
         let reset = self.pick(&["earliest", "latest", "none"][..if is_subscribed { 2 } else { 3 }]);
         let (isolation, records) =
             (self.pick(&["read_committed", "read_uncommitted"]), self.pick(&[1, 3, 500]));
-        self.readers.insert(consumer, Reader { is_subscribed, commits_automatically, ..Reader::default() });
+        let starts_at_end = reset == "latest";
+        let reader = Reader { is_subscribed, commits_automatically, starts_at_end, ..Reader::default() };
+        self.readers.insert(consumer, reader);
         self.call(json!({
             "call": "open", "consumer": consumer, "reset": reset, "isolation": isolation, "records": records,
             "auto": commits_automatically,
@@ -202,6 +207,7 @@ impl Writer {
         if is_subscribed {
             let topics = self.pick(&[&TOPICS[..], &TOPICS[..1], &TOPICS[1..]]);
             self.call(json!({"call": "subscribe", "consumer": consumer, "topics": topics}));
+            self.fix_start(consumer, "poll");
         } else {
             self.assign(consumer);
         }
@@ -213,6 +219,14 @@ impl Writer {
         partitions.retain(|name| *name == one || self.random.one_in(2));
         self.readers.get_mut(&consumer).unwrap().positions = Value::Null;
         self.call(json!({"call": "assign", "consumer": consumer, "partitions": partitions}));
+        self.fix_start(consumer, "positions");
+    }
+
+    /// Makes Kafka read the end now, as logstead has done.
+    fn fix_start(&mut self, consumer: i64, call: &str) {
+        if self.readers[&consumer].starts_at_end {
+            self.call(json!({"call": call, "consumer": consumer}));
+        }
     }
 
     fn close(&mut self, consumer: i64) {

@@ -2,7 +2,7 @@
 
 use logstead::{IsolationLevel, Offset, Store};
 
-use super::reading::scan_from;
+use super::reading::{scan_all_from, scan_from};
 use super::{Step, events, groups, interruptions, step, timers};
 use crate::log::{Seen, Selection, Visible};
 use crate::outcome::{Outcome, require, require_equal};
@@ -21,7 +21,7 @@ pub(super) fn adopt_topic(world: &mut World, name: &str) -> Outcome {
     for partition in topic.iter_partitions() {
         let log = world.live.log(name, partition.number());
         log.adopt_start(partition.try_log_start_offset()?)?;
-        log.adopt_all(&scan_from(&partition, log.start)?)?;
+        log.adopt_all(&scan_all_from(&partition, log.start)?)?;
     }
     Ok(())
 }

@@ -81,6 +81,11 @@ pub(super) fn check_at_end(
     topics: &[TopicNumber],
 ) -> Outcome {
     for topic in topics.iter().filter_map(|number| reference.by_number(*number)) {
+        // A key that has moved waits for its old partition, and that one for its open transaction.
+        let is_waiting = |log: &crate::log::Log| log.stable_ends().0 < log.committed_end;
+        if topic.has_grown && visible != Visible::All && topic.logs.iter().any(is_waiting) {
+            continue;
+        }
         for (partition, log) in (0..).zip(&topic.logs) {
             let position = positions.get(&(topic.number, partition)).copied().unwrap_or(0);
             log.check(&Selection::of(position..Offset::MAX, visible), &[])?;
@@ -211,10 +216,14 @@ fn hand_over(world: &mut World, dice: &mut Dice) -> Outcome {
     Ok(())
 }
 
+pub(super) fn uncommitted() -> ConsumerConfig {
+    ConsumerConfig::default().isolation_level(IsolationLevel::ReadUncommitted)
+}
+
 fn seek_by_time(world: &mut World, dice: &mut Dice) -> Outcome {
     let side = world.any_side(dice);
     let (name, partition) = world.existing(side, dice)?;
-    let mut consumer = world.store(side)?.consumer()?;
+    let mut consumer = world.store(side)?.consumer_with(uncommitted())?;
     let time_ms = world.now_ms() - dice.between(0, 60_000);
     note!(
         world,
@@ -297,7 +306,10 @@ fn look_up_offsets(world: &mut World, dice: &mut Dice) -> Outcome {
     let topic = world.reference(side).topics.get(name).ok_or(Stop::Impossible)?;
     let log = &topic.logs[partition as usize];
     log.check_start(consumer.beginning_offsets([(name, partition)])?[0])?;
-    log.check_high_watermark(consumer.end_offsets([(name, partition)])?[0])?;
+    let (lowest, highest) = log.stable_ends();
+    let end = consumer.end_offsets([(name, partition)])?[0];
+    let allowed = lowest..=highest.max(log.latest_start);
+    require(allowed.contains(&end), "the end is before the open transactions", (end, &allowed))?;
     consumer.assign([(name, partition)])?;
-    log.check_high_watermark(consumer.position(name, partition)?)
+    require(consumer.position(name, partition)? >= end, "a consumer without a group begins at the end", end)
 }

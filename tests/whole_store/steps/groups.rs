@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use logstead::groups::ResetTo;
-use logstead::{ConsumerConfig, IsolationLevel, Offset};
+use logstead::{ConsumerConfig, Offset};
 
-use super::consumers::{KeptConsumer, check_at_end, take, take_one};
+use super::consumers::{KeptConsumer, check_at_end, take, take_one, uncommitted};
 use super::{Step, step, transactions};
 use crate::log::{Fate, Log, Selection, Visible};
-use crate::outcome::{Outcome, may_refuse, require, require_equal};
+use crate::outcome::{Outcome, may_refuse, name_of, require, require_equal};
 use crate::plan::{Dice, TOPICS};
 use crate::reference::{Positions, Reference};
 use crate::world::{Side, World, complete, note};
@@ -180,9 +180,9 @@ fn member(world: &mut World, dice: &mut Dice) -> Outcome<KeptConsumer> {
     let is_by_pattern = dice.one_in(2);
     let records_at_once = dice.pick(&[1, 2, 500]);
     note!(world, "member = {WITH_MEMBER}.consumer({records_at_once} at once), by pattern {is_by_pattern}");
-    let config = ConsumerConfig::default().enable_auto_commit(false).max_poll_records(records_at_once);
-    let group = world.writer()?.group(WITH_MEMBER).from_beginning();
-    let mut handle = group.consumer_with(config.isolation_level(IsolationLevel::ReadCommitted))?;
+    let config = ConsumerConfig::default().max_poll_records(records_at_once);
+    let group = world.writer()?.group(WITH_MEMBER);
+    let mut handle = group.consumer_with(config)?;
     if is_by_pattern {
         handle.subscribe_matching(|name| TOPICS.contains(&name))?;
     } else {
@@ -255,8 +255,11 @@ fn visit(world: &mut World, dice: &mut Dice) -> Outcome {
     let group = world.writer()?.group(WITHOUT_MEMBER);
     let visible = dice.pick(&[VISIBLE, Visible::All]);
     note!(world, "a consumer of {WITHOUT_MEMBER} polls {name} for {visible:?}, commits and leaves");
-    let mut consumer =
-        if visible == VISIBLE { group.consume([name])? } else { group.from_beginning().consumer()? };
+    let mut consumer = match visible {
+        Visible::All => group.consumer_with(uncommitted())?,
+        _ if dice.one_in(2) => group.consumer()?,
+        _ => group.consume([name])?,
+    };
     consumer.subscribe([name])?;
     let mut positions = world.live.groups.get(WITHOUT_MEMBER).cloned().unwrap_or_default();
     let records = consumer.poll(Duration::ZERO)?;
@@ -308,18 +311,27 @@ fn member_commits_in_transaction(world: &mut World, dice: &mut Dice) -> Outcome 
     let mut transaction = transactions::begin(world, dice)?;
     let sent = transactions::send(world, dice, &mut transaction);
     note!(world, "t{}.commit_offsets(member)", transaction.number);
-    if dice.one_in(2) {
-        transaction.handle.commit_offsets(&member.handle)?;
+    let has_consumer = dice.one_in(2);
+    let mut is_refused = false;
+    if has_consumer {
+        // Another transaction of the producer may have been aborted between two polls.
+        let taken = transaction.handle.commit_offsets(&member.handle);
+        is_refused = taken.as_ref().is_err_and(|error| name_of(error.kind()) == "TransactionAborted");
+        if !is_refused {
+            taken?;
+        }
     } else {
         let offsets = named_positions(&world.live, &member.positions);
         transaction.handle.commit_offsets_of(&member.handle.group_metadata()?, offsets)?;
     }
-    let fate = if sent.is_ok() { transactions::any_end(dice) } else { Fate::Aborting };
+    let fate = if sent.is_ok() && !is_refused { transactions::any_end(dice) } else { Fate::Aborting };
     transactions::end(world, transaction, fate)?;
     if fate == Fate::Committed {
         world.live.groups.insert(WITH_MEMBER, member.positions.clone());
     } else {
-        member.handle.seek_to_committed()?;
+        if !has_consumer {
+            member.handle.seek_to_committed()?;
+        }
         member.positions = world.live.groups.get(WITH_MEMBER).cloned().unwrap_or_default();
     }
     world.handles.member = Some(member);

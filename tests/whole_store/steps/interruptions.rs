@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use logstead::Partition;
 use logstead::testing::{FaultKind, FaultOp, SimDisk};
 
-use super::reading::scan_from;
+use super::reading::scan_all_from;
 use super::{Step, cleaning, copies, step};
 use crate::log::{Log, Presence, RowNumber};
 use crate::outcome::{Outcome, Stop, require};
@@ -101,7 +101,7 @@ pub(super) fn adopt_restart(world: &mut World, loss: Loss) -> Outcome {
 fn remove_lost(log: &mut Log, partition: &Partition) -> Outcome<Vec<RowNumber>> {
     let start = partition.try_log_start_offset()?;
     let end = partition.try_log_end_offset()?;
-    let found_end = scan_from(partition, start)?.last().map_or(start, |last| last.offset + 1);
+    let found_end = scan_all_from(partition, start)?.last().map_or(start, |last| last.offset + 1);
     let missing = log.rows.split_off(&found_end.max(log.durable_end));
     let may_be_compacted = |offset, presence| offset < end && presence != Presence::Stored;
     let lost = missing.iter().filter(|(offset, row)| !may_be_compacted(**offset, row.presence));

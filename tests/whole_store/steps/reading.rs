@@ -1,10 +1,10 @@
 //! Reading a partition by offset and by time, in any store.
 
-use logstead::{Offset, Partition, Records};
+use logstead::{IsolationLevel, Offset, Partition, Records};
 
 use super::{Step, step};
 use crate::log::{Content, Log, Seen, Selection, Visible};
-use crate::outcome::{Outcome, Stop, may_refuse, require};
+use crate::outcome::{Outcome, Stop, require};
 use crate::plan::Dice;
 use crate::world::{Kept, World, note};
 
@@ -34,6 +34,11 @@ pub(super) fn scan_from(partition: &Partition, from: Offset) -> logstead::Result
         found.extend(seen_in(&records?));
     }
     Ok(found)
+}
+
+/// Returns the records of open and aborted transactions too.
+pub(super) fn scan_all_from(partition: &Partition, from: Offset) -> logstead::Result<Vec<Seen>> {
+    scan_from(&partition.clone().isolation_level(IsolationLevel::ReadUncommitted), from)
 }
 
 /// Draws an offset with a committed record or marker, or the deleted one before these.
@@ -102,7 +107,7 @@ fn last(world: &mut World, dice: &mut Dice) -> Outcome {
     let found = seen_in(&records?);
     require(found.len() <= count, "no more records are returned than were asked for", &found)?;
     let from = if found.len() == count { found[0].offset } else { 0 };
-    log.check(&Selection::of(from..Offset::MAX, Visible::to_read(level)), &found)
+    log.check(&Selection::of(from..Offset::MAX, Visible::to_look_up(level)), &found)
 }
 
 fn get(world: &mut World, dice: &mut Dice) -> Outcome {
@@ -111,11 +116,7 @@ fn get(world: &mut World, dice: &mut Dice) -> Outcome {
     let offset = any_offset(world, &kept, dice)?;
     note!(world, "p.get({offset})");
     let (record, log) = world.of_partition(&kept, kept.handle.get(offset))?;
-    let visible = Visible::to_read(level);
-    let (lowest_stable_end, _) = log.stable_ends();
-    if visible == Visible::CommittedBeforeOpen && offset >= lowest_stable_end && record.is_err() {
-        return may_refuse(record, &["OffsetOutOfRange"]).map(drop);
-    }
+    let visible = Visible::to_look_up(level);
     let found = Vec::from_iter(log.beginning_at(offset, record)?.map(|record| Seen::of(record.record())));
     log.check(&Selection::of(offset..offset + 1, visible), &found)
 }

@@ -75,10 +75,7 @@ fn search_partition(world: &mut World, dice: &mut Dice) -> Outcome {
         (Search::LastOf(_), Some(last)) => last.offset,
         _ => 0,
     };
-    let visible = match Visible::to_read(level) {
-        Visible::CommittedBeforeOpen if matches!(search, Search::LastOf(_)) => Visible::Committed,
-        visible => visible,
-    };
+    let visible = Visible::to_look_up(level);
     let selection =
         Selection { offsets: from..Offset::MAX, visible, matches: &|content| search.matches(content) };
     topic.logs[kept.handle.number() as usize].check(&selection, &found)

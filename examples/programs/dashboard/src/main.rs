@@ -60,7 +60,7 @@ fn take_orders(store: &Store) -> logstead::Result<()> {
 
 fn write_invoices(store: &Store) -> logstead::Result<()> {
     let producer = store.producer()?;
-    let mut billing = store.group("billing").from_beginning().consumer()?;
+    let mut billing = store.group("billing").consumer()?;
     billing.subscribe(["orders"])?;
     loop {
         let orders = billing.poll(Duration::from_secs(1))?;
@@ -74,7 +74,7 @@ fn write_invoices(store: &Store) -> logstead::Result<()> {
 }
 
 fn write_reports(store: &Store) -> logstead::Result<()> {
-    let mut reports = store.group("reports").from_beginning().consumer()?;
+    let mut reports = store.group("reports").consumer()?;
     reports.subscribe(["orders"])?;
     loop {
         reports.poll(Duration::from_secs(1))?;

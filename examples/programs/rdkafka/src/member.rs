@@ -69,6 +69,7 @@ pub(crate) fn config(settings: &Settings) -> Result<(Protocol, ConsumerConfig)> 
         .partition_assignment_strategy(strategies)
         .session_timeout(Duration::from_millis(settings.number("session.timeout.ms")))
         .max_poll_interval(Duration::from_millis(i32::MAX as u64))
+        .keep_key_order(false)
         // With any other value the store would write where the group begins, which the readers decide here.
         .auto_offset_reset(AutoOffsetReset::Earliest);
     if let Some(id) = settings.text("client.id") {

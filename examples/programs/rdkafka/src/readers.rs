@@ -108,6 +108,7 @@ impl Readers {
         let config = ConsumerConfig::default()
             .isolation_level(base.isolation_level())
             .auto_offset_reset(AutoOffsetReset::None)
+            .keep_key_order(false)
             .max_partition_fetch_bytes(settings.number("max.partition.fetch.bytes"));
         let reset = match settings.text("auto.offset.reset") {
             Some("smallest" | "earliest" | "beginning") => Some(offsets::BEGINNING),

@@ -13,7 +13,6 @@ pub(super) use rustix::time::clock_gettime;
 pub(crate) use crate::base::sys::missing::{Notifier, Scatter, WipedPage};
 use crate::base::sys::{DirInUse, DirUse, uninterrupted};
 
-pub(super) const REALTIME: ClockId = ClockId::Realtime;
 pub(super) const MONOTONIC: ClockId = ClockId::Monotonic;
 /// On Apple's systems this clock also runs while the machine sleeps.
 pub(super) const SINCE_BOOT: ClockId = ClockId::Monotonic;

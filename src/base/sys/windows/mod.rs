@@ -7,7 +7,7 @@ pub(super) mod host;
 pub(crate) mod lock;
 
 use std::sync::LazyLock;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use windows_sys::Win32::System::SystemInformation::GetTickCount64;
 
@@ -46,12 +46,6 @@ pub(crate) mod code {
         win::ERROR_INVALID_FUNCTION as i32,
         win::ERROR_NOT_SUPPORTED as i32,
     ];
-}
-
-/// Returns the wall-clock time in milliseconds since 1970.
-pub(crate) fn now_ms() -> i64 {
-    let ms = |time: Duration| i64::try_from(time.as_millis()).unwrap_or(i64::MAX);
-    SystemTime::now().duration_since(UNIX_EPOCH).map_or_else(|before| -ms(before.duration()), ms)
 }
 
 pub(crate) fn monotonic() -> Duration {

@@ -62,7 +62,7 @@ fn ends_at_unrecorded_growth(
 ) -> Result<Option<Vec<Offset>>> {
     let mut growth_ends = starts.to_vec();
     for (number, (growth_end, end)) in (0..).zip(growth_ends.iter_mut().zip(ends)) {
-        let partition = topic.partition(number)?;
+        let partition = topic.raw_partition(number)?;
         // A read error ends this scan. The application reports it when it reads that record itself.
         let scan_start = partition.try_log_start_offset()?.max(*growth_end);
         for records in partition.scan(scan_start).map_while(Result::ok) {

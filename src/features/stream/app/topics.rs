@@ -43,7 +43,7 @@ pub(super) fn read_last_keys(
     offsets: Range<Offset>,
     visit: &mut dyn FnMut(&[u8], i64),
 ) -> Result<()> {
-    let partition = topic.partition(number)?;
+    let partition = topic.raw_partition(number)?;
     let end = offsets.end.min(partition.try_high_watermark()?);
     let start = offsets.start.max(partition.try_log_start_offset()?).max(end - RECENT_RECORDS);
     for records in partition.scan(start).map_while(Result::ok) {

@@ -2,8 +2,8 @@
 
 use super::StateStore;
 use crate::Offset;
+use crate::features::handlers::HandlerError;
 use crate::features::state::{self, KeyRange, OrderedStore};
-use crate::pool::HandlerError;
 
 pub(in crate::features::stream) struct Builtin(pub(in crate::features::stream) Box<dyn OrderedStore>);
 

@@ -12,7 +12,7 @@ use hashbrown::HashTable;
 
 use super::StateStore;
 use crate::base::sync::{AtomicUsize, Ordering};
-use crate::pool::HandlerError;
+use crate::features::handlers::HandlerError;
 
 pub(super) struct Changes {
     store: RefCell<Box<dyn StateStore>>,

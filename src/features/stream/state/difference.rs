@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use super::{Layout, LocalState, read_time};
+use crate::features::handlers::HandlerError;
 use crate::features::stream::fault::StepResult;
 use crate::features::stream::serde::{Stored, bytes_of};
-use crate::pool::HandlerError;
 
 pub(in crate::features::stream) struct RowChange {
     /// The key as the table has it, and (`row`) as the state has it.

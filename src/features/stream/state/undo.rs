@@ -4,7 +4,7 @@
 use std::ops::Range;
 
 use super::changes::Changes;
-use crate::pool::HandlerError;
+use crate::features::handlers::HandlerError;
 
 pub(super) struct Undo {
     /// `newest_row_time` and `sequence` of the state.

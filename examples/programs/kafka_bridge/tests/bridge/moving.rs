@@ -32,7 +32,7 @@ fn the_move_of_the_manual_has_no_gap_and_no_repetition() {
         broker.bridge(&store, "shop").to_kafka("shop").from_kafka("shop-invoices").start().unwrap();
     until(&mut running, |progress| progress.behind == Some(0));
     write(&store, "shop", 0, "c");
-    let mut billing = store.group("billing").from_beginning().consumer().unwrap();
+    let mut billing = store.group("billing").consumer().unwrap();
     billing.subscribe(["shop"]).unwrap();
     while !billing.is_caught_up().unwrap() {
         billing.poll(Duration::from_millis(100)).unwrap();

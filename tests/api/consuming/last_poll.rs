@@ -1,0 +1,234 @@
+//! A group does not get past records that its program has not looked at, or has put only into an aborted transaction.
+
+use std::time::Duration;
+
+use logstead::{
+    Consumer, ConsumerConfig, ErrorKind, Offset, Producer, Record, Records, Store, TopicConfig, Transaction,
+};
+
+const RECORDS: Offset = 6;
+
+/// Returns a store with `RECORDS` records in each partition of `in`, and a consumer of them.
+fn begin(partitions: i32, config: ConsumerConfig) -> (Store, Producer, Consumer) {
+    let store = Store::in_memory().unwrap();
+    store.create_topic("in", TopicConfig::default().partitions(partitions.cast_unsigned())).unwrap();
+    store.create_topic("out", TopicConfig::default()).unwrap();
+    let producer = store.producer().unwrap();
+    for _ in 0..RECORDS / 2 {
+        let batches = (0..partitions).flat_map(|partition| [Record::to("in").partition(partition); 2]);
+        producer.send_all(batches).unwrap();
+    }
+    let mut consumer = store.group("g").consumer_with(config).unwrap();
+    consumer.subscribe(["in"]).unwrap();
+    (store, producer, consumer)
+}
+
+fn in_pairs() -> ConsumerConfig {
+    ConsumerConfig::default().max_poll_records(2)
+}
+
+fn poll(consumer: &mut Consumer) -> Records {
+    consumer.poll(Duration::ZERO).unwrap()
+}
+
+fn offsets(consumer: &mut Consumer) -> Vec<Offset> {
+    poll(consumer).iter().map(|record| record.offset()).collect()
+}
+
+fn lag(store: &Store) -> u64 {
+    store.group("g").lag().unwrap().total
+}
+
+/// Polls, and returns a transaction with an output for each record.
+fn process(producer: &Producer, consumer: &mut Consumer) -> Transaction {
+    let records = poll(consumer);
+    let transaction = producer.begin().unwrap();
+    for record in &records {
+        transaction.send(Record::to("out").timestamp_ms(record.offset())).unwrap();
+    }
+    transaction
+}
+
+/// Processes all input, and checks that each record has had its effect once.
+#[track_caller]
+fn finish(store: &Store, producer: &Producer, consumer: &mut Consumer) {
+    for _ in 0..RECORDS {
+        let transaction = process(producer, consumer);
+        transaction.commit_offsets(consumer).unwrap();
+        transaction.commit().unwrap();
+    }
+    let output = store.topic("out").unwrap().partition(0).unwrap().last(99).unwrap();
+    assert_eq!(Vec::from_iter(output.iter().map(|record| record.timestamp_ms())), Vec::from_iter(0..RECORDS));
+}
+
+#[test]
+fn a_commit_covers_the_records_that_any_iterator_has_returned() {
+    let ways: [fn(Records, usize); 3] = [
+        |records, count| records.iter().take(count).for_each(drop),
+        |records, count| records.into_shared().take(count).for_each(drop),
+        |records, count| records.by_partition().flat_map(|(_, _, part)| part).take(count).for_each(drop),
+    ];
+    let total = 2 * RECORDS as usize;
+    for look_at in ways {
+        for count in 1..=total {
+            let (store, _, mut consumer) = begin(2, ConsumerConfig::default());
+            look_at(poll(&mut consumer), count);
+            consumer.commit().unwrap();
+            assert_eq!(lag(&store) as usize, total - count);
+            assert_eq!(poll(&mut consumer).len(), total - count);
+        }
+    }
+}
+
+#[test]
+fn a_program_can_commit_after_each_record() {
+    let (store, _, mut consumer) = begin(1, ConsumerConfig::default());
+    for record in &poll(&mut consumer) {
+        consumer.commit().unwrap();
+        assert_eq!(lag(&store).cast_signed(), RECORDS - record.offset() - 1);
+    }
+    assert!(poll(&mut consumer).is_empty());
+}
+
+#[test]
+fn a_poll_that_is_not_read_record_by_record_counts_as_a_whole() {
+    let ways: [fn(&Records); 2] =
+        [|_| (), |records| drop((records.iter().next(), records.batches().count()))];
+    for look_at in ways {
+        let (store, _, mut consumer) = begin(1, ConsumerConfig::default());
+        look_at(&poll(&mut consumer));
+        consumer.commit().unwrap();
+        assert_eq!(lag(&store), 0);
+    }
+}
+
+#[test]
+fn the_rest_of_a_poll_does_not_come_again_while_the_program_holds_it_or_after_a_seek() {
+    let (_store, _, mut consumer) = begin(1, in_pairs());
+    let held = poll(&mut consumer);
+    held.iter().next().unwrap();
+    assert_eq!(poll(&mut consumer).iter().next().unwrap().offset(), 2);
+    consumer.seek("in", 0, 5).unwrap();
+    assert_eq!(offsets(&mut consumer), [5]);
+}
+
+#[test]
+fn closing_commits_only_the_seen_records_automatically() {
+    let (store, _, mut consumer) = begin(1, ConsumerConfig::default().enable_auto_commit(true));
+    poll(&mut consumer).iter().next().unwrap();
+    consumer.close().unwrap();
+    assert_eq!(lag(&store), 5);
+}
+
+#[test]
+fn a_transaction_and_a_file_of_positions_cover_only_the_seen_records() {
+    let (store, producer, mut consumer) = begin(1, ConsumerConfig::default());
+    let records = poll(&mut consumer);
+    records.iter().nth(1).unwrap();
+    let transaction = producer.begin().unwrap();
+    transaction.commit_offsets(&consumer).unwrap();
+    transaction.commit().unwrap();
+    assert_eq!(lag(&store), 4);
+
+    let assigned = || {
+        let mut consumer = store.consumer().unwrap();
+        consumer.assign_all(["in"]).unwrap();
+        consumer.seek_to_beginning().unwrap();
+        consumer
+    };
+    let mut saving = assigned();
+    poll(&mut saving).iter().nth(3).unwrap();
+    saving.save_positions("/positions").unwrap();
+    let mut loading = assigned();
+    loading.load_positions("/positions").unwrap();
+    assert_eq!(offsets(&mut loading), [4, 5]);
+}
+
+#[test]
+fn an_abort_gives_the_input_back() {
+    let ends: [fn(Transaction); 2] = [drop, |transaction| transaction.abort().unwrap()];
+    for end in ends {
+        let (store, producer, mut consumer) = begin(1, in_pairs());
+        let transaction = process(&producer, &mut consumer);
+        transaction.commit_offsets(&consumer).unwrap();
+        end(transaction);
+        assert!(!consumer.is_caught_up().unwrap());
+        finish(&store, &producer, &mut consumer);
+    }
+}
+
+#[test]
+fn no_transaction_commits_past_the_input_of_one_that_never_got_the_consumer() {
+    let (store, producer, mut consumer) = begin(1, in_pairs());
+    drop(process(&producer, &mut consumer));
+    let next = process(&producer, &mut consumer);
+    let error = next.commit_offsets(&consumer).unwrap_err();
+    assert!(matches!(error.kind(), ErrorKind::TransactionAborted { .. }), "{error}");
+    next.commit().unwrap_err();
+    finish(&store, &producer, &mut consumer);
+}
+
+#[test]
+fn an_abort_after_the_next_poll_stops_the_transaction_of_that_poll() {
+    let (store, producer, mut consumer) = begin(1, in_pairs());
+    let first = process(&producer, &mut consumer);
+    first.commit_offsets(&consumer).unwrap();
+    let second = process(&producer, &mut consumer);
+    second.commit_offsets(&consumer).unwrap();
+    drop(first);
+    second.commit().unwrap_err();
+    finish(&store, &producer, &mut consumer);
+}
+
+#[test]
+fn a_commit_after_an_abort_skips_the_input() {
+    let (_store, producer, mut consumer) = begin(1, in_pairs());
+    let transaction = process(&producer, &mut consumer);
+    transaction.commit_offsets(&consumer).unwrap();
+    drop(transaction);
+    consumer.commit().unwrap();
+    assert_eq!(offsets(&mut consumer), [2, 3]);
+}
+
+#[test]
+fn a_filter_that_drops_its_unused_transactions_moves_on() {
+    let (store, producer, mut consumer) = begin(1, in_pairs());
+    for _ in 0..2 {
+        assert_eq!(offsets(&mut consumer).len(), 2);
+        drop(producer.begin().unwrap());
+    }
+    let transaction = process(&producer, &mut consumer);
+    transaction.commit_offsets(&consumer).unwrap();
+    transaction.commit().unwrap();
+    assert_eq!(lag(&store), 0);
+}
+
+#[test]
+fn a_transaction_whose_input_was_given_back_by_the_abort_of_a_later_one_is_refused() {
+    let (store, producer, mut consumer) = begin(1, in_pairs());
+    let first = process(&producer, &mut consumer);
+    first.commit_offsets(&consumer).unwrap();
+    let second = process(&producer, &mut consumer);
+    second.commit_offsets(&consumer).unwrap();
+    drop(second);
+    assert_eq!(offsets(&mut consumer), [0, 1]);
+    first.commit().unwrap_err();
+    consumer.seek_to_committed().unwrap();
+    finish(&store, &producer, &mut consumer);
+}
+
+#[test]
+fn input_that_is_repeated_in_a_new_transaction_does_not_come_again() {
+    let (store, producer, mut consumer) = begin(1, in_pairs());
+    process(&producer, &mut consumer).commit_offsets(&consumer).unwrap();
+    let repeated = producer.begin().unwrap();
+    for offset in 0..2 {
+        repeated.send(Record::to("out").timestamp_ms(offset)).unwrap();
+    }
+    repeated.commit_offsets(&consumer).unwrap();
+    let next = process(&producer, &mut consumer);
+    next.commit_offsets(&consumer).unwrap();
+    repeated.commit().unwrap();
+    next.commit().unwrap();
+    finish(&store, &producer, &mut consumer);
+}
