@@ -277,6 +277,23 @@ impl LogSnapshot {
         self.log.keep_file_names()
     }
 
+    /// Returns true if [`Self::save_end`] has saved this end, or a later one.
+    pub(crate) fn is_end_saved(&self) -> bool {
+        self.end <= self.log.flush.copied_end.get()
+    }
+
+    /// Saves in the partition of a writable store that its records up to the end of this snapshot are synced. Returns
+    /// false for a broker's topic, which has no file for that.
+    pub(crate) fn save_end(&self) -> Result<bool> {
+        if !self.log.is_created_here {
+            return Ok(false);
+        }
+        let _frozen = self.log.freeze_clock();
+        // The directory could belong to a later topic otherwise.
+        let _file_names = self.keep_file_names()?;
+        self.log.flush.copied_end.save(&self.log, self.end).map(|()| true)
+    }
+
     /// Makes the name of the last segment durable, which no sync of records has done if that segment is empty. After a
     /// power loss the one before it would grow again, and a copy would seem to be ahead of the log.
     pub(crate) fn sync_last_name(&self) -> Result<()> {

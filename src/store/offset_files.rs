@@ -61,9 +61,9 @@ impl OffsetFiles {
         }
     }
 
-    /// Returns the recovery points that are durable in their file.
-    pub(super) fn recovery_points(&self) -> Offsets {
-        self.saved.lock().0.recovery_points.clone()
+    /// Calls `ask` with the recovery points that are durable in their file.
+    pub(super) fn with_recovery_points<T>(&self, ask: impl FnOnce(&Offsets) -> T) -> T {
+        ask(&self.saved.lock().0.recovery_points)
     }
 
     /// Writes the files whose offsets have changed.

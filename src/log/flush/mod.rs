@@ -2,6 +2,7 @@
 
 pub(crate) mod committed_file;
 pub(super) mod completions;
+pub(super) mod copied_end;
 pub(super) mod gather;
 pub(super) mod group_commit;
 pub(super) mod late_index;
@@ -27,6 +28,7 @@ pub(super) struct LogFlush {
     completions: Completions,
     pub(super) unsynced: Unsynced,
     pub(super) committed_file: CommittedFile,
+    pub(super) copied_end: copied_end::CopiedEnd,
     /// Read when the log first takes part in a frame of the journal.
     pub(super) topic_tag: OnceLock<Option<TopicTag>>,
     pub(super) times: SyncCounter,

@@ -56,6 +56,45 @@ fn the_offsets_of_a_backup_are_not_used_again_after_a_power_cut_and_a_lost_segme
 }
 
 #[test]
+fn a_round_with_new_records_costs_the_store_one_sync_or_for_many_partitions_two() -> Result<()> {
+    let site = Site::new();
+    let store = site.options().open(DATA)?;
+    store.create_topic("t", TopicConfig::keep_all().partitions(8))?;
+    let archiver = store.archive_to(directory(&crash_disk(2)), on_request())?;
+    let syncs_of_round = |partitions| -> Result<u64> {
+        for partition in 0..partitions {
+            send(&store, Record::to("t").partition(partition).value("new"))?;
+        }
+        let syncs = || site.disk.counts().syncs + site.disk.counts().dir_syncs;
+        let before = syncs();
+        archiver.wait()?;
+        Ok(syncs() - before)
+    };
+    // The first rounds create files.
+    syncs_of_round(8)?;
+    syncs_of_round(1)?;
+    assert_eq!([syncs_of_round(1)?, syncs_of_round(8)?], [1, 2]);
+    Ok(())
+}
+
+#[test]
+fn a_power_cut_in_a_round_leaves_the_proof_of_the_round_before_it() -> Result<()> {
+    let site = Site::new();
+    let store = site.open();
+    let archiver = store.archive_to(directory(&crash_disk(2)), on_request())?;
+    for number in 0..4 {
+        append_numbered(&store, number..number + 1);
+        site.disk.record_states(number == 3);
+        archiver.wait()?;
+    }
+    for disk in site.disk.crash_points().iter().flat_map(|point| point.states(24, 1)) {
+        disk.delete_file(FIRST_SEGMENT)?;
+        assert!(send(&site.with(disk).open(), Record::to("t").value("new"))? >= 3);
+    }
+    Ok(())
+}
+
+#[test]
 fn a_round_without_new_records_syncs_nothing() -> Result<()> {
     for is_of_reader in [false, true] {
         let site = Site::new();

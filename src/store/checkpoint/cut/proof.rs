@@ -19,6 +19,9 @@ use crate::store::checkpoint::Checkpointer;
 use crate::topic::TopicInner;
 use crate::topic::catalog::TopicId;
 
+/// The end of a partition takes one sync, and the recovery points of all take two.
+const SAVED_ONE_BY_ONE_MAX: usize = 2;
+
 type Topics = [(Arc<TopicInner>, Vec<Result<LogSnapshot>>)];
 
 /// The name of a topic, and the number of its partition.
@@ -28,8 +31,8 @@ type PartitionKey = (String, i32);
 #[derive(Default)]
 pub(in crate::store) struct SyncsOfCuts {
     failed: Mutex<BTreeMap<PartitionKey, FailedSync>>,
-    /// The ends whose proof the previous cut has found or made durable, each with the id of its topic.
-    proven: Mutex<BTreeMap<PartitionKey, (Option<TopicId>, Offset)>>,
+    /// The committed ends that were synced, each with the id of its topic.
+    synced: Mutex<BTreeMap<PartitionKey, (Option<TopicId>, Offset)>>,
 }
 
 /// A second sync succeeds although the device lacks the bytes, so only the writer can prove them.
@@ -66,28 +69,35 @@ impl SyncsOfCuts {
 }
 
 impl Checkpointer<'_> {
-    /// Saves the proof in a writable store: the recovery points.
-    pub(super) fn save_recovery_points(&self, topics: &Topics) {
+    /// Saves the proof in a writable store.
+    pub(super) fn save_proof(&self, topics: &Topics) {
         let files = &self.store.offset_files;
-        let unproven = || {
-            let ends = topics.iter().flat_map(|(topic, snapshots)| {
-                snapshots.iter().flatten().map(move |snapshot| (topic, snapshot.partition(), snapshot.end))
+        let all = topics
+            .iter()
+            .flat_map(|(topic, snapshots)| snapshots.iter().flatten().map(move |it| (topic, it)));
+        let mut unproven = Vec::from_iter(all.filter(|(_, snapshot)| !snapshot.is_end_saved()));
+        let drop_proven = |unproven: &mut Vec<(&Arc<TopicInner>, &LogSnapshot)>| {
+            files.with_recovery_points(|points| {
+                unproven.retain(|(topic, snapshot)| {
+                    points.get(&(topic.name.to_string(), snapshot.partition())) < Some(&snapshot.end)
+                });
             });
-            let recovery_points = files.recovery_points();
-            let is_unproven = |(topic, partition, end): &(&Arc<TopicInner>, i32, Offset)| {
-                *end > recovery_points.get(&(topic.name.to_string(), *partition)).copied().unwrap_or(0)
-            };
-            Vec::from_iter(ends.filter(is_unproven))
         };
-        // `write` reports its own failure.
-        if unproven().is_empty() || files.write().is_err() {
+        drop_proven(&mut unproven);
+        if unproven.len() <= SAVED_ONE_BY_ONE_MAX {
+            unproven.retain(|(_, snapshot)| !snapshot.save_end().unwrap_or(false));
+        }
+        if unproven.is_empty() {
             return;
         }
-        // A recovery point stays inside a segment that was closed after the cut, until that is synced again.
-        let logs = unproven().into_iter().filter_map(|(topic, partition, _)| topic.opened_log(partition));
-        let synced_logs = logs.filter(|log| log.sync_all().is_ok()).count();
-        if synced_logs > 0 {
-            let _ = files.write();
+        // `write` reports its own failure.
+        let _ = files.write();
+        // A recovery point stays inside a segment that was closed after the cut.
+        drop_proven(&mut unproven);
+        for (_, snapshot) in unproven {
+            if snapshot.save_end().is_err() {
+                return;
+            }
         }
     }
 
@@ -97,8 +107,9 @@ impl Checkpointer<'_> {
         let storage = self.env.storage.as_ref();
         let syncs = &self.store.syncs_of_cuts;
         let recovery_points = read_offsets(storage, &self.env.root.join(RECOVERY_POINTS)).unwrap_or_default();
-        let proven_before = std::mem::take(&mut *syncs.proven.lock());
-        let mut proven = BTreeMap::new();
+        // The map is built anew, so that it forgets the topics that were deleted.
+        let mut synced_before = std::mem::take(&mut *syncs.synced.lock());
+        let mut synced = BTreeMap::new();
         for (topic, snapshots) in topics {
             for taken in snapshots {
                 let Ok(snapshot) = taken else { continue };
@@ -111,17 +122,19 @@ impl Checkpointer<'_> {
                     *taken = Err(error);
                     continue;
                 }
-                let proof = (topic.id(), proven_end);
-                let is_durable = proven_end == recovery_point || proven_before.get(&key) == Some(&proof);
-                let synced =
-                    if is_durable { Ok(()) } else { committed_file::sync_for_copy(storage, snapshot.dir()) };
-                match synced {
-                    Ok(()) => drop(proven.insert(key, proof)),
+                let earlier = synced_before.remove(&key).filter(|(id, _)| *id == topic.id());
+                if proven_end == recovery_point || earlier.is_some_and(|(_, end)| end == proven_end) {
+                    synced.extend(earlier.map(|earlier| (key, earlier)));
+                    continue;
+                }
+                let is_name_durable = earlier.is_some();
+                match committed_file::sync_for_copy(storage, snapshot.dir(), is_name_durable) {
+                    Ok(()) => drop(synced.insert(key, (topic.id(), proven_end))),
                     Err(error) => *taken = Err(error),
                 }
             }
         }
-        *syncs.proven.lock() = proven;
+        *syncs.synced.lock() = synced;
         // The partitions without a snapshot have their errors in this cut.
         for failure in syncs.failed.lock().values_mut() {
             failure.is_returned = true;
