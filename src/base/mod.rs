@@ -3,6 +3,7 @@
 
 #[cfg(test)]
 pub(crate) mod cases;
+pub(crate) mod checked_clock;
 pub(crate) mod config;
 pub(crate) mod error;
 pub(crate) mod failures;

@@ -15,7 +15,6 @@ pub(super) struct Settings {
     flush_bytes: AtomicU64,
     /// 0 unless the topic is a queue.
     queue_bytes: AtomicU64,
-    retention_ms: AtomicU64,
 }
 
 impl Settings {
@@ -27,7 +26,6 @@ impl Settings {
             flush_ms: AtomicU64::new(0),
             flush_bytes: AtomicU64::new(0),
             queue_bytes: AtomicU64::new(0),
-            retention_ms: AtomicU64::new(0),
         };
         settings.replace(config);
         settings
@@ -40,8 +38,6 @@ impl Settings {
         self.flush_ms.store(config.sync_after_ms().unwrap_or(0), Ordering::Release);
         self.flush_bytes.store(config.flush_bytes, Ordering::Release);
         self.queue_bytes.store(config.retention.queue_bytes.unwrap_or(0), Ordering::Release);
-        let retention_ms = if config.cleanup.delete { config.retention.ms } else { None };
-        self.retention_ms.store(retention_ms.unwrap_or(u64::MAX), Ordering::Release);
         *self.config.write() = Arc::clone(config);
     }
 
@@ -73,12 +69,6 @@ impl Settings {
 
     pub(super) fn queue_bytes(&self) -> Option<u64> {
         Some(self.queue_bytes.load(Ordering::Acquire)).filter(|bytes| *bytes > 0)
-    }
-
-    /// Returns the age at which records are deleted, which is `u64::MAX` if they never are.
-    #[inline]
-    pub(super) fn retention_ms(&self) -> u64 {
-        self.retention_ms.load(Ordering::Acquire)
     }
 
     /// Returns how many bytes may stay unsynced.

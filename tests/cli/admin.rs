@@ -27,7 +27,7 @@ fn topics_and_their_partitions_are_listed() {
     let segments = shell.good(&["stats", "orders"]);
     let rows = Vec::from_iter(segments.lines().map(|row| Vec::from_iter(row.split_whitespace())));
     assert_eq!([&rows[1][..3], &rows[2][..3]], [["0", "0", "3"], ["1", "0", "1"]], "{segments}");
-    assert_has(&segments, &["1970-01-01 02:00:00  -  ", "will be deleted: it is older than retention.ms"]);
+    assert_has(&segments, &["the topic has no retention limit"]);
 }
 
 #[test]
@@ -62,14 +62,21 @@ fn topics_are_created_changed_and_deleted() {
 #[test]
 fn of_the_commands_that_change_a_store_only_those_that_write_records_apply_retention() {
     let shell = Shell::new();
-    let clock = logstead::clock::ManualClock::new(1_000_000_000_000);
+    let written_ms = 1_750_000_000_000;
+    let clock = logstead::clock::ManualClock::new(written_ms);
     let store = crate::common::manual(&clock).open(shell.store()).unwrap();
     store.create_topic("old", logstead::TopicConfig::default()).unwrap();
     store.producer().unwrap().send(Record::to("old").value("v")).unwrap().wait().unwrap();
     store.close().unwrap();
     let segment =
         std::fs::File::options().write(true).open(shell.store().join("old-0/00000000000000000000.log"));
-    segment.unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
+    segment
+        .unwrap()
+        .set_modified(std::time::UNIX_EPOCH + std::time::Duration::from_millis(written_ms))
+        .unwrap();
+    let store = Store::open(shell.store()).unwrap();
+    store.trust_clock();
+    store.close().unwrap();
     shell.good(&["create", "new"]);
     shell.good(&["alter", "old", "retention.ms=1000"]);
     shell.good(&["delete", "new"]);

@@ -9,6 +9,7 @@ use crate::shell::{assert_has, flip_last_byte, orders, words};
 #[test]
 fn a_deleted_topic_comes_back_from_an_earlier_round() {
     let shell = orders();
+    shell.good(&words("alter orders retention.bytes=0"));
     let records = shell.good(&words("read orders"));
     assert_has(&shell.good(&words("archive safe")), &["safe is up to date: round 1 of "]);
     assert_eq!(shell.json(&words("archive safe"))["round"], 1);
@@ -17,7 +18,6 @@ fn a_deleted_topic_comes_back_from_an_earlier_round() {
     assert_has(&shell.good(&words("history safe --verify")), &["ROUND", "\n    2  ", "nothing is damaged"]);
     assert_eq!(shell.json(&words("history safe --round 1"))[0]["end_offset"], 3);
 
-    // The records are from 1970.
     let ran = shell.run(&words("-d new restore safe --round 1 --topic orders"));
     assert_has(&ran.out, &["new is restored from round 1 of ", "2 partitions"]);
     assert_has(&ran.err, &["retention deletes records of orders", "--keep-all"]);

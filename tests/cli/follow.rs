@@ -269,7 +269,7 @@ fn each_line_is_stored_once_whenever_the_command_is_killed() {
 fn it_gives_the_warnings_of_the_other_modes() {
     let shell = with_log("at,weight\n2001-01-01,2\n\"2001-01-02\",\"3\n\"\nbad\n");
     let error = shell.bad(1, &words(&format!("{FOLLOW} --time at")));
-    assert_has(&error, &["older than the retention", "rows of several lines: 1"]);
+    assert_has(&error, &["rows of several lines: 1"]);
     shell.file("other.log", "item,weight\n,kg\nnuts,2\ntotal,2\nbad\n");
     let error = shell.bad(1, &words("write t --follow other.log --format csv"));
     assert_has(&error, &["line 2 looks like the units", "line 4 looks like a row of totals"]);

@@ -145,7 +145,7 @@ const STEPS: &[Step] = &[
     Step { name: "first send", with: With::OpenAfterKill, work: |s| send(s, "t"), budget: [22, 260, 600], grows_with: OPENING },
     // 8 of the syncs are for the second copy of the settings, which the event store needs.
     Step { name: "brief topic", with: With::Nothing, work: brief_topic, budget: [24, 70, 40], grows_with: &[] },
-    Step { name: "trim", with: With::Nothing, work: trim, budget: [3, 10, 1], grows_with: &[] },
+    Step { name: "trim", with: With::Nothing, work: trim, budget: [5, 14, 1], grows_with: &[] },
     Step { name: "send", with: With::Nothing, work: |s| send(s, "t"), budget: [1, 2, 1], grows_with: &[] },
     Step { name: "release", with: With::Nothing, work: release, budget: [0, 0, 0], grows_with: &[] },
     Step { name: "Store::sync", with: With::Nothing, work: sync_store, budget: [1, 2, 1], grows_with: &[] },

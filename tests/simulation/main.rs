@@ -19,6 +19,7 @@ mod waiting;
 mod archive;
 mod beside;
 mod chains;
+mod clock_model;
 mod closing;
 mod commands_crash;
 mod costs;

@@ -1,7 +1,8 @@
-//! Runs random schedules against a simple model: appends, retention, `delete_records`, settings, clock jumps,
-//! faults, kills, power cuts and reopening. The model knows the time of each record and the state of the log.
-//! It contains a second implementation of Kafka's retention rule.
+//! Runs random schedules against a simple model: appends, retention, `delete_records`, settings, faults, kills, power
+//! cuts and reopening. The model knows the time of each record and the state of the log. It contains a second
+//! implementation of the rule of retention. `clock_model` has the wrong clocks.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -21,8 +22,10 @@ const BATCH: u64 = 61 + 2 + 6 + 100 + 1;
 
 /// What the model knows about a topic.
 struct Model {
-    /// The number and the time of each record, by offset.
+    /// The number and the timestamp of each record, by offset.
     records: Vec<(u64, i64)>,
+    /// When each record was written, by its number.
+    written: BTreeMap<u64, i64>,
     /// The number of records that must exist.
     durable: usize,
     /// The start of the log. After an error it can also be `wanted`, or anything in between.
@@ -34,25 +37,18 @@ struct Model {
 
 struct Expected {
     start: usize,
-    /// The start can move up to here if the first segment spans more time than the limit allows a segment.
-    inside: usize,
+    /// The highest possible start. It differs from `start` only while a mishap can make a deletion late.
+    most: usize,
     bases: Vec<usize>,
-    is_sure: bool,
-}
-
-impl Expected {
-    /// The highest possible start of the log.
-    fn most(&self, end: usize) -> usize {
-        if self.is_sure { self.inside } else { end }
-    }
 }
 
 struct World {
     seed: u64,
     random: Random,
     clock: ManualClock,
-    /// The system clock and the monotonic clock when they last agreed.
-    agreed: (i64, i64),
+    /// When the store was last opened after a mishap, which can have taken `logstead-clock`, or dated a file by a write
+    /// that is lost.
+    mishap_ms: i64,
     disk: SimDisk,
     store: Store,
     models: [Model; 2],
@@ -65,9 +61,11 @@ struct World {
 impl World {
     fn new(seed: u64) -> World {
         let (disk, clock) = (crash_disk(seed), ManualClock::new(NOW));
+        disk.set_time_ms(clock.now_ms());
         let store = manual(&clock).disk(&disk).open(DIR).unwrap();
         let model = || Model {
             records: Vec::new(),
+            written: BTreeMap::new(),
             durable: 0,
             start: 0,
             wanted: 0,
@@ -77,7 +75,7 @@ impl World {
         let world = World {
             seed,
             random: Random(seed),
-            agreed: (NOW as i64, NOW as i64),
+            mishap_ms: 0,
             clock,
             disk,
             store,
@@ -122,8 +120,7 @@ impl World {
             45..62 => self.retain(),
             62..72 => self.delete(t),
             72..77 => self.alter(t),
-            77..84 => self.pass_time(),
-            84..87 => self.jump(),
+            77..87 => self.pass_time(),
             87..90 => self.fault(),
             90..93 => {
                 let closed = self.store.clone().close();
@@ -132,7 +129,11 @@ impl World {
                 }
                 let disk = if closed.is_ok() { self.disk.clone() } else { self.disk.kill() };
                 disk.clear_faults();
+                let mishap_ms = self.mishap_ms;
                 self.live_on(disk, false);
+                if closed.is_ok() {
+                    self.mishap_ms = mishap_ms;
+                }
             }
             93..96 => {
                 let disk = self.disk.kill();
@@ -154,6 +155,7 @@ impl World {
         for _ in 0..1 + self.random.below(6) {
             let (number, now) = (self.next, self.clock.now_ms());
             self.next += 1;
+            self.models[t].written.insert(number, now);
             // Most records are from now, some are old, and some are a little ahead.
             let time = match self.random.below(10) {
                 0 => now - self.random.below(20 * HOUR as u64) as i64,
@@ -185,19 +187,6 @@ impl World {
         }
     }
 
-    /// The time by which records age: that of the system clock, unless it is far ahead of the monotonic one.
-    fn trusted(&mut self) -> i64 {
-        let (wall, steady) = (self.clock.now_ms(), self.clock.monotonic().as_millis() as i64);
-        let expected = self.agreed.0 + steady - self.agreed.1;
-        if wall > expected + 300_000 {
-            return expected;
-        }
-        if wall >= expected - 300_000 {
-            self.agreed = (wall, steady);
-        }
-        wall
-    }
-
     fn bases(&self, t: usize) -> Vec<usize> {
         let dir = format!("{DIR}/{}-0", TOPICS[t].0);
         let files = self.disk.files();
@@ -205,13 +194,16 @@ impl World {
         files.filter_map(|file| file.file_name()?.to_str()?.strip_suffix(".log")?.parse().ok()).collect()
     }
 
-    /// Kafka's rule: the new start of the log and the remaining segments. With timestamps in the future,
-    /// which logstead ignores, this is only the lowest possible start.
     fn expected(&self, t: usize, now: i64, committed: usize) -> Expected {
+        let (start, bases) = self.after_retention(t, now, committed, self.mishap_ms);
+        Expected { start, most: self.after_retention(t, now, committed, 0).0, bases }
+    }
+
+    /// Returns the new start of the log and the remaining segments, if no segment is older than `earliest_ms`.
+    fn after_retention(&self, t: usize, now: i64, committed: usize, earliest_ms: i64) -> (usize, Vec<usize>) {
         let (model, mut bases) = (&self.models[t], self.bases(t));
         let end = model.records.len();
         let mut start = model.start;
-        let (mut is_sure, mut inside) = (true, 0);
         loop {
             let base = bases[0];
             let next = bases.get(1).copied().unwrap_or(end);
@@ -222,16 +214,11 @@ impl World {
             }
             let below = bases.len() > 1 && next <= start;
             let large = model.retention_bytes.is_some_and(|limit| total >= limit && total - limit >= bytes);
-            let youngest = model.records[base..next].iter().map(|record| record.1).max().unwrap();
+            let times =
+                model.records[base..next].iter().map(|(number, time)| model.written[number].max(*time));
+            let youngest = times.fold(earliest_ms, i64::max);
             let old = model.retention_ms.is_some_and(|ms| now - youngest > ms as i64);
             if !(below || large || old) {
-                is_sure = model.retention_ms.is_none() || youngest <= now + HOUR;
-                if let Some(ms) =
-                    model.retention_ms.filter(|ms| youngest - model.records[base].1 > *ms as i64 / 4)
-                {
-                    inside =
-                        (start..next).find(|at| now - model.records[*at].1 <= ms as i64).unwrap_or(start);
-                }
                 break;
             }
             bases.remove(0);
@@ -240,19 +227,18 @@ impl World {
                 bases.push(end);
             }
         }
-        Expected { start, inside: inside.max(start), bases, is_sure }
+        (start, bases)
     }
 
     /// The start may move this far, even if the call returns an error.
     fn want(&mut self, expected: &[Expected; 2]) {
         for (t, expected) in expected.iter().enumerate() {
-            let most = expected.most(self.models[t].records.len());
-            self.models[t].wanted = self.models[t].wanted.max(most);
+            self.models[t].wanted = self.models[t].wanted.max(expected.most);
         }
     }
 
     fn retain(&mut self) {
-        let now = self.trusted();
+        let now = self.clock.now_ms();
         let expected = [0, 1].map(|t| self.expected(t, now, self.committed(t)));
         let before = [0, 1].map(|t| self.models[t].start);
         self.want(&expected);
@@ -260,13 +246,9 @@ impl World {
             Ok(run) if !self.faulty => {
                 for (t, expected) in expected.iter().enumerate() {
                     let start = self.partition(t).try_log_start_offset().unwrap() as usize;
-                    assert!(start >= expected.start, "{}: {start} of {}", TOPICS[t].0, expected.start);
-                    if expected.is_sure {
-                        assert!(
-                            [expected.start, expected.inside].contains(&start),
-                            "{}: {start}",
-                            TOPICS[t].0
-                        );
+                    let allowed = expected.start..=expected.most;
+                    assert!(allowed.contains(&start), "{}: {start} of {allowed:?}", TOPICS[t].0);
+                    if expected.start == expected.most {
                         assert_eq!(self.bases(t), expected.bases, "{}", TOPICS[t].0);
                     }
                     self.models[t].start = start;
@@ -323,7 +305,8 @@ impl World {
     fn pass_time(&mut self) {
         let most = if self.random.one_in(3) { 20 * HOUR as u64 } else { 2_000 };
         self.clock.advance(Duration::from_millis(self.random.below(most)));
-        let now = self.trusted();
+        let now = self.clock.now_ms();
+        self.disk.set_time_ms(now);
         // Uncommitted records may be committed before retention runs.
         let expected = [0, 1].map(|t| self.expected(t, now, self.models[t].records.len()));
         self.want(&expected);
@@ -340,24 +323,6 @@ impl World {
         }
     }
 
-    fn jump(&mut self) {
-        self.trusted();
-        let by = [-1_000 * HOUR, -HOUR, -60_000, 60_000, HOUR, 1_000 * HOUR];
-        self.clock.jump(by[self.random.below(by.len() as u64) as usize]);
-        if self.clock.now_ms() < HOUR {
-            self.clock.jump(NOW as i64);
-        }
-        if self.random.one_in(4) {
-            self.store.trust_clock();
-            self.agreed = (self.clock.now_ms(), self.clock.monotonic().as_millis() as i64);
-        } else {
-            self.trusted();
-            // The store compares its clocks when it runs retention or explains it, so this has the same
-            // effect as `trusted`.
-            drop(self.store.explain_retention(TOPICS[0].0));
-        }
-    }
-
     fn fault(&mut self) {
         use FaultOp::{Create, Remove, Rename, SyncData, SyncDir, Write};
         let ops = [Write, Create, Rename, Rename, Remove, Remove, SyncData, SyncDir];
@@ -365,8 +330,7 @@ impl World {
         let kind = if self.random.one_in(2) { FaultKind::Io } else { FaultKind::NoSpace };
         self.disk.fail_nth(op, 1 + self.random.below(6), kind, self.random.one_in(4));
         self.faulty = true;
-        let now = self.trusted();
-        let _ = self.store.explain_retention(TOPICS[0].0);
+        let now = self.clock.now_ms();
         let expected = [0, 1].map(|t| self.expected(t, now, self.committed(t)));
         self.want(&expected);
         if self.random.one_in(2) {
@@ -387,6 +351,7 @@ impl World {
     /// Opens the disk as the next process would find it.
     fn live_on(&mut self, disk: SimDisk, lost_something: bool) {
         disk.clear_faults();
+        disk.set_time_ms(self.clock.now_ms());
         if self.random.one_in(3) {
             let reader = manual(&self.clock).disk(&disk).open_read_only(DIR).unwrap();
             for (name, _) in TOPICS {
@@ -397,7 +362,7 @@ impl World {
             }
         }
         let store = manual(&self.clock).disk(&disk).open(DIR).unwrap();
-        self.agreed = (self.clock.now_ms(), self.clock.monotonic().as_millis() as i64);
+        self.mishap_ms = self.clock.now_ms();
         // Dropping the old store can still write, but only to the old disk.
         let old = std::mem::replace(&mut self.store, store);
         self.disk = disk;

@@ -36,13 +36,6 @@ impl Settings {
         let has_tags = self.text(INDEX_HEADERS).split(',').any(|name| name == "tag");
         self.is_on(APPEND_ONLY) && self.is_on(INDEX_KEYS) && has_tags
     }
-
-    /// Returns true if retention would delete a record with this time at its next check.
-    pub(crate) fn has_expired(&self, time_ms: i64) -> bool {
-        let Some(keeps_ms) = self.limit("retention.ms") else { return false };
-        self.text("cleanup.policy").contains("delete")
-            && (0..now_ms().saturating_sub(keeps_ms)).contains(&time_ms)
-    }
 }
 
 /// Returns a producer configuration whose request size admits every row that a topic can accept.

@@ -7,7 +7,7 @@
 //! - Readers in other processes follow `logstead-committed` if it has an end. So it is written before the
 //!   first record that must be synced, and cleared once records need no sync.
 
-mod expired;
+mod oversized;
 
 use super::Log;
 use crate::base::config::TopicConfig;

@@ -2,7 +2,8 @@
 //! and needs no recovery if it crashes.
 //!
 //! Invariant: the removal of the mark is durable before any other file of the store is changed. A writable store
-//! reaches its disk only through [`MarkedDisk`], so no change can miss this.
+//! reaches its disk only through [`MarkedDisk`], so no change can miss this. The one exception is `logstead-clock`,
+//! which no recovery reads.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -37,6 +38,11 @@ impl CleanMark {
     /// Returns the storage wrapper that removes the mark before the first change. The store must use it for all files.
     pub(super) fn disk(self: &Arc<Self>) -> Arc<dyn Storage> {
         Arc::new(MarkedDisk { disk: Arc::clone(&self.disk), mark: Arc::clone(self) })
+    }
+
+    /// Returns the storage for `logstead-clock`, the only file whose changes leave the mark in place.
+    pub(super) fn unmarked_disk(&self) -> &dyn Storage {
+        self.disk.as_ref()
     }
 
     /// Records that the mark was found when the store was locked.

@@ -768,7 +768,7 @@ impl<'l> Follower<'l> {
                 return Ok(());
             }
             // Adopt what was found.
-            let log_start = opening.log_start(&segments);
+            let log_start = opening.log_start(&segments)?;
             // The old state of the producers refers to segments that may be gone.
             self.log.producers.replace(opening.producers(&segments, log_start, log_end)?);
             let is_truncated = why == Reload::Truncated || has_lost;

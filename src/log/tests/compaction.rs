@@ -485,15 +485,15 @@ fn the_horizon_counts_from_the_compaction_not_from_the_record() {
 }
 
 #[test]
-fn records_without_a_key_are_removed() {
+fn records_without_a_key_stay() {
     each(|bench| {
         let (log, _) = bench.open(&page_cache());
-        put(&log, plain(&[("", Some("lost")), ("0", Some("v"))], 5));
+        put(&log, plain(&[("", Some("kept")), ("0", Some("v"))], 5));
         puts(&log, &["", "1"]);
         log.set_config(&Arc::new(compacted()));
         let report = clean(&log);
-        assert_eq!(only_keys(&log), ["0", "1"]);
-        assert_eq!((report.records_before, report.records_after), (4, 2));
+        assert_eq!(only_keys(&log), ["", "0", "", "1"]);
+        assert_eq!((report.records_before, report.records_after), (4, 4));
     });
 }
 

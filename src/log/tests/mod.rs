@@ -460,8 +460,7 @@ fn with_timestamps_a_new_segment_begins_by_the_age_of_the_records() {
     each(|bench| {
         let (log, _) = bench.open(&page_cache().segment_duration(Duration::from_secs(1)).retention(None));
         append(&log, 5_000);
-        bench.clock.advance(Duration::from_secs(3_600));
-        append(&log, 5_000);
+        append(&log, 6_000);
         assert_eq!(segments(&log), [0]);
         append(&log, 6_001);
         assert_eq!(segments(&log), [0, 2]);

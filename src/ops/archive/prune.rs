@@ -23,9 +23,9 @@ use super::reader::{Archive, catch_damage};
 use super::registration::other_writers;
 use super::state::{ObjectKind, ObjectName};
 use super::writer::{ArchiverContext, Basis};
+use crate::base::checked_clock::CheckedTime;
 use crate::base::error::{ErrorKind, Result};
 use crate::base::sync::Arc;
-use crate::base::time::CheckedTime;
 
 const HOUR: Duration = Duration::from_secs(3_600);
 

@@ -150,9 +150,10 @@ impl Restore {
         self
     }
 
-    /// Removes `retention.ms` and `retention.bytes` from the restored topics. Otherwise retention deletes the records
-    /// that have become too old since, as soon as a program opens the store. Queues and buffers keep their size limits,
-    /// because these delete no unread record that fits. They only lose [`hold_max`](crate::TopicConfig::hold_max).
+    /// Removes `retention.ms` and `retention.bytes` from the restored topics. Otherwise they apply again as soon as a
+    /// program opens the store, and the age of the records counts from the restore. Queues and buffers keep their size
+    /// limits, because these delete no unread record that fits. They only lose
+    /// [`hold_max`](crate::TopicConfig::hold_max).
     #[must_use]
     pub fn keep_all(mut self, keep_all: bool) -> Restore {
         self.keep_all = keep_all;

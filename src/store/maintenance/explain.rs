@@ -26,8 +26,8 @@ pub struct RetentionReport {
     pub retention_bytes: Option<u64>,
     /// The current time with which ages were calculated, in milliseconds since 1970.
     pub now_ms: i64,
-    /// How far the wall clock is ahead of the time by which the ages were measured. This is not zero if the wall clock
-    /// jumped and is not trusted. See [`Store::trust_clock`].
+    /// How far the wall clock has jumped ahead since the store was opened, while the store doubts that. The jump adds
+    /// to no age then. See [`Store::trust_clock`].
     pub clock_ahead: Duration,
     /// The partitions, sorted by number.
     pub partitions: Vec<PartitionRetention>,
@@ -198,6 +198,7 @@ impl SegmentRetention {
             Some(AgeBasis::FileSinceDamaged) => " (file: it is damaged)",
             Some(AgeBasis::LaterFile) => " (later file: records and file are from the future)",
             Some(AgeBasis::Opened) => " (opened: records and file are from the future)",
+            Some(AgeBasis::WrongClock) => " (corrected: the clock was behind at the write)",
             Some(AgeBasis::Records) | None => "",
         };
         let at = |ms: Option<i64>| ms.map_or("-".to_owned(), date);

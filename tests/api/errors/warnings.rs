@@ -16,7 +16,6 @@ use super::failures::install;
 use crate::common::{manual, ran_alone};
 
 const NOW_MS: i64 = 1_800_000_000_000;
-const DAY: Duration = Duration::from_secs(86_400);
 
 struct Logged {
     options: StoreOptions,
@@ -51,38 +50,6 @@ impl Logged {
         }
         assert!(self.store.stats().failures.is_empty());
     }
-}
-
-#[test]
-fn a_batch_that_is_older_than_the_retention_is_logged() {
-    if ran_alone(a_batch_that_is_older_than_the_retention_is_logged) {
-        return;
-    }
-    let logged = Logged::new();
-    let store = &logged.store;
-    let producer = store.producer().unwrap();
-    let send = |topic, partition, timestamps: &[i64]| {
-        let record = |time: &i64| Record::to(topic).partition(partition).timestamp_ms(*time);
-        producer.send_all(timestamps.iter().map(record)).unwrap();
-    };
-    store.create_topic("all", TopicConfig::keep_all()).unwrap();
-    for name in ["t", "u"] {
-        store.create_topic(name, TopicConfig::default().retention(DAY).partitions(2)).unwrap();
-    }
-    let in_seconds = NOW_MS / 1_000;
-    send("all", 0, &[in_seconds]);
-    send("t", 0, &[NOW_MS - DAY.as_millis() as i64]);
-    send("t", 0, &[in_seconds, NOW_MS]);
-    logged.expect(&[]);
-
-    for partition in [1, 1, 0] {
-        send("t", partition, &[in_seconds]);
-    }
-    let old = [Record::to("u").timestamp_ms(in_seconds)];
-    store.topic("u").unwrap().partition(0).unwrap().append(old, None, Acks::All).unwrap();
-    store.update_topic("all", TopicConfig::default().retention(DAY)).unwrap();
-    send("all", 0, &[in_seconds]);
-    logged.expect(&["t-1 has got a batch that is older than its retention.ms", "u-0", "in milliseconds"]);
 }
 
 #[derive(Serialize, Deserialize)]

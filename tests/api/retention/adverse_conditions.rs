@@ -101,15 +101,14 @@ fn a_store_that_was_closed_after_a_full_disk_is_sound() {
 }
 
 #[test]
-fn records_that_are_too_old_when_they_arrive_stay_for_half_a_minute() {
+fn records_that_are_old_when_they_arrive_stay_for_the_whole_retention() {
     let machine = Machine::new();
     let store = machine.open();
     let config = TopicConfig::default().retention(168 * HOUR);
     let partition = store.create_topic("t", config).unwrap().partition(0).unwrap();
     partition.append([Record::to("t").value("v").timestamp_ms(5)], None, Acks::All).unwrap();
-    assert_eq!(store.maintain().unwrap().next_due, Some(Duration::from_secs(1)));
-    for (seconds, start) in [(29, 0), (2, 1)] {
-        machine.pass(Duration::from_secs(seconds));
+    for (hours, start) in [(167, 0), (2, 1)] {
+        machine.pass(hours * HOUR);
         store.maintain().unwrap();
         assert_eq!(partition.try_log_start_offset().unwrap(), start);
     }
@@ -121,6 +120,7 @@ fn records_age_from_their_write_while_a_jump_of_the_clock_is_ignored() {
     let store = machine.open();
     store.create_topic("t", TopicConfig::default().retention(4 * HOUR)).unwrap();
     machine.jump(3_650);
+    store.maintain().unwrap();
     machine.pass(9 * HOUR);
     let partition = append(&store, "t", 1);
     for (hours, start) in [(3, 0), (2, 1)] {
@@ -144,7 +144,9 @@ fn short_runs_delete_what_was_written_while_the_clock_was_years_ahead() {
     machine.jump(3_650);
     assert_eq!(run(2), 0);
     machine.jump(-3_650);
-    assert_eq!([run(0), run(0), run(0)], [0, 0, 2]);
+    // The store accepts the earlier time after a day.
+    let starts = [(); 12].map(|()| run(0));
+    assert_eq!((starts[1], starts[11]), (0, 2));
 }
 
 #[test]
@@ -304,6 +306,7 @@ fn a_corrupt_batch_at_the_log_start_does_not_stop_a_shortened_retention() {
     machine.disk.rot("/s/t-0/00000000000000000000.log", 500, 0xff).unwrap();
     let store = machine.open();
     store.update_topic("t", TopicConfig::default().retention(24 * HOUR)).unwrap();
+    machine.pass(24 * HOUR);
     store.run_retention_now().unwrap();
-    assert_eq!(store.topic("t").unwrap().partition(0).unwrap().try_log_start_offset().unwrap(), 76);
+    assert_eq!(store.topic("t").unwrap().partition(0).unwrap().try_log_start_offset().unwrap(), 100);
 }

@@ -193,10 +193,15 @@ fn a_record_outlives_retention_ms_by_the_span_of_one_segment() {
 }
 
 #[test]
-fn records_with_old_timestamps_are_deleted_soon() {
+fn records_with_old_timestamps_age_from_their_write() {
     let bench = Bench::new();
     let topic = bench.topic(TopicConfig::default().retention(Duration::from_secs(10)));
     append(&topic, 7, 10);
+    drop(topic);
+    let bench = bench.reopened();
+    bench.advance(10_000);
+    assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
+    bench.advance(1);
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 2);
     assert_eq!((bench.bases(), bench.partition().try_log_start_offset().unwrap()), (vec![7], 7));
 }
@@ -224,6 +229,7 @@ fn a_topic_with_both_policies_deletes_old_segments() {
     let bench = Bench::new();
     let topic = bench.topic(TopicConfig::default().retention(Duration::from_secs(10)));
     append(&topic, 15, 10);
+    bench.advance(10_001);
     bench.store.update_topic("t", topic.config().cleanup_policy(CleanupPolicy::COMPACT_DELETE)).unwrap();
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 3);
     assert_eq!(bench.bases(), [15]);
@@ -235,6 +241,7 @@ fn offsets_continue_after_all_records_were_deleted() {
         let bench = Bench::new();
         let topic = bench.topic(TopicConfig::default().retention(Duration::from_millis(1)));
         append(&topic, count, 10);
+        bench.advance(2);
         bench.store.run_retention_now().unwrap();
         assert_eq!(bench.store.run_retention_now().unwrap(), Default::default(), "a second time");
         let end = count as Offset;
@@ -319,6 +326,7 @@ fn uncommitted_records_are_not_deleted() {
     for i in 0..100 {
         let acks = if i % 7 == 6 { Acks::All } else { Acks::Leader };
         partition.append([Record::to(&topic).value(&VALUE).timestamp_ms(10)], None, acks).unwrap();
+        bench.advance(2);
         bench.store.run_retention_now().unwrap();
         let (start, committed) =
             (partition.try_log_start_offset().unwrap(), partition.try_high_watermark().unwrap());
@@ -330,6 +338,7 @@ fn uncommitted_records_are_not_deleted() {
         .unwrap()
         .append([Record::to(&topic).value(&VALUE).timestamp_ms(10)], None, Acks::All)
         .unwrap();
+    bench.advance(2);
     bench.store.run_retention_now().unwrap();
     assert_eq!((bench.bases(), partition.try_log_start_offset().unwrap()), (vec![101], 101));
 }
@@ -359,6 +368,7 @@ fn with_a_delay_deleted_files_are_renamed_first() {
         TopicConfig::default().retention(Duration::from_millis(1)).file_delete_delay(Duration::from_secs(60)),
     );
     append(&topic, 12, 10);
+    bench.advance(2);
     bench.store.run_retention_now().unwrap();
     let waiting = |bench: &Bench| bench.names().iter().filter(|name| name.ends_with(".log.deleted")).count();
     assert_eq!((bench.bases(), waiting(&bench)), (vec![12], 3));
@@ -380,6 +390,7 @@ fn renamed_files_are_deleted_at_the_next_open() {
         TopicConfig::default().retention(Duration::from_millis(1)).file_delete_delay(Duration::from_secs(60)),
     );
     append(&topic, 12, 10);
+    bench.advance(2);
     drop(topic);
     bench.store.run_retention_now().unwrap();
     let bench = bench.reopened();
@@ -408,10 +419,7 @@ fn for_a_timestamp_far_in_the_future_the_files_time_is_used() {
     let first = &report.partitions[0].segments[0];
     assert_eq!((first.aged_by, first.aged_ms), (Some(AgeBasis::FileSinceFuture { claimed_ms }), Some(NOW)));
     assert_eq!((&first.fate, first.until_ms), (&RetentionDecision::Young, Some(NOW + DAY + 1)));
-    assert_eq!(
-        fates(&bench.store)[1..],
-        [RetentionDecision::BehindOlder { base: 0 }, RetentionDecision::BehindOlder { base: 0 }]
-    );
+    assert_eq!(fates(&bench.store)[1..], [RetentionDecision::Young, RetentionDecision::Young]);
     assert!(report.to_string().contains("its records are from the future"), "{report}");
     bench.advance(DAY);
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
@@ -432,7 +440,7 @@ fn a_wall_clock_that_jumps_forward_deletes_nothing() {
     let run = bench.store.run_retention_now().unwrap();
     assert_eq!((run.segments, run.clock_ahead), (0, Duration::from_secs(3_650 * 86_400)));
     let report = bench.store.explain_retention("t").unwrap();
-    assert_eq!(report.now_ms, NOW);
+    assert_eq!(report.now_ms, bench.clock_ms());
     assert!(report.to_string().contains("jumped ahead by 3650 d"), "{report}");
     // Retention by size continues, because it needs no clock.
     append(&topic, 10, NOW);
@@ -443,20 +451,43 @@ fn a_wall_clock_that_jumps_forward_deletes_nothing() {
 }
 
 #[test]
-fn the_clock_is_believed_again_when_the_program_says_so_or_the_store_is_opened_anew() {
+fn a_jump_makes_the_records_of_earlier_runs_old_once_the_program_trusts_it_or_a_day_has_passed() {
     for says_so in [true, false] {
-        let mut bench = Bench::new();
-        let topic = bench.topic(TopicConfig::default().retention(Duration::from_millis(DAY as u64)));
-        append(&topic, 15, NOW);
-        drop(topic);
-        bench.clock.jump(2 * DAY);
+        let bench = Bench::new();
+        append(
+            &bench.topic(TopicConfig::default().retention(Duration::from_millis(2 * DAY as u64))),
+            15,
+            NOW,
+        );
+        let mut bench = bench.reopened();
+        bench.clock.jump(3 * DAY);
         assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
         if says_so {
             bench.store.trust_clock();
         } else {
             bench = bench.reopened();
+            assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
+            bench.advance(DAY);
         }
         assert_eq!(bench.store.run_retention_now().unwrap().segments, 3);
+    }
+}
+
+#[test]
+fn deleted_records_stay_deleted_if_the_file_with_the_start_is_lost_or_corrupt_after_a_kill() {
+    const FILE: &str = "/s/data/t-0/logstead-start";
+    for is_lost in [true, false] {
+        let bench = Bench::new();
+        append(&bench.topic(TopicConfig::default()), 3, NOW);
+        bench.store.delete_records("t", 0, 2).unwrap();
+        let disk = bench.disk.kill();
+        if is_lost { disk.delete_file(FILE) } else { disk.rot(FILE, 20, 1) }.unwrap();
+        let reader = options(&disk, &bench.clock).open_read_only(DIR).unwrap();
+        assert_eq!(offsets(&reader.topic("t").unwrap().partition(0).unwrap()), [2]);
+        let store = options(&disk, &bench.clock).open(DIR).unwrap();
+        assert_eq!(offsets(&store.topic("t").unwrap().partition(0).unwrap()), [2]);
+        store.close().unwrap();
+        assert!(options(&disk, &bench.clock).verify(DIR).unwrap().is_sound());
     }
 }
 
@@ -469,6 +500,7 @@ fn a_wall_clock_that_jumps_back_deletes_nothing_and_appends_go_on() {
     append(&topic, 7, NOW - 400 * DAY);
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
     bench.clock.jump(400 * DAY);
+    assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
     bench.advance(DAY + 1);
     // The jump has closed a segment.
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 4);
@@ -483,6 +515,7 @@ fn records_from_a_time_in_which_the_clock_was_set_back_are_kept_for_their_whole_
     append(&topic, 7, NOW - 2 * DAY);
     bench.store.run_retention_now().unwrap();
     bench.clock.jump(2 * DAY);
+    assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
     bench.advance(DAY - 1);
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 0);
     bench.advance(2);
@@ -592,7 +625,7 @@ fn topics_of_older_versions_and_of_brokers_keep_everything() {
     let (disk, clock) = (bench.disk, bench.clock);
     disk.write_file(format!("{DIR}/logstead-topics"), "").unwrap();
     let store = options(&disk, &clock).open(DIR).unwrap();
-    clock.advance(Duration::from_secs(3_650 * 86_400));
+    clock.advance(Duration::from_secs(365 * 86_400));
     assert_eq!(store.run_retention_now().unwrap().segments, 0);
     let topic = store.topic("t").unwrap();
     let named: HashMap<_, _> = topic.config().properties().into_iter().collect();
@@ -834,6 +867,7 @@ fn group_positions_may_panic_fail_or_call_the_store() {
     };
     let topic = bench.topic(held("calls"));
     append(&topic, 15, 10);
+    bench.advance(2);
     assert_eq!(bench.store.run_retention_now().unwrap().segments, 1);
     for group in ["panics", "fails"] {
         bench.store.update_topic("t", five(held(group))).unwrap();
@@ -1034,6 +1068,7 @@ fn a_poisoned_partition_is_left_alone_and_the_others_are_cleaned() {
     bench.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
     let record = Record::to(&topic).value("v").timestamp_ms(10);
     topic.partition(0).unwrap().append([record], None, Acks::All).unwrap_err();
+    bench.advance(2);
     assert_eq!(bench.store.run_retention_now().unwrap().partitions, 1);
     let starts = [0, 1].map(|p| topic.partition(p).unwrap().try_log_start_offset().unwrap());
     assert_eq!(starts, [0, 6]);
@@ -1051,7 +1086,8 @@ fn explain_retention_prints_a_table_and_agrees_with_what_is_deleted() {
     let topic = bench.topic(
         TopicConfig::default().retention(Duration::from_millis(DAY as u64)).retention_bytes(100 * BATCH),
     );
-    append(&topic, 5, NOW - 2 * DAY);
+    append(&topic, 5, NOW);
+    bench.advance(2 * DAY);
     append(&topic, 6, NOW);
     let partition = topic.partition(0).unwrap();
     partition.append([Record::to(&topic).value(&VALUE)], None, Acks::Leader).unwrap();
@@ -1061,12 +1097,12 @@ fn explain_retention_prints_a_table_and_agrees_with_what_is_deleted() {
     let lines: Vec<_> = text.lines().collect();
     assert_eq!(
         lines[0],
-        "t | cleanup.policy: delete | retention.ms: 1 d | retention.bytes: 16.6 KiB | now: 2023-11-14 22:13:20"
+        "t | cleanup.policy: delete | retention.ms: 1 d | retention.bytes: 16.6 KiB | now: 2023-11-16 22:13:20"
     );
     assert_eq!(lines[1], "t-0 starts at 0");
     assert_eq!(lines[3].split_whitespace().next(), Some("0"));
     assert!(lines[3].ends_with("will be deleted: it is older than retention.ms"), "{text}");
-    assert!(lines[4].contains("2023-11-15 22:13:20  it is newer than retention.ms"), "{text}");
+    assert!(lines[4].contains("2023-11-17 22:13:20  it is newer than retention.ms"), "{text}");
     assert!(lines[5].ends_with("not committed yet"), "{text}");
     let going = fates(&bench.store).iter().filter(|fate| fate.goes()).count() as u64;
     assert_eq!(bench.store.run_retention_now().unwrap().segments, going);

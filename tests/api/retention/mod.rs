@@ -2,6 +2,7 @@
 
 mod aborts;
 mod adverse_conditions;
+mod clocks;
 mod compaction;
 mod deletion;
 mod indexes;

@@ -65,7 +65,7 @@ fn a_tombstone_stays_until_each_group_that_has_begun_has_read_it() {
     assert!(report.to_string().contains("until group \"slow\" has read them"), "{report}");
 
     store.group("slow").commit_offsets([("t", 0, 2)]).unwrap();
-    compact_for_days(&store, &clock);
+    store.compact_now("t").unwrap();
     assert_eq!(tombstones(&store, 0), 0);
     assert_eq!(store.explain_retention("t").unwrap().partitions[0].tombstones_kept_for, None);
 }

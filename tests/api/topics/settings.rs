@@ -157,7 +157,7 @@ fn a_topic_keeps_its_records_until_the_program_sets_a_limit() {
     let store = open(&disk, &clock);
     let partition = store.create_topic("t", TopicConfig::default()).unwrap().partition(0).unwrap();
     store.producer().unwrap().send(Record::to("t").value("v")).unwrap().wait().unwrap();
-    clock.advance(3_650 * DAY);
+    clock.advance(365 * DAY);
     store.run_retention_now().unwrap();
     assert_eq!(partition.try_log_start_offset().unwrap(), 0);
     store.update_topic("t", TopicConfig::default().retention(7 * DAY)).unwrap();
@@ -202,7 +202,8 @@ fn a_lowered_retention_deletes_each_record_within_its_bound_and_none_before_its_
             let start = start(&manual(&clock).disk(&disk).open_read_only("/s").unwrap()) as usize;
             let age = |written: &u64| hour - written;
             assert!(written[..start].iter().all(|it| age(it) >= hours), "case {case}, hour {hour}");
-            let is_late = |it: &u64| hour >= lowered_at && age(it) * 4 > hours * 5;
+            // A segment from before the change goes whole, when its last record is old enough.
+            let is_late = |it: &u64| hour >= lowered_at && age(it.max(&lowered_at)) * 4 > hours * 5;
             assert!(!written[start..].iter().any(is_late), "case {case}, hour {hour}: {start} {written:?}");
             clock.advance(HOUR);
         }
@@ -213,7 +214,12 @@ fn a_lowered_retention_deletes_each_record_within_its_bound_and_none_before_its_
 fn a_lowered_retention_deletes_nothing_that_is_held() {
     let (disk, clock) = (SimDisk::in_memory(), ManualClock::new(NOW as _));
     let store = open(&disk, &clock);
-    store.create_topic("t", TopicConfig::keep_all().hold_for(["g"]).hold_max(5 * DAY + HOUR)).unwrap();
+    store
+        .create_topic(
+            "t",
+            TopicConfig::keep_all().segment_duration(HOUR).hold_for(["g"]).hold_max(5 * DAY + HOUR),
+        )
+        .unwrap();
     for day in 0..6 {
         disk.set_time_ms(NOW + day * 86_400_000);
         append(&store);

@@ -182,7 +182,8 @@ fn each_small_file_of_a_partition_is_verified_and_repaired() {
     // The others belong to a segment, or are hints.
     let is_small = |name: &str| {
         !name.contains("00000")
-            && !["logstead-committed", "logstead-progress", "logstead-restart"].contains(&name)
+            && !["logstead-committed", "logstead-progress", "logstead-restart", "logstead-start.copy"]
+                .contains(&name)
     };
     let mut files = sound.files("/data/t-0", "");
     files.retain(|file| is_small(file.file_name().unwrap().to_str().unwrap()));

@@ -115,7 +115,7 @@ fn a_wrong_base_offset_is_not_archived_although_the_checksum_is_right() {
 fn a_restore_names_the_topics_that_retention_would_empty_and_can_lift_their_limits() {
     let site = Site::new();
     let (store, _) = site.archived(on_request());
-    store.create_topic("weekly", TopicConfig::default().retention(DAY * 7)).unwrap();
+    store.create_topic("weekly", TopicConfig::default().retention(DAY * 7).retention_bytes(0)).unwrap();
     ["t", "weekly"].iter().for_each(|topic| append(&store, topic, "old"));
     store.close().unwrap();
     site.clock.advance(DAY * 8);

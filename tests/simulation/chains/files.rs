@@ -15,7 +15,8 @@ type Files = BTreeMap<String, Vec<u8>>;
 
 /// Returns the files of the store, except the hints, in which a power cut may leave any bytes.
 fn files_of(disk: &SimDisk) -> Files {
-    const HINTS: [&str; 10] = [
+    const HINTS: [&str; 11] = [
+        "/logstead-clock",
         "/.logstead-trash-",
         "/.lock",
         "/.logstead-recovering",

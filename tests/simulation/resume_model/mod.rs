@@ -88,10 +88,10 @@ fn input(random: &mut Random, store: &Store) -> Vec<Input> {
 
 fn create_topics(store: &Store, partitions: u32) {
     for topic in INPUTS {
-        // The records are older than the retention, so only the groups keep them.
+        // Only the groups keep the records.
         let groups: &[&str] =
             if topic == INPUTS[0] { &["app", "acting", "batching", "copying"] } else { &["app"] };
-        let config = TopicConfig::default().partitions(partitions).segment_bytes(300);
+        let config = TopicConfig::default().retention_bytes(0).partitions(partitions).segment_bytes(300);
         store.create_topic(topic, config.hold_for(groups.iter().copied()).hold_max_bytes(1 << 30)).unwrap();
     }
     store.create_topic("results", TopicConfig::keep_all().partitions(partitions)).unwrap();

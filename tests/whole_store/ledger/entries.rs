@@ -125,6 +125,8 @@ pub(super) struct Entry {
     /// `None` for a tombstone.
     pub(super) value_bytes: Option<usize>,
     pub(super) timestamp_ms: i64,
+    /// When the record was given to the store, which cannot have written it earlier.
+    pub(super) sent_ms: i64,
     pub(super) chosen_partition: Option<i32>,
     pub(super) is_in_partition_of_key: bool,
     pub(super) copy_of: Option<Id>,

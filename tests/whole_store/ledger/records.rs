@@ -43,6 +43,7 @@ impl World {
             key,
             value_bytes,
             timestamp_ms: if has_timestamp { self.now_ms() - age_ms } else { NO_TIMESTAMP },
+            sent_ms: self.now_ms(),
             chosen_partition,
             is_in_partition_of_key: chosen_partition.is_none_or(is_of_key),
             copy_of: None,

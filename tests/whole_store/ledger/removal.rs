@@ -6,7 +6,6 @@ use std::time::Duration;
 use logstead::Offset;
 
 use super::entries::{Certainty, Entry, Fate, Group, Id, Ledger, Place, Policy};
-use super::records::NO_TIMESTAMP;
 
 pub(super) const RETENTION: Duration = Duration::from_secs(4);
 pub(super) const DELETE_RETENTION: Duration = Duration::from_secs(2);
@@ -29,9 +28,7 @@ impl Contents {
 impl Ledger {
     pub(super) fn may_be_removed(&self, id: Id, contents: &Contents, now_ms: i64) -> bool {
         let entry = &self.entries[id];
-        let may_have_age = |age: Duration| {
-            entry.timestamp_ms == NO_TIMESTAMP || now_ms - entry.timestamp_ms >= age.as_millis() as i64
-        };
+        let may_have_age = |age: Duration| now_ms - entry.sent_ms >= age.as_millis() as i64;
         let is_before_start = match entry.place {
             Some(place) => Some(&place.offset) < contents.log_starts.get(place.partition as usize),
             None => contents.log_starts.iter().any(|start| *start > 0),

@@ -7,7 +7,8 @@
 //!
 //! It teaches how to monitor a program that uses logstead. Your own program needs only the file `exporter.rs`.
 //! `prometheus.yml` reads its figures and loads the alerts in `alerts.yml`. Import `grafana.json` in Grafana to see the
-//! throughput, the lag of each group, what uses the disk and why it is kept, the times of syncs and commits, and errors.
+//! throughput, the lag of each group, what uses the disk and why it is kept, the times of syncs and commits, and
+//! errors.
 //!
 //! In this shop the group `billing` handles each order at once, and `reports` only a few now and then. So its lag
 //! grows, and the store keeps old orders for it.

@@ -323,7 +323,8 @@ impl<'c> Sender<'c> {
         let fatal = self.producer.client().fatal_error();
         let fatal =
             fatal.map(|(code, why)| cannot(format!("write to Kafka ({why})"))(KafkaError::Global(code)));
-        // A denial comes first, because the abort fails fatally if the broker has added no partition to the transaction.
+        // A denial comes first, because the abort fails fatally if the broker has added no partition to the
+        // transaction.
         let error = denial.or(fatal).or(refused).unwrap_or(error);
         let timeout = bridge.setting("transaction.timeout.ms").and_then(|ms| ms.parse().ok());
         let timeout = Duration::from_millis(timeout.unwrap_or(60_000));

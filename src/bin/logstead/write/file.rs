@@ -79,7 +79,6 @@ struct Checked {
     /// The rows, or `None` if they are too large.
     kept: Option<Kept>,
     rows: u64,
-    oldest_ms: Option<i64>,
     last_partition: Option<i32>,
     has_keys: bool,
     /// A hash of the rows and the topic, from which the producer's name is derived.
@@ -113,9 +112,6 @@ pub(super) fn write(
     command.warn_if_times_are_replaced(&settings, checked.notes.is_export);
     for doubt in checked.doubts.take_all() {
         warn(doubt);
-    }
-    if checked.oldest_ms.is_some_and(|ms| settings.has_expired(ms)) {
-        command.warn_of_retention();
     }
     // With `--create`, a new topic gets enough partitions for the exported records.
     let partitions = checked.last_partition.map_or(1, |last| last.unsigned_abs() + 1);
@@ -210,9 +206,6 @@ impl Input<'_> {
             }
             checked.rows += 1;
             checked.has_keys |= row.key.is_some();
-            if let Some(ms @ 0..) = row.time_ms {
-                checked.oldest_ms = Some(checked.oldest_ms.map_or(ms, |oldest| oldest.min(ms)));
-            }
             checked.last_partition = checked.last_partition.max(row.partition);
             Ok(())
         })?;

@@ -24,7 +24,7 @@ use crate::output::{self, short};
 use crate::rows::{
     Doubts, Format, Layout, ROW_BYTES_MAX, Reading, Refused, Rows, check_unconverted, refused,
 };
-use crate::settings::{Limits, Settings};
+use crate::settings::Limits;
 
 const POLL: Duration = Duration::from_millis(100);
 /// This much is read at once, unless a row is longer.
@@ -105,8 +105,6 @@ struct Follower<'a> {
     common: &'a Common,
     reading: &'a Reading,
     limits: Limits,
-    /// The settings of the topic, until the command has warned of its retention.
-    settings_until_warned: Option<Settings>,
     /// The warnings about the rows of the current file.
     doubts: Doubts,
     log: RotatingLog,
@@ -187,7 +185,6 @@ fn follow(command: &Write, common: &Common, path: &Path, reading: &Reading, is_f
             common,
             reading,
             limits,
-            settings_until_warned: Some(Settings::of(&topic.config())),
             doubts: Doubts::default(),
             log,
             position,
@@ -509,7 +506,6 @@ impl Follower<'_> {
                 Ok(None) => break,
                 Ok(Some((line, row))) => match self.limits.check(&row) {
                     Ok(()) => {
-                        self.warn_once_if_expired(row.time_ms);
                         self.position.sender.send(&row)?;
                         continue;
                     }
@@ -523,16 +519,6 @@ impl Follower<'_> {
         }
         *consumed = Consumed::of(rows);
         Ok(())
-    }
-
-    /// Warns of the first row whose time is older than the retention of the topic.
-    fn warn_once_if_expired(&mut self, time_ms: Option<i64>) {
-        if let Some(settings) = &self.settings_until_warned
-            && time_ms.is_some_and(|ms| settings.has_expired(ms))
-        {
-            self.settings_until_warned = None;
-            self.command.warn_of_retention();
-        }
     }
 
     /// Handles an invalid row that ends in the line `last`: warns with `--skip-invalid`, and otherwise returns an

@@ -321,14 +321,6 @@ impl Write {
         closed?;
         Ok(done)
     }
-
-    fn warn_of_retention(&self) {
-        warn(format_args!(
-            "warning: some rows are older than the retention of {name} and will be deleted soon; to keep them, run \
-             logstead alter {name} retention.ms=-1",
-            name = self.topic
-        ));
-    }
 }
 
 fn is_missing(error: &Error) -> bool {

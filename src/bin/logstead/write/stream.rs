@@ -97,7 +97,6 @@ fn send_rows(
     limits: &Limits,
 ) -> Result<Notes, Failure> {
     let mut rows = Rows::of_stream(io::stdin(), reading)?;
-    let mut has_warned = false;
     let command = lock(stream).command;
     command.warn_if_times_are_replaced(settings, rows.notes().is_export);
     loop {
@@ -110,10 +109,6 @@ fn send_rows(
                 continue;
             }
         };
-        if !has_warned && row.time_ms.is_some_and(|ms| settings.has_expired(ms)) {
-            command.warn_of_retention();
-            has_warned = true;
-        }
         lock(stream).send(&row).map_err(|why| refused(line, why.to_string()))?;
         // A doubt is a warning about a row that may not be data. One about the row directly below the header is printed
         // at once, and the others at the end of the input.

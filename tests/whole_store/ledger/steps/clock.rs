@@ -1,4 +1,4 @@
-//! A wall clock that is set back, and returns to the right time in one step, as the rules on wrong clocks require.
+//! A wall clock that is set back, and returns to the right time in one step.
 
 use super::{Step, archives, copies, step, topics, writing};
 use crate::ledger::answers::optional;

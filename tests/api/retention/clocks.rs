@@ -1,0 +1,177 @@
+//! What retention and compaction keep between runs about the clock, and what they do without it.
+
+use std::time::Duration;
+
+use logstead::admin::Maintenance;
+use logstead::clock::{Clock, ManualClock};
+use logstead::testing::SimDisk;
+use logstead::{Acks, CleanupPolicy, Offset, Record, Store, TopicConfig};
+
+const FILE: &str = "/s/logstead-clock";
+const NOW_MS: i64 = 1_800_000_000_000;
+const DAY_MS: i64 = 86_400_000;
+const DAY: Duration = Duration::from_secs(86_400);
+
+/// One run of a program on a machine that has just booted.
+struct Run {
+    disk: SimDisk,
+    clock: ManualClock,
+    store: Store,
+}
+
+impl Run {
+    fn on_day(disk: &SimDisk, day: i64) -> Run {
+        Run::with(disk, day, Maintenance::Manual)
+    }
+
+    fn with(disk: &SimDisk, day: i64, maintenance: Maintenance) -> Run {
+        let clock = ManualClock::new(0);
+        clock.jump(NOW_MS + day * DAY_MS);
+        disk.set_time_ms(clock.now_ms());
+        let store =
+            Store::options().disk(disk).clock(clock.clone()).maintenance(maintenance).open("/s").unwrap();
+        store.open_topic("t", TopicConfig::default().retention(7 * DAY)).unwrap();
+        Run { disk: disk.clone(), clock, store }
+    }
+
+    fn append(self) -> Run {
+        let partition = self.store.topic("t").unwrap().partition(0).unwrap();
+        partition.append([Record::to("t").value(&[7; 20_000])], None, Acks::All).unwrap();
+        self
+    }
+
+    fn start(&self) -> Offset {
+        self.store.topic("t").unwrap().partition(0).unwrap().try_log_start_offset().unwrap()
+    }
+
+    fn start_after(&self, time: Duration) -> Offset {
+        self.clock.advance(time);
+        self.disk.set_time_ms(self.clock.now_ms());
+        self.store.run_retention_now().unwrap();
+        self.start()
+    }
+
+    fn close(self) {
+        self.store.close().unwrap();
+    }
+}
+
+/// Returns a disk with one record from day 0.
+fn with_record() -> SimDisk {
+    let disk = SimDisk::new(1);
+    Run::on_day(&disk, 0).append().close();
+    disk
+}
+
+#[test]
+fn a_clock_that_is_ahead_at_a_boot_deletes_nothing_for_a_day_unless_it_is_trusted() {
+    let run = Run::on_day(&with_record(), 365);
+    assert_eq!([run.start_after(DAY / 2), run.start_after(DAY / 2)], [0, 1]);
+    let run = Run::on_day(&with_record(), 365);
+    run.store.trust_clock();
+    assert_eq!(run.start_after(Duration::ZERO), 1);
+}
+
+#[test]
+fn a_lost_or_corrupt_file_makes_the_deletion_late_by_a_day() {
+    let harms: [fn(&SimDisk); 3] =
+        [|_| (), |disk| disk.delete_file(FILE).unwrap(), |disk| disk.rot(FILE, 25, 1).unwrap()];
+    for (harm, start) in harms.into_iter().zip([1, 0, 0]) {
+        let disk = with_record();
+        Run::on_day(&disk, 10).close();
+        harm(&disk);
+        assert!(Store::options().disk(&disk).verify("/s").unwrap().is_sound());
+        let run = Run::on_day(&disk, 11);
+        assert_eq!([run.start_after(Duration::ZERO), run.start_after(DAY)], [start, 1]);
+    }
+}
+
+#[test]
+fn short_runs_delete_although_each_ends_with_a_power_cut() {
+    let mut disk = with_record();
+    disk.delete_file(FILE).unwrap();
+    for (day, start) in [(10, 0), (11, 1)] {
+        let run = Run::on_day(&disk, day);
+        assert_eq!(run.start_after(Duration::ZERO), start);
+        disk = disk.crash(day as u64);
+    }
+}
+
+#[test]
+fn short_runs_free_a_disk_that_was_full_before_the_store_had_the_file() {
+    let disk = SimDisk::new(1);
+    disk.set_capacity(Some(4 << 20));
+    let run = Run::on_day(&disk, 0).append();
+    // On the simulated disk a file takes no whole blocks. This topic makes the offset files as large as one.
+    let other = run.store.create_topic(&"n".repeat(200), TopicConfig::default().partitions(20)).unwrap();
+    run.store
+        .producer()
+        .unwrap()
+        .send_all((0..20).map(|number| Record::to(&other).partition(number)))
+        .unwrap();
+    run.close();
+    disk.delete_file(FILE).unwrap();
+    disk.set_capacity(Some(disk.used_bytes()));
+    for (day, start) in [(10, 0), (11, 1)] {
+        let run = Run::on_day(&disk, day);
+        assert_eq!(run.start_after(Duration::ZERO), start);
+        run.close();
+    }
+}
+
+#[test]
+fn records_from_before_the_clock_was_set_keep_their_age_in_later_runs() {
+    let disk = SimDisk::new(1);
+    let run = Run::on_day(&disk, -100).append();
+    run.clock.jump(100 * DAY_MS);
+    run.close();
+    let run = Run::on_day(&disk, 0);
+    assert_eq!([run.start_after(6 * DAY), run.start_after(2 * DAY)], [0, 1]);
+}
+
+#[test]
+fn a_checkpoint_that_is_opened_long_after_keeps_its_records_for_a_day() {
+    let disk = with_record();
+    Run::on_day(&disk, 0).store.checkpoint("/copy").unwrap();
+    let clock = ManualClock::new((NOW_MS + 100 * DAY_MS) as u64);
+    let copy = Store::options()
+        .disk(&disk)
+        .clock(clock.clone())
+        .maintenance(Maintenance::Manual)
+        .open("/copy")
+        .unwrap();
+    assert_eq!(copy.run_retention_now().unwrap().segments, 0);
+    clock.advance(DAY);
+    assert_eq!(copy.run_retention_now().unwrap().segments, 1);
+}
+
+#[test]
+fn a_program_that_always_exits_without_a_close_has_its_old_records_deleted() {
+    let mut disk = SimDisk::new(1);
+    let mut start = 0;
+    for day in 0..20 {
+        // The clock stands still, so no background check becomes due.
+        let run = Run::with(&disk, day, Maintenance::Threads).append();
+        start = run.start();
+        disk = disk.kill();
+    }
+    assert!((7..=12).contains(&start), "{start}");
+}
+
+#[test]
+fn a_jump_of_the_clock_removes_no_tombstone() {
+    let run = Run::on_day(&SimDisk::new(1), 0);
+    let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).delete_retention(2 * DAY);
+    let partition = run.store.create_topic("rows", config).unwrap().partition(0).unwrap();
+    let count_after_compaction = || {
+        partition.append([Record::to("rows").key("other").value("v")], None, Acks::All).unwrap();
+        run.store.compact_now("rows").unwrap();
+        partition.last(9).unwrap().len()
+    };
+    partition.append([Record::to("rows").key("deleted")], None, Acks::All).unwrap();
+    assert_eq!(count_after_compaction(), 2);
+    run.clock.jump(365 * DAY_MS);
+    assert_eq!(count_after_compaction(), 2);
+    run.clock.advance(2 * DAY);
+    assert_eq!(count_after_compaction(), 1);
+}
