@@ -75,6 +75,7 @@ fn times_are_found_where_kafka_finds_them() {
             let answer = answers.next().unwrap();
             let (topic, p) = answer["partition"].as_str().unwrap().rsplit_once('-').unwrap();
             let partition = store.topic(topic).unwrap().partition(p.parse().unwrap()).unwrap();
+            let partition = partition.isolation_level(logstead::IsolationLevel::ReadUncommitted);
             let time = answer["at"].as_i64().unwrap();
             let theirs = answer["offset"].as_i64().zip(answer["timestamp"].as_i64());
             let ours = partition.offset_for_time(time).unwrap();

@@ -27,7 +27,6 @@
 //! - The producer id determines what ends a transaction: its slot if this process created the producer id, and
 //!   otherwise the recovery.
 
-mod aborts;
 mod awaited;
 mod codec;
 mod expiry;
@@ -47,7 +46,6 @@ use crate::base::sync::{Arc, AtomicBool, AtomicUsize, Mutex, Ordering, Rank, RwL
 use crate::log::{Identity, Log, LogEnv};
 use crate::topic::Topics;
 
-pub(crate) use aborts::Aborts;
 use awaited::AwaitedCommits;
 pub(crate) use awaited::{AwaitedCommit, Committer};
 pub(crate) use codec::{StateValue, Status};

@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use super::Bytes;
-use crate::base::config::TopicConfig;
+use crate::base::config::{IsolationLevel, TopicConfig};
 use crate::base::error::Result;
 use crate::base::time::ManualClock;
 use crate::base::types::{Acks, Durability, Offset};
@@ -69,7 +69,9 @@ pub fn directory(data: &[u8]) {
 
     let before = disk.content_hash();
     if let Ok(store) = options(&disk).open_read_only(ROOT) {
-        each_partition(&store, read_all);
+        for level in [IsolationLevel::ReadCommitted, IsolationLevel::ReadUncommitted] {
+            each_partition(&store, |partition| read_all(&partition.clone().isolation_level(level)));
+        }
         let _ = store.close();
     }
     assert_eq!(disk.content_hash(), before, "a read-only open changed something");

@@ -239,8 +239,8 @@ fn the_input_of_a_transaction_that_timed_out_is_read_again() {
     bench.clock.advance(Duration::from_secs(61));
     bench.store.maintain().unwrap();
     let aborted = txn.commit_offsets(&consumer).unwrap_err();
-    assert!(aborted.to_string().contains("Consumer::seek_to_committed"), "{aborted}");
-    consumer.seek_to_committed().unwrap();
+    assert!(aborted.to_string().contains("poll again"), "{aborted}");
+    drop(txn);
     assert_eq!(poll(&mut consumer), records);
 }
 

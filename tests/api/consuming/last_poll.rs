@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use logstead::testing::SimDisk;
 use logstead::{
     Consumer, ConsumerConfig, ErrorKind, Offset, Producer, Record, Records, Store, TopicConfig, Transaction,
 };
@@ -10,7 +11,7 @@ const RECORDS: Offset = 6;
 
 /// Returns a store with `RECORDS` records in each partition of `in`, and a consumer of them.
 fn begin(partitions: i32, config: ConsumerConfig) -> (Store, Producer, Consumer) {
-    let store = Store::in_memory().unwrap();
+    let store = Store::options().disk(&SimDisk::new(1)).open("/data").unwrap();
     store.create_topic("in", TopicConfig::default().partitions(partitions.cast_unsigned())).unwrap();
     store.create_topic("out", TopicConfig::default()).unwrap();
     let producer = store.producer().unwrap();
@@ -92,8 +93,7 @@ fn a_program_can_commit_after_each_record() {
 
 #[test]
 fn a_poll_that_is_not_read_record_by_record_counts_as_a_whole() {
-    let ways: [fn(&Records); 2] =
-        [|_| (), |records| drop((records.iter().next(), records.batches().count()))];
+    let ways: [fn(&Records); 2] = [|_| (), |records| _ = (records.iter().next(), records.batches().count())];
     for look_at in ways {
         let (store, _, mut consumer) = begin(1, ConsumerConfig::default());
         look_at(&poll(&mut consumer));
@@ -227,8 +227,8 @@ fn input_that_is_repeated_in_a_new_transaction_does_not_come_again() {
     }
     repeated.commit_offsets(&consumer).unwrap();
     let next = process(&producer, &mut consumer);
-    next.commit_offsets(&consumer).unwrap();
     repeated.commit().unwrap();
+    next.commit_offsets(&consumer).unwrap();
     next.commit().unwrap();
     finish(&store, &producer, &mut consumer);
 }

@@ -79,9 +79,19 @@ fn each_cause_in_the_guide_is_logged_once() {
     }
     let (keep, kept) = crossbeam_channel::unbounded();
     let lines = install_for_all_levels(move |line| keep.send(line.to_owned()).unwrap());
-    for causes in
-        [starts, seeks, subscriptions, members, transactions, queries, timers, retention, compaction, crash]
-    {
+    for causes in [
+        starts,
+        moved_keys,
+        seeks,
+        subscriptions,
+        members,
+        transactions,
+        queries,
+        timers,
+        retention,
+        compaction,
+        crash,
+    ] {
         causes(Scene::new(&lines));
     }
     let logged = Vec::from_iter(kept.try_iter()).join("\n");
@@ -118,10 +128,18 @@ fn starts(scene: Scene) {
     let mut consumer = scene.store.group("billing").consumer_with(latest()).unwrap();
     consumer.subscribe(["jobs"]).unwrap();
     poll_often(&mut consumer);
-    scene.expect(&["waits for topics that do not exist: [\"jobs\"]"]);
+    scene.expect(&["[\"jobs\"]", "no topic matches its subscription"]);
     scene.store.create_topic("jobs", TopicConfig::default()).unwrap();
     poll_often(&mut consumer);
     scene.expect(&["because the partition is new"]);
+}
+
+fn moved_keys(scene: Scene) {
+    scene.update(TopicConfig::default().partitions(8));
+    scene.store.producer().unwrap().send_all([Record::to("orders").key("secret")]).unwrap();
+    poll_often(&mut scene.store.group("billing").consume(["orders"]).unwrap());
+    let lines = Vec::from_iter(scene.lines.try_iter());
+    assert_eq!(lines.iter().filter(|line| line.contains("waits for older records")).count(), 1, "{lines:#?}");
 }
 
 fn seeks(scene: Scene) {

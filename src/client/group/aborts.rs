@@ -2,8 +2,8 @@
 
 use std::collections::VecDeque;
 
+use super::losses::Moment;
 use crate::base::sync::Mutex;
-use crate::client::group::Moment;
 
 /// When the transactions of a producer have failed to begin, or were aborted after an attempt to send. Unused ones do
 /// not count, because a filter drops its transaction for each poll without output.
