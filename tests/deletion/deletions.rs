@@ -23,7 +23,7 @@ pub(crate) struct Deletion {
     pub(crate) reaches_rows: bool,
     /// Whether the secrets are still valid, and only `Topic::last_of` and tables must not return them.
     pub(crate) keeps_history: bool,
-    /// Whether no file of the topic or of its snapshots may have the secrets afterwards.
+    /// Whether no file of the topic, its snapshots or its views may have the secrets afterwards.
     pub(crate) clears_files: bool,
     /// Whether it only applies if no record follows the ones that it deletes.
     pub(crate) takes_whole_log: bool,
@@ -88,8 +88,14 @@ pub(crate) static ALL: &[Deletion] = &[
         delete: delete_group,
         ..OF_TOPIC
     },
-    Deletion { name: "erase", clears_files: true, delete: erase, ..OF_EVENTS },
-    Deletion { name: "erase_tagged", clears_files: true, delete: erase_tagged, ..OF_EVENTS },
+    Deletion { name: "erase", clears_files: true, reaches_rows: true, delete: erase, ..OF_EVENTS },
+    Deletion {
+        name: "erase_tagged",
+        clears_files: true,
+        reaches_rows: true,
+        delete: erase_tagged,
+        ..OF_EVENTS
+    },
     Deletion {
         name: "forget of events",
         configure: TopicConfig::encrypted,

@@ -416,14 +416,14 @@ fn command(place: &Place) -> Result<Rest> {
     Ok(Box::new(|| Ok(())))
 }
 
-/// Searches the files of the topic and of its snapshots. Those of views have rows.
+/// Searches the files of the topic, its snapshots and its views.
 fn files(place: &Place) -> Result<Rest> {
     let disk = place.disk.clone();
     let words = [vec![SECRET.to_owned()], keys("kept"), keys("last")].concat();
     place.twice(move |seen| {
         for file in disk.files() {
             let name = crate::common::with_slashes(file.display());
-            if !name.starts_with(&format!("{DATA_DIR}/{TOPIC}")) || name.contains(".view.") {
+            if !name.starts_with(&format!("{DATA_DIR}/{TOPIC}")) {
                 continue;
             }
             let bytes = disk.read_file(&file)?;

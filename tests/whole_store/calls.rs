@@ -29,7 +29,7 @@ const NO_STEPS: [(&str, &str); 7] = [
     ),
     (
         "The reference has neither types of events nor states of queries.",
-        "Aggregates::command_over Aggregates::snapshots_with Events::snapshots Events::view_with Events::with_type",
+        "Aggregates::command_over Aggregates::snapshots_with Aggregates::snapshot_version Events::snapshots Events::view_with Events::with_type",
     ),
     ("The reference has no timers that repeat.", "Timers::repeat"),
 ];

@@ -42,8 +42,6 @@ pub(crate) struct StoredEvent {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct EventStore {
     pub(crate) events: Vec<StoredEvent>,
-    /// A view keeps its rows of erased streams until the program builds it again.
-    pub(crate) erased_streams: BTreeSet<&'static str>,
     /// A new subscription continues between these two positions.
     pub(crate) committed_to: Offset,
     pub(crate) returned_to: Offset,

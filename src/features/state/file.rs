@@ -32,19 +32,12 @@ fn id(partition: &Partition) -> (usize, i32) {
     (partition.topic().identity(), partition.number())
 }
 
-/// Removes the file of a partition durably, unless it is in use.
+/// Removes the file of a partition durably. Waits up to `patience` for a user that is closing it.
 #[cfg(feature = "events")]
-pub(crate) fn remove_unused(partition: &Partition) -> Result<()> {
-    let dir = partition.directory()?;
-    dir.check_writable()?;
-    // The lock is held during the removal, so that no thread begins to use the file.
-    let leased = LEASED.lock();
-    if leased.contains(&id(partition)) {
-        return Ok(());
-    }
-    let removed = remove_if_exists(dir.storage.as_ref(), &dir.path.join(FILE_NAME));
-    drop(leased);
-    removed.and_then(|_| dir.storage.sync_dir(&dir.path))
+pub(crate) fn remove_database(partition: &Partition, patience: Duration) -> Result<()> {
+    let lease = FileLease::take(partition, patience)?;
+    lease.remove()?;
+    lease.dir.storage.sync_dir(&lease.dir.path)
 }
 
 impl FileLease {

@@ -19,8 +19,8 @@ const NEIGHBOURS: Offset = 4;
 
 /// Returns the text that a database saves when it has read up to `position`, and syncs the records that it describes.
 /// Returns `None` if no record is near enough to identify the position.
-pub(super) fn prepare(partition: &Partition, generation: u64, position: Offset) -> Result<Option<String>> {
-    let Some((last, first_line)) = describe_last_record(partition, generation, position)? else {
+pub(super) fn prepare(partition: &Partition, position: Offset) -> Result<Option<String>> {
+    let Some((last, first_line)) = describe_last_record(partition, position)? else {
         return Ok(None);
     };
     // The second line needs a sync, but a view can be dropped in a callback that must not wait for one.
@@ -34,23 +34,19 @@ pub(super) fn prepare(partition: &Partition, generation: u64, position: Offset) 
 }
 
 /// Finds the last record among the `SEARCHED` offsets before `position`. Returns its offset and the first line.
-fn describe_last_record(
-    partition: &Partition,
-    generation: u64,
-    position: Offset,
-) -> Result<Option<(Offset, String)>> {
+fn describe_last_record(partition: &Partition, position: Offset) -> Result<Option<(Offset, String)>> {
     let search_start = (position - SEARCHED).max(partition.try_log_start_offset()?);
     for offset in (search_start..position).rev() {
-        if let Some(line) = describe(partition, generation, position, offset)? {
+        if let Some(line) = describe(partition, position, offset)? {
             return Ok(Some((offset, line)));
         }
     }
     Ok(None)
 }
 
-/// Returns the position in a text of [`prepare`]. Returns `None` if the text is malformed or of another `generation` of
-/// the database, or if the partition no longer has the same records.
-pub(super) fn check(partition: &Partition, generation: u64, saved: &str) -> Result<Option<Offset>> {
+/// Returns the position in a text of [`prepare`]. Returns `None` if the text is malformed, or if the partition
+/// no longer has the same records.
+pub(super) fn check(partition: &Partition, saved: &str) -> Result<Option<Offset>> {
     // The first line begins with the position and the offset `last` of the last record before it, and identifies that
     // record. The optional second line has the offsets and checksums of the few records before `last`.
     let (first_line, second_line) = match saved.split_once('\n') {
@@ -65,14 +61,14 @@ pub(super) fn check(partition: &Partition, generation: u64, saved: &str) -> Resu
     {
         return Ok(None);
     }
-    let is_valid = match (describe(partition, generation, position, last)?, second_line) {
+    let is_valid = match (describe(partition, position, last)?, second_line) {
         (Some(current_line), _) => current_line == first_line,
         // The record at `last` is gone. The saved position still holds under three conditions: it is for the same
-        // topic, partition and generation (`owner`), a compaction has passed `last`, and the second line lists each
+        // topic and partition (`owner`), a compaction has passed `last`, and the second line lists each
         // record that is left just before `last`.
         (None, Some(second_line)) => {
             let is_listed = |record: &String| second_line.split(' ').any(|listed| listed == record);
-            first_line.ends_with(&owner(partition, generation))
+            first_line.ends_with(&owner(partition))
                 && last < partition.rewritten_to()?
                 && neighbours(partition, last)?.iter().all(is_listed)
         }
@@ -98,13 +94,8 @@ fn neighbours(partition: &Partition, last: Offset) -> Result<Vec<String>> {
 
 /// Returns the line by which a database that has read up to `position` recognizes its last record, at the offset
 /// `last`: `<position> <last> <checksum of that record> <its producer id> <owner>`. The owner is the format, the topic
-/// id, the partition and the database's `generation`. Returns `None` if there is no record at `last`.
-fn describe(
-    partition: &Partition,
-    generation: u64,
-    position: Offset,
-    last: Offset,
-) -> Result<Option<String>> {
+/// id and the partition. Returns `None` if there is no record at `last`.
+fn describe(partition: &Partition, position: Offset, last: Offset) -> Result<Option<String>> {
     let partition = partition.clone().isolation_level(IsolationLevel::ReadUncommitted);
     // A limit of 1 byte reads as little as possible.
     let records = partition.read(last, 1)?;
@@ -113,7 +104,7 @@ fn describe(
     };
     // Each run of an application has another producer, even if it writes the same record at the same time.
     let producer = records.batches().next().map_or(-1, |batch| batch.producer_id());
-    Ok(Some(format!("{position} {last} {} {producer}{}", checksum(&record), owner(&partition, generation))))
+    Ok(Some(format!("{position} {last} {} {producer}{}", checksum(&record), owner(&partition))))
 }
 
 fn checksum(record: &RecordRef<'_>) -> u32 {
@@ -121,9 +112,10 @@ fn checksum(record: &RecordRef<'_>) -> u32 {
     [record.key(), record.value()].into_iter().flatten().fold(sum, crc32c::crc32c_append)
 }
 
-/// Returns the end of the first line: the format, the topic's id, the partition and the generation.
-fn owner(partition: &Partition, generation: u64) -> String {
+/// Returns the end of the first line: the format, the topic's id and the partition. In files of 0.1 the last
+/// number counts erasures.
+fn owner(partition: &Partition) -> String {
     let topic = partition.topic().id().unwrap_or_default();
     let number = partition.number();
-    format!(" {FORMAT} {topic} {number} {generation}")
+    format!(" {FORMAT} {topic} {number} 0")
 }

@@ -6,7 +6,7 @@ use crossbeam_channel::Receiver;
 use logstead::clock::ManualClock;
 use logstead::codec::{CodecError, Json};
 use logstead::events::{
-    Aggregate, Aggregates, Event, EventType, Events, Query, RecordedEvent, TypedAggregate, ViewConfig,
+    Aggregate, Aggregates, Event, EventType, Events, Query, RecordedEvent, TypedAggregate,
 };
 use logstead::testing::SimDisk;
 use logstead::{Acks, Consumer, ConsumerConfig, Record, Store, StoreOptions, TopicConfig};
@@ -132,47 +132,6 @@ fn snapshots_that_can_never_be_written_are_logged() {
         execute_commands(&open("f").aggregates::<WithoutSave>().snapshots("none", 2).unwrap(), stream);
     }
     logged.expect(&["Typed in event store \"e\"", "use Aggregates::snapshots_with"]);
-}
-
-#[test]
-fn a_view_that_is_open_with_two_queries_is_logged() {
-    if ran_alone(a_view_that_is_open_with_two_queries_is_logged) {
-        return;
-    }
-    let logged = Logged::new();
-    let open_both = |store: &Store, name: &str, queries: [Query; 2]| {
-        queries.map(|query| Events::open(store, "e").unwrap().view(name, query, |_, _| Ok(())).unwrap())
-    };
-    let kind = |kind| Query::kinds([kind]);
-    for equivalent in [
-        [kind("a"), kind("a")],
-        [Query::matching(["a", "b"], ["x", "y"]), Query::matching(["b", "a"], ["y", "x"])],
-        [Query::kinds(["a", "b"]), kind("b").or(kind("a"))],
-        [Query::stream_prefix("s"), Query::stream("s1").or(Query::stream_prefix("s"))],
-    ] {
-        open_both(&logged.store, "v", equivalent);
-    }
-    let reader = logged.read_only();
-    open_both(&reader, "v", [kind("a"), kind("b")]);
-    reader.close().unwrap();
-    let events = Events::open(&logged.store, "e").unwrap();
-    let _open = [("v", 1, "a"), ("v", 2, "b"), ("w", 2, "c")].map(|(name, version, wanted)| {
-        let config = ViewConfig::<String, u8>::new(Json).version(version);
-        events.view_with(name, kind(wanted), config, |_, _| Ok(())).unwrap()
-    });
-    logged.expect(&[]);
-
-    for (name, different) in [
-        ("kinds", [kind("a"), Query::kinds(["a", "b"])]),
-        ("all", [Query::all(), kind("a")]),
-        ("tags", [Query::tags(["x"]), Query::tags(["x", "y"])]),
-        ("streams", [Query::stream("s"), Query::stream_prefix("s")]),
-        ("prefixes", [Query::stream_prefix("s"), Query::stream_prefix("s1")]),
-    ] {
-        open_both(&logged.store, name, different.clone());
-        open_both(&logged.store, name, different);
-        logged.expect(&[&format!("view {name:?} of event store \"e\" is already open with another query")]);
-    }
 }
 
 /// Returns a store whose topics `t` and `u` have one record each.

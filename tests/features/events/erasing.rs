@@ -105,10 +105,7 @@ fn after_the_steps_of_the_guide_no_file_has_the_address_of_the_customer() {
     let view: TypedView<String, String> =
         (events.view_with("addresses", Query::all(), config, |event, rows| {
             let customer = event.tags().next().unwrap();
-            match event.kind() {
-                "Forgotten" => Ok(rows.delete(customer)?),
-                _ => Ok(rows.put(customer, &event.decode::<Moved>()?.0)?),
-            }
+            Ok(rows.put(customer, &event.decode::<Moved>()?.0)?)
         }))
         .unwrap();
     for (customer, address) in ADDRESSES {
@@ -157,17 +154,11 @@ fn after_the_steps_of_the_guide_no_file_has_the_address_of_the_customer() {
     let before = places(ADDRESSES[0].1);
     assert!(all.iter().all(|place| before.contains(place)), "{before}");
 
-    events.commit(Append::new().without_stream([Event::new("Forgotten", "").tag("7")])).unwrap();
-    view.update().unwrap();
     timers.cancel("7").unwrap();
     events.erase(["customer-7"]).unwrap();
     events.erase_tagged(["7"]).unwrap();
-    for topic in ["outbox", "dead"] {
-        assert!(store.erase_records(topic, |record| record.key() == Some(b"7")).unwrap() >= 3);
-    }
-    for topic in ["shop.view.addresses", "reminders.timers"] {
-        store.compact_now(topic).unwrap();
-    }
+    assert!(store.erase_records("outbox", |record| record.key() == Some(b"7")).unwrap() >= 3);
+    store.compact_now("reminders.timers").unwrap();
     view.update().unwrap();
     archiver.drop_history().unwrap();
     store.checkpoint(dir.path().join("checkpoint")).unwrap();

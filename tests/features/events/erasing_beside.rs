@@ -85,7 +85,8 @@ fn erase_beside_commands(disk: &SimDisk, erase: Erase) -> Aggregates<Addresses> 
     plant(&rooms);
     let beside = rooms.clone();
     let work = move || {
-        beside.execute(ROOM, moved("later")).unwrap();
+        // A command on an erased stream would wait for the erasure, which waits for this thread.
+        beside.execute("room-2", moved("later")).unwrap();
         loaded(&beside);
     };
     disk.record_states(true);
@@ -141,7 +142,7 @@ fn save_as_earlier_version(store: &Store, state: &str) {
     let snapshots = store.topic("hotel.snapshots").unwrap().partition(0).unwrap();
     let last = snapshots.last_of(&format!("{ROOM}\0rooms")).unwrap().unwrap();
     let last = last.record();
-    let names = ["version", "next", "sum", "aggregate"];
+    let names = ["version", "next", "sum", "aggregate", "code"];
     let headers = names.map(|name| header(name, last.headers().get(name).unwrap()));
     let record = Record::to("hotel.snapshots").key(last.key().unwrap()).value(state).headers(&headers);
     snapshots.append([record], None, Acks::All).unwrap();

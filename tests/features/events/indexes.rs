@@ -497,12 +497,12 @@ fn each_read_leaves_out_an_encrypted_row_whose_record_is_erased_also_on_a_full_d
     ];
     for read in reads {
         let disk = SimDisk::new(1);
-        let (store, events) = open_encrypted(&disk, Key::from_bytes([1; 32]));
+        let (_store, events) = open_encrypted(&disk, Key::from_bytes([1; 32]));
         let orders = orders(&events, StateStorage::memory());
         let index = by_owner(&orders);
         assign_all(&events, &[("a", "zoe"), ("b", "bob")]);
         orders.update().unwrap();
-        assert_eq!(store.erase_records("e.view.v", |record| record.key() == Some(b"a")).unwrap(), 1);
+        events.erase(["a"]).unwrap();
         assign(&events, "c", &"c".repeat(500_000));
         disk.set_capacity(Some(0));
         assert!(orders.update().unwrap_err().is_full());

@@ -347,13 +347,11 @@ fn a_command_appends_to_a_stream_that_also_has_events_of_another_type() {
 }
 
 #[test]
-fn a_snapshot_that_names_no_type_is_not_loaded_when_two_types_use_its_name() {
+fn a_snapshot_that_names_no_type_is_not_loaded_by_an_aggregate() {
     let (_store, events) = open_manual(&SimDisk::new(1));
     events.append("cart", 0, [Event::encode(&Change::Added(1))]).unwrap();
     events.snapshots("state").unwrap().save("cart", 1, b"[2]").unwrap();
     let load = || events.aggregates::<Cart>().snapshots_with("state", 9, Json).unwrap().load("cart").unwrap();
-    assert_eq!(load().0, [2]);
-    events.aggregates::<History>().snapshots_with("state", 9, Json).unwrap();
     assert_eq!(load().0, [1]);
 }
 

@@ -162,14 +162,15 @@ fn a_snapshot_of_events_that_a_power_cut_took_is_not_used() {
 }
 
 #[test]
-fn a_snapshot_of_an_earlier_version_is_used() {
+fn a_snapshot_of_an_earlier_version_is_replaced_once() {
     let (store, events) = open(&SimDisk::new(1), &clock(), TopicConfig::default());
     add(&events, "s", "a");
     events.aggregates::<Joined>().snapshots("joined", 1).unwrap();
     let (topic, headers) =
         (store.topic("e.snapshots").unwrap(), [header("version", "1"), header("next", "1")]);
-    let snapshot = Record::to(&topic).key("s\0joined").value("a").headers(&headers);
+    let snapshot = Record::to(&topic).key("s\0joined").value("old").headers(&headers);
     topic.partition(0).unwrap().append([snapshot], None, Acks::All).unwrap();
+    assert_eq!(load(&events), Joined { data: b"a".to_vec(), applied: 1 });
     assert_eq!(load(&events), Joined { data: b"a".to_vec(), applied: 0 });
 }
 

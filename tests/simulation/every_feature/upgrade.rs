@@ -113,7 +113,10 @@ fn stores_of_203338b9_give_the_same_answers() {
 fn views_snapshots_deadlines_and_tables_of_203338b9_continue() {
     let today = SimDisk::new(7);
     billing::work(&today).unwrap().close().unwrap();
-    check_program("billing", &billing::DIRS, &today, billing::answers);
+    // The total of 0.1.12 includes the erased customer, and keeps its rows. Today's erasure takes the customer out.
+    let totals = ["plain", "plain, after the deadlines"]
+        .map(|name| (format!("{name}: row all of total"), "Some(3033)"));
+    check_program("billing", &billing::DIRS, &today, billing::answers, &totals);
 }
 
 #[test]
@@ -122,16 +125,17 @@ fn queues_timers_windows_and_the_archive_of_203338b9_continue() {
     for run in 0..2 {
         jobs::work(&today, run).unwrap().close().unwrap();
     }
-    check_program("jobs", &[jobs::DIR], &today, jobs::answers);
+    check_program("jobs", &[jobs::DIR], &today, jobs::answers, &[]);
 }
 
 /// Checks that the stores of a program give the recorded answers: the closed and the killed ones of 0.1.12, and those
-/// that it has left on the disk `today`.
+/// that it has left on the disk `today`. These differ in the answers `corrected`.
 fn check_program(
     name: &str,
     dirs: &[&str],
     today: &SimDisk,
     answers: fn(&SimDisk) -> logstead::Result<Texts>,
+    corrected: &[(String, &str)],
 ) {
     let recorded = unpacked(OF_203338B9, name).remove("/answers.txt").unwrap();
     let recorded = String::from_utf8(recorded).unwrap();
@@ -144,7 +148,12 @@ fn check_program(
     ];
     for (state, files) in stores {
         let disk = disk_of(&files);
-        assert_eq!(answers(&disk).unwrap(), recorded, "{state}");
+        let mut expected = recorded.clone();
+        if state == "today" {
+            expected
+                .extend(corrected.iter().map(|(question, answer)| (question.clone(), (*answer).to_owned())));
+        }
+        assert_eq!(answers(&disk).unwrap(), expected, "{state}");
         for dir in dirs {
             let report = options(&disk).verify(dir).unwrap();
             assert!(report.is_sound(), "{state}: {report}");

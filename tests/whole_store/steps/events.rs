@@ -306,9 +306,7 @@ fn read_view(world: &mut World, dice: &mut Dice) -> Outcome {
     }
     let found = String::from_utf8(found.unwrap_or_default()).unwrap();
     let expected = joined(&stream_of(world, Side::Writer, stream));
-    let was_erased = world.live.event_store.as_ref().unwrap().erased_streams.contains(stream);
-    let is_right = found == expected || was_erased && found.ends_with(&expected);
-    require(is_right, "each event takes effect once in a view", (found, expected))
+    require_equal(found, expected, "each event takes effect once in a view")
 }
 
 fn next_event(world: &mut World, dice: &mut Dice) -> Outcome {
@@ -390,6 +388,5 @@ fn erase_stream(world: &mut World, dice: &mut Dice) -> Outcome {
     }
     let reference = world.live.event_store.as_mut().unwrap();
     reference.events.retain(|event| event.stream != stream);
-    reference.erased_streams.insert(stream);
     Ok(())
 }

@@ -117,7 +117,7 @@ impl Index {
                 Some(value) => self.keys_of(key, value)?,
                 None => Vec::new(),
             };
-            entries.add_change(key, value.as_deref(), &index_keys, &mut overlay);
+            entries.add_change(key, &index_keys, &mut overlay);
         }
         Ok(overlay)
     }
