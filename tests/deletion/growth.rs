@@ -335,7 +335,8 @@ fn the_level_of_a_topic_decides_about_open_transactions_in_all_partitions_of_a_k
     for key in &keys {
         open.send(record(key, Some("open"))).unwrap().wait().unwrap();
     }
-    let committed = bench.topic().isolation_level(IsolationLevel::ReadCommitted);
+    let committed = bench.topic();
+    let uncommitted = bench.topic().isolation_level(IsolationLevel::ReadUncommitted);
     let values = |topic: &Topic, key: &str| {
         let found = topic.of_key(key, ..).unwrap();
         let values = Vec::from_iter(found.map(|record| text(record.unwrap().value().unwrap())));
@@ -343,7 +344,7 @@ fn the_level_of_a_topic_decides_about_open_transactions_in_all_partitions_of_a_k
         values
     };
     for key in &keys {
-        assert_eq!(values(&bench.topic(), key), ["old", "open"]);
+        assert_eq!(values(&uncommitted, key), ["old", "open"]);
         assert_eq!(values(&committed, key), ["old"]);
     }
     bench.set_all(Some("behind"));
@@ -352,6 +353,6 @@ fn the_level_of_a_topic_decides_about_open_transactions_in_all_partitions_of_a_k
     }
     open.abort().unwrap();
     for key in &keys {
-        assert_eq!(values(&bench.topic(), key), ["old", "behind"]);
+        assert_eq!(values(&uncommitted, key), ["old", "behind"]);
     }
 }

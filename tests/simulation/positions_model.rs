@@ -17,8 +17,8 @@ use logstead::retention::RetentionDecision;
 use logstead::stream::Builder;
 use logstead::testing::SimDisk;
 use logstead::{
-    AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, IsolationLevel, Partition, Record,
-    Records, Store, TopicConfig, Transaction,
+    AutoOffsetReset, Consumer, ConsumerConfig, Durability, ErrorKind, Partition, Record, Records, Store,
+    TopicConfig, Transaction,
 };
 
 use crate::common::{Random, cases, in_parallel, manual, seed, start_pool};
@@ -320,8 +320,9 @@ impl World {
     // ───────── the routes
 
     fn consumer(&self, route: Route) -> Outcome<Consumer> {
-        let config = ConsumerConfig::default().isolation_level(IsolationLevel::ReadCommitted);
-        let config = config.max_poll_records(2).max_poll_interval(Duration::from_millis(i32::MAX as u64));
+        let config = ConsumerConfig::default()
+            .max_poll_records(2)
+            .max_poll_interval(Duration::from_millis(i32::MAX as u64));
         let group = self.store.group(&format!("{route:?}"));
         let mut consumer = match route {
             Saved => self.store.consumer_with(config),
@@ -547,7 +548,7 @@ fn run(seed: u64, steps: usize) -> Vec<(Route, String)> {
     world.send(false);
     let end = world.partition(&(FIRST.into(), 0)).try_high_watermark().unwrap();
     let reader = |route| {
-        let start = if matches!(route, FromBeginning | Stream) { 0 } else { end };
+        let start = if matches!(route, AssignLatest | Saved | ReadOnly) { end } else { 0 };
         let stored = BTreeMap::from([((FIRST.to_owned(), 0), start)]);
         Reader { route, consumer: None, next: stored.clone(), stored, told: BTreeMap::new() }
     };

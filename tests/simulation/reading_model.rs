@@ -39,7 +39,6 @@ struct World {
     partitions: u32,
     /// The open transaction, with the partition and the offset of each of its records.
     open: Option<(Transaction, Vec<(i32, i64)>)>,
-    /// The committed records that were sent after the group began.
     committed: BTreeSet<(i32, i64)>,
     aborted: BTreeSet<(i32, i64)>,
     returned: BTreeSet<(i32, i64)>,
@@ -64,7 +63,6 @@ impl World {
             returned: BTreeSet::new(),
         };
         world.append(0);
-        world.committed.clear();
         world.join(0);
         world
     }
@@ -153,7 +151,8 @@ impl World {
             0 => consumer.commit().unwrap(),
             1 => consumer.commit_async().unwrap(),
             _ => {
-                let txn = self.producer.begin().unwrap();
+                // The aborts of the other producer could have had input, so it would be refused.
+                let txn = self.store.producer().unwrap().begin().unwrap();
                 txn.commit_offsets(consumer).unwrap();
                 txn.commit().unwrap();
             }

@@ -21,6 +21,8 @@ struct Reader {
     is_subscribed: bool,
     commits_automatically: bool,
     starts_at_end: bool,
+    /// How many partitions the store had at its last poll.
+    partitions_at_poll: usize,
     /// Its last known positions.
     positions: Value,
     /// Its positions at each of its commits.
@@ -64,7 +66,11 @@ impl Writer {
             _ => &Value::Null,
         };
         if positions.is_object() {
-            self.readers.get_mut(&call["consumer"].as_i64().unwrap()).unwrap().positions = positions.clone();
+            let reader = self.readers.get_mut(&call["consumer"].as_i64().unwrap()).unwrap();
+            reader.positions = positions.clone();
+            if call["call"] == "poll" {
+                reader.partitions_at_poll = self.player.partitions().len();
+            }
         }
         self.calls.push(call);
         answer
@@ -253,6 +259,10 @@ impl Writer {
                 let lowest = if assigned.contains(&at) { -1 } else { 0 };
                 let offset = self.pick(&[lowest, self.start_and_end(&at).1 + 2]);
                 json!({"call": "seek", "partition": at, "offset": offset})
+            }
+            // Unlike in Kafka, a seek of all partitions would also move those that the member has not received yet.
+            66..77 if reader.is_subscribed && reader.partitions_at_poll != self.player.partitions().len() => {
+                json!({"call": "poll"})
             }
             66..69 => json!({"call": "seek_to_beginning"}),
             69..73 => json!({"call": "seek_to_end"}),

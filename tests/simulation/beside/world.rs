@@ -114,7 +114,7 @@ impl World {
         let topic = writer.topic(TOPIC)?;
         if start != Start::Untouched {
             for partition in topic.iter_partitions() {
-                partition.append([record("last")], None, Acks::All)?;
+                partition.append([record("last").partition(partition.number())], None, Acks::All)?;
             }
         }
         let first = topic.partition(0)?;

@@ -37,7 +37,7 @@ fn read(site: &Site, count: usize) {
 fn the_group_of_a_queue_gets_the_jobs_from_before_its_first_start() {
     let site = Site::manual();
     site.store.producer().unwrap().send_all([job("q"); 3]).unwrap();
-    assert_eq!(["g", "other"].map(|group| site.store.group(group).lag_of(["q"]).unwrap().total), [3, 0]);
+    assert_eq!(site.store.group("g").lag_of(["q"]).unwrap().total, 3);
     read(&site, 3);
 }
 

@@ -179,6 +179,8 @@ fn partitions_that_are_too_small_to_gain_from_a_compaction_do_not_use_up_the_res
             let record = Record::to(&topic).key("key").value(&[1; 1_000]);
             partition.append([record; 2], None, Acks::All).unwrap();
         }
+        // The first retention creates the file of the clock, which takes a block.
+        site.store.run_retention_now().unwrap();
     });
     site.clock.advance(Duration::from_secs(60));
     assert!(write(&site, 100_000).unwrap_err().is_full());
