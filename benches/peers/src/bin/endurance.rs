@@ -102,8 +102,10 @@ fn main() {
 
 /// Starts everything that runs by itself, and returns one step of the load.
 fn service(store: &Store, dir: &Path) -> impl FnMut(u64) {
-    let small =
-        TopicConfig::default().segment_bytes(64 << 10).retention(Duration::from_secs(20)).delete_retention(Duration::from_secs(20));
+    let small = TopicConfig::default()
+        .segment_bytes(64 << 10)
+        .retention(Duration::from_secs(20))
+        .delete_retention(Duration::from_secs(20));
     store.create_topic("in", small.clone().partitions(8).index_keys(true)).unwrap();
     store.create_topic("secret", small.clone().encrypted()).unwrap();
     store.create_topic("latest", small.clone().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();

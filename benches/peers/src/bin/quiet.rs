@@ -16,9 +16,9 @@ use std::time::Duration;
 use logstead::archive::{ArchiveConfig, Directory};
 use logstead::codec::Plain;
 use logstead::events::{Event, Events, Query, ViewConfig};
+use logstead::pool::{PoolConfig, WorkerPool};
 use logstead::stream::Builder;
 use logstead::testing::SimDisk;
-use logstead::pool::{PoolConfig, WorkerPool};
 use logstead::{Group, Record, Store, TopicConfig};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -97,8 +97,7 @@ fn records(dir: &Path, seconds: u64, pool_topics: usize) {
     let names = Vec::from_iter((0..pool_topics.max(1)).map(|number| format!("sensor{number}")));
     names.iter().for_each(|name| drop(store.create_topic(name, TopicConfig::default()).unwrap()));
     let group = store.group("upload");
-    let _pool =
-        (pool_topics > 0).then(|| idle_pool(&group, names.iter().map(String::as_str), 1));
+    let _pool = (pool_topics > 0).then(|| idle_pool(&group, names.iter().map(String::as_str), 1));
     let producer = store.producer().unwrap();
     measure(seconds, || _ = producer.send(Record::to("sensor0").value(&VALUE)).unwrap().wait().unwrap());
 }

@@ -27,7 +27,8 @@ fn main() -> Result<(), Error> {
     let port = std::env::args().nth(1).map_or(Ok(9464), |port| port.parse())?;
     let dir = tempfile::tempdir()?;
     let store = Store::open(dir.path())?;
-    let config = TopicConfig::default().partitions(2).segment_bytes(1 << 18).retention(Duration::from_secs(10));
+    let config =
+        TopicConfig::default().partitions(2).segment_bytes(1 << 18).retention(Duration::from_secs(10));
     store.create_topic("orders", config.hold_for(["reports"]).hold_max_bytes(1 << 30))?;
     store.create_topic("invoices", TopicConfig::default())?;
 

@@ -199,7 +199,11 @@ fn the_figures_follow_deleted_topics_damaged_groups_and_commits() {
     let address = exporter::serve(&store, dir.path(), "127.0.0.1:0".parse().unwrap()).unwrap().to_string();
     let scrape = || get(&address, "/metrics").unwrap();
     let producer = store
-        .producer_with(ProducerConfig::default().linger(Duration::from_secs(3_600)).delivery_timeout(Duration::from_secs(3_600)))
+        .producer_with(
+            ProducerConfig::default()
+                .linger(Duration::from_secs(3_600))
+                .delivery_timeout(Duration::from_secs(3_600)),
+        )
         .unwrap();
     let producer = exporter::TimedProducer::new(producer, "test", 3).unwrap();
     for (topic, partition) in [("stays", 0), ("stays", 0), ("goes", 0), ("shrinks", 0), ("shrinks", 1)] {

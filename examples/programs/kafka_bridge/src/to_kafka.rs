@@ -99,8 +99,10 @@ fn run(sender: &mut Sender<'_>, pairs: Vec<(Pair<'_>, i32)>) -> Result<Copied> {
     let mut routes = routes.collect::<Result<Vec<_>>>()?;
     sender.commit(&Tally::new(), &mut routes)?;
 
-    let config =
-        ConsumerConfig::default().isolation_level(IsolationLevel::ReadCommitted).keep_key_order(false).max_poll_records(5_000);
+    let config = ConsumerConfig::default()
+        .isolation_level(IsolationLevel::ReadCommitted)
+        .keep_key_order(false)
+        .max_poll_records(5_000);
     let mut consumer = bridge.store.consumer_with(config.auto_offset_reset(AutoOffsetReset::None))?;
     consumer.assign(
         routes.iter().flat_map(|route| (0..route.positions.len() as i32).map(|p| (route.name(), p))),

@@ -270,7 +270,8 @@ fn config(settings: &BTreeMap<String, String>, partitions: u32) -> Result<TopicC
     let has_effect = |(name, value): &(&str, &str)| without_effect(name, value).is_none();
     let settings = settings.iter().map(|(name, value)| (name.as_str(), value.as_str())).filter(has_effect);
     let config = TopicConfig::from_properties(settings.chain([("num.partitions", partitions.as_str())]));
-    let config = config.map(|config| if names_retention { config } else { config.retention(KAFKA_RETENTION) });
+    let config =
+        config.map(|config| if names_retention { config } else { config.retention(KAFKA_RETENTION) });
     config.map_err(|error| {
         let of_partitions =
             matches!(error.kind(), logstead::ErrorKind::InvalidConfig { name: "num.partitions", .. });
