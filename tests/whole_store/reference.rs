@@ -1,6 +1,6 @@
 //! The reference of a store: maps and vectors, and the manual's rules for what may be deleted.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use logstead::{CleanupPolicy, Durability, Offset, TopicConfig};

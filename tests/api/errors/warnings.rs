@@ -9,7 +9,7 @@ use logstead::events::{
     Aggregate, Aggregates, Event, EventType, Events, Query, RecordedEvent, TypedAggregate,
 };
 use logstead::testing::SimDisk;
-use logstead::{Acks, Consumer, ConsumerConfig, Record, Store, StoreOptions, TopicConfig};
+use logstead::{Consumer, ConsumerConfig, Record, Store, StoreOptions, TopicConfig};
 use serde::{Deserialize, Serialize};
 
 use super::failures::install;

@@ -198,6 +198,11 @@ fn databases_of_3196f112_continue_or_are_built_again_if_a_compaction_has_removed
             [CHANGELOG, VIEW].iter().for_each(|topic| drop(store.compact_now(topic).unwrap()));
             step(database);
         }
+        // The view names no version, so the first run of this build computes it again.
+        let [of_table, _] = step(database);
+        assert!(of_table < 100, "{folder}, {is_compacted}: {of_table}");
+        // This run finds the position in the large batch of that rebuild, and so reads all of it.
+        step(database);
         let read = step(database);
         assert!(read.iter().all(|records| *records < 100), "{folder}, {is_compacted}: {read:?}");
     }
