@@ -29,6 +29,8 @@ struct Machine {
     retention_ms: i64,
     /// The real time at which each record was written.
     written: Vec<i64>,
+    /// What the clock showed at each write, boot and jump. A segment can have any of these times.
+    shown: Vec<i64>,
     story: Vec<String>,
 }
 
@@ -55,10 +57,21 @@ impl Machine {
         let config = TopicConfig::default().retention(millis(retention_ms)).cleanup_policy(policy);
         store.create_topic("t", config).unwrap();
         let story = vec![format!("seed {seed}, retention {retention_ms} ms, {policy}")];
-        Machine { random, disk, clock, store, real_ms: START_MS, retention_ms, written: Vec::new(), story }
+        Machine {
+            random,
+            disk,
+            clock,
+            store,
+            real_ms: START_MS,
+            retention_ms,
+            written: Vec::new(),
+            shown: Vec::new(),
+            story,
+        }
     }
 
     fn tell(&mut self, what: &str) {
+        self.shown.push(self.clock.now_ms());
         let hours = |ms: i64| ms as f64 / HOUR_MS as f64;
         let (real, error) = (hours(self.real_ms - START_MS), hours(self.clock.now_ms() - self.real_ms));
         self.story.push(format!("hour {real:.2}, wrong by {error:.2}: {what}"));
@@ -166,8 +179,16 @@ fn no_record_goes_early_and_all_go_in_the_end_whatever_the_clock_does() {
             machine.have_wrong_clock();
         }
         // A doubt lasts a day, and a segment is written for a quarter of the retention.
-        let latest_ms = DAY_MS + machine.retention_ms * 5 / 4;
-        for _ in 0..=latest_ms / (3 * HOUR_MS) {
+        let longest_ms = DAY_MS + machine.retention_ms * 5 / 4;
+        let mut end_ms = machine.real_ms + longest_ms;
+        // A time from the future counts if the clock reaches it while the segment is still there.
+        machine.shown.sort_unstable();
+        for shown_ms in &machine.shown {
+            if *shown_ms <= end_ms + HOUR_MS {
+                end_ms = end_ms.max(shown_ms + longest_ms);
+            }
+        }
+        while machine.real_ms <= end_ms && machine.start() < machine.written.len() {
             machine.pass(3 * HOUR_MS);
             machine.clean();
         }
