@@ -5,7 +5,7 @@ use std::time::Duration;
 use logstead::clock::ManualClock;
 use logstead::inbox::Inbox;
 use logstead::testing::SimDisk;
-use logstead::{CleanupPolicy, Record, Store, TopicConfig};
+use logstead::{CleanupPolicy, Consumer, ConsumerConfig, Record, Store, TopicConfig};
 
 use crate::common::manual;
 
@@ -68,6 +68,50 @@ fn a_tombstone_stays_until_each_group_that_has_begun_has_read_it() {
     store.compact_now("t").unwrap();
     assert_eq!(tombstones(&store, 0), 0);
     assert_eq!(store.explain_retention("t").unwrap().partitions[0].tombstones_kept_for, None);
+}
+
+/// Polls until a member has read all records, and returns how many these were.
+fn read_all(member: &mut Consumer) -> usize {
+    let counts = std::iter::repeat_with(|| member.poll(Duration::ZERO).unwrap().iter().count());
+    counts.take_while(|count| *count > 0).sum()
+}
+
+fn member(store: &Store) -> Consumer {
+    let mut member =
+        store.consumer_with(ConsumerConfig::default().group_id("g").max_poll_records(1)).unwrap();
+    member.subscribe(["t"]).unwrap();
+    member
+}
+
+#[test]
+fn a_tombstone_stays_for_a_member_that_has_read_the_value_and_committed_nothing() {
+    let (store, clock) = open(&SimDisk::new(1), compacted());
+    send(&store, row("k").value("v"));
+    let mut member = member(&store);
+    assert_eq!(member.poll(Duration::ZERO).unwrap().iter().count(), 1);
+    send(&store, row("k"));
+    compact_for_days(&store, &clock);
+    let report = store.explain_retention("t").unwrap();
+    assert_eq!(report.partitions[0].tombstones_kept_for.as_deref(), Some("g"));
+    assert_eq!(read_all(&mut member), 1);
+    store.compact_now("t").unwrap();
+    assert_eq!(tombstones(&store, 0), 0);
+}
+
+#[test]
+fn a_tombstone_stays_for_a_member_that_reads_the_value_again_before_its_committed_offset() {
+    let (store, clock) = open(&SimDisk::new(1), compacted());
+    send(&store, row("k").value("v"));
+    send(&store, row("k"));
+    store.group("g").commit_offsets([("t", 0, 2)]).unwrap();
+    let mut member = member(&store);
+    member.seek_to_beginning().unwrap();
+    assert_eq!(member.poll(Duration::ZERO).unwrap().iter().count(), 1);
+    compact_for_days(&store, &clock);
+    assert_eq!(tombstones(&store, 0), 1);
+    drop(member);
+    store.compact_now("t").unwrap();
+    assert_eq!(tombstones(&store, 0), 0);
 }
 
 #[test]
