@@ -87,6 +87,8 @@ fn compact(dir: &Path, settings: &Value) {
     let clock = ManualClock::new(settings["now"].as_u64().unwrap());
     let options = Store::options().maintenance(logstead::admin::Maintenance::Manual).clock(clock);
     let store = options.open(dir).unwrap();
+    // A broker's directory has no `logstead-clock`, so tombstones and markers would stay for another day.
+    store.trust_clock();
     let mut partitions = 0;
     for name in store.topic_names() {
         let topic = store.topic(&name).unwrap();
@@ -220,7 +222,8 @@ fn compare(oracle: &Oracle, dirs: &[PathBuf], home: &Path) {
 }
 
 fn random(oracle: &Oracle, count: usize, home: &Path) -> Vec<PathBuf> {
-    let (_, cases) = oracle.random(count, seed() & 0xff_ffff, home);
+    // Kafka's cleaner removes records without a key, and logstead keeps them.
+    let (_, cases) = oracle.random_with(&["--keyed"], count, seed() & 0xff_ffff, home);
     // If a time index is full, Kafka's cleaner fails with "Attempt to append to a full time index".
     let full = |dir: &PathBuf| dir.to_str().unwrap().ends_with("-index-full");
     let dirs = cases.into_iter().filter(|dir| !full(dir)).map(|dir| dir.join("log"));

@@ -90,6 +90,8 @@ fn retain_and_compare(seeds: std::ops::Range<u64>) {
             .output()
             .unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        // Kafka goes by timestamps alone. So does this store: it was opened again, and the times of its files are from
+        // the real clock, which is far ahead of its own.
         let store = open();
         went += store.run_retention_now().unwrap().segments;
         for partition in 0..3 {

@@ -98,6 +98,5 @@ fn go_on(dir: &Path) -> Vec<String> {
 fn config(settings: &Value, partitions: u32) -> TopicConfig {
     let wanted = ["index.interval.bytes", "segment.index.bytes"];
     let found = wanted.iter().filter_map(|name| Some((*name, settings[*name].as_str()?)));
-    // With the default retention, maintenance may delete these old records while the test runs.
-    TopicConfig::from_properties(found.chain([("retention.ms", "-1")])).unwrap().partitions(partitions)
+    TopicConfig::from_properties(found).unwrap().partitions(partitions)
 }

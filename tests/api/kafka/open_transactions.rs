@@ -11,14 +11,14 @@ use crate::common::manual;
 const BROKER: &str = "/k/data";
 const STORE: &str = "/s/data";
 
-/// A batch of format 2 with one record, in a transaction of this producer if one is given.
+/// A batch of format 2 with one record of the key `k`, in a transaction of this producer if one is given.
 fn batch(offset: i64, value: &str, producer: Option<i64>) -> Vec<u8> {
     const TRANSACTIONAL: i16 = 0x10;
     batch_with(if producer.is_some() { TRANSACTIONAL } else { 0 }, offset, value, producer)
 }
 
 fn batch_with(attributes: i16, offset: i64, value: &str, producer: Option<i64>) -> Vec<u8> {
-    let mut record = vec![0, 0, 0, 1, (value.len() as u8) << 1];
+    let mut record = vec![0, 0, 0, 2, b'k', (value.len() as u8) << 1];
     record.extend(value.as_bytes());
     record.push(0);
     let mut counted = attributes.to_be_bytes().to_vec();
@@ -145,13 +145,13 @@ fn a_compaction_keeps_the_last_sequence_number_of_each_producer_of_a_broker() {
     // The first producer of a broker has the id 0.
     for producer in [0, 7] {
         let disk = broker(true);
-        let log = [batch_with(0, 0, "without a key", Some(producer)), batch(1, "last", None)].concat();
+        let log = [batch_with(0, 0, "replaced", Some(producer)), batch(1, "last", None)].concat();
         disk.write_file(format!("{BROKER}/pay-1/00000000000000000000.log"), log).unwrap();
         let open = || manual(&ManualClock::new(1_700_000_000_000)).disk(&disk).open(BROKER).unwrap();
         let store = open();
         store.update_topic("pay", TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
         store.compact_now("pay").unwrap();
-        assert!(committed(&store).is_empty());
+        assert_eq!(committed(&store), ["last"]);
         store.close().unwrap();
         // Without snapshots, only the batches show what a producer has sent.
         for file in

@@ -85,11 +85,23 @@ impl Oracle {
     /// Lets Kafka write `count` random directories below `home`. Returns the seed and the directories. Some seeds end
     /// early, because Kafka's generator cannot finish them; then the next one is used.
     pub(crate) fn random(&self, count: usize, first: u64, home: &Path) -> (u64, Vec<PathBuf>) {
+        self.random_with(&[], count, first, home)
+    }
+
+    /// Like [`Oracle::random`], with flags for the generator.
+    pub(crate) fn random_with(
+        &self,
+        flags: &[&str],
+        count: usize,
+        first: u64,
+        home: &Path,
+    ) -> (u64, Vec<PathBuf>) {
         let written = |seed: u64| {
-            println!("Kafka {}: replay with oracle.sh random {count} --seed {seed} DIR", self.line);
+            let shown = flags.join(" ");
+            println!("Kafka {}: replay with oracle.sh random {count} --seed {seed} {shown} DIR", self.line);
             let dir = home.join(seed.to_string());
             let args = ["random", &count.to_string(), "--seed", &seed.to_string()];
-            let output = self.script("oracle.sh").args(args).arg(&dir).output().unwrap();
+            let output = self.script("oracle.sh").args(args).args(flags).arg(&dir).output().unwrap();
             if !output.status.success() {
                 println!("Kafka's generator ended early: {}", String::from_utf8_lossy(&output.stderr));
                 let _ = std::fs::remove_dir_all(dir);

@@ -267,8 +267,6 @@ impl Story {
             .durability(durability)
             .segment_bytes(pick(random, &[3_000, 8_000, 30_000, 1 << 20]))
             .index_interval_bytes(pick(random, &[0, 100, 700, 4_096]))
-            // These directories have records with old timestamps, which retention must not delete.
-            .retention(None)
             // Kafka must ignore the files of the index.
             .index_keys(random.one_in(2));
         match self.kind {

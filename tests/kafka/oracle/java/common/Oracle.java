@@ -21,7 +21,7 @@ public final class Oracle {
         "view [--now MS] [--config K=V]… DIR…            partition states, then all records as a consumer gets them",
         "times --at T[,T…] DIR…                          offsets by timestamp",
         "write SPEC.jsonl OUTDIR                         carry out a spec with Kafka's own log",
-        "random N [--seed S] OUTDIR                      N varied log.dirs with specs and expected records",
+        "random N [--seed S] [--keyed] OUTDIR            N varied log.dirs with specs and expected records",
         "compact [--now MS] [--config K=V]… DIR OUTDIR   Kafka's cleaner, once",
         "retention [--now MS] [--config K=V]… DIR OUTDIR Kafka's deleteOldSegments, once",
         "adopt [--append N] [--times T[,T…]] [--unclean] [--broker K=V]… [--home HOME] DIR…",
@@ -128,7 +128,7 @@ public final class Oracle {
                 ConsumerScripts.run(Path.of(args.word(0, "SCRIPTS.jsonl")), out);
                 return true;
             case "random":
-                RandomDirs.generate(Integer.parseInt(args.word(0, "N")), args.number("seed", 1),
+                RandomDirs.generate(Integer.parseInt(args.word(0, "N")), args.number("seed", 1), args.flag("keyed"),
                     Path.of(args.word(1, "OUTDIR")).toAbsolutePath().normalize(), out);
                 return true;
             case "streams":
