@@ -119,7 +119,7 @@ fn compacted(config: TopicConfig) -> TopicConfig {
 
 /// Waits as long as `docs/rules.md` allows a replaced value to stay.
 fn pass_lag(world: &World) -> Result<()> {
-    let config = TopicConfig::default().max_compaction_lag(Duration::from_millis(MAX_LAG.as_millis() as u64));
+    let config = TopicConfig::default().max_compaction_lag(MAX_LAG);
     world.store.update_topic(TOPIC, config)?;
     world.pass(MAX_LAG + Duration::from_secs(1))
 }

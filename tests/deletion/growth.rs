@@ -20,7 +20,7 @@ pub(crate) struct Bench {
 
 pub(crate) fn compacted() -> TopicConfig {
     let config = TopicConfig::default().cleanup_policy(CleanupPolicy::COMPACT).index_keys(true);
-    config.max_compaction_lag(Duration::from_millis(LAG.as_millis() as u64))
+    config.max_compaction_lag(LAG)
 }
 
 pub(crate) fn keys() -> Vec<String> {

@@ -938,7 +938,7 @@ fn offsets_do_not_expire_unless_the_program_says_so() {
     assert_eq!(left_after(&bench, 1_000_000), ["kept", "t"], "two years later");
     bench.store = options(&bench.clock)
         .disk(&bench.disk.kill())
-        .offsets_retention(Duration::from_secs(60 * (60)))
+        .offsets_retention(Duration::from_secs(3_600))
         .open(DIR)
         .unwrap();
     assert_eq!(left_after(&bench, 61), [""; 0]);
@@ -1043,7 +1043,7 @@ fn offsets_expire_only_for_topics_without_a_subscription() {
     let mut bench = Bench::new();
     bench.store = options(&bench.clock)
         .disk(&bench.disk.kill())
-        .offsets_retention(Duration::from_secs(60 * (60)))
+        .offsets_retention(Duration::from_secs(3_600))
         .open(DIR)
         .unwrap();
     bench.store.create_topic("u", TopicConfig::default()).unwrap();
@@ -1072,7 +1072,7 @@ fn no_offset_expires_while_damage_may_hide_a_later_commit() {
     bench.disk.rot(&log, last_byte, 1).unwrap();
     bench.store = options(&bench.clock)
         .disk(&bench.disk)
-        .offsets_retention(Duration::from_secs(60 * (60)))
+        .offsets_retention(Duration::from_secs(3_600))
         .open(DIR)
         .unwrap();
     bench.pass(70 * 60_000);
@@ -1152,11 +1152,8 @@ fn after_a_restart_a_group_has_no_members() {
     bench.store.maintain().unwrap();
     std::mem::forget(a);
     let disk = bench.disk.kill();
-    bench.store = options(&bench.clock)
-        .disk(&disk)
-        .offsets_retention(Duration::from_secs(60 * (60)))
-        .open(DIR)
-        .unwrap();
+    bench.store =
+        options(&bench.clock).disk(&disk).offsets_retention(Duration::from_secs(3_600)).open(DIR).unwrap();
     assert_eq!(bench.group().describe().unwrap().state, GroupState::Empty);
     assert_eq!(bench.group().describe().unwrap().epoch, epoch, "it goes on from there");
     let check = |minutes: u64| {

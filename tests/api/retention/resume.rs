@@ -196,7 +196,7 @@ fn the_offsets_of_a_pool_stay_until_its_group_is_deleted() {
     bench.restart(|options| options);
     bench.store.group("reset").commit_offsets([("t", 0, 1)]).unwrap();
     bench.store.compact_now("__consumer_offsets").unwrap();
-    bench.restart(|options| options.offsets_retention(Duration::from_secs(60 * (60))));
+    bench.restart(|options| options.offsets_retention(Duration::from_secs(3_600)));
     bench.pass(60);
     assert_eq!(
         ["busy", "idle", "reset", "plain"].map(|id| bench.committed(id)),

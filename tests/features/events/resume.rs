@@ -50,11 +50,8 @@ fn a_slow_subscription_gets_each_event_once_and_repeats_only_the_last_after_a_ki
 #[test]
 fn the_position_of_a_subscription_does_not_expire() {
     let clock = clock();
-    let store = manual(&clock)
-        .offsets_retention(Duration::from_secs(60 * (1)))
-        .disk(&SimDisk::new(1))
-        .open("/s")
-        .unwrap();
+    let store =
+        manual(&clock).offsets_retention(Duration::from_secs(60)).disk(&SimDisk::new(1)).open("/s").unwrap();
     let events = Events::open(&store, "e").unwrap();
     (0..2).for_each(|_| add(&events, "s", ""));
     for position in 0..2 {

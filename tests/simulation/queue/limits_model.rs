@@ -82,7 +82,7 @@ impl Case {
             Way::Age => TopicConfig::default().retention(HOUR),
             Way::Compaction => TopicConfig::default()
                 .cleanup_policy(logstead::CleanupPolicy::COMPACT)
-                .min_compaction_lag(Duration::from_millis(HOUR.as_millis() as u64)),
+                .min_compaction_lag(HOUR),
             _ => TopicConfig::keep_all(),
         };
         // Only small segments use up the inodes.
