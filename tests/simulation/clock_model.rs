@@ -20,6 +20,9 @@ const DAY_MS: i64 = 24 * HOUR_MS;
 /// How far the wall clock may differ from the steady one before the store notices it.
 const TOLERANCE_MS: i64 = 300_000;
 
+/// In these rare stories the file is lost while the clock is ahead, and the clock is soon wrong again.
+const SEEDS_WITH_LOST_FILE: [u64; 6] = [1005, 1012, 1060, 1180, 1613, 1784];
+
 struct Machine {
     random: Random,
     disk: SimDisk,
@@ -135,14 +138,15 @@ impl Machine {
             self.store.clone().close().unwrap();
         }
         self.disk = self.disk.kill();
-        match self.random.below(if may_lose_file { 4 } else { 1 }) {
+        let harm = self.random.below(if may_lose_file { 4 } else { 1 });
+        match harm {
             1 => self.disk.delete_file(CLOCK_FILE).unwrap(),
             2 => self.disk.rot(CLOCK_FILE, 20, 1).unwrap(),
             _ => {}
         }
         self.real_ms += downtime_ms;
         (self.clock, self.store) = boot(&self.disk, self.real_ms + error_ms);
-        self.tell("a boot");
+        self.tell(if matches!(harm, 1 | 2) { "a boot without the file" } else { "a boot" });
         self.clean();
     }
 
@@ -166,8 +170,9 @@ impl Machine {
 
 #[test]
 fn no_record_goes_early_and_all_go_in_the_end_whatever_the_clock_does() {
-    for case in 0..cases(12, 400) as u64 {
-        let mut machine = Machine::new(seed() * 1_000 + case);
+    let random_seeds = (0..cases(12, 400) as u64).map(|case| seed() * 1_000 + case);
+    for seed in random_seeds.chain(SEEDS_WITH_LOST_FILE) {
+        let mut machine = Machine::new(seed);
         for _ in 0..4 {
             let hours = 1 + machine.random.below(30);
             machine.work(hours);
