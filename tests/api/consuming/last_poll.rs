@@ -62,6 +62,18 @@ fn finish(store: &Store, producer: &Producer, consumer: &mut Consumer) {
     assert_eq!(Vec::from_iter(output.iter().map(|record| record.timestamp_ms())), Vec::from_iter(0..RECORDS));
 }
 
+/// Like [`finish`], if the first transaction may be refused.
+#[track_caller]
+fn finish_after_refusal(store: &Store, producer: &Producer, consumer: &mut Consumer) {
+    let transaction = process(producer, consumer);
+    if transaction.commit_offsets(consumer).is_ok() {
+        transaction.commit().unwrap();
+    } else {
+        drop(transaction);
+    }
+    finish(store, producer, consumer);
+}
+
 #[test]
 fn a_commit_covers_the_records_that_any_iterator_has_returned() {
     let ways: [fn(Records, usize); 3] = [
@@ -231,4 +243,57 @@ fn input_that_is_repeated_in_a_new_transaction_does_not_come_again() {
     next.commit_offsets(&consumer).unwrap();
     next.commit().unwrap();
     finish(&store, &producer, &mut consumer);
+}
+
+#[test]
+fn one_transaction_for_each_record_skips_none_after_an_abort() {
+    for bad in 0..RECORDS {
+        for [leaves_loop, gets_consumer] in [[false, false], [false, true], [true, false], [true, true]] {
+            let (store, producer, mut consumer) = begin(1, ConsumerConfig::default());
+            for record in &poll(&mut consumer) {
+                let is_bad = record.offset() == bad;
+                let transaction = producer.begin().unwrap();
+                transaction.send(Record::to("out").timestamp_ms(record.offset())).unwrap();
+                let is_taken = (gets_consumer || !is_bad) && transaction.commit_offsets(&consumer).is_ok();
+                if is_taken && !is_bad {
+                    transaction.commit().unwrap();
+                } else if leaves_loop {
+                    break;
+                }
+            }
+            finish_after_refusal(&store, &producer, &mut consumer);
+        }
+    }
+}
+
+#[test]
+fn a_commit_or_a_seek_in_one_partition_does_not_skip_the_other_input_of_an_abort() {
+    let skips: [fn(&mut Consumer) -> logstead::Result<()>; 2] = [
+        |consumer| consumer.commit_offsets([("in", 1, RECORDS)]),
+        |consumer| consumer.seek("in", 1, RECORDS),
+    ];
+    for skip_second_partition in skips {
+        let (store, producer, mut consumer) = begin(2, ConsumerConfig::default());
+        drop(process(&producer, &mut consumer));
+        skip_second_partition(&mut consumer).unwrap();
+        finish_after_refusal(&store, &producer, &mut consumer);
+    }
+}
+
+#[test]
+fn an_abort_does_not_cancel_a_replay() {
+    let (store, producer, mut consumer) = begin(1, ConsumerConfig::default());
+    poll(&mut consumer);
+    consumer.commit().unwrap();
+    consumer.seek_to_beginning().unwrap();
+    process(&producer, &mut consumer).commit_offsets(&consumer).unwrap();
+    finish(&store, &producer, &mut consumer);
+}
+
+#[test]
+fn a_new_producer_does_not_skip_the_input_of_the_one_that_it_replaces() {
+    let (store, producer, mut consumer) = begin(1, in_pairs());
+    drop(process(&producer, &mut consumer));
+    drop(producer);
+    finish_after_refusal(&store, &store.producer().unwrap(), &mut consumer);
 }

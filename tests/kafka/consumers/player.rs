@@ -17,6 +17,8 @@ use crate::common::manual;
 pub(super) struct Player {
     pub(super) store: Store,
     producer: Producer,
+    /// Those of all transactions so far.
+    producers: Vec<Producer>,
     pub(super) consumers: BTreeMap<i64, Consumer>,
     transactions: BTreeMap<i64, Transaction>,
     /// The number of partitions of each topic.
@@ -31,6 +33,7 @@ impl Player {
         Player {
             store,
             producer,
+            producers: Vec::new(),
             consumers: BTreeMap::new(),
             transactions: BTreeMap::new(),
             topics: BTreeMap::new(),
@@ -143,7 +146,8 @@ impl Player {
     fn send(&mut self, call: &Value) -> Result<Value> {
         let (topic, number) = partition(text(&call["partition"]));
         let txn = call["txn"].as_i64();
-        let txn = txn.map(|txn| &*self.transactions.entry(txn).or_insert_with(|| begin(&self.store)));
+        let begin = || begin(&self.store, &mut self.producers);
+        let txn = txn.map(|txn| &*self.transactions.entry(txn).or_insert_with(begin));
         let send = |record: &Value| {
             let to = Record::to(topic).partition(number).timestamp_ms(int(&record[2]));
             let record = to.key(text(&record[0])).value(text(&record[1]));
@@ -154,7 +158,10 @@ impl Player {
     }
 
     fn end(&mut self, call: &Value) -> Result<()> {
-        let txn = self.transactions.remove(&int(&call["txn"])).unwrap_or_else(|| begin(&self.store));
+        let txn = self
+            .transactions
+            .remove(&int(&call["txn"]))
+            .unwrap_or_else(|| begin(&self.store, &mut self.producers));
         if let Some(consumer) = call["consumer"].as_i64().map(|number| &self.consumers[&number]) {
             match call["offsets"].is_object() {
                 true => txn.commit_offsets_of(&consumer.group_metadata()?, offsets(call))?,
@@ -182,8 +189,9 @@ impl Player {
 }
 
 /// Each transaction has its own producer, because one that has aborted would refuse to commit positions.
-fn begin(store: &Store) -> Transaction {
-    store.producer().unwrap().begin().unwrap()
+fn begin(store: &Store, producers: &mut Vec<Producer>) -> Transaction {
+    producers.push(store.producer().unwrap());
+    producers.last().unwrap().begin().unwrap()
 }
 
 /// Polls until nothing more comes. Returns the records and the errors of each partition.
