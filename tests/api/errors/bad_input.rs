@@ -484,6 +484,8 @@ fn a_full_disk_stores_no_partial_batch_and_works_again_with_free_space() {
     let (disk, store) = sim_with(Store::options().keep_free_bytes(0));
     let topic = store.topic("t").unwrap();
     let partition = topic.partition(0).unwrap();
+    // The first retention creates the file of the clock.
+    store.run_retention_now().unwrap();
     let full = is!(ErrorKind::Full { .. });
     for room in [0, 1, 60, 100] {
         disk.set_capacity(Some(used(&disk) + room));

@@ -138,6 +138,7 @@ fn moved_keys(scene: Scene) {
     scene.update(TopicConfig::default().partitions(8));
     scene.store.producer().unwrap().send_all([Record::to("orders").key("secret")]).unwrap();
     poll_often(&mut scene.store.group("billing").consume(["orders"]).unwrap());
+    scene.store.maintain().unwrap();
     let lines = Vec::from_iter(scene.lines.try_iter());
     assert_eq!(lines.iter().filter(|line| line.contains("waits for older records")).count(), 1, "{lines:#?}");
 }
