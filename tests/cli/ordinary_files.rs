@@ -211,3 +211,14 @@ fn an_interrupted_import_with_skipped_rows_stores_each_valid_row_once() {
     let valid = (0..3_000).filter(|n| n % 500 != 7).map(row);
     assert!(shell.values("t").into_iter().map(|value| value + "\n").eq(valid));
 }
+
+#[test]
+fn a_week_is_not_taken_for_the_first_day_of_its_year() {
+    assert_refused("id,at\n1,2026-11\n", "--time at --time-format %Y-%W", &["does not fit"]);
+}
+
+#[test]
+fn the_inside_of_a_field_in_an_invalid_row_does_not_become_a_row() {
+    let text = "id,a,b\n1,a,b\n2,\"x\"y,\"first\n9,inside,it\nlast\"\n";
+    assert_refused(text, "--key id --skip-invalid", &["line 3"]);
+}

@@ -58,7 +58,7 @@ pub(super) fn note(env: &LogEnv, partition: (String, i32), offsets: &[Offset]) -
     let mut all = read(env.storage.as_ref(), &env.root)?;
     let own = all.entry(partition).or_insert(Erasures { lowest: first, highest: last, latest: last });
     *own = Erasures { lowest: own.lowest.min(first), highest: own.highest.max(last), latest: last };
-    write(env, &all)
+    write(env.storage.as_ref(), &env.root, &all)
 }
 
 /// Removes the lines of a deleted topic. Errors are ignored, because a line that stays only makes a repair ask first.
@@ -68,14 +68,23 @@ pub(crate) fn forget(env: &LogEnv, name: &TopicName) {
     let lines_before = all.len();
     all.retain(|(topic, _), _| topic != name.as_str());
     if all.len() < lines_before {
-        let _ = write(env, &all);
+        let _ = write(env.storage.as_ref(), &env.root, &all);
     }
 }
 
-fn write(env: &LogEnv, all: &ErasuresByPartition) -> Result<()> {
+/// Gives a checkpoint in `root` the lines of the store, so that its own repair knows them too.
+pub(crate) fn copy(env: &LogEnv, storage: &dyn Storage, root: &Path) -> Result<()> {
+    let all = read(env.storage.as_ref(), &env.root)?;
+    if all.is_empty() || all == read(storage, root)? {
+        return Ok(());
+    }
+    write(storage, root, &all)
+}
+
+fn write(storage: &dyn Storage, root: &Path, all: &ErasuresByPartition) -> Result<()> {
     let lines =
         String::from_iter(all.iter().map(|((topic, partition), Erasures { lowest, highest, latest })| {
             format!("{topic} {partition} {lowest} {highest} {latest}\n")
         }));
-    FILE.write(env.storage.as_ref(), &env.root, &lines)
+    FILE.write(storage, root, &lines)
 }

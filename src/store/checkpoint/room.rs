@@ -47,8 +47,8 @@ pub(super) fn spare_bytes(
         }
     }
     let needed_bytes = closed_bytes + active_bytes;
-    // The newest records alone are never refused, so that a backup goes on while the disk is nearly full.
-    if closed_bytes > 0 && needed_bytes > room {
+    // The newest records may use half of what is free, so that a backup goes on while the disk is nearly full.
+    if needed_bytes > room && (closed_bytes > 0 || needed_bytes > free_bytes / 2) {
         let advice = format!(
             "the checkpoint needs {needed_bytes} bytes on the disk of the store, which can spare {room}; free space, \
              or use another disk"

@@ -434,3 +434,72 @@ fn a_run_before_the_repair_does_not_make_an_open_transaction_a_committed_one() -
     }
     Ok(())
 }
+
+/// Returns a store with a checkpoint of its first record, and two later records.
+fn with_records_after_the_checkpoint(site: &Site) -> Result<Store> {
+    let store = site.options().open(DATA)?;
+    store.create_topic("t", TopicConfig::default())?;
+    append_numbered(&store, 0..1);
+    store.checkpoint(BACKUP)?;
+    append_numbered(&store, 1..3);
+    Ok(store)
+}
+
+#[test]
+fn each_repair_lists_the_records_that_a_power_cut_and_a_lost_segment_can_have_taken() -> Result<()> {
+    for seed in 0..8 {
+        let site = Site::new();
+        let _store = with_records_after_the_checkpoint(&site)?;
+        let site = site.with(site.disk.crash(seed));
+        site.disk.delete_file(FIRST_SEGMENT)?;
+        let first = site.repair_from_checkpoint().execute(DATA)?;
+        assert!(!first.lost.is_empty(), "{seed}");
+        if first.lost.iter().any(|loss| loss.offsets.end == Offset::MAX) {
+            assert!(!site.repair_from_checkpoint().execute(DATA)?.is_complete(), "{seed}");
+        }
+        site.repair_from_checkpoint().accept_loss(true).execute(DATA)?;
+        assert!(site.repair_from_checkpoint().execute(DATA)?.is_complete(), "{seed}");
+    }
+    Ok(())
+}
+
+#[test]
+fn a_copied_partition_whose_directory_is_empty_after_a_kill_does_not_begin_anew() -> Result<()> {
+    let site = Site::new();
+    let _store = with_records_after_the_checkpoint(&site)?;
+    let site = site.killed();
+    for file in site.disk.files().iter().filter(|file| file.starts_with("/data/t-0")) {
+        site.disk.delete_file(file)?;
+    }
+    let store = site.options().open(DATA)?;
+    assert_ne!(send(&store, Record::to("t")).ok(), Some(0));
+    Ok(())
+}
+
+#[test]
+fn the_repair_of_a_checkpoint_brings_no_erased_record_back() -> Result<()> {
+    let site = Site::new();
+    let store = with_records_after_the_checkpoint(&site)?;
+    store.erase_records("t", |record| record.offset() == 0)?;
+    store.checkpoint("/newer")?;
+    store.close()?;
+    let site = site.without_dir("/newer/t-0");
+    let report = site.repair_from_checkpoint().execute("/newer")?;
+    assert!(report.remaining.iter().any(|finding| finding.why.contains("could come back")), "{report:?}");
+    Ok(())
+}
+
+#[test]
+fn a_first_checkpoint_of_active_segments_leaves_room_for_the_store() -> Result<()> {
+    let site = Site::new();
+    site.disk.set_capacity(Some(12 << 20));
+    let store = site.options().open(DATA)?;
+    let value = vec![7; 400_000];
+    for number in 0..17 {
+        let topic = store.create_topic(&format!("t{number}"), TopicConfig::default())?;
+        send(&store, Record::to(&topic).value(&value))?;
+    }
+    assert!(store.checkpoint(BACKUP).unwrap_err().is_full());
+    send(&store, Record::to("t0").value(&value))?;
+    Ok(())
+}

@@ -318,7 +318,7 @@ fn a_repair_after_a_kill_syncs_all_segments_that_it_declares_committed() {
     append_numbered(&store, 1..30);
     let site = killed(&site);
     // A checkpoint of version 0.1 has left no proof in the store, so the repair must look for its records.
-    site.disk.delete_file("/data/t-0/logstead-committed").unwrap();
+    site.disk.delete_file("/data/recovery-point-offset-checkpoint").unwrap();
     assert!(from_copy(&site).execute(DATA).unwrap().is_complete());
     assert_eq!(site.with(after_power_cut(&site.disk)).values(), numbered(0..30));
 }

@@ -83,6 +83,10 @@ impl Table {
                 Ok(LineEnd::InsideQuotes) => return Err(Refused::OpenQuote { line }),
                 // A stray quote may have joined any number of valid rows.
                 Err(why) if lines.number() > line => return Err(Refused::Rest { line, why }),
+                // The next lines may be the inside of a field.
+                Err(why) if lines.raw().iter().filter(|byte| **byte == b'"').count() % 2 == 1 => {
+                    return Err(Refused::Rest { line, why });
+                }
                 Err(why) => return Err(refused(line, why)),
             }
         }

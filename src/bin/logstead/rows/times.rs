@@ -169,7 +169,9 @@ impl TimeColumn {
         let misfit = |error: jiff::Error| format!("does not fit --time-format {pattern:?}: {error}");
         let mut parsed = BrokenDownTime::parse(pattern, text).map_err(misfit)?;
         // A year or a month stands for its first day.
-        if parsed.day().is_none() && parsed.to_date().is_err() && parsed.timestamp().is_none() {
+        let has_week =
+            parsed.iso_week().or(parsed.monday_based_week()).or(parsed.sunday_based_week()).is_some();
+        if !has_week && parsed.day().is_none() && parsed.to_date().is_err() && parsed.timestamp().is_none() {
             parsed.set_month(parsed.month().or(Some(1))).map_err(misfit)?;
             parsed.set_day(Some(1)).map_err(misfit)?;
         }

@@ -13,13 +13,14 @@
 //! ```
 //! Invariants:
 //! - A line is durable before the change that it describes.
-//! - The file is removed last, when the report is ready.
+//! - Lines are removed last, when the report is ready.
 
 use std::collections::BTreeSet;
 use std::str::Lines;
 
 use super::Loss;
 use crate::base::error::Result;
+use crate::base::types::Offset;
 use crate::disk::{TextFile, remove_if_exists};
 use crate::store::ClosedStore;
 
@@ -68,6 +69,18 @@ impl Unreported {
         });
         let lines: String = round.chain(repairs).chain(removed).chain(lost).collect();
         FILE.write(store.storage.as_ref(), &store.root, &lines)
+    }
+
+    /// Removes the file after a repair. Losses without a known end stay until they are accepted, because the partition
+    /// no longer shows them, and a repair from another backup would call itself complete.
+    pub(super) fn finish(store: &ClosedStore, accepts_loss: bool) {
+        let mut lost = Unreported::read(store).unwrap_or_default().lost;
+        lost.retain(|loss| !accepts_loss && loss.offsets.end == Offset::MAX);
+        if lost.is_empty() {
+            return Unreported::remove(store);
+        }
+        // As in `remove`, the file that stays after an error only lists more.
+        let _ = Unreported { lost, ..Unreported::default() }.write(store);
     }
 
     /// Removes the file. Errors are ignored, because an error would take the place of the report. If the file stays,

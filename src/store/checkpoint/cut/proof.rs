@@ -75,6 +75,13 @@ impl Checkpointer<'_> {
         let all = topics
             .iter()
             .flat_map(|(topic, snapshots)| snapshots.iter().flatten().map(move |it| (topic, it)));
+        // The end of a partition can be lost together with its records, so the root must show that it has had some.
+        let mut lacks_recovery_point = false;
+        files.with_recovery_points(|points| {
+            lacks_recovery_point = all.clone().any(|(topic, snapshot)| {
+                snapshot.end > 0 && points.get(&(topic.name.to_string(), snapshot.partition())) <= Some(&0)
+            });
+        });
         let mut unproven = Vec::from_iter(all.filter(|(_, snapshot)| !snapshot.is_end_saved()));
         let drop_proven = |unproven: &mut Vec<(&Arc<TopicInner>, &LogSnapshot)>| {
             files.with_recovery_points(|points| {
@@ -84,10 +91,10 @@ impl Checkpointer<'_> {
             });
         };
         drop_proven(&mut unproven);
-        if unproven.len() <= SAVED_ONE_BY_ONE_MAX {
+        if unproven.len() <= SAVED_ONE_BY_ONE_MAX && !lacks_recovery_point {
             unproven.retain(|(_, snapshot)| !snapshot.save_end().unwrap_or(false));
         }
-        if unproven.is_empty() {
+        if unproven.is_empty() && !lacks_recovery_point {
             return;
         }
         // `write` reports its own failure.
