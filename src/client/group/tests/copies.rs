@@ -285,6 +285,14 @@ fn a_group_skips_no_record_of_a_partition_restored_after_a_clean_shutdown() {
             store.close().unwrap();
             copy(&older.join("t-0"), &data.join("t-0"));
 
+            // Only the mark of a clean stop can lower the end, so here the later records are reported as lost.
+            if checkpoint {
+                assert!(!Store::verify(&data).unwrap().is_sound(), "{what}");
+                let store = Store::open(&data).unwrap();
+                let end = store.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap();
+                assert_eq!((end, committed(&store).unwrap()), (before + 4, vec![before + 2]), "{what}");
+                continue;
+            }
             let reader = Store::open_read_only(&data).unwrap();
             assert_eq!(
                 reader.topic("t").unwrap().partition(0).unwrap().try_high_watermark().unwrap(),
