@@ -219,9 +219,12 @@ fn a_named_producer_goes_on_if_only_records_of_others_were_dropped() {
 #[test]
 fn a_record_that_was_sent_before_last_offset_does_not_follow_a_gap() {
     let (site, producer) = importing(page_cache());
-    site.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
-    site.store.topic("t").unwrap().sync().unwrap_err();
     let lingering = producer.send(record("c")).unwrap();
+    // Unlike `Topic::sync`, saving a position syncs the partition without the record that lingers.
+    let mut consumer = site.store.consumer().unwrap();
+    consumer.assign_all(["t"]).unwrap();
+    site.disk.fail_nth(FaultOp::SyncData, 1, FaultKind::Io, false);
+    consumer.save_positions("/positions").unwrap_err();
     site.store.recover("t", 0).unwrap();
     assert_eq!(producer.last_offset("t", 0).unwrap(), Some(0));
     told(lingering.wait(), "open the producer again");

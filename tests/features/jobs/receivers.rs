@@ -145,6 +145,7 @@ fn every_receiver_gets_the_error_that_ends_the_pool() {
     }
     assert_eq!(jobs.progress().panics, 1);
 
+    world.store.group("idle").commit_offsets([("t", 0, 2)]).unwrap();
     let idle = world.store.group("idle").jobs(["t"], by_key()).unwrap();
     assert!(world.store.group("idle").jobs(["t"], by_key().batch_records(2)).is_err());
     world.store.close().unwrap();

@@ -1,5 +1,7 @@
 //! Addresses, the life of stores, and their settings.
 
+use std::time::Duration;
+
 use logstead::Durability;
 
 use super::*;
