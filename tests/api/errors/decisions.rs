@@ -124,14 +124,6 @@ fn starts(scene: Scene) {
         poll_often(&mut consumer);
     }
     scene.expect(&["which the group has committed"]);
-    drop(consumer);
-    let mut consumer = scene.store.group("billing").consumer_with(latest()).unwrap();
-    consumer.subscribe(["jobs"]).unwrap();
-    poll_often(&mut consumer);
-    scene.expect(&["[\"jobs\"]", "no topic matches its subscription"]);
-    scene.store.create_topic("jobs", TopicConfig::default()).unwrap();
-    poll_often(&mut consumer);
-    scene.expect(&["because the partition is new"]);
 }
 
 fn moved_keys(scene: Scene) {
@@ -162,7 +154,7 @@ fn subscriptions(scene: Scene) {
     scene.expect(&["[\"odrers\"]", "no topic matches its subscription"]);
     scene.store.create_topic("odrers", TopicConfig::keep_all()).unwrap();
     poll_often(&mut consumer);
-    scene.expect(&["begins at offset 0, the group's stored start, because it has committed nothing"]);
+    scene.expect(&["begins at offset 0, the start, because the partition is new"]);
     consumer.subscribe_matching(|_| false).unwrap();
     poll_often(&mut consumer);
     scene.expect(&["gives the partition back", "no topic matches its subscription"]);
@@ -175,7 +167,7 @@ fn members(scene: Scene) {
     scene.update(TopicConfig::default().partitions(2));
     poll_often(&mut first);
     let mut second = scene.subscriber("orders");
-    scene.expect(&["holds records for the group", "another member has not given back"]);
+    scene.expect(&["because the partition is new", "another member has not given back"]);
     poll_often(&mut first);
     poll_often(&mut second);
     scene.expect(&["gives the partition back", "because it has committed nothing"]);

@@ -69,7 +69,7 @@ fn gaps(consumer: &mut Consumer) -> Vec<(Offset, Offset)> {
 
 /// Runs a pool until it has caught up. Returns how many records it has handled and missed.
 fn run_pool(group: &Group) -> (u64, u64) {
-    let pool = start_pool(&group, ["t"], 1, |_| Ok(())).unwrap();
+    let pool = start_pool(group, ["t"], 1, |_| Ok(())).unwrap();
     assert!(pool.wait_caught_up(PATIENCE).unwrap());
     let progress = pool.progress();
     pool.stop().unwrap();

@@ -81,8 +81,9 @@ fn an_application_outlasts_a_lack_of_space_and_counts_each_record_once() {
         assert!(running.wait_caught_up(PATIENCE).unwrap(), "{shortage:?}");
         assert!((0..KEYS).all(|number| count(&running, "counts", &key(number)) == Some(1)), "{shortage:?}");
         running.stop().unwrap();
-        // The state of the clock is saved by another thread.
-        until(|| store.stats().failures.is_empty().then_some(()));
+        // The state of the clock could not be saved either, and maintenance repeats that.
+        store.maintain().unwrap();
+        assert!(store.stats().failures.is_empty(), "{shortage:?}");
         store.close().unwrap();
     }
 }

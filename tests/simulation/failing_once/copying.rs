@@ -101,7 +101,7 @@ fn restoring_from_an_archive() {
     // The partitions of a store are restored by several threads, so this one has no transactions.
     let site = Site::with(small(), &["a", "b", "c"]);
     add_round(&site);
-    Sweep::on(site.closed()).writing_to(COPY).with_optional(4).run_closed(restore_latest);
+    Sweep::on(site.closed()).writing_to(COPY).with_optional(8).run_closed(restore_latest);
 }
 
 #[test]

@@ -152,5 +152,5 @@ fn building_a_view() {
 
 #[test]
 fn erasing_a_stream() {
-    Sweep::on(with_events()).erasing("secret").with_optional(10).run(|site| events(site)?.erase(["b"]));
+    Sweep::on(with_events()).erasing("secret").with_optional(12).run(|site| events(site)?.erase(["b"]));
 }

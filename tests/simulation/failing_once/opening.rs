@@ -230,7 +230,7 @@ fn opening_with_an_interrupted_deletion() {
 fn opening_a_checkpoint_that_shares_its_files() {
     let site = Site::with(small(), &["a", "b", "c"]);
     site.store().checkpoint("/copy").unwrap();
-    Sweep::on(site.closed()).writing_to("/copy").with_optional(8).run_closed(|site| {
+    Sweep::on(site.closed()).writing_to("/copy").with_optional(12).run_closed(|site| {
         let copy = site.options().open("/copy")?;
         let partition = copy.topic("t")?.partition(0)?;
         if partition.try_log_end_offset()? == 3 {
