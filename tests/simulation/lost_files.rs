@@ -286,7 +286,15 @@ fn damage_all(made: &Made, chosen: impl Fn(&str, &str, Damage) -> bool) {
                 && [Damage::LastBit, Damage::LastBitButTwo, Damage::MiddleBit].contains(damage);
             // After a kill, no file says where a `PageCache` topic ended.
             let has_no_proof = name.starts_with("cached") && *left == "after a kill";
-            if has_no_proof || has_other_id { Vec::new() } else { check(made, files, name, read_only) }
+            // After a kill, a recovery point that is too high counts as a gap, which `marks` checks.
+            let has_other_end = name.starts_with("recovery-point")
+                && *left == "after a kill"
+                && [Damage::LastBit, Damage::LastBitButTwo].contains(damage);
+            if has_no_proof || has_other_id || has_other_end {
+                Vec::new()
+            } else {
+                check(made, files, name, read_only)
+            }
         }));
         let found = found.unwrap_or_else(|_| vec!["it panics".to_owned()]);
         if !found.is_empty() {

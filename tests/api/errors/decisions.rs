@@ -176,7 +176,7 @@ fn members(scene: Scene) {
 fn transactions(scene: Scene) {
     let mut consumer = scene.store.group("billing").consume(["orders"]).unwrap();
     poll_often(&mut consumer);
-    scene.expect(&["is earliest"]);
+    scene.expect(&["the group has committed nothing"]);
     let producer = scene.store.producer().unwrap();
     for _ in 0..3 {
         let transaction = producer.begin().unwrap();
