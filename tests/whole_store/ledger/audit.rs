@@ -214,7 +214,9 @@ fn check_key_search(
     let of_key = committed.iter().filter(|record| record.key() == Some(key.as_bytes()));
     let expected = Vec::from_iter(of_key.map(|record| record.offset()));
     let found = partition.of_key(key, ..)?.collect::<Found>()?;
-    let found = Vec::from_iter(found.iter().map(|record| record.offset()));
+    // A search also finds the committed records after an open transaction, where a read stops.
+    let found =
+        Vec::from_iter(found.iter().map(|record| record.offset()).filter(|offset| *offset < stable_end));
     require(found == expected, "a search finds what a read finds", (partition, key, &found, &expected))?;
     let last = partition.last_of(key)?.map(|record| record.offset());
     let is_last = last == expected.last().copied() || last >= Some(stable_end);

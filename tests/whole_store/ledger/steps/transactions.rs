@@ -23,7 +23,8 @@ pub(crate) struct KeptTransaction {
 
 pub(super) fn begin(world: &mut World, dice: &mut Dice) -> Outcome<KeptTransaction> {
     let slot = writing::any_producer(world, dice)?;
-    let handle = world.call("begin", world.handles.producers[&slot].handle.begin())?;
+    // The handle itself sends beside the transaction, so a clone begins it.
+    let handle = world.call("begin", world.handles.producers[&slot].handle.clone().begin())?;
     let number = world.ledger.transactions.len();
     world.ledger.transactions.push(entries::Transaction { fate: Fate::Open, timer_changes: Vec::new() });
     Ok(KeptTransaction { handle, number })
