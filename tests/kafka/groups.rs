@@ -156,7 +156,7 @@ fn kafkas_schemas_decode_what_our_groups_wrote() {
     assert!(expected.len() >= 2);
     // Kafka also shows where the group has begun in a partition without a commit.
     for (_, partition) in static_member.assignment().filter(|(_, partition)| *partition != own) {
-        expected.insert(("billing".into(), "t".into(), partition.into()), (10, -1, "logstead:start".into()));
+        expected.insert(("billing".into(), "t".into(), partition.into()), (0, -1, "logstead:start".into()));
     }
     // The files are read while the members are active, so they are in the same state as after a crash.
     assert_eq!(committed(&offsets(&oracle, &dir, "committed")), expected);

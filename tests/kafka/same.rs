@@ -97,9 +97,10 @@ fn write_both(random: &mut Random, disk: &SimDisk, clock: &ManualClock, spec: &m
     for i in 0..TOPICS {
         let name = format!("t{i}");
         let append_time = random.one_in(4);
+        let is_short = random.one_in(4);
         let config = TopicConfig::default()
             .segment_bytes(600 + random.below(6_000))
-            .segment_duration(Duration::from_millis(if random.one_in(4) { 20_000 } else { 604_800_000 }))
+            .segment_duration(Duration::from_millis(if is_short { 20_000 } else { 604_800_000 }))
             .index_interval_bytes([0, 100, 500, 4_096][random.below(4) as usize])
             .segment_index_bytes(if random.one_in(4) { 24 + random.below(100) } else { 10_485_760 })
             .timestamp_type(if append_time {
@@ -119,7 +120,9 @@ fn write_both(random: &mut Random, disk: &SimDisk, clock: &ManualClock, spec: &m
         topic.partition(0).unwrap();
         // At least one batch, since logstead's checkpoint files have no entry for an unused partition.
         for _ in 0..1 + random.below(30) {
-            clock.advance(std::time::Duration::from_millis(random.below(3_000)));
+            // Unlike Kafka, logstead also closes a segment that has been written for `segment.ms`, whatever its
+            // timestamps are. So a short segment ends only by its timestamps here.
+            clock.advance(Duration::from_millis(random.below(if is_short { 600 } else { 3_000 })));
             spec.push(json!({"op": "now", "now": now(clock)}));
             append(random, &store, &name, now(clock), spec);
         }
