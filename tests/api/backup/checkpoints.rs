@@ -783,7 +783,6 @@ fn truncating_a_shared_segment_does_not_change_the_copy() {
     let crashed = disk.crash(1);
     std::mem::forget(store);
     crashed.write_file(format!("{DATA}/recovery-point-offset-checkpoint"), b"0\n0\n").unwrap();
-    crashed.delete_file(format!("{DATA}/recovery-point-offset-checkpoint")).unwrap();
     let second = crashed
         .files()
         .into_iter()
