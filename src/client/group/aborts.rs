@@ -49,9 +49,12 @@ impl Aborts {
                 && is_between(&last.at)
         };
         let has_inherited = LAST_OF_THREAD.try_with(|last| last.borrow().as_ref().is_some_and(is_inherited));
+        if has_inherited.unwrap_or(false) {
+            return true;
+        }
         let moments = self.0.lock_unordered();
-        let may_be_forgotten =
-            moments.len() == ABORTS_MAX && moments.front().is_some_and(|oldest| *oldest > to);
-        has_inherited.unwrap_or(false) || from < to && may_be_forgotten || moments.iter().any(is_between)
+        let is_full = moments.len() == ABORTS_MAX;
+        let may_be_forgotten = from < to && is_full && moments.front().is_some_and(|oldest| *oldest > to);
+        may_be_forgotten || moments.iter().any(is_between)
     }
 }

@@ -1,4 +1,4 @@
-//! What a sync or a backup of the store does with the records that producers still hold.
+//! Writes a producer's buffered records before a sync or a backup of the store.
 
 use std::time::Instant;
 

@@ -46,7 +46,9 @@ impl Table {
             }
             self.split_row(lines)?;
             if self.layout.is_header_again(&self.fields, line)? {
-                if let Some(line) = self.short_row.filter(|_| self.layout.line > 1) {
+                if self.layout.line > 1
+                    && let Some(line) = self.short_row
+                {
                     return Err(Refused::Rest { line, why: MAY_BE_TITLE.to_owned() });
                 }
                 notes.repeated_headers += 1;

@@ -249,7 +249,8 @@ impl Events {
         view.erase(CALL, &offsets)?;
         let keys = Vec::from_iter(last_writes.into_keys());
         // A replica can have either row of a key that another stream has used since.
-        cutting.drop_copies(view, Some(&keys[..]).filter(|_| !has_reused_key))?;
+        let only_keys = if has_reused_key { None } else { Some(&keys[..]) };
+        cutting.drop_copies(view, only_keys)?;
         Ok(true)
     }
 }
