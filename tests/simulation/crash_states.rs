@@ -2,7 +2,8 @@
 //! writes can be lost, incomplete or reordered, and file names can be lost. Every state must open, have all
 //! acknowledged records, and have no record that was not sent.
 
-use std::collections::HashSet;
+use std::collections::{BTreeMap, HashSet};
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
@@ -162,14 +163,15 @@ impl Run {
         let again = disk.kill();
         let was_clean = store.recovery_report().clean;
         drop(store);
-        let before = again.content_hash();
+        let has_recovered_once = !was_clean;
+        let before = content(&again, has_recovered_once);
         let (store, end_again) = self.opens(&again, Some(end));
         assert_eq!(end_again, end);
         // After a clean stop the time index can end with an entry for the last record, if its batch is small. A
         // recovery leaves that entry out.
         let may_lose_entry = was_clean && self.records_a_commit < RECORDS_A_COMMIT;
         if !made && !may_lose_entry {
-            assert_eq!(again.content_hash(), before, "a second recovery changed something");
+            assert!(content(&again, has_recovered_once) == before, "a second recovery changed something");
         }
         // Every state must accept an append. For one state in three, the test also checks what happens in the
         // following runs.
@@ -221,6 +223,14 @@ impl Run {
         }
         count
     }
+}
+
+/// Returns the files that a recovery must not change. A clean open does not look at the restart point, which a power cut
+/// can have torn, so the first recovery may write that one.
+fn content(disk: &SimDisk, has_recovered_once: bool) -> BTreeMap<PathBuf, Vec<u8>> {
+    let files =
+        disk.files().into_iter().filter(|file| has_recovered_once || !file.ends_with("logstead-restart"));
+    files.map(|file| (file.clone(), disk.read_file(file).unwrap())).collect()
 }
 
 /// After a crash, Kafka repairs segments only from the one that contains the recovery point on. So earlier ones must

@@ -38,7 +38,7 @@ enum Worth {
 }
 
 /// What may be lost with each file, by the end of its name. The first matching row applies.
-const WORTH: [(&str, Worth); 7] = [
+const WORTH: [(&str, Worth); 8] = [
     (".log", Worth::Records),
     ("logstead-topics", Worth::Settings),
     // These files are only hints. A wrong one is rebuilt when it is read.
@@ -49,6 +49,8 @@ const WORTH: [(&str, Worth); 7] = [
     ("partition.metadata", Worth::Named),
     // A wrong start offset can look valid, and no other file contradicts it.
     ("leader-epoch-checkpoint", Worth::Named),
+    // Only a backup has the id of the store, so a file with a wrong checksum stays until a repair.
+    ("meta.properties", Worth::Named),
 ];
 
 fn worth(file: &str) -> Worth {
