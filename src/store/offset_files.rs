@@ -167,6 +167,14 @@ impl OffsetFiles {
         Ok(())
     }
 
+    /// Durably saves the start of a log, unless the file has one for it already.
+    pub(super) fn save_first_log_start(&self, partition: (String, i32), start: Offset) -> Result<()> {
+        if self.saved.lock().0.log_starts.contains_key(&partition) {
+            return Ok(());
+        }
+        self.raise_log_starts([(partition, start)], || ())
+    }
+
     /// Calls `write`, which is about to free space, and lets it use the store's reserve. A small store has no reserve,
     /// nor has one that an earlier version has filled. So if the disk is still full, this removes the file of high
     /// watermarks, which only a broker reads, and retries.

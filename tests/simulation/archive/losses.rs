@@ -379,6 +379,55 @@ fn a_repair_does_not_call_itself_complete_if_deleted_records_can_be_back() -> Re
 }
 
 #[test]
+fn deleted_records_come_back_only_with_accept_loss_if_their_directory_is_lost_after_a_kill() -> Result<()> {
+    let site = Site::new();
+    let store = site.options().open(DATA)?;
+    store.create_topic("t", TopicConfig::default())?;
+    append_numbered(&store, 0..3);
+    store.checkpoint(BACKUP)?;
+    store.delete_records("t", 0, 1)?;
+    store.delete_records("t", 0, 2)?;
+    let site = site.killed().without_dir("/data/t-0");
+    let report = site.repair_from_checkpoint().execute(DATA)?;
+    assert!(report.remaining.iter().any(|finding| finding.why.contains("could come back")), "{report:?}");
+    let report = site.repair_from_checkpoint().accept_loss(true).execute(DATA)?;
+    assert!(report.remaining.iter().any(|finding| finding.why.contains("may be back")), "{report:?}");
+    assert_eq!(site.values(), numbered(1..3));
+    Ok(())
+}
+
+#[test]
+fn a_transaction_that_began_in_damage_stays_hidden_after_a_start_and_a_repair() -> Result<()> {
+    const BATCH_BYTES: usize = 70;
+    let site = Site::new();
+    let store = site.options().open(DATA)?;
+    store.create_topic("t", TopicConfig::default().durability(Durability::PageCache).segment_bytes(300))?;
+    let producer = store.producer()?;
+    let send_plain = |value| producer.send(Record::to("t").value(value))?.wait();
+    send_plain("v0")?;
+    send_plain("v1")?;
+    let other = store.producer()?;
+    let transaction = other.begin()?;
+    transaction.send(Record::to("t").value("v2"))?.wait()?;
+    store.checkpoint(BACKUP)?;
+    for value in ["v3", "v4", "v5"] {
+        send_plain(value)?;
+    }
+    let site = site.killed();
+    let mut bytes = site.disk.read_file(FIRST_SEGMENT)?;
+    bytes[BATCH_BYTES..].fill(0);
+    site.disk.write_file(FIRST_SEGMENT, bytes)?;
+    let store = site.options().open(DATA)?;
+    send(&store, Record::to("t").value("v6"))?;
+    store.close()?;
+    site.repair_from_checkpoint().accept_loss(true).execute(DATA)?;
+    for site in [site.with(after_power_cut(&site.disk)), site] {
+        assert_eq!(site.values(), ["v0", "v1", "v4", "v5", "v6"]);
+    }
+    Ok(())
+}
+
+#[test]
 fn a_clean_close_vouches_for_no_index_that_a_failed_read_has_left_unsynced() -> Result<()> {
     let site = Site::new();
     let mut store = site.options().open(DATA)?;
