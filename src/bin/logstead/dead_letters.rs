@@ -12,8 +12,8 @@ use crate::when::Times;
 
 /// List the records of a dead-letter topic with their causes, or send them back
 ///
-/// --send-back stores each record again in the partition from which it came, where all groups read it. Each is sent
-/// once, also if the command is repeated or interrupted. The dead letters stay, and are listed as sent.
+/// --send-back stores each record again in the partition from which it came, for the group that has given it up.
+/// Each is sent once, also if the command is repeated or interrupted. The dead letters stay, and are listed as sent.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Examples:
   logstead -d data dead-letters orders.dead

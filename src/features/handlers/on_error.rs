@@ -16,9 +16,8 @@ pub enum OnError {
     /// keeps its key, value, headers and timestamp. Additional headers, named as in Kafka Connect, describe
     /// the failure (see [`WorkerPool`]).
     ///
-    /// Give the topic a `max.message.bytes` that is 64 KiB more than that of its sources. Otherwise the letter of a
-    /// record just below their limit loses its value. [`PoolConfig::service`](crate::pool::PoolConfig::service) creates
-    /// such a topic.
+    /// The topic's `max.message.bytes` does not limit a letter. One that is larger than its `segment.bytes`, or than
+    /// the whole topic if that is a queue, stops the pool.
     ///
     /// While there is no space for the letter, its thread waits, and [`Store::stats`](crate::Store::stats) lists the
     /// failure. A stop during that wait leaves the record for the next pool, and returns the error of a full disk or

@@ -86,7 +86,9 @@ pub(super) mod uploads {
     fn refused_readings_that_exceed_the_buffer_are_all_sent_again_and_each_only_once() {
         const READINGS: usize = 40;
         const READING_BYTES: usize = 10_000;
-        let store = Store::in_memory().unwrap();
+        let clock = logstead::clock::ManualClock::new(1_800_000_000_000);
+        let disk = logstead::testing::SimDisk::in_memory();
+        let store = Store::options().clock(clock.clone()).disk(&disk).open("/data").unwrap();
         let status = Arc::new(AtomicU16::new(400));
         let answer = Arc::clone(&status);
         let (sender, received) = mpsc::channel();
@@ -104,16 +106,30 @@ pub(super) mod uploads {
             .unwrap()
             .send_all((0..READINGS).map(|_| Record::to("readings").value(&value)))
             .unwrap();
-        assert!(pool.wait_caught_up(Duration::from_secs(120)).unwrap());
+        // The pool commits, and so makes room, only while time passes.
+        let run = |call: &(dyn Fn() + Sync)| {
+            std::thread::scope(|scope| {
+                let thread = scope.spawn(|| {
+                    call();
+                    assert!(pool.wait_caught_up(crate::waiting::PATIENCE).unwrap());
+                });
+                crate::waiting::until(|| {
+                    clock.advance(Duration::from_millis(100));
+                    thread.is_finished()
+                });
+            });
+        };
+        run(&|| {});
+        store.update_topic("readings", TopicConfig::buffer_for("upload", 750_000)).unwrap();
+        let send_again = || assert!(send_refused_again(&store, &pool).unwrap().refused.is_empty());
         // The call ends although the server refuses each reading again.
-        assert!(send_refused_again(&store, &pool, READINGS * READING_BYTES / 2).unwrap());
+        run(&send_again);
         assert_eq!(pool.progress().dead_lettered, 2 * READINGS as u64);
 
-        store.update_topic("readings", TopicConfig::buffer_for("upload", 300_000)).unwrap();
         status.store(200, Ordering::SeqCst);
-        assert!(send_refused_again(&store, &pool, 10 * READING_BYTES).unwrap());
+        run(&send_again);
         let bodies = Vec::from_iter(received.try_iter());
-        assert!(bodies.iter().all(|readings| *readings <= 10), "{bodies:?}");
+        assert!(bodies.len() > 1, "{bodies:?}");
         assert_eq!((bodies.iter().sum(), pool.progress().missed), (READINGS, 0));
     }
 }

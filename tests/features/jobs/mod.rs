@@ -13,6 +13,7 @@ mod promises;
 mod queues;
 mod receivers;
 mod repeating;
+mod sending_back;
 mod service;
 mod stopping;
 mod timer_faults;

@@ -15,8 +15,8 @@ use logstead::pool::{BreakerState, HandlerError, OnError, OrderBy, PoolConfig, W
 use logstead::testing::SimDisk;
 use logstead::writing::TimestampType;
 use logstead::{
-    AutoOffsetReset, CleanupPolicy, Consumer, ConsumerConfig, ErrorKind, Group, Offset, Record, RecordRef,
-    Result, Store, TopicConfig, header,
+    AutoOffsetReset, Consumer, ConsumerConfig, ErrorKind, Group, Offset, Record, RecordRef, Result, Store,
+    TopicConfig, header,
 };
 
 use crate::common::{Random, seed, start_pool};
@@ -546,7 +546,9 @@ fn a_dead_letter_has_the_origin_and_the_reason_in_its_headers() {
         let trace = context("exception.stacktrace");
         assert!(trace.ends_with("Outer: not a price\nCaused by: invalid digit found in string"), "{trace}");
         assert_eq!(poison.headers().get("trace"), Some(b"42".as_slice()), "its own headers stay");
-        assert_eq!(poison.headers().len(), 2 + 11);
+        let other_groups = poison.headers().get("__connect.errors.other.groups");
+        assert_eq!(other_groups, (dead != "dead").then_some(b"dead".as_slice()));
+        assert_eq!(poison.headers().len(), 2 + 11 + usize::from(other_groups.is_some()));
         assert_eq!(empty.headers().get("__connect.errors.offset"), Some(b"2".as_slice()));
     }
 }
@@ -604,46 +606,6 @@ fn a_pool_that_would_read_its_own_dead_letters_is_refused() {
     world.store.create_topic("another", TopicConfig::default()).unwrap();
     let error = pool.join().unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::InvalidConfig { name: "on_error", .. }), "{error:?}");
-}
-
-#[test]
-fn a_dead_letter_that_is_too_large_is_stored_without_its_value() {
-    let world = World::new(1);
-    let producer = world.store.producer().unwrap();
-    let (small, large) = (vec![b'v'; 10], vec![b'v'; 5_000]);
-    producer.send(Record::to("t").key("k").value(&large)).unwrap();
-    producer.send(Record::to("t").key(&large).value(&large)).unwrap();
-    producer.send(Record::to("t").value(&small)).unwrap();
-    producer.close().unwrap();
-    let limited = TopicConfig::default().max_message_bytes(4_000);
-    world.store.create_topic("plain", limited.clone()).unwrap();
-    world.store.create_topic("compacted", limited.cleanup_policy(CleanupPolicy::COMPACT)).unwrap();
-    for topic in ["plain", "compacted"] {
-        let group = world.store.group(topic);
-        let config = ConsumerConfig::default().auto_offset_reset(AutoOffsetReset::Earliest);
-        let mut consumer = group.consumer_with(config).unwrap();
-        consumer.subscribe(["t"]).unwrap();
-        let config = PoolConfig::default().retries(0).on_error(OnError::dead_letter(topic));
-        let pool = group.run_with(consumer, config, |_| Err("no".into())).unwrap();
-        assert!(pool.wait_caught_up(PATIENCE).unwrap(), "{}", pool.progress());
-        assert_eq!(pool.progress().dead_lettered, 3);
-        pool.stop().unwrap();
-        let dead = world.store.topic(topic).unwrap().partition(0).unwrap();
-        let omitted = [Some("value"), Some("key, value, headers"), None];
-        for (offset, omitted) in (0..).zip(omitted) {
-            let dead = dead.get(offset).unwrap().unwrap();
-            let header = |name: &str| {
-                dead.record().headers().get(&format!("__connect.errors.{name}")).map(<[u8]>::to_vec)
-            };
-            assert_eq!(header("omitted"), omitted.map(|text| text.as_bytes().to_vec()));
-            assert_eq!(header("offset"), Some(offset.to_string().into_bytes()));
-            assert_eq!(header("topic"), Some(b"t".to_vec()));
-            let value = if omitted.is_some() { b"" } else { small.as_slice() };
-            assert_eq!(dead.record().value(), Some(value), "never a tombstone");
-        }
-        let key = dead.get(0).unwrap().unwrap();
-        assert_eq!(key.record().key(), Some(b"k".as_slice()));
-    }
 }
 
 #[test]
