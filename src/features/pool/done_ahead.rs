@@ -5,9 +5,9 @@
 //! the previous range of offsets, or from 0. `<last>` is the greatest offset that is done, and `<sum>` the checksum of
 //! its batch. `;<topic>` can follow, which is a checksum of the topic's id or empty.
 //!
-//! The metadata has as many ranges as fit. If there are more when a partition is given back, the whole list is stored
-//! in a topic, and `logstead-more=<offset>,<checksum>` refers to it. A done record stays done, so later commits keep
-//! the reference for as long as their ranges do not fit.
+//! The metadata has as many ranges as fit. If there are more when a partition is given back, when the store closes, or
+//! in a process manager, the whole list is stored in a topic, and `logstead-more=<offset>,<checksum>` refers to it. A
+//! done record stays done, so later commits keep the reference for as long as their ranges do not fit.
 //!
 //! In words of earlier versions, keys can follow as `;<hash>,<offset>`: their records from this offset on are not done.
 //!

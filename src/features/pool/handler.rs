@@ -10,7 +10,7 @@ use std::sync::Arc;
 use super::attempt;
 use super::context::{Activity, PoolContext};
 use super::exactly_once;
-use super::filter::RecordFilter;
+use super::filter::{Count, RecordFilter};
 use super::schedule::Schedule;
 use super::task::{Item, Task};
 use crate::features::handlers::{HandlerError, Stoppable};
@@ -18,8 +18,6 @@ use crate::groups::OffsetAndMetadata;
 use crate::{Producer, RecordRef, TopicPartition, Transaction};
 
 type Handled = Result<(), HandlerError>;
-/// The number of records that the handler has processed, or its error.
-type Count = Result<usize, HandlerError>;
 type OfRecord = dyn Fn(RecordRef<'_>) -> Handled + Send + Sync;
 type OfBatch = dyn Fn(&[RecordRef<'_>]) -> Handled + Send + Sync;
 type InTransaction = dyn Fn(RecordRef<'_>, &Transaction) -> Handled + Send + Sync;
@@ -82,7 +80,15 @@ impl Handler {
             with_crash_notes(context, thread, task, &|| call_for_each(context, items, current, handler))
         };
         match self {
-            Handler::Record(handler) | Handler::Filtered(handler, _) => call_for_records(handler),
+            Handler::Record(handler) => call_for_records(handler),
+            Handler::Filtered(handler, filter) => {
+                // The events of an attempt that panics count too, because its retry does not append them again.
+                let (count, appended) = filter.with_appended(&|| caught(&|| call_for_records(handler)));
+                if !appended.is_empty() {
+                    context.schedule(|schedule| schedule.note_appended(task.first(), &appended));
+                }
+                count
+            }
             Handler::Transactional(handler, producer) => {
                 exactly_once::process(context, producer, items, |txn| {
                     call_for_records(&|record| handler(record, txn))
@@ -150,17 +156,22 @@ pub(super) fn commit_notes(
     // The pool's polling thread commits offsets too. The turn keeps it from committing later ones after `note` has
     // chosen these, whose commit would then move an offset back.
     let _turn = context.committing.take();
-    let (noted, member) = context.schedule(|schedule| (note(schedule), schedule.member.clone()));
-    let offsets =
-        Vec::from_iter(noted.iter().map(|(name, offset)| (&*name.topic, name.partition, offset.clone())));
-    if let Some(member) = member
-        && !offsets.is_empty()
+    let noted = context.schedule(note);
+    commit_without_sync(context, &noted);
+    context.schedule(|schedule| {
+        for (name, _) in &noted {
+            schedule.note_committed(name);
+        }
+    });
+}
+
+/// Commits offsets from any thread that holds the turn `committing`. A failure is only reported.
+pub(super) fn commit_without_sync(context: &PoolContext, offsets: &[(TopicPartition, OffsetAndMetadata)]) {
+    let named =
+        Vec::from_iter(offsets.iter().map(|(name, offset)| (&*name.topic, name.partition, offset.clone())));
+    if !named.is_empty()
+        && let Some(member) = context.schedule(|schedule| schedule.member.clone())
     {
-        context.report(Activity::Commit, &member.commit_async(&offsets));
-        context.schedule(|schedule| {
-            for (name, _) in &noted {
-                schedule.note_committed(name);
-            }
-        });
+        context.report(Activity::Commit, &member.commit_async(&named));
     }
 }

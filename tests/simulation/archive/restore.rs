@@ -255,6 +255,7 @@ fn after_a_crash_a_topic_that_was_brought_back_is_there_as_it_was_or_not_at_all(
         ErrorKind::TransferRefused { .. }
     ));
     txn.abort().unwrap();
+    store.group("g").commit_offsets([("t", 0, 20)]).unwrap();
     target.disk.record_states(true);
     other.restore_topic("t", &store).unwrap();
     assert!(matches!(other.restore_topic("t", &store).unwrap_err().kind(), ErrorKind::TopicExists { .. }));
@@ -267,6 +268,8 @@ fn after_a_crash_a_topic_that_was_brought_back_is_there_as_it_was_or_not_at_all(
             opened.restore_topic("t", &store).unwrap();
         }
         assert_eq!(values(&opened, "t"), numbered(14..25));
+        let positions = opened.group("g").committed().unwrap();
+        assert_eq!(Vec::from_iter(positions.iter().map(|(_, position)| position.offset)), [20]);
         opened.close().unwrap();
         assert!(crashed.options().verify(DATA).unwrap().is_sound());
     }

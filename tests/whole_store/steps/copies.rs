@@ -59,7 +59,13 @@ fn restore_topic(world: &mut World, dice: &mut Dice) -> Outcome {
     } else {
         restored?
     };
+    let number_in_copy = topic.number;
     topic.number = world.live.next_number();
+    for (group, positions) in world.reference(Side::Copy).groups.clone() {
+        for ((_, partition), offset) in positions.into_iter().filter(|((of, _), _)| *of == number_in_copy) {
+            world.live.groups.entry(group).or_default().insert((topic.number, partition), offset);
+        }
+    }
     for (log, partition) in topic.logs.iter_mut().zip(store.topic(name)?.iter_partitions()) {
         let end = partition.try_log_end_offset()?;
         log.check_high_watermark(end)?;

@@ -55,7 +55,7 @@ impl Script {
         Ok(())
     }
 
-    pub(super) fn sequential(&self, shop: &Shop) -> ProcessManager {
+    pub(super) fn manager(&self, shop: &Shop) -> ProcessManager {
         let script = self.clone();
         let manager = shop.events.process_manager(NAME, Query::all(), move |event, reaction| {
             script.call(event.kind().to_owned())?;
@@ -70,13 +70,15 @@ impl Script {
 
     pub(super) fn concurrent(&self, shop: &Shop) -> ProcessManager {
         let script = self.clone();
-        self.sequential(shop).concurrent(THREADS, move |event| {
+        self.manager(shop).concurrent(THREADS, move |event| {
             script.check(&format!("process of {}", event.kind()))?;
             let order = event.header("order").unwrap_or(event.stream().as_bytes());
             Ok(String::from_utf8(order.to_vec())?)
         })
     }
 }
+
+pub(super) const MODES: [fn(&Script, &Shop) -> ProcessManager; 2] = [Script::manager, Script::concurrent];
 
 impl Shop {
     /// Appends events whose streams are the last letters of their kinds.
@@ -86,7 +88,7 @@ impl Shop {
         }
     }
 
-    fn pay_in_other_stream(&self, order: &str) {
+    pub(super) fn pay_in_other_stream(&self, order: &str) {
         let paid = Event::new(format!("paid {order}"), "").header("order", order);
         self.events.append("payments", Expected::Any, [paid]).unwrap();
     }
@@ -194,7 +196,7 @@ fn later_events_wait_while_the_process_of_a_deadline_is_unknown() {
     let shop = Shop::new();
     let script = Script::failing(["process of placed a"]);
     shop.add(&["placed a"]);
-    settle(script.sequential(&shop));
+    settle(script.manager(&shop));
     shop.clock.advance(TIME_TO_PAY);
     shop.add(&["noted b"]);
     let pool = script.concurrent(&shop).start().unwrap();
@@ -212,16 +214,19 @@ fn later_events_wait_while_the_process_of_a_deadline_is_unknown() {
 }
 
 #[test]
-fn a_panic_of_process_of_is_retried_until_its_event_is_erased_and_a_permanent_error_ends_the_pool() {
+fn a_panic_or_a_permanent_error_of_process_of_is_retried_until_its_event_is_erased() {
     let shop = Shop::new();
     shop.add(&["noted a", "noted b"]);
     let script = Script::default();
     let failing_with = |fault: fn() -> HandlerError| {
         let process_of =
             move |event: &RecordedEvent| if event.stream() == "a" { Err(fault()) } else { Ok(String::new()) };
-        script.sequential(&shop).concurrent(THREADS, process_of).start().unwrap()
+        script.manager(&shop).concurrent(THREADS, process_of).start().unwrap()
     };
-    assert_says(failing_with(|| HandlerError::permanent("no order")).join(), "offset 0 of shop-0: no order");
+    let pool = failing_with(|| HandlerError::permanent("no order"));
+    shop.retry_until(|| pool.progress().failures > 1);
+    assert!(shop.failure_at(OF_EVENTS).contains("offset 0 of shop-0: no order"));
+    pool.stop().unwrap();
 
     let pool = failing_with(|| resume_unwind(Box::new("no order")));
     shop.retry_until(|| pool.progress().panics > 1);
@@ -235,11 +240,11 @@ fn a_panic_of_process_of_is_retried_until_its_event_is_erased_and_a_permanent_er
 #[test]
 fn after_a_pause_of_days_each_deadline_comes_after_the_payment_of_its_order() {
     const ORDERS: [&str; 3] = ["a", "b", "c"];
-    for run in RUNNERS {
+    for (run, mode) in RUNNERS.into_iter().flat_map(|run| MODES.map(|mode| (run, mode))) {
         let shop = Shop::new();
         let script = Script::default();
         shop.add(&["placed a", "placed b", "placed c"]);
-        run(script.concurrent(&shop));
+        run(mode(&script, &shop));
         for _ in 0..30 {
             shop.append_many("other", "noted", 100);
         }
@@ -248,7 +253,7 @@ fn after_a_pause_of_days_each_deadline_comes_after_the_payment_of_its_order() {
         }
         shop.clock.advance(5 * TIME_TO_PAY);
         shop.fire_deadlines();
-        run(script.concurrent(&shop));
+        run(mode(&script, &shop));
         for order in ORDERS {
             let calls = Vec::from_iter(script.done().into_iter().filter(|call| call.ends_with(order)));
             assert_eq!(calls, ["placed", "paid", "deadline of placed"].map(|call| format!("{call} {order}")));
@@ -259,6 +264,11 @@ fn after_a_pause_of_days_each_deadline_comes_after_the_payment_of_its_order() {
 /// No thread fires timers in this store.
 #[test]
 fn waiting_for_the_pool_includes_the_deadlines_that_are_overdue() {
+    wait_for_overdue_deadlines(by_stream);
+    wait_for_overdue_deadlines(|manager| manager);
+}
+
+fn wait_for_overdue_deadlines(mode: fn(ProcessManager) -> ProcessManager) {
     let options = options().maintenance(Maintenance::Manual);
     let shop = Shop::with(SimDisk::new(1), "/data", options, TopicConfig::default());
     shop.place("set before the start");
@@ -266,7 +276,7 @@ fn waiting_for_the_pool_includes_the_deadlines_that_are_overdue() {
     shop.place("set too late");
     shop.clock.advance(TIME_TO_PAY);
     shop.place("not due");
-    let pool = by_stream(shop.manager()).start().unwrap();
+    let pool = mode(shop.manager()).start().unwrap();
     wait_for(&pool);
     assert_eq!([shop.kinds("set before the start"), shop.kinds("set too late")], [EXPIRED; 2]);
     assert_eq!(shop.kinds("not due"), BILLED);
@@ -331,7 +341,7 @@ fn a_position_that_is_set_back_brings_the_done_events_again() {
 #[test]
 fn each_mode_and_runner_passes_over_the_events_and_deadlines_that_a_concurrent_pool_has_done() {
     for run in RUNNERS {
-        for mode in [Script::sequential, Script::concurrent] {
+        for mode in MODES {
             let shop = Shop::new();
             let failing = ["deadline of placed a", "deadline of placed c", "noted e", "noted g"];
             let script = Script::failing(failing);
@@ -339,14 +349,14 @@ fn each_mode_and_runner_passes_over_the_events_and_deadlines_that_a_concurrent_p
                 shop.add(&[kind]);
                 shop.clock.advance(MINUTE);
             }
-            settle(script.sequential(&shop));
+            settle(script.manager(&shop));
             shop.add(&["noted e", "noted f", "noted g", "noted h"]);
             shop.clock.advance(TIME_TO_PAY);
             run_until_done(script.concurrent(&shop), &script, 8);
 
             script.mend("deadline of placed a");
             script.mend("noted e");
-            script.sequential(&shop).catch_up().unwrap_err();
+            script.manager(&shop).catch_up().unwrap_err();
             script.mend("deadline of placed c");
             script.mend("noted g");
             run(mode(&script, &shop));
@@ -379,11 +389,13 @@ fn a_round_stays_on_its_thread_and_fails_where_the_process_is_unknown() {
 }
 
 #[test]
-fn zero_threads_are_refused() {
+fn zero_threads_and_far_too_many_are_refused() {
     let shop = Shop::new();
-    let manager = shop.manager().concurrent(0, |_| Ok(String::new()));
-    for error in [manager.catch_up().unwrap_err(), manager.start().unwrap_err()] {
-        assert!(matches!(error.kind(), ErrorKind::InvalidConfig { name: "threads", .. }), "{error}");
+    for threads in [0, 65_537, usize::MAX] {
+        let manager = shop.manager().concurrent(threads, |_| Ok(String::new()));
+        for error in [manager.catch_up().unwrap_err(), manager.start().unwrap_err()] {
+            assert!(matches!(error.kind(), ErrorKind::InvalidConfig { name: "threads", .. }), "{error}");
+        }
     }
 }
 
@@ -417,4 +429,51 @@ fn a_round_that_fails_leaves_the_position_at_the_last_event_that_it_has_passed_o
     script.mend("noted a");
     assert_says(script.concurrent(&shop).catch_up(), "noted c fails");
     assert_eq!(shop.events.subscription_position(NAME).unwrap(), Some(1));
+}
+
+/// The slow process has several times more events than the pool reads ahead.
+#[test]
+fn a_slow_process_holds_up_no_other() {
+    const SLOW_EVENTS: u64 = 5_000;
+    let shop = Shop::new();
+    for _ in 0..SLOW_EVENTS / 100 {
+        shop.append_many("slow", "noted", 100);
+    }
+    shop.add(&["noted a"]);
+    let lock = Arc::new(std::sync::RwLock::new(()));
+    let versions = Arc::new(Mutex::new(Vec::new()));
+    let (shared_lock, shared_versions) = (Arc::clone(&lock), Arc::clone(&versions));
+    let manager = shop.events.process_manager(NAME, Query::all(), move |event, _| {
+        if event.stream() == "slow" {
+            drop(shared_lock.read());
+            shared_versions.lock().unwrap().push(event.version());
+        }
+        Ok(())
+    });
+    // After a failure, `held` must be dropped before the pool, which waits for its handlers.
+    let pool;
+    let held = lock.write().unwrap();
+    pool = by_stream(manager).start().unwrap();
+    until(|| pool.progress().handled == 1);
+    drop(held);
+    wait_for(&pool);
+    assert_eq!(*versions.lock().unwrap(), Vec::from_iter(1..=SLOW_EVENTS));
+}
+
+#[test]
+fn a_round_goes_on_with_the_other_processes_and_returns_the_first_error() {
+    let shop = Shop::new();
+    let script = Script::failing(["paid a", "paid c"]);
+    shop.add(&["placed a", "placed b"]);
+    settle(script.concurrent(&shop));
+    shop.add(&["paid a", "paid b", "paid c", "sent a", "sent b"]);
+    shop.clock.advance(TIME_TO_PAY);
+    for _ in 0..2 {
+        assert_says(script.concurrent(&shop).catch_up(), "paid a fails");
+        assert_eq!(script.done()[2..], ["paid b", "sent b", "deadline of placed b"]);
+    }
+    script.mend("paid a");
+    script.mend("paid c");
+    assert_eq!(script.concurrent(&shop).catch_up().unwrap(), 4);
+    assert_eq!(script.done()[5..], ["paid a", "paid c", "sent a", "deadline of placed a"]);
 }

@@ -13,6 +13,7 @@ use crate::common::{cases, seed, telling};
 type Fault = fn() -> HandlerError;
 
 const ERROR: Fault = || "the bank is down".into();
+const PERMANENT: Fault = || HandlerError::permanent("the bank is down");
 /// It leaves out the panic hook, which would print each one.
 const PANIC: Fault = || resume_unwind(Box::new("the bank is down"));
 
@@ -33,10 +34,10 @@ fn shop_with_bad_order() -> Shop {
 }
 
 #[test]
-fn a_failing_event_is_listed_and_retried_while_later_events_wait_and_deadlines_go_on() {
+fn a_failing_event_is_listed_and_retried_while_later_events_and_deadlines_wait() {
     /// More than the circuit breaker of other pools allows.
     const ATTEMPTS: u64 = 15;
-    for fault in [ERROR, PANIC] {
+    for fault in [ERROR, PANIC, PERMANENT] {
         let shop = shop_with_bad_order();
         let (hook, mend) = broken(fault);
         let pool = shop.manager_with(hook, |_| Ok(())).start().unwrap();
@@ -46,7 +47,9 @@ fn a_failing_event_is_listed_and_retried_while_later_events_wait_and_deadlines_g
         }
         // A service would have given the event up after this time.
         shop.clock.advance(2 * TIME_TO_PAY);
-        until(|| shop.kinds("before") == EXPIRED);
+        shop.fire_deadlines();
+        shop.retry_until(|| pool.progress().failures > ATTEMPTS + 2);
+        assert_eq!(shop.kinds("before"), BILLED);
         assert_eq!(shop.kinds("after"), ["placed"]);
         assert_eq!(shop.failing(), [OF_EVENTS]);
         let error = shop.store.stats().failures.remove(0).error;
@@ -54,13 +57,13 @@ fn a_failing_event_is_listed_and_retried_while_later_events_wait_and_deadlines_g
 
         mend();
         shop.retry_until(|| shop.kinds("after") == EXPIRED);
-        assert_eq!(shop.kinds("bad"), EXPIRED);
+        assert_eq!([shop.kinds("before"), shop.kinds("bad")], [EXPIRED; 2]);
         assert!(shop.failing().is_empty());
     }
 }
 
 #[test]
-fn a_failing_deadline_holds_up_only_later_deadlines() {
+fn a_failing_deadline_holds_up_no_event_and_no_other_stream() {
     let shop = shop_with_bad_order();
     let (hook, mend) = broken(ERROR);
     let manager = shop.manager_with(|_| Ok(()), hook);
@@ -69,16 +72,17 @@ fn a_failing_deadline_holds_up_only_later_deadlines() {
     shop.place("in a round");
     assert_says(manager.catch_up(), DEADLINES);
     assert_eq!(shop.kinds("in a round"), BILLED);
+    assert_eq!(shop.kinds("after"), EXPIRED);
 
     let _pool = manager.start().unwrap();
     until(|| shop.failing() == [OF_DEADLINES]);
     shop.place("in a pool");
     until(|| shop.kinds("in a pool") == BILLED);
-    assert_eq!(shop.kinds("after"), BILLED);
+    shop.clock.advance(TIME_TO_PAY);
+    until(|| shop.kinds("in a pool") == EXPIRED);
     assert_eq!(shop.failing(), [OF_DEADLINES]);
     mend();
-    shop.retry_until(|| shop.kinds("after") == EXPIRED);
-    assert!(shop.failing().is_empty());
+    shop.retry_until(|| shop.failing().is_empty());
 }
 
 #[test]
@@ -110,17 +114,6 @@ fn the_next_round_begins_with_the_event_that_has_failed() {
         assert_eq!(manager.catch_up().unwrap(), 2);
         assert_eq!(shop.kinds("bad"), BILLED);
     }
-}
-
-#[test]
-fn a_permanent_error_ends_the_pool_before_its_event() {
-    let shop = shop_with_bad_order();
-    let (hook, _) = broken(|| HandlerError::permanent("no such customer"));
-    assert_says(shop.manager_with(hook, |_| Ok(())).start().unwrap().join(), "begins with this record");
-    assert_eq!(shop.failing(), [NAME]);
-    assert_eq!(shop.events.subscription_position(NAME).unwrap(), Some(0));
-    settle(shop.manager());
-    assert!(shop.failing().is_empty());
 }
 
 #[test]

@@ -45,7 +45,7 @@ fn only_a_success_is_logged_as_the_end_of_a_failure() {
         until(|| shop.failing() == [OF_EVENTS]);
         pool
     };
-    start(script.sequential(&shop)).stop().unwrap();
+    start(script.manager(&shop)).stop().unwrap();
     start(script.concurrent(&shop)).stop().unwrap();
 
     // A plain pool lists its open circuit breaker instead.

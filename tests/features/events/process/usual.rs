@@ -70,7 +70,7 @@ fn a_manager_begins_after_the_position_that_was_set_and_keeps_its_own_for_months
 }
 
 #[test]
-fn a_deadline_goes_before_two_thousand_waiting_events() {
+fn a_deadline_comes_after_two_thousand_waiting_events() {
     const WAITING: usize = 2_000;
     for run in RUNNERS {
         let shop = Shop::new();
@@ -84,28 +84,28 @@ fn a_deadline_goes_before_two_thousand_waiting_events() {
         let manager =
             shop.events.process_manager(NAME, Query::all(), move |_, _| Ok(of_event.send("event")?));
         run(manager.on_deadline(move |_, _| Ok(of_deadline.send("deadline")?)).unwrap());
-        assert_eq!(calls.try_recv(), Ok("deadline"));
-        assert_eq!(calls.try_iter().count(), WAITING);
+        assert_eq!(calls.try_iter().position(|call| call == "deadline"), Some(WAITING));
     }
 }
 
 #[test]
-fn a_deadline_comes_while_a_pool_works_through_two_thousand_events() {
-    const WAITING: usize = 2_000;
+fn a_deadline_comes_although_new_events_never_stop() {
+    const WAITING: usize = 100;
     let shop = Shop::new();
     shop.place("a");
     settle(shop.manager());
-    shop.append_many("b", "placed", WAITING);
+    shop.append_many("b", "noted", WAITING);
     // Each call waits until the test has taken its message.
     let (of_event, calls) = mpsc::sync_channel(0);
     let of_deadline = of_event.clone();
-    let manager = shop.events.process_manager(NAME, Query::all(), move |_, _| Ok(of_event.send("event")?));
+    let manager =
+        shop.events.process_manager(NAME, Query::kinds(["noted"]), move |_, _| Ok(of_event.send("event")?));
     let pool = manager.on_deadline(move |_, _| Ok(of_deadline.send("deadline")?)).unwrap().start().unwrap();
-    until(|| !pool.progress().in_hand.is_empty());
     shop.clock.advance(TIME_TO_PAY);
     until(|| pool.progress().partitions.iter().any(|it| it.topic == DEADLINES && it.buffered > 0));
-    let first_calls = Vec::from_iter(calls.into_iter().take(3));
-    assert_eq!(first_calls, ["event", "deadline", "event"]);
+    let calls_under_load = calls.into_iter().inspect(|_| shop.append_many("b", "noted", 1));
+    let events_before = calls_under_load.take(3 * WAITING).position(|call| call == "deadline");
+    assert!(events_before >= Some(WAITING), "{events_before:?}");
 }
 
 #[test]

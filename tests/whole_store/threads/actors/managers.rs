@@ -1,9 +1,9 @@
 //! A process manager whose handlers fail now and then. It answers each order with a command and a deadline, and each
 //! deadline with another command.
 //!
-//! In the runs whose pools order by key, most of its starts are concurrent, so it also changes between the modes.
+//! In the runs whose pools order by key, most of its starts are concurrent, and the others are not.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use logstead::events::{Aggregate, Aggregates, Events, Expected, ProcessManager, Query, RecordedEvent};
@@ -37,13 +37,19 @@ fn process_of(order: &RecordedEvent) -> Id {
 fn manager(life: &Arc<Life>, events: &Events) -> Result<ProcessManager> {
     let is_concurrent = life.plan.pools_order_by_key && !life.one_in(4);
     let streams = events.aggregates::<Ids>();
-    let earlier_orders = if is_concurrent { streams.load(ORDERS)?.0.clone() } else { Vec::new() };
-    let handlers =
-        Arc::new(Handlers { life: life.clone(), streams, earlier_orders, in_hand: Mutex::default() });
+    let handlers = Arc::new(Handlers {
+        life: life.clone(),
+        is_concurrent,
+        orders_at_start: streams.load(ORDERS)?.0.len(),
+        orders_before_deadline: Mutex::default(),
+        streams,
+        in_hand: Mutex::default(),
+    });
 
     let shared = Arc::clone(&handlers);
     let manager = events.process_manager(MANAGER.name, Query::stream(ORDERS), move |order, reaction| {
         shared.alone_in_process(order, || {
+            shared.count_orders_before_deadline(order)?;
             reaction.execute(&shared.streams, ANSWERS, |_| ids_in(order.data()))?;
             reaction.set_deadline_after_event(timers::delay(&shared.life))
         })
@@ -68,8 +74,10 @@ fn manager(life: &Arc<Life>, events: &Events) -> Result<ProcessManager> {
 struct Handlers {
     life: Arc<Life>,
     streams: Aggregates<Ids>,
-    /// The orders from before the start, if the manager is concurrent.
-    earlier_orders: Vec<Id>,
+    is_concurrent: bool,
+    orders_at_start: usize,
+    /// By the position of an order, the number of orders that were stored before its deadline was set.
+    orders_before_deadline: Mutex<BTreeMap<i64, usize>>,
     /// The processes for which a handler runs.
     in_hand: Mutex<BTreeSet<Id>>,
 }
@@ -88,9 +96,23 @@ impl Handlers {
         end_reaction(&self.life, result)
     }
 
-    fn check_earlier_orders(&self, expired: &RecordedEvent) -> Result<()> {
+    /// An order without an answer has no deadline yet.
+    fn count_orders_before_deadline(&self, order: &RecordedEvent) -> Result<()> {
+        let count = self.streams.load(ORDERS)?.0.len();
         let answers = self.streams.load(ANSWERS)?;
-        let mut of_process = self.earlier_orders.iter().filter(|id| *id % PROCESSES == process_of(expired));
+        if ids_in(order.data()).into_iter().all(|id| !answers.0.contains(&id)) {
+            self.orders_before_deadline.lock().unwrap().insert(order.position(), count);
+        }
+        Ok(())
+    }
+
+    fn check_earlier_orders(&self, expired: &RecordedEvent) -> Result<()> {
+        let counted = self.orders_before_deadline.lock().unwrap().get(&expired.position()).copied();
+        let orders = self.streams.load(ORDERS)?;
+        let answers = self.streams.load(ANSWERS)?;
+        let earlier = orders.0.iter().take(counted.unwrap_or(self.orders_at_start));
+        let mut of_process =
+            earlier.filter(|id| !self.is_concurrent || *id % PROCESSES == process_of(expired));
         let passed = of_process.find(|id| !answers.0.contains(id));
         self.life.require(passed.is_none(), "a deadline waits for the events of its process", passed);
         Ok(())

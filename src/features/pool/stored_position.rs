@@ -1,0 +1,151 @@
+//! Lets code outside of a pool take turns with one: it passes over the records that a pool has done, and leaves its own
+//! progress in the same form.
+
+use std::time::Duration;
+
+use super::done_ahead::DoneAhead;
+use super::early_writes::Pace;
+use super::schedule::own_key;
+use super::{done_earlier, done_topic};
+use crate::client::group::DONE_AHEAD;
+use crate::groups::{GroupMetadata, OffsetAndMetadata};
+use crate::{Consumer, Error, Group, Offset, RecordRef, Result, TopicPartition};
+
+/// This many records are each written when they are done. A write costs more than a handler that does nothing, so later
+/// writes have a pause between them.
+const UNPACED_WRITES: usize = 1_000;
+const WRITE_PAUSE: Duration = Duration::from_millis(1);
+
+/// The committed offset of a group in one partition, and the later records that are done. The caller goes through the
+/// records in their order.
+pub(crate) struct StoredPosition {
+    group: Group,
+    member: GroupMetadata,
+    name: TopicPartition,
+    committed: Offset,
+    ahead: DoneAhead,
+    /// The records that the caller has passed without finishing them.
+    open: Vec<Offset>,
+    /// Whether a record was finished since the last commit.
+    has_finished: bool,
+    unpaced_writes_left: usize,
+    pace: Pace,
+}
+
+impl StoredPosition {
+    /// Without a committed offset, the position is before the first record.
+    pub(crate) fn load(group: &Group, consumer: &Consumer, name: TopicPartition) -> Result<StoredPosition> {
+        let committed = consumer.committed([(&*name.topic, name.partition)])?.pop().flatten();
+        let ahead = committed.as_ref().and_then(|committed| load_list(group, &name, &committed.metadata));
+        Ok(StoredPosition {
+            group: group.clone(),
+            member: consumer.group_metadata()?,
+            committed: committed.map_or(0, |committed| committed.offset),
+            ahead: ahead.unwrap_or_default().of_topic(done_earlier::topic_checksum(group, &name)),
+            name,
+            open: Vec::new(),
+            has_finished: false,
+            unpaced_writes_left: UNPACED_WRITES,
+            pace: Pace::default(),
+        })
+    }
+
+    pub(crate) fn was_done_earlier(&self, record: RecordRef<'_>) -> bool {
+        self.ahead.contains(record.offset(), || own_key(record) as u32)
+    }
+
+    /// Keeps the position before this record.
+    pub(crate) fn leave_open(&mut self, record: RecordRef<'_>) {
+        self.open.push(record.offset());
+    }
+
+    /// Notes that a record is done, and writes that without a sync if the pace and the disk allow it.
+    pub(crate) fn finish(&mut self, record: RecordRef<'_>) {
+        self.ahead.finish(record.offset(), record.share().batch_crc());
+        self.has_finished = true;
+        if self.unpaced_writes_left == 0 && self.pace.time_left().is_some() {
+            return;
+        }
+        self.unpaced_writes_left = self.unpaced_writes_left.saturating_sub(1);
+        let mut bytes = 0;
+        if self.group.has_space_for_early_writes() {
+            let (offset, stored_bytes) = self.offset_at(record.offset() + 1);
+            // A stored list costs a sync.
+            if stored_bytes > 0 {
+                self.unpaced_writes_left = 0;
+            }
+            bytes = stored_bytes + offset.metadata.len();
+            // The next commit has this record too, and returns its own error.
+            let _ = self.member.commit_async(&[(&*self.name.topic, self.name.partition, offset)]);
+        }
+        self.pace.pause(WRITE_PAUSE, bytes);
+    }
+
+    /// Commits that all records before `next` are done, except the open ones. Without a change it writes nothing, so a
+    /// caller that keeps failing at one record does not write each time.
+    pub(crate) fn commit(&mut self, consumer: &mut Consumer, next: Offset) -> Result<()> {
+        let first_undone = self.first_undone(next);
+        if self.has_finished || first_undone != self.committed {
+            let (offset, _) = self.offset_at(next);
+            consumer.commit_offsets([(&*self.name.topic, self.name.partition, offset)])?;
+            self.committed = first_undone;
+            self.has_finished = false;
+        }
+        Ok(())
+    }
+
+    fn first_undone(&self, next: Offset) -> Offset {
+        self.open.first().copied().unwrap_or(next)
+    }
+
+    /// Returns the offset to commit when the caller has come to `next`. A done list that is too long for its metadata
+    /// is stored in a topic first, and the size of that list is returned too.
+    fn offset_at(&mut self, next: Offset) -> (OffsetAndMetadata, usize) {
+        let read = self.first_undone(next)..next;
+        let mut metadata = String::new();
+        let mut stored_bytes = 0;
+        if !self.ahead.write(&mut metadata, read.clone(), &mut self.open.iter().copied()) {
+            let list = self.ahead.whole(read.clone(), &mut self.open.iter().copied());
+            stored_bytes = list.len();
+            match done_topic::store(&self.group, &self.name, &list) {
+                Ok(stored) => self.ahead.stored = Some(stored),
+                // Without the commit, even more records would be repeated.
+                Err(error) => self.group.store().failures().warn(format_args!(
+                    "group {:?} cannot store its list of done records in {}, so some may be handled again: {}",
+                    self.group.id(),
+                    self.name,
+                    error.without_data()
+                )),
+            }
+            metadata.clear();
+            self.ahead.write(&mut metadata, read.clone(), &mut self.open.iter().copied());
+        }
+        (OffsetAndMetadata::from(read.start).metadata(metadata), stored_bytes)
+    }
+}
+
+/// Returns `next` as an offset to commit, with the done list of an `earlier` one if that has records from there on.
+pub(crate) fn with_done_list_of(
+    group: &Group,
+    name: &TopicPartition,
+    earlier: &OffsetAndMetadata,
+    next: Offset,
+) -> OffsetAndMetadata {
+    let offset = OffsetAndMetadata::from(next);
+    let is_needed = load_list(group, name, &earlier.metadata).is_some_and(|list| list.has_any_from(next));
+    // The ranges of a list do not depend on the committed offset, so its text stays valid with a later one.
+    match earlier.metadata.find(DONE_AHEAD) {
+        Some(start) if is_needed => offset.metadata(&earlier.metadata[start..]),
+        _ => offset,
+    }
+}
+
+fn load_list(group: &Group, name: &TopicPartition, metadata: &str) -> Option<DoneAhead> {
+    done_earlier::load(group, name, metadata, &|error: Error| {
+        group.store().failures().warn(format_args!(
+            "group {:?} cannot read its list of done records in {name}, so they may be handled again: {}",
+            group.id(),
+            error.without_data()
+        ));
+    })
+}
