@@ -33,6 +33,14 @@
 //! is the value of the header `logstead-sealed`. A row of a changelog can also have the header `logstead-subject`, with
 //! the part of its key that names its subject.
 //!
+//! The key of a row can come from an encrypted value. So in a view, and in a changelog that follows a new key or a
+//! processor, the key of a record is the bytes `0xff` and `k`, and 16 bytes of SipHash-2-4 of the row's key. The row's
+//! key is in the encrypted header `logstead-row`. The random secret of these hashes is stored encrypted: in the header
+//! `secret` of the view's record `\xffposition`, or in the topic `<application>-stream-progress`.
+//!
+//! `SubjectKeys` stores a key in the topic `subject-keys`, under `h` and the same kind of hash of its subject. The
+//! value is the 32 bytes of the key, and the 16 bytes of the secret.
+//!
 //! `PassphraseKey` stores its key as the last record of both partitions of the topic `passphrase-key`:
 //!
 //! | bytes | content |

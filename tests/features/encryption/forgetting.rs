@@ -92,7 +92,7 @@ fn forgetting_writes_only_a_small_part_of_the_keys_again() {
     }
     let partition = store.topic("subject-keys").unwrap().partition(0).unwrap();
     let count = |records: logstead::Records| {
-        records.iter().filter(|r| r.value().is_some_and(|v| v.len() == 32)).count()
+        records.iter().filter(|r| r.value().is_some_and(|v| v.len() == 48)).count()
     };
     assert_eq!(partition.scan(0).map(|records| count(records.unwrap())).sum::<usize>(), 116);
     let keys = SubjectKeys::open(&store).unwrap();
@@ -196,8 +196,11 @@ fn rows_of_windows_and_joins_have_no_subjects_of_their_own_and_are_forgotten_wit
     assert!(changelogs.len() >= 8, "{changelogs:?}");
     keys.forget("ada").unwrap();
     for topic in changelogs {
-        for row in &store.topic(&topic).unwrap().partition(0).unwrap().read(0, 1 << 20).unwrap() {
-            let is_bobs = row.key().unwrap().windows(3).any(|name| name == b"bob");
+        let rows = store.topic(&topic).unwrap().partition(0).unwrap().read(0, 1 << 20).unwrap();
+        assert!(rows.iter().any(|row| !row.is_erased()), "{topic}");
+        for row in &rows {
+            let key = row.headers().get("logstead-row").or(row.key());
+            let is_bobs = key.unwrap().windows(3).any(|name| name == b"bob");
             assert_eq!(row.is_erased(), !is_bobs, "{topic}");
         }
     }

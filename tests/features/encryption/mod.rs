@@ -7,6 +7,7 @@ mod forgetting;
 mod keys;
 mod passphrase;
 mod python;
+mod row_keys;
 mod secrets;
 mod shop;
 mod topics;

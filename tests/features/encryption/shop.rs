@@ -146,7 +146,11 @@ impl Shop {
             "reminders",
             sized(TopicConfig::default()).min_compaction_lag(Duration::from_millis(setup.delay_ms)),
         )?;
-        let storage = if random.one_in(3) { StateStorage::memory() } else { StateStorage::database(1 << 20) };
+        let storage = if random.one_in(3) {
+            StateStorage::memory()
+        } else {
+            StateStorage::database(1 << 20).allow_plain_values()
+        };
         let has_all = !setup.is_encrypted;
         let view = events.view_with(
             "addresses",

@@ -527,5 +527,5 @@ fn encrypted_indexes_in_memory_agree_with_the_model() {
 
 #[test]
 fn encrypted_indexes_on_a_database_agree_with_the_model() {
-    check_model(&StateStorage::database(1 << 20), true);
+    check_model(&StateStorage::database(1 << 20).allow_plain_values(), true);
 }

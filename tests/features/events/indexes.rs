@@ -20,7 +20,7 @@ type Orders = TypedView<String, String>;
 type ByOwner = ViewIndex<String, String, String>;
 
 fn storages() -> [StateStorage; 2] {
-    [StateStorage::memory(), StateStorage::database(1 << 20)]
+    [StateStorage::memory(), StateStorage::database(1 << 20).allow_plain_values()]
 }
 
 fn open(disk: &SimDisk) -> (Store, Events) {
@@ -403,7 +403,7 @@ fn no_error_of_an_encrypted_view_quotes_an_index_key() {
     let in_page = error_of(&index);
     let in_deriving = by_owner(&orders).rows().count().unwrap_err();
     for error in [&in_index_key, &in_page, &in_deriving] {
-        assert!(matches!(error.kind(), ErrorKind::UndecodableRow { key, .. } if key == "a"), "{error}");
+        assert!(matches!(error.kind(), ErrorKind::UndecodableRow { key, .. } if key == "(encrypted)"), "{error}");
     }
     for error in [panicked, in_index_key, in_page, in_deriving] {
         assert!(!format!("{error} {error:?}").contains("secret"), "{error:?}");

@@ -25,7 +25,7 @@ const TOPIC: &str = "e.view.v";
 const FILE: &str = "/s/e.view.v-0/logstead-state";
 
 fn database() -> StateStorage {
-    StateStorage::database(1 << 20)
+    StateStorage::database(1 << 20).allow_plain_values()
 }
 
 fn storages() -> [StateStorage; 2] {

@@ -210,7 +210,7 @@ fn a_new_build_keeps_rows_whose_events_are_corrupt_and_says_so() -> Result<()> {
 
     let (store, events) = open()?;
     assert_eq!(Sums::open(&events, None, 10)?.read()?, (4, 0));
-    assert!(format!("{:?}", store.stats().failures).contains("keeps the rows of an earlier build"));
+    assert!(format!("{:?}", store.stats().failures).contains("keeps rows that it cannot compute again"));
     Ok(())
 }
 

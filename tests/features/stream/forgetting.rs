@@ -73,8 +73,8 @@ fn a_subject_is_found_in_each_encoding_of_a_key() {
         };
         let store = options.clone().keyring(keys.clone()).open("/data").unwrap();
         if was_stored_before {
-            assert_eq!(rows(&store), [9, 2, 2]);
             store.checkpoint("/backup").unwrap();
+            assert_eq!(rows(&store), [9, 2, 2]);
             store.reencrypt_all().unwrap();
         } else {
             store.create_topic("in", TopicConfig::keep_all().encrypted()).unwrap();
@@ -86,10 +86,11 @@ fn a_subject_is_found_in_each_encoding_of_a_key() {
         assert!(keys.forget("7").unwrap());
         assert_eq!(rows(&store), [4, 1, 1]);
         if was_stored_before {
-            // A backup from before still has the rows with the keys of their JSON texts.
+            // A backup from before has the rows with the keys of their JSON texts. Its first start copies them, which
+            // gives them the key of today's subject.
             let backup = options.keyring(keys.clone()).open("/backup").unwrap();
             assert_eq!(rows(&backup)[1..], [2, 2]);
-            assert!(keys.forget(r#"["7",1]"#).unwrap());
+            assert!(keys.forget("7").unwrap());
             assert_eq!(rows(&backup)[1..], [1, 1]);
         }
     }

@@ -174,6 +174,10 @@ impl Billing {
         let emails = CUSTOMERS.map(email_of);
         let logins = emails.iter().map(|email| Record::to("logins").key("site").value(email));
         self.store.producer()?.send_all(logins)?;
+        self.start_counting()
+    }
+
+    fn start_counting(&self) -> Result<RunningApp> {
         let app = Builder::new("security");
         app.stream::<String, String>("logins").group_by(|_, email| email.clone()).count().named("by-email");
         let running = app.start(&self.store)?;
@@ -206,6 +210,18 @@ pub(super) fn work(disk: &SimDisk) -> Result<Billing> {
     store.producer()?.send_all(CUSTOMERS.map(|customer| Record::to("audit").value(customer)))?;
     store.group("auditors").commit_offsets([("audit", 0, 1)])?;
     Ok(billing)
+}
+
+/// Starts the program, and returns the counts of the logins and the failures of the store. `prepare` is called before
+/// the application starts.
+pub(super) fn logins(disk: &SimDisk, prepare: impl FnOnce()) -> Result<(Vec<u64>, String)> {
+    let billing = Billing::open(disk)?;
+    prepare();
+    let running = billing.start_counting()?;
+    let rows = running.table::<String, u64>("by-email")?.rows()?;
+    let failures = format!("{:?}", billing.store.stats().failures);
+    running.stop()?;
+    Ok((rows.iter().map(|row| row.value).collect(), failures))
 }
 
 /// Lets the deadlines come, and returns the state that follows.

@@ -7,11 +7,12 @@ use std::time::Duration;
 use logstead::IsolationLevel;
 use logstead::admin::RecoveryEvent;
 use logstead::clock::ManualClock;
-use logstead::testing::SimDisk;
+use logstead::testing::{FaultKind, FaultOp, SimDisk};
 
 use super::program::{Files, NOW_MS, Texts, disk_of, files_of, importer, options};
 use super::questions::ask;
 use super::{billing, jobs, policy};
+use crate::common::{sample, telling};
 
 const OF_0CEDBFD: &[u8] = include_bytes!("../../fixtures/every-feature-0cedbfd.tar.zst");
 const OF_54085A6: &[u8] = include_bytes!("../../fixtures/every-feature-54085a6.tar.zst");
@@ -113,10 +114,48 @@ fn stores_of_203338b9_give_the_same_answers() {
 fn views_snapshots_deadlines_and_tables_of_203338b9_continue() {
     let today = SimDisk::new(7);
     billing::work(&today).unwrap().close().unwrap();
-    // The total of 0.1.12 includes the erased customer, and keeps its rows. Today's erasure takes the customer out.
-    let totals = ["plain", "plain, after the deadlines"]
+    // The totals of 0.1.12 include the erased and the forgotten customer, and keep their rows. Today's leave them out.
+    let totals = ["plain", "plain, after the deadlines", "encrypted"]
         .map(|name| (format!("{name}: row all of total"), "Some(3033)"));
     check_program("billing", &billing::DIRS, &today, billing::answers, &totals);
+}
+
+/// Returns the files that have an email address, apart from those of the event store that is not encrypted.
+fn files_with_emails(disk: &SimDisk) -> Vec<String> {
+    let has_email = |bytes: &[u8]| String::from_utf8_lossy(bytes).contains("@example.com");
+    let files = files_of(disk, "/home").into_iter().filter(|(name, _)| !name.starts_with("billing/plain"));
+    files.filter(|(_, bytes)| has_email(bytes)).map(|(name, _)| name).collect()
+}
+
+#[test]
+fn the_first_start_hides_the_encrypted_keys_of_203338b9_also_if_it_is_interrupted() {
+    let check = |disk: &SimDisk| {
+        assert_eq!(billing::logins(disk, || {}).unwrap().0, [1; 4]);
+        assert_eq!(files_with_emails(disk), Vec::<String>::new());
+    };
+    check(&disk_of(&unpacked(OF_203338B9, "billing/killed/")));
+    let disk = disk_of(&unpacked(OF_203338B9, "billing/closed/"));
+    let plain = files_with_emails(&disk).concat();
+    for topic in ["subject-keys", "encrypted.view.by-email", "security-by-email-changelog"] {
+        assert!(plain.contains(topic), "{plain}");
+    }
+    billing::logins(&disk, || disk.record_states(true)).unwrap();
+    for point in sample(disk.crash_points(), 4) {
+        for disk in point.states(1, 1).chain([point.killed(1)]) {
+            telling(|| format!("operation {}", point.op()), || check(&disk));
+        }
+    }
+}
+
+#[test]
+fn a_table_of_203338b9_goes_on_with_plain_keys_if_there_is_no_space_for_its_copy() {
+    let disk = disk_of(&unpacked(OF_203338B9, "billing/closed/"));
+    let fail_next_file = || disk.fail_nth(FaultOp::Create, 1, FaultKind::NoSpace, false);
+    let (counts, failures) = billing::logins(&disk, fail_next_file).unwrap();
+    assert_eq!(counts, [1; 4]);
+    assert!(failures.contains("in plain text"), "{failures}");
+    assert_eq!(billing::logins(&disk, || {}).unwrap().0, [1; 4]);
+    assert_eq!(files_with_emails(&disk), Vec::<String>::new());
 }
 
 #[test]

@@ -6,8 +6,10 @@
 
 use super::position::{POSITION, Position, Stamp};
 use super::shared::{Cutting, SharedView};
+use super::stored::RowLookup;
 use crate::base::sync::Arc;
 use crate::features::events::Events;
+use crate::format::cipher::hashed::HashSecret;
 use crate::topic::internal::Purpose;
 use crate::{Acks, Partition, Record, Result};
 
@@ -33,8 +35,9 @@ impl Events {
         let events_end = self.inner.partition.try_high_watermark()?;
         let target = old.map_or(events_end, |old| old.seen.max(old.target).min(events_end));
         let cuts = old.map_or(0, |old| old.cuts).wrapping_add(1);
-        let base = view.try_log_end_offset()?;
-        let emptied = Position { stamp, base, target, cuts, ..Position::default() };
+        let secret = if self.is_encrypted() { Some(HashSecret::random()?) } else { None };
+        let rows = RowLookup { base: view.try_log_end_offset()?, secret };
+        let emptied = Position { stamp, rows, target, cuts, ..Position::default() };
         cutting.set_emptied(emptied.clone());
         cutting.drop_copies(view, None)?;
         self.store_emptying(view, &emptied)
@@ -44,7 +47,7 @@ impl Events {
     pub(super) fn finish_emptying(&self, shared: &SharedView, view: &Partition) -> Result<()> {
         let stored = view.last_of(POSITION)?;
         let is_unstored = shared.unstored_emptying(view, stored.as_ref())?.is_some();
-        if !is_unstored && view.try_log_start_offset()? >= shared.base() {
+        if !is_unstored && view.try_log_start_offset()? >= shared.rows().base {
             return Ok(());
         }
         let cutting = shared.begin_cut();
@@ -55,7 +58,7 @@ impl Events {
             None => {
                 // The position that has the base must be durable before the old one is deleted.
                 view.topic().sync()?;
-                self.inner.store.delete_rows_before(view.topic().name(), shared.base())
+                self.inner.store.delete_rows_before(view.topic().name(), 0, shared.rows().base)
             }
         }
     }
@@ -64,6 +67,6 @@ impl Events {
         // The position begins a segment, so the earlier ones are deleted as whole files.
         view.roll()?;
         self.write_position(view, emptied)?;
-        self.inner.store.delete_rows_before(view.topic().name(), emptied.base)
+        self.inner.store.delete_rows_before(view.topic().name(), 0, emptied.rows.base)
     }
 }

@@ -11,11 +11,13 @@ use std::collections::{HashMap, HashSet};
 use super::ownership::{Ownership, Writer};
 use super::position::{POSITION, Position, Stamp};
 use super::shared::{Cutting, SharedView};
+use super::stored::RowLookup;
 use crate::base::sync::Arc;
 use crate::base::types::TopicRole;
 use crate::features::events::kinds::Selector;
 use crate::features::events::snapshot_erasure::commit_written;
 use crate::features::events::{Events, Query, RecordedEvent};
+use crate::features::state::row_key;
 use crate::reading::SharedRecord;
 use crate::{ErrorKind, Offset, Partition, Result, Store, Topic};
 
@@ -225,10 +227,12 @@ impl Events {
     ) -> Result<bool> {
         let last_writes = match position.ownership {
             Ownership::ByKey => {
-                streams.iter().map(|stream| (stream.as_bytes().to_owned(), Offset::MAX)).collect()
+                let keys = streams.iter().map(|stream| stream.as_bytes());
+                let of_row = |key: &[u8]| LastWrite { offset: Offset::MAX, row_key: Some(key.to_owned()) };
+                keys.map(|key| (position.rows.record_key(key).to_vec(), of_row(key))).collect()
             }
             // A record whose key is lost does not show its writer.
-            Ownership::ByWriter if self.lost_keys()?.is_none() => last_writes(view, streams)?,
+            Ownership::ByWriter if self.lost_keys()?.is_none() => last_writes(view, position.rows, streams)?,
             Ownership::ByWriter | Ownership::Shared => return Ok(false),
         };
         let mut offsets = Vec::new();
@@ -237,8 +241,11 @@ impl Events {
             // Earlier rows of other streams go too, because their tombstones can have been left out of a batch.
             for record in view.of_key(key, ..)? {
                 let offset = record?.record().offset();
-                has_reused_key |= offset > *last_write;
-                offsets.extend(Some(offset).filter(|offset| offset <= last_write));
+                if offset <= last_write.offset {
+                    offsets.push(offset);
+                } else {
+                    has_reused_key = true;
+                }
             }
         }
         // A database can have traces of rows that a compaction has removed from the topic.
@@ -247,29 +254,37 @@ impl Events {
         }
         offsets.sort_unstable();
         view.erase(CALL, &offsets)?;
-        let keys = Vec::from_iter(last_writes.into_keys());
+        let keys: Option<Vec<Vec<u8>>> = last_writes.into_values().map(|write| write.row_key).collect();
         // A replica can have either row of a key that another stream has used since.
-        let only_keys = if has_reused_key { None } else { Some(&keys[..]) };
+        let only_keys = if has_reused_key { None } else { keys.as_deref() };
         cutting.drop_copies(view, only_keys)?;
         Ok(true)
     }
 }
 
-/// Returns the keys that these streams have written, each with the offset of the last such record. Records whose
+/// The last record with some key that an erased stream has written.
+struct LastWrite {
+    offset: Offset,
+    /// `None` if the record has only a hash left.
+    row_key: Option<Vec<u8>>,
+}
+
+/// Returns the record keys that these streams have written, each with the last such record. Records whose
 /// encryption keys were deleted are included, because they do not show their writers, and are no rows any more.
-fn last_writes(view: &Partition, streams: &[&str]) -> Result<HashMap<Vec<u8>, Offset>> {
+fn last_writes(view: &Partition, rows: RowLookup, streams: &[&str]) -> Result<HashMap<Vec<u8>, LastWrite>> {
     let names: HashSet<&[u8]> = streams.iter().map(|stream| stream.as_bytes()).collect();
     let writers: HashSet<Writer> = names.iter().map(|name| Writer::of_stream(name)).collect();
     let mut last_writes = HashMap::new();
     for records in view.scan_remaining() {
-        for record in &records? {
-            let Some(key) = record.key().filter(|key| *key != POSITION) else { continue };
+        for record in records?.iter().filter(|record| rows.is_of_row(record)) {
+            let key = row_key(&record);
             let is_of_streams = match Writer::of_record(&record) {
-                Writer::NAMED_BY_KEY => names.contains(key),
+                Writer::NAMED_BY_KEY => key.is_some_and(|key| names.contains(key)),
                 writer => writers.contains(&writer),
             };
             if is_of_streams || record.is_erased() {
-                last_writes.insert(key.to_owned(), record.offset());
+                let write = LastWrite { offset: record.offset(), row_key: key.map(<[u8]>::to_vec) };
+                last_writes.insert(record.key().unwrap_or_default().to_owned(), write);
             }
         }
     }

@@ -5,6 +5,7 @@
 
 use siphasher::sip::SipHasher13;
 
+use super::stored::RowLookup;
 use crate::{Offset, Partition, Result};
 
 /// The filter takes 2 MiB. With a million keys, it takes less than 1 % of the others for present.
@@ -25,6 +26,8 @@ pub(super) struct KeyFilter {
     searches: Offset,
     /// Empty until the keys are read.
     words: Vec<u64>,
+    /// The filter has the keys of the records, which can be hashes.
+    rows: RowLookup,
 }
 
 impl KeyFilter {
@@ -33,33 +36,37 @@ impl KeyFilter {
         if self.words.is_empty() {
             return true;
         }
-        let (word, bits) = place_of(key);
+        let (word, bits) = place_of(&self.rows.record_key(key));
         self.words[word] & bits == bits
     }
 
     pub(super) fn add(&mut self, key: &[u8]) {
         if !self.words.is_empty() {
-            let (word, bits) = place_of(key);
-            self.words[word] |= bits;
+            self.add_record_key(&self.rows.record_key(key));
         }
     }
 
-    /// Counts a search. Once the searches have cost as much as a scan, adds the keys of the records from `base` on, and
+    fn add_record_key(&mut self, record_key: &[u8]) {
+        let (word, bits) = place_of(record_key);
+        self.words[word] |= bits;
+    }
+
+    /// Counts a search. Once the searches have cost as much as a scan, adds the keys of the stored rows, and
     /// those of the changes that are not stored.
     pub(super) fn count_search<'k>(
         &mut self,
         view: &Partition,
-        base: Offset,
+        rows: RowLookup,
         unstored: impl Iterator<Item = &'k [u8]>,
     ) -> Result<()> {
         self.searches += 1;
         let is_checked = self.words.is_empty() && self.searches % SEARCHES_MIN == 0;
-        if !is_checked || self.searches * RECORDS_FOR_A_SEARCH < view.try_log_end_offset()? - base {
+        if !is_checked || self.searches * RECORDS_FOR_A_SEARCH < view.try_log_end_offset()? - rows.base {
             return Ok(());
         }
-        let mut filled = KeyFilter { searches: self.searches, words: vec![0; WORDS] };
-        for records in view.keys_only().scan(base.max(view.try_log_start_offset()?)) {
-            records?.iter().filter_map(|record| record.key()).for_each(|key| filled.add(key));
+        let mut filled = KeyFilter { searches: self.searches, words: vec![0; WORDS], rows };
+        for records in view.keys_only().scan(rows.base.max(view.try_log_start_offset()?)) {
+            records?.iter().filter_map(|record| record.key()).for_each(|key| filled.add_record_key(key));
         }
         unstored.for_each(|key| filled.add(key));
         *self = filled;
