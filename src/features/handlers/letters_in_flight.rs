@@ -1,11 +1,12 @@
-//! The dead letters that are being written, for which an erasure of their records waits.
+//! The records that are being copied to a dead letter, and the letters that are being sent back. An erasure of these
+//! waits for their copies.
 //!
-//! Invariant: a pool lists a letter here before it checks that the record still exists, and until the letter is stored.
-//! So the letter of an erased record is either never written, or stored before the erasure searches for it.
+//! Invariant: a writer lists a record here before it checks that the record still exists, and until the copy is stored.
+//! So the copy of an erased record is either never written, or stored before the erasure searches for it.
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::base::sync::Arc;
+use crate::base::sync::{Arc, AtomicU64, Ordering};
 use crate::store::Attachment;
 use crate::{Offset, RecordRef, Result, Store};
 
@@ -16,6 +17,8 @@ type Place = (String, i32, Offset);
 pub(crate) struct LettersInFlight {
     records: Mutex<Vec<Place>>,
     stored: Condvar,
+    /// Grows whenever letters may have been sent back, before they leave the list.
+    sent_back: AtomicU64,
 }
 
 impl Attachment for LettersInFlight {}
@@ -28,7 +31,7 @@ pub(crate) struct LetterInFlight {
 
 impl LettersInFlight {
     /// A store has one list.
-    fn of(store: &Store) -> Result<Arc<LettersInFlight>> {
+    pub(crate) fn of(store: &Store) -> Result<Arc<LettersInFlight>> {
         store.attached(0, || Ok(LettersInFlight::default()))
     }
 
@@ -39,8 +42,17 @@ impl LettersInFlight {
         Ok(LetterInFlight { all, record })
     }
 
-    /// Waits for the letters of those records of `topic` for whose partition and offset `is_gone` returns `true`. Other
-    /// letters can wait for space for a long time.
+    #[cfg(feature = "events")]
+    pub(crate) fn sent_back(&self) -> u64 {
+        self.sent_back.load(Ordering::SeqCst)
+    }
+
+    pub(crate) fn count_sending_back(&self) {
+        self.sent_back.fetch_add(1, Ordering::SeqCst);
+    }
+
+    /// Waits for the copies of those records of `topic` for whose partition and offset `is_gone` returns `true`. Other
+    /// copies can wait for space for a long time.
     #[cfg(feature = "events")]
     pub(crate) fn wait(
         store: &Store,
@@ -56,6 +68,17 @@ impl LettersInFlight {
         }
         Ok(())
     }
+}
+
+/// Returns `true` if an erasure or a compaction has removed a record since it was read. After an error, and if retention
+/// has deleted the record, nothing says that it must not be copied.
+pub(crate) fn was_removed(store: &Store, record: &RecordRef<'_>) -> bool {
+    let is_missing = || -> Result<bool> {
+        let partition = store.topic(record.topic())?.raw_partition(record.partition())?;
+        let is_stored = partition.get(record.offset())?.is_some();
+        Ok(!is_stored && record.offset() >= partition.try_log_start_offset()?)
+    };
+    is_missing().unwrap_or(false)
 }
 
 impl Drop for LetterInFlight {

@@ -8,6 +8,7 @@ use logstead::codec::Json;
 use logstead::events::{Event, Events, Expected, Query, TypedView, ViewConfig};
 use logstead::pool::{HandlerError, OnError, PoolConfig};
 use logstead::state::StateStorage;
+use logstead::stream::{AppConfig, Builder};
 use logstead::testing::{FaultOp, SimDisk};
 use logstead::{Error, ErrorKind, Record, Result, Store, TopicConfig};
 
@@ -319,6 +320,118 @@ fn dead_letters_and_their_letters_go_with_their_records_and_events() -> Result<(
     assert_eq!(store.erase_records("mail", |record| record.topic() == "mail" && record.offset() == 1)?, 1);
     assert!(!has_traces(&disk));
     assert_eq!([count(&store, "failed")?, count(&store, "failed-again")?], [2, 2]);
+    Ok(())
+}
+
+#[test]
+fn letters_among_other_records_are_found_by_the_mark_of_their_topic() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let store = Store::options().disk(&disk).open("/data")?;
+    for topic in ["mail", "notices", "other"] {
+        store.open_topic(topic, TopicConfig::keep_all())?;
+    }
+    let send = |topic, text| store.producer()?.send_all([Record::to(topic).value::<str>(text)]);
+    send("other", "x")?;
+    send("notices", "x")?;
+    send("mail", "SECRET")?;
+    give_up_all(&store, "mail", "notices")?;
+    send("notices", "x")?;
+    // A program does not see the mark, and does not remove it with the settings that it knows.
+    assert_eq!(store.topic("notices")?.config(), TopicConfig::keep_all());
+    store.update_topic("notices", store.topic("other")?.config())?;
+    store.erase_records("mail", |_| false)?;
+    store.checkpoint("/copy")?;
+    store.close()?;
+
+    let copy = Store::options().disk(&disk).open("/copy")?;
+    let store = Store::options().disk(&disk).open("/data")?;
+    for store in [copy, store] {
+        assert_eq!(store.erase_records("mail", |_| true)?, 1);
+        assert_eq!(count(&store, "notices")?, 2);
+    }
+    assert!(!has_traces(&disk));
+    Ok(())
+}
+
+#[test]
+fn the_first_erasure_marks_the_letters_of_0_1_and_later_ones_read_no_other_topic() -> Result<()> {
+    let disk = SimDisk::new(1);
+    let store = Store::options().disk(&disk).open("/data")?;
+    for topic in ["mail", "failed", "other"] {
+        store.open_topic(topic, TopicConfig::keep_all())?;
+    }
+    let origin = [("topic", "mail"), ("partition", "0"), ("offset", "0")];
+    let origin = origin.map(|(name, value)| (format!("__connect.errors.{name}"), value));
+    let headers = Vec::from_iter(origin.iter().map(|(name, value)| logstead::header(name, *value)));
+    let letter = Record::to("failed").value("SECRET").headers(&headers);
+    let large = vec![b'x'; 200_000];
+    store.producer()?.send_all([
+        Record::to("mail").value("SECRET"),
+        letter,
+        Record::to("other").value(&large),
+    ])?;
+    store.erase_records("mail", |_| false)?;
+    store.close()?;
+
+    let store = Store::options().disk(&disk).open("/data")?;
+    let read_before = disk.counts().bytes_read;
+    assert_eq!(store.erase_records("mail", |_| true)?, 1);
+    assert!(disk.counts().bytes_read - read_before < large.len() as u64);
+    assert!(!has_traces(&disk));
+    Ok(())
+}
+
+#[test]
+fn a_letter_that_is_sent_back_beside_an_erasure_leaves_no_copy() -> Result<()> {
+    for is_erasure_first in [false, true] {
+        let disk = SimDisk::new(1);
+        let store = Store::options().disk(&disk).open("/data")?;
+        store.open_topic("mail", TopicConfig::keep_all())?;
+        store.producer()?.send_all([Record::to("mail").value("SECRET")])?;
+        give_up_all(&store, "mail", "failed")?;
+        let letters = store.dead_letters("failed")?;
+        if is_erasure_first {
+            // The letter is sent after the topic was searched, and before the letter is erased.
+            let mut calls = 0;
+            let erased = store.erase_records("mail", |_| {
+                calls += 1;
+                if calls == 2 {
+                    assert_eq!(letters.send_back().unwrap().sent, 1);
+                }
+                true
+            });
+            assert_eq!(erased?, 2);
+        } else {
+            let report = letters.send_back_if(|_| store.erase_records("mail", |_| true).is_ok())?;
+            assert_eq!((report.sent, report.refused.len()), (0, 1));
+        }
+        assert!(!has_traces(&disk));
+    }
+    Ok(())
+}
+
+#[test]
+fn a_record_that_is_erased_while_an_application_fails_for_it_gets_no_dead_letter() -> Result<()> {
+    for exactly_once in [false, true] {
+        let disk = SimDisk::new(1);
+        let store = Store::options().disk(&disk).open("/data")?;
+        for topic in ["mail", "failed"] {
+            store.open_topic(topic, TopicConfig::keep_all())?;
+        }
+        store.producer()?.send_all(["SECRET", "x"].map(|text| Record::to("mail").key("7").value(text)))?;
+        let (app, eraser) = (Builder::new("app"), store.clone());
+        app.stream::<String, String>("mail").for_each(move |_, _| {
+            let erase = || eraser.erase_records("mail", |record| record.offset() == 0).unwrap();
+            std::thread::scope(|scope| scope.spawn(erase).join().unwrap());
+            panic!("refused");
+        });
+        let config = AppConfig::default().on_error(OnError::dead_letter("failed")).exactly_once(exactly_once);
+        let running = app.start_with(&store, config)?;
+        assert!(running.wait_caught_up(PATIENCE)?);
+        running.stop()?;
+        assert_eq!(count(&store, "failed")?, 1);
+        assert!(!has_traces(&disk));
+    }
     Ok(())
 }
 

@@ -403,7 +403,10 @@ fn no_error_of_an_encrypted_view_quotes_an_index_key() {
     let in_page = error_of(&index);
     let in_deriving = by_owner(&orders).rows().count().unwrap_err();
     for error in [&in_index_key, &in_page, &in_deriving] {
-        assert!(matches!(error.kind(), ErrorKind::UndecodableRow { key, .. } if key == "(encrypted)"), "{error}");
+        assert!(
+            matches!(error.kind(), ErrorKind::UndecodableRow { key, .. } if key == "(encrypted)"),
+            "{error}"
+        );
     }
     for error in [panicked, in_index_key, in_page, in_deriving] {
         assert!(!format!("{error} {error:?}").contains("secret"), "{error:?}");
