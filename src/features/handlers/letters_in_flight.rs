@@ -70,8 +70,8 @@ impl LettersInFlight {
     }
 }
 
-/// Returns `true` if an erasure or a compaction has removed a record since it was read. After an error, and if retention
-/// has deleted the record, nothing says that it must not be copied.
+/// Returns `true` if an erasure or a compaction has removed a record since it was read. After an error, and if
+/// retention has deleted the record, nothing says that it must not be copied.
 pub(crate) fn was_removed(store: &Store, record: &RecordRef<'_>) -> bool {
     let is_missing = || -> Result<bool> {
         let partition = store.topic(record.topic())?.raw_partition(record.partition())?;

@@ -4,9 +4,9 @@
 //! position with that base is synced, and the records before it are deleted. They are not read, so corrupt rows do not
 //! matter. The next open or erasure finishes what a crash or a full disk has interrupted.
 
-use super::position::{POSITION, Position, Stamp};
+use super::position::{Position, Stamp};
 use super::shared::{Cutting, SharedView};
-use super::stored::RowLookup;
+use super::stored::{POSITION, RowLookup};
 use crate::base::sync::Arc;
 use crate::features::events::Events;
 use crate::format::cipher::hashed::HashSecret;

@@ -9,9 +9,9 @@
 use std::collections::{HashMap, HashSet};
 
 use super::ownership::{Ownership, Writer};
-use super::position::{POSITION, Position, Stamp};
+use super::position::{Position, Stamp};
 use super::shared::{Cutting, SharedView};
-use super::stored::RowLookup;
+use super::stored::{POSITION, RowLookup};
 use crate::base::sync::Arc;
 use crate::base::types::TopicRole;
 use crate::features::events::kinds::Selector;

@@ -25,9 +25,10 @@ impl Events {
         let plain = shared.position(view)?;
         let plain = Position { mixed_at: shared.mixed_at(), ..plain };
         let hashed = RowLookup { base: view.try_log_end_offset()?, secret: Some(HashSecret::random()?) };
+        let work = format!("{} has the keys of its rows in plain text", view.topic().name());
         let copied = self.copy_rows(view, plain.rows, hashed);
-        self.report(format_args!("{} has the keys of its rows in plain text", view.topic().name()), &copied);
         if copied.is_err() {
+            self.report(work, &copied);
             // This gives the space back. Readers skip the records that it cannot remove.
             let _ = view.erase("Events::view", &Vec::from_iter(hashed.base..view.try_log_end_offset()?));
             return self.write_position(view, &plain);
@@ -40,7 +41,9 @@ impl Events {
             lost_keys: self.lost_keys()?,
             ..plain
         };
-        self.write_position(view, &position)?;
+        let committed = self.write_position(view, &position);
+        self.report(work, &committed);
+        committed?;
         shared.position(view)?;
         cutting.drop_copies(view, None)
     }

@@ -4,11 +4,13 @@
 //! one, except a view of 0.1 whose rows could not be copied yet (`hiding`).
 
 use super::changes::Changes;
-use super::position::POSITION;
 use crate::features::state::{RecordKey, RowHeaders, row_key};
 use crate::format::cipher::hashed::{HashSecret, is_hashed};
 use crate::reading::SharedRecord;
 use crate::{Offset, Partition, Record, RecordRef, Result, Topic};
+
+/// The key of the position. No row has it: see `codecs::escape`.
+pub(super) const POSITION: &[u8] = b"\xffposition";
 
 /// The fields of a position that are needed to find the rows.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]

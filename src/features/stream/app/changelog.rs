@@ -127,8 +127,8 @@ impl<'s> RowSender<'s> {
 
 /// Finds the key of each record's row while a changelog is replayed.
 pub(super) struct ReplayedKeys {
-    /// The key of the row for each hash so far. A record whose encryption key is lost must remove its row, which can have
-    /// an earlier record with another key. `None` if no key is lost.
+    /// The key of the row for each hash so far. A record whose encryption key is lost must remove its row, which can
+    /// have an earlier record with another key. `None` if no key is lost.
     by_hash: Option<HashMap<Vec<u8>, Vec<u8>>>,
 }
 
