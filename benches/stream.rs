@@ -161,7 +161,7 @@ fn main() {
         let app = Builder::new(&format!("windows-{run}"));
         app.stream::<u64, ()>("clicks")
             .group_by_key()
-            .windowed_by(Tumbling::of_ms(10_000))
+            .windowed_by(Tumbling::of_ms(10_000).grace_ms(0))
             .count()
             .named("counts");
         let start = Instant::now();

@@ -29,8 +29,8 @@ impl Semantics {
         self == Semantics::Corrected
     }
 
-    /// Whether an unmatched record of a stream join is emitted as soon as its join window and the grace period have
-    /// passed.
+    /// Whether an unmatched record of a stream join is emitted exactly when its join window and the grace period have
+    /// passed. Kafka Streams can emit it later, and does not wait for the grace period if the record is late itself.
     pub(super) fn ends_joins_in_time(self) -> bool {
         self == Semantics::Corrected
     }
@@ -44,6 +44,12 @@ impl Semantics {
     /// Whether a lookup in a suppressed table with a name returns the row that was emitted last. Kafka Streams can
     /// return a change that is still on its way to the suppression.
     pub(super) fn looks_up_emitted_rows(self) -> bool {
+        self == Semantics::Corrected
+    }
+
+    /// Whether a suppression emits a key at most once in its time, and a window once. Kafka Streams counts the wait
+    /// from the timestamp of the change, and after a join follows the table that is furthest ahead.
+    pub(super) fn suppresses_lagging_changes(self) -> bool {
         self == Semantics::Corrected
     }
 

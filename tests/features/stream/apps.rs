@@ -19,9 +19,9 @@ fn words() -> Builder {
         .flat_map_values(|_, line| line.split(' ').map(str::to_owned).collect::<Vec<_>>());
     let words = words.group_by(|_, word| word.clone());
     words.count().named("counts").to_stream().flatten().map_values(|_, count| count.to_string()).to("counts");
-    words.windowed_by(Tumbling::of_ms(10)).count().named("by-window");
-    words.windowed_by(Hopping::of_ms(10).every_ms(5)).count().named("by-hopping-window");
-    words.by_session(Session::of_ms(5)).count().named("by-session");
+    words.windowed_by(Tumbling::of_ms(10).grace_ms(0)).count().named("by-window");
+    words.windowed_by(Hopping::of_ms(10).every_ms(5).grace_ms(0)).count().named("by-hopping-window");
+    words.by_session(Session::of_ms(5).grace_ms(0)).count().named("by-session");
     app
 }
 
@@ -113,7 +113,7 @@ fn a_join_of_streams_continues_after_a_restart() {
     let start = || {
         let app = Builder::new("join");
         let (left, right) = (app.stream::<String, String>("left"), app.stream::<String, String>("right"));
-        let within = JoinWithin::of_ms(10);
+        let within = JoinWithin::of_ms(10).grace_ms(0);
         left.outer_join(&right, within, |a, b| format!("{a:?} {b:?}")).to("out");
         app.start(&store).unwrap()
     };
@@ -171,7 +171,11 @@ fn mistakes_are_reported_before_anything_runs() {
     assert!(matches!(error(app).kind(), ErrorKind::UnknownTopic { topic } if topic == "nowhere"));
 
     let app = Builder::new("a");
-    app.stream::<String, String>("two").group_by_key().windowed_by(Tumbling::of_ms(0)).count().named("n");
+    app.stream::<String, String>("two")
+        .group_by_key()
+        .windowed_by(Tumbling::of_ms(0).grace_ms(0))
+        .count()
+        .named("n");
     assert!(matches!(error(app).kind(), ErrorKind::InvalidTopology { .. }));
 
     let app = || {
@@ -242,7 +246,11 @@ fn a_bad_record_stops_the_application_is_skipped_or_goes_to_the_dead_letters() {
 #[test]
 fn a_named_table_after_suppress_has_the_rows_that_were_emitted() {
     let app = Builder::new("final");
-    let counts = app.stream::<String, ()>("clicks").group_by_key().windowed_by(Tumbling::of_ms(10)).count();
+    let counts = app
+        .stream::<String, ()>("clicks")
+        .group_by_key()
+        .windowed_by(Tumbling::of_ms(10).grace_ms(0))
+        .count();
     counts.suppress_until_window_closes().named("closed");
     let mut driver = logstead::stream::TestDriver::new(app).unwrap();
     for time in [1, 2, 25] {

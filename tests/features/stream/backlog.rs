@@ -17,9 +17,10 @@ fn app() -> Builder {
         |name: &'static str| move |key: &String, value: &String| (name.to_owned(), format!("{key} {value}"));
     let [left, right] = ["left", "right"].map(|topic| app.stream::<String, String>(topic));
     let [left, right] = [left, right].map(|stream| stream.map(|key, value| (value.clone(), key.clone())));
-    let pairs = left.left_join(&right, JoinWithin::of_ms(5), |a, b| format!("{a}{b:?}"));
+    let pairs = left.left_join(&right, JoinWithin::of_ms(5).grace_ms(0), |a, b| format!("{a}{b:?}"));
     pairs.map(tag("pairs")).to("out");
-    let windows = pairs.group_by(|_, pair| pair[..2].to_owned()).windowed_by(Tumbling::of_ms(8)).count();
+    let windows =
+        pairs.group_by(|_, pair| pair[..2].to_owned()).windowed_by(Tumbling::of_ms(8).grace_ms(0)).count();
     windows
         .to_stream()
         .map(|window, count| ("windows".to_owned(), format!("{window:?} {count:?}")))
@@ -73,8 +74,11 @@ fn a_repartition_makes_no_record_late_although_partitions_need_several_polls() {
     producer.flush().unwrap();
     for threads in [1, 3] {
         let app = Builder::new(&format!("app-{threads}"));
-        let windows =
-            app.stream::<(), ()>("in").group_by(|_, ()| 0_u8).windowed_by(Tumbling::of_ms(1)).count();
+        let windows = app
+            .stream::<(), ()>("in")
+            .group_by(|_, ()| 0_u8)
+            .windowed_by(Tumbling::of_ms(1).grace_ms(0))
+            .count();
         windows.to_stream().group_by(|_, _| "all".to_owned()).count().named("counts");
         let running = run(app, &store, once().threads(threads));
         assert_eq!((super::count(&running, "counts", "all"), running.skipped()), (Some(2_000), 0));

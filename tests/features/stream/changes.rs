@@ -84,7 +84,8 @@ fn windows_of_another_length_are_computed_again_and_waiting_results_are_still_em
         if ms > 10 {
             records = records.filter(|_, _| true);
         }
-        let counts = records.group_by_key().windowed_by(Tumbling::of_ms(ms)).count().named("windows");
+        let counts =
+            records.group_by_key().windowed_by(Tumbling::of_ms(ms).grace_ms(0)).count().named("windows");
         let closed = counts.suppress_until_window_closes().to_stream();
         closed.map(|window, count| (window.key.clone(), format!("{} {count:?}", window.end))).to("out");
         run(app, &store, once())
@@ -371,8 +372,11 @@ fn the_tables_after_a_window_are_built_again_when_it_gets_longer() {
     let store = store(&[("in", 1), ("out", 1)]);
     let starts = |ms| {
         let app = Builder::new("app");
-        let counts =
-            app.stream::<String, String>("in").group_by_key().windowed_by(Tumbling::of_ms(ms)).count();
+        let counts = app
+            .stream::<String, String>("in")
+            .group_by_key()
+            .windowed_by(Tumbling::of_ms(ms).grace_ms(0))
+            .count();
         counts.map_values(|_, count| *count).named("mapped");
         counts.to_stream().to_table().named("copied");
         let closed = counts.suppress_until_window_closes().to_stream();

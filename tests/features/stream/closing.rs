@@ -17,13 +17,13 @@ fn finals(app: &Builder, kind: &'static str, suppresses: bool) {
     let groups = app.stream::<String, String>("in").group_by(|_, value| value.clone());
     let size = SIZE.unsigned_abs();
     let counts: Table<'_, Windowed<String>, u64> = if kind == "session" {
-        let sessions = groups.by_session(Session::of_ms(size));
+        let sessions = groups.by_session(Session::of_ms(size).grace_ms(0));
         if suppresses { sessions.count() } else { sessions.emit_on_window_close().count() }
     } else {
         let windows = match kind {
-            "tumbling" => groups.windowed_by(Tumbling::of_ms(size)),
-            "hopping" => groups.windowed_by(Hopping::of_ms(size).every_ms(size / 2)),
-            _ => groups.windowed_by(Sliding::of_ms(size)),
+            "tumbling" => groups.windowed_by(Tumbling::of_ms(size).grace_ms(0)),
+            "hopping" => groups.windowed_by(Hopping::of_ms(size).every_ms(size / 2).grace_ms(0)),
+            _ => groups.windowed_by(Sliding::of_ms(size).grace_ms(0)),
         };
         if suppresses { windows.count() } else { windows.emit_on_window_close().count() }
     };
@@ -73,7 +73,7 @@ fn a_window_is_emitted_after_a_pause_that_is_longer_than_its_retention() {
 fn a_join_finds_partners_in_the_last_millisecond() {
     let app = Builder::new("app");
     let (left, right) = (app.stream::<String, u8>("left"), app.stream::<String, u8>("right"));
-    left.join(&right, JoinWithin::of_ms(0), |a, b| a + b).to("out");
+    left.join(&right, JoinWithin::of_ms(0).grace_ms(0), |a, b| a + b).to("out");
     let mut driver = TestDriver::new(app).unwrap();
     driver.push("left", "a".to_owned(), 1_u8, 5).unwrap();
     driver.push("right", "a".to_owned(), 2_u8, 5).unwrap();
@@ -97,7 +97,7 @@ fn a_task_without_new_records_emits_what_it_holds_when_the_others_go_on() {
             .map_values(|_, _| "latest".to_owned())
             .to("out");
         let others = app.stream::<String, String>("others");
-        records.left_join(&others, JoinWithin::of_ms(200), |_, _| "alone".to_owned()).to("out");
+        records.left_join(&others, JoinWithin::of_ms(200).grace_ms(0), |_, _| "alone".to_owned()).to("out");
         app
     };
     send(&store, "in", &[(quiet, quiet, 1)]);
@@ -172,14 +172,17 @@ fn windows_are_read_from_a_topic_as_they_were_written() {
         let (app, size) = (Builder::new("app"), SIZE.unsigned_abs());
         let groups = app.stream::<String, ()>("in").group_by_key();
         let windows: Option<TimeWindows> = match kind {
-            "tumbling" => Some(Tumbling::of_ms(size).into()),
-            "hopping" => Some(Hopping::of_ms(size).every_ms(size / 2).into()),
-            "sliding" => Some(Sliding::of_ms(size).into()),
+            "tumbling" => Some(Tumbling::of_ms(size).grace_ms(0).into()),
+            "hopping" => Some(Hopping::of_ms(size).every_ms(size / 2).grace_ms(0).into()),
+            "sliding" => Some(Sliding::of_ms(size).grace_ms(0).into()),
             _ => None,
         };
         let (counts, read) = match windows {
             Some(windows) => (groups.windowed_by(windows).count(), app.stream_of_windows("between", windows)),
-            None => (groups.by_session(Session::of_ms(size)).count(), app.stream_of_sessions("between")),
+            None => (
+                groups.by_session(Session::of_ms(size).grace_ms(0)).count(),
+                app.stream_of_sessions("between"),
+            ),
         };
         let written = counts.to_stream();
         written.to("between");
@@ -204,7 +207,7 @@ fn windows_find_their_partners_with_any_number_of_partitions() {
         let store = store(&[("in", partitions), ("between", partitions), ("out", 1)]);
         let keys = Vec::from_iter((0..12).map(|key| key.to_string()));
         send(&store, "in", &Vec::from_iter(keys.iter().map(|key| (key.as_str(), "v", 1))));
-        let (app, windows) = (Builder::new("app"), Tumbling::of_ms(10));
+        let (app, windows) = (Builder::new("app"), Tumbling::of_ms(10).grace_ms(0));
         let input = app.stream::<String, String>("in");
         let counts = input.group_by_key().windowed_by(windows).count();
         counts.to_stream().to("between");
@@ -215,7 +218,7 @@ fn windows_find_their_partners_with_any_number_of_partitions() {
         let all = input.count_by(|_, _| 1_u64);
         let joins = [
             read.join_table(&counts, |_, _| Some(0_u8)),
-            by_hand.join(&read, JoinWithin::of_ms(5), |_, _| Some(1)),
+            by_hand.join(&read, JoinWithin::of_ms(5).grace_ms(0), |_, _| Some(1)),
             by_hand.to_table().join(&counts, |_, _| 2).to_stream(),
             counts.join_foreign(&all, |count| *count, |_, _| 3).to_stream(),
         ];
@@ -234,7 +237,9 @@ fn a_table_is_built_again_if_its_input_is_read_with_other_windows() {
     send(&store, "in", &[("k\0\0\0\0\0\0\0\0", "v", 1)]);
     for size in [10, 20] {
         let app = Builder::new("app");
-        app.stream_of_windows::<String, String>("in", Tumbling::of_ms(size)).to_table().named("t");
+        app.stream_of_windows::<String, String>("in", Tumbling::of_ms(size).grace_ms(0))
+            .to_table()
+            .named("t");
         let rows = run(app, &store, once()).table::<Windowed<String>, String>("t").unwrap().rows().unwrap();
         assert_eq!(Vec::from_iter(rows.iter().map(|row| row.key.end.unsigned_abs())), [size]);
     }

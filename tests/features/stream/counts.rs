@@ -39,8 +39,8 @@ fn values_are_not_encoded_if_only_counts_follow() {
     let app = Builder::new("counts");
     let group = app.stream::<(), Option<NeverEncoded>>("in").group_by(|(), _| 1_u8);
     group.count().to_stream().to("out");
-    group.windowed_by(Tumbling::of_ms(10)).count().to_stream().to("out");
-    group.by_session(Session::of_ms(10)).count().to_stream().to("out");
+    group.windowed_by(Tumbling::of_ms(10).grace_ms(0)).count().to_stream().to("out");
+    group.by_session(Session::of_ms(10).grace_ms(0)).count().to_stream().to("out");
     // Only windows count a record without a value.
     assert_eq!(results(app), [1, 1, 1, 2, 2, 2, 3, 3]);
 }
@@ -196,6 +196,6 @@ fn a_task_releases_its_counts_in_the_order_of_their_timestamps() {
     send(&store, "in", &[("a", "v", 1), ("b", "v", 5_000), ("a", "v", 6_000)]);
     let app = Builder::new("app");
     let changes = app.stream::<String, ()>("in").count_by(|key, ()| key.clone()).to_stream();
-    changes.group_all().windowed_by(Tumbling::of_ms(1_000)).count().named("changes");
+    changes.group_all().windowed_by(Tumbling::of_ms(1_000).grace_ms(0)).count().named("changes");
     assert_eq!(run(app, &store, once()).dropped().late, 0);
 }

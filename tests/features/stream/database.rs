@@ -103,7 +103,7 @@ fn windows_in_several_partitions_have_the_rows_that_they_have_in_memory() {
             );
             let app = Builder::new("app");
             let grouped = app.stream::<String, String>("in").group_by_key();
-            let _ = grouped.windowed_by(Tumbling::of_minutes(1)).count().named("counts");
+            let _ = grouped.windowed_by(Tumbling::of_minutes(1).grace_ms(0)).count().named("counts");
             let running = run(app, &store, config.clone());
             rows.push(running.table::<Windowed<String>, u64>("counts").unwrap().rows().unwrap());
             running.stop().unwrap();

@@ -82,7 +82,8 @@ fn a_closed_window_that_fails_takes_neither_other_windows_nor_a_record_with_it()
         let store = store(&[("in", 1), ("out", 1), ("dead", 1)]);
         send(&store, "in", &[("a", "v", 1), ("b", "v", 2), ("c", "v", 10), ("c", "v", 20)]);
         let app = Builder::new("app");
-        let windows = app.stream::<String, String>("in").group_by_key().windowed_by(Tumbling::of_ms(10));
+        let windows =
+            app.stream::<String, String>("in").group_by_key().windowed_by(Tumbling::of_ms(10).grace_ms(0));
         let closed = match suppresses {
             true => windows.count().suppress_until_window_closes(),
             false => windows.emit_on_window_close().count(),
@@ -114,8 +115,9 @@ fn the_test_driver_undoes_a_record_that_fails() {
 fn a_record_that_fails_leaves_no_pair_in_a_join_of_windows() {
     let app = Builder::new("app");
     let [left, right] = ["left", "right"].map(|topic| app.stream::<u64, u64>(topic));
-    let [left_sums, right_sums] = [&left, &right]
-        .map(|side| side.group_by_key().windowed_by(Tumbling::of_ms(10)).reduce(|sum, more| sum + more));
+    let [left_sums, right_sums] = [&left, &right].map(|side| {
+        side.group_by_key().windowed_by(Tumbling::of_ms(10).grace_ms(0)).reduce(|sum, more| sum + more)
+    });
     left_sums.join(&right_sums, |a, b| a + b).to_stream().select_key(|window, _| window.key).to("out");
     left.for_each(|_, value| assert_ne!(*value, 13));
     let mut driver = TestDriver::new(app).unwrap();
@@ -134,9 +136,9 @@ fn every_state() -> Builder {
         let show = move |key: String, result: String| (format!("{depth} {key}"), result);
         let groups = records.group_by_key();
         let windows = [
-            groups.windowed_by(Tumbling::of_ms(7)).count().suppress_until_window_closes(),
-            groups.windowed_by(Sliding::of_ms(5)).emit_on_window_close().count(),
-            groups.by_session(Session::of_ms(4)).count(),
+            groups.windowed_by(Tumbling::of_ms(7).grace_ms(0)).count().suppress_until_window_closes(),
+            groups.windowed_by(Sliding::of_ms(5).grace_ms(0)).emit_on_window_close().count(),
+            groups.by_session(Session::of_ms(4).grace_ms(0)).count(),
         ];
         for (kind, table) in windows.iter().enumerate() {
             let show = move |window: &Windowed<String>, count: &_| {
@@ -145,7 +147,7 @@ fn every_state() -> Builder {
             table.to_stream().map(show).to("out");
         }
         let others = records.filter(|_, value| value.ends_with('1'));
-        let pairs = records.left_join(&others, JoinWithin::of_ms(3), |a, b| format!("{a} {b:?}"));
+        let pairs = records.left_join(&others, JoinWithin::of_ms(3).grace_ms(0), |a, b| format!("{a} {b:?}"));
         pairs.map(move |key, pair| show(key.clone(), pair.clone())).to("out");
         let latest = records.to_table().suppress_for_ms(5, 3).to_stream();
         latest.map(move |key, value| show(format!("latest {key}"), format!("{value:?}"))).to("out");

@@ -19,27 +19,38 @@ fn emit(counts: &Table<'_, Windowed<String>, u64>) {
         .to("out");
 }
 
-const TUMBLING: Steps = |input| emit(&input.group_by_key().windowed_by(Tumbling::of_ms(10)).count());
+const TUMBLING: Steps =
+    |input| emit(&input.group_by_key().windowed_by(Tumbling::of_ms(10).grace_ms(0)).count());
 
 const KINDS: [(&str, Steps); 8] = [
     ("tumbling", TUMBLING),
     ("hopping", |input| {
         emit(&input.group_by_key().windowed_by(Hopping::of_ms(20).every_ms(5).grace_ms(3)).count())
     }),
-    ("sliding", |input| emit(&input.group_by_key().windowed_by(Sliding::of_ms(10)).count())),
-    ("sessions", |input| emit(&input.group_by_key().by_session(Session::of_ms(10)).count())),
+    ("sliding", |input| emit(&input.group_by_key().windowed_by(Sliding::of_ms(10).grace_ms(0)).count())),
+    ("sessions", |input| emit(&input.group_by_key().by_session(Session::of_ms(10).grace_ms(0)).count())),
     ("join", |input| {
-        input.join(input, JoinWithin::of_ms(10), |one, other| format!("{one} {other}")).to("out")
+        input.join(input, JoinWithin::of_ms(10).grace_ms(0), |one, other| format!("{one} {other}")).to("out")
     }),
     ("left join", |input| {
-        input.left_join(input, JoinWithin::of_ms(10), |one, other| format!("{one} {other:?}")).to("out");
+        input
+            .left_join(input, JoinWithin::of_ms(10).grace_ms(0), |one, other| format!("{one} {other:?}"))
+            .to("out");
     }),
     ("on close, beside other windows", |input| {
-        emit(&input.group_by_key().windowed_by(Tumbling::of_ms(20)).emit_on_window_close().count());
+        emit(
+            &input.group_by_key().windowed_by(Tumbling::of_ms(20).grace_ms(0)).emit_on_window_close().count(),
+        );
         TUMBLING(input);
     }),
     ("suppressed, beside other windows", |input| {
-        emit(&input.group_by_key().windowed_by(Tumbling::of_ms(20)).count().suppress_until_window_closes());
+        emit(
+            &input
+                .group_by_key()
+                .windowed_by(Tumbling::of_ms(20).grace_ms(0))
+                .count()
+                .suppress_until_window_closes(),
+        );
         TUMBLING(input);
     }),
 ];
@@ -187,8 +198,11 @@ fn a_moved_key_has_the_sliding_windows_that_begin_after_its_last_record_from_bef
     let moved = &keys_of(1)[..1];
     send(&store, moved, None, 100);
     send(&store, &keys_of(0)[..1], None, 300);
-    let running =
-        start(|input| emit(&input.group_by_key().windowed_by(Sliding::of_ms(10)).count()), &store, 1);
+    let running = start(
+        |input| emit(&input.group_by_key().windowed_by(Sliding::of_ms(10).grace_ms(0)).count()),
+        &store,
+        1,
+    );
     grow(&store, 2);
     for time in [111, 112, 113] {
         send(&store, moved, None, time);
@@ -243,7 +257,7 @@ fn neither_the_growth_of_a_joined_table_nor_a_new_input_makes_a_record_late() {
     let start_with = |tables: &[&str]| {
         let app = Builder::new("app");
         let input = app.stream::<String, String>("in");
-        input.group_by_key().windowed_by(Tumbling::of_ms(10)).count().named("counts");
+        input.group_by_key().windowed_by(Tumbling::of_ms(10).grace_ms(0)).count().named("counts");
         for table in tables {
             let names = app.table::<String, String>(table).named(table);
             input.join_table(&names, |_, _| ()).for_each(|_, _| ());
@@ -359,7 +373,11 @@ fn windows_that_an_earlier_version_has_closed_before_a_growth_stay_closed() {
     // Partition 0 had reached 300 and partition 1 had reached 5, when the third one was added.
     let store = Store::options().disk(&old::disk_of_e0f0cd3e()).open(DIR).unwrap();
     let app = Builder::new("app");
-    app.stream::<String, ()>("in").group_by_key().windowed_by(Tumbling::of_ms(10)).count().named("counts");
+    app.stream::<String, ()>("in")
+        .group_by_key()
+        .windowed_by(Tumbling::of_ms(10).grace_ms(0))
+        .count()
+        .named("counts");
     let running = run(app, &store, once());
     send(&store, &keys_of(1), None, 6);
     caught_up(&running);
@@ -379,7 +397,9 @@ fn a_moved_key_that_finds_its_partner_after_the_growth_is_not_also_emitted_alone
     let steps: Steps = |input| {
         let early = input.filter(|_, time| time == "1");
         let late = input.filter(|_, time| time != "1");
-        early.left_join(&late, JoinWithin::of_ms(10), |one, other| format!("{one} {other:?}")).to("out");
+        early
+            .left_join(&late, JoinWithin::of_ms(10).grace_ms(0), |one, other| format!("{one} {other:?}"))
+            .to("out");
     };
     send(&store, moved, None, 1);
     let running = start(steps, &store, 1);

@@ -56,18 +56,18 @@ impl Processor<String, String> for Echo {
 fn a_result_that_comes_later_does_not_get_the_headers_of_another_record() {
     let app = Builder::new("app").pass_headers();
     let records = app.stream::<String, String>("in");
-    let (grouped, windows) = (records.group_by_key(), Tumbling::of_ms(10));
+    let (grouped, windows) = (records.group_by_key(), Tumbling::of_ms(10).grace_ms(0));
     grouped.windowed_by(windows).count().suppress_until_window_closes().to_stream().to("suppressed");
     grouped.windowed_by(windows).emit_on_window_close().count().to_stream().to("closed");
     grouped
-        .by_session(Session::of_ms(2))
+        .by_session(Session::of_ms(2).grace_ms(0))
         .retention(Duration::from_millis(100))
         .emit_on_window_close()
         .count()
         .to_stream()
         .to("sessions");
     records
-        .left_join(&app.stream::<String, String>("other"), JoinWithin::of_ms(2), |_, _| 0_u64)
+        .left_join(&app.stream::<String, String>("other"), JoinWithin::of_ms(2).grace_ms(0), |_, _| 0_u64)
         .to("unmatched");
     records.process(Every::stream_ms(10), || Echo).to("timer");
     records.to("at-once");

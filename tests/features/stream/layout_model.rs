@@ -292,15 +292,16 @@ fn timed(kind: u64) -> Builder {
     }
     let windows = match kind {
         0 | 7..=9 => stream.group_by_key().windowed_by(Tumbling::of_ms(16).grace_ms(3)).count(),
-        1 => stream.group_by_key().windowed_by(Sliding::of_ms(8)).count(),
-        2 => stream.group_by_key().by_session(Session::of_ms(5)).count(),
+        1 => stream.group_by_key().windowed_by(Sliding::of_ms(8).grace_ms(0)).count(),
+        2 => stream.group_by_key().by_session(Session::of_ms(5).grace_ms(0)).count(),
         4..=6 => {
             let known = stream.join_table(&app.table::<String, u64>("b").named("b"), |a, b| a + b);
-            known.group_by_key().windowed_by(Tumbling::of_ms(16)).count()
+            known.group_by_key().windowed_by(Tumbling::of_ms(16).grace_ms(0)).count()
         }
         _ => {
-            let pairs = stream.join(&app.stream::<String, u64>("a"), JoinWithin::of_ms(9), |a, b| a + b);
-            pairs.group_by_key().windowed_by(Tumbling::of_ms(16)).count()
+            let pairs =
+                stream.join(&app.stream::<String, u64>("a"), JoinWithin::of_ms(9).grace_ms(0), |a, b| a + b);
+            pairs.group_by_key().windowed_by(Tumbling::of_ms(16).grace_ms(0)).count()
         }
     };
     let changes = windows.named("open").to_stream();

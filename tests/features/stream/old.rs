@@ -111,10 +111,12 @@ fn an_application_of_an_earlier_version_continues_with_its_rows_and_its_unread_r
         running.stop().unwrap();
     }
     send(&store, "offers", &[("bob", "3", 22)]);
+    // That version had no grace period by default. The windows that were open now close a minute later.
+    send(&store, "in", &[("cy", "tea", 60_020)]);
     run(app(), &store, once()).stop().unwrap();
     let out = values(&store, "out");
     assert_eq!(out["ada"], ["0 2", "10 2"], "each window is emitted once");
-    assert_eq!(out["bob"], ["0 1", "10 1", "tea 3", "jam 3"]);
+    assert_eq!(out["bob"], ["0 1", "tea 3", "jam 3", "10 1"]);
     assert!(store.topic("old-counts-repartition").is_err());
     let settings = store.topic("old-windows-changelog").unwrap().config().properties();
     assert!(settings.contains(&("cleanup.policy", "compact".to_owned())));

@@ -90,7 +90,7 @@ fn windows_that_follow_partitions_change_no_result_of_a_processor_beside_them() 
             let input = app.stream::<String, String>("in");
             input.process(Every::stream_ms(7), || Total).to("out");
             if has_windows {
-                input.group_by_key().windowed_by(Tumbling::of_ms(10)).count().named("counts");
+                input.group_by_key().windowed_by(Tumbling::of_ms(10).grace_ms(0)).count().named("counts");
             }
             let running = run(app, &store, once().threads(threads).on_error(OnError::Skip));
             if round == 2 {
@@ -119,7 +119,11 @@ fn windows_that_follow_partitions_change_no_result_of_a_processor_beside_them() 
 #[test]
 fn a_growth_opens_no_window_again() {
     let (store, app) = (store(&[("in", 1)]), Builder::new("app"));
-    app.stream::<String, ()>("in").group_by_key().windowed_by(Tumbling::of_ms(10)).count().named("counts");
+    app.stream::<String, ()>("in")
+        .group_by_key()
+        .windowed_by(Tumbling::of_ms(10).grace_ms(0))
+        .count()
+        .named("counts");
     send_to_each_key(&store, "", 1);
     send(&store, "in", &[("k0", "", 100)]);
     let running = run(app, &store, once());
@@ -166,7 +170,7 @@ fn the_row_of_a_joined_table_moves_with_its_waiting_changes_and_stays_if_the_rec
         let joined = app.stream::<String, String>("sites").join_table(&table, |_, row| row.clone());
         joined.to("out");
         for name in ["counts", "more"].iter().take(1 + usize::from(has_more)) {
-            joined.group_by_key().windowed_by(Tumbling::of_ms(10)).count().named(name);
+            joined.group_by_key().windowed_by(Tumbling::of_ms(10).grace_ms(0)).count().named(name);
         }
         app
     };
@@ -221,7 +225,11 @@ fn upgraded() -> Builder {
     for (name, stream) in numbered {
         stream.process(Every::stream_ms(1_000), || Numbers).to_table().named(name);
     }
-    app.stream::<Id, ()>("sites").group_by_key().windowed_by(Tumbling::of_ms(10)).count().named("sites");
+    app.stream::<Id, ()>("sites")
+        .group_by_key()
+        .windowed_by(Tumbling::of_ms(10).grace_ms(0))
+        .count()
+        .named("sites");
     app
 }
 

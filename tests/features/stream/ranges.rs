@@ -53,8 +53,8 @@ fn windows_are_found_by_their_start_and_by_their_key() {
     let app = Builder::new("app");
     let grouped = app.stream::<String, ()>("in").group_by_key();
     let retention = Duration::from_millis(40);
-    grouped.windowed_by(Tumbling::of_ms(10)).retention(retention).count().named("tumbling");
-    grouped.by_session(Session::of_ms(1)).retention(retention).count().named("sessions");
+    grouped.windowed_by(Tumbling::of_ms(10).grace_ms(0)).retention(retention).count().named("tumbling");
+    grouped.by_session(Session::of_ms(1).grace_ms(0)).retention(retention).count().named("sessions");
     let mut driver = TestDriver::new(app).unwrap();
     for (key, time) in [("a", 0), ("b", 10), ("a", 20), ("b", 30), ("a", 40)] {
         driver.push("in", key.to_owned(), (), time).unwrap();
@@ -77,7 +77,7 @@ fn windows_are_found_by_their_start_and_by_their_key() {
 fn a_range_of_final_results_is_in_the_order_of_the_keys_and_not_of_their_bytes() {
     const MINUTE: i64 = 60_000;
     let app = Builder::new("app");
-    let hopping = Hopping::of_minutes(2).every_minutes(1);
+    let hopping = Hopping::of_minutes(2).every_minutes(1).grace_ms(0);
     let counts = app.stream::<i64, ()>("in").group_by_key().windowed_by(hopping).count();
     counts.suppress_until_window_closes().named("closed");
     let mut driver = TestDriver::new(app).unwrap();
@@ -92,7 +92,8 @@ fn a_range_of_final_results_is_in_the_order_of_the_keys_and_not_of_their_bytes()
 #[test]
 fn a_join_finds_a_session_by_both_its_ends_until_it_expires() {
     let app = Builder::new("app");
-    let sessions = app.stream::<u64, ()>("in").group_by_key().by_session(Session::of_ms(5)).count();
+    let sessions =
+        app.stream::<u64, ()>("in").group_by_key().by_session(Session::of_ms(5).grace_ms(0)).count();
     let asked = app.stream::<i64, i64>("ask").select_key(|start, end| Windowed::new(7_u64, *start, *end));
     asked.join_table(&sessions, |_, count| *count).select_key(|session, _| session.start).to("found");
     let mut driver = TestDriver::new(app).unwrap();

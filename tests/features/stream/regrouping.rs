@@ -104,7 +104,8 @@ fn final_results_of_windows_are_joined_once_however_late_one_side_closes() {
     for (on_close, delay) in [(false, 0), (false, 20), (true, 0), (true, 20)] {
         let app = Builder::new("app");
         let [early, late] = ["early", "late"].map(|topic| {
-            let windows = app.stream::<u64, ()>(topic).group_by_key().windowed_by(Tumbling::of_ms(10));
+            let windows =
+                app.stream::<u64, ()>(topic).group_by_key().windowed_by(Tumbling::of_ms(10).grace_ms(0));
             if on_close {
                 windows.emit_on_window_close().count()
             } else {

@@ -61,7 +61,7 @@ fn positions_and_open_windows_outlast_a_pause_of_weeks() {
         let app = counter();
         app.stream::<String, String>("in")
             .group_by_key()
-            .windowed_by(Tumbling::of_hours(1))
+            .windowed_by(Tumbling::of_hours(1).grace_ms(0))
             .count()
             .named("hours");
         let running = run(app, &store, once());
@@ -163,9 +163,9 @@ fn timed() -> Builder {
     show(&tumbling().retention(Duration::from_millis(100)).emit_on_window_close().count(), "closed");
     show(&tumbling().count().suppress_until_window_closes(), "suppressed");
     show(&groups.windowed_by(Sliding::of_ms(6).grace_ms(2)).emit_on_window_close().count(), "sliding");
-    show(&groups.by_session(Session::of_ms(4)).emit_on_window_close().count(), "sessions");
+    show(&groups.by_session(Session::of_ms(4).grace_ms(0)).emit_on_window_close().count(), "sessions");
     let (left, right) = (records.filter(|_, value| value == "x"), records.filter(|_, value| value != "x"));
-    left.outer_join(&right, JoinWithin::of_ms(3), |a, b| format!("{a:?} {b:?}")).to("out");
+    left.outer_join(&right, JoinWithin::of_ms(3).grace_ms(0), |a, b| format!("{a:?} {b:?}")).to("out");
     records.process(Every::stream_ms(7), || Ticks(None)).to("out");
     app
 }
@@ -317,13 +317,14 @@ fn a_record_from_the_far_future_is_handled_by_the_error_policy_or_its_effect_is_
     let app = |name| {
         let app = Builder::new(name);
         let all = app.stream::<(), String>("in").group_by(|_, value| value.clone());
-        all.windowed_by(Tumbling::of_seconds(10))
+        all.windowed_by(Tumbling::of_seconds(10).grace_ms(0))
             .retention(Duration::from_secs(100))
             .count()
             .named("windows");
         app
     };
-    assert_eq!(run(app("unlimited"), &store, once()).dropped().late, 1);
+    assert_eq!(run(app("bounded"), &store, once()).dropped().late, 0);
+    assert_eq!(run(app("unlimited"), &store, once().max_future(Duration::MAX)).dropped().late, 1);
 
     let limited = once().max_future(Duration::from_secs(60));
     let error =
@@ -367,7 +368,10 @@ fn a_join_of_windows_waits_for_the_side_that_lags_and_a_table_without_a_clock_is
         let app = Builder::new("app");
         let [x, y] = ["x", "y"].map(|topic| {
             let groups = app.stream::<String, String>(topic).group_by_key();
-            groups.windowed_by(Tumbling::of_ms(10)).retention(Duration::from_millis(retention)).count()
+            groups
+                .windowed_by(Tumbling::of_ms(10).grace_ms(0))
+                .retention(Duration::from_millis(retention))
+                .count()
         });
         let y = if has_clock { y } else { y.to_stream().repartition().to_table() };
         x.join(&y, |x, y| x + y).named("both");

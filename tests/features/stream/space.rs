@@ -49,7 +49,7 @@ fn ten_times_the_history_needs_less_than_twice_the_space_and_the_records_to_rest
     let groups = app.stream::<String, String>("in").group_by(|key, _| key.clone());
     groups.reduce(|_, new| new.clone()).named("last");
     // Each round has new windows, and drops those of the round before.
-    groups.windowed_by(Tumbling::of_ms(1)).reduce(|_, new| new.clone()).named("windows");
+    groups.windowed_by(Tumbling::of_ms(1).grace_ms(0)).reduce(|_, new| new.clone()).named("windows");
     drop(groups);
     let running = run(app, &store, once());
     let (producer, value) = (store.producer().unwrap(), "x".repeat(5_000));

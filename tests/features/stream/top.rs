@@ -16,7 +16,7 @@ use crate::common::{Random, cases, seed};
 fn scores(count: usize) -> Builder {
     let app = Builder::new("app");
     let points = app.stream::<String, String>("in").filter_map_values(|_, text| text.parse::<i64>().ok());
-    let hopping = Hopping::of_ms(100).every_ms(50);
+    let hopping = Hopping::of_ms(100).every_ms(50).grace_ms(0);
     let sums = points
         .group_by_key()
         .windowed_by(hopping)
@@ -26,7 +26,7 @@ fn scores(count: usize) -> Builder {
     points.group_all().count().named("total");
     points
         .group_all()
-        .windowed_by(Tumbling::of_ms(100))
+        .windowed_by(Tumbling::of_ms(100).grace_ms(0))
         .retention(Duration::from_secs(1_000))
         .count()
         .named("by-window");
@@ -104,7 +104,8 @@ fn an_encrypted_ranking_has_each_key_once_after_its_length_has_changed() {
 #[test]
 fn a_suppressed_ranking_is_emitted_once_when_its_window_closes() {
     let app = Builder::new("app");
-    let counts = app.stream::<String, ()>("in").group_by_key().windowed_by(Tumbling::of_ms(10)).count();
+    let counts =
+        app.stream::<String, ()>("in").group_by_key().windowed_by(Tumbling::of_ms(10).grace_ms(0)).count();
     counts.top(1, |_, count| *count).suppress_until_window_closes().to_stream().to("out");
     let mut driver = TestDriver::new(app).unwrap();
     for (key, time) in [("a", 0), ("b", 1), ("b", 9), ("a", 10), ("c", 9), ("c", 500)] {
@@ -121,8 +122,8 @@ fn a_ranking_of_sessions_or_of_no_rows_is_refused() {
         let app = Builder::new("app");
         let grouped = app.stream::<String, ()>("in").group_by_key();
         match is_of_sessions {
-            true => grouped.by_session(Session::of_ms(5)).count().top(1, |_, count| *count),
-            false => grouped.windowed_by(Tumbling::of_ms(5)).count().top(0, |_, count| *count),
+            true => grouped.by_session(Session::of_ms(5).grace_ms(0)).count().top(1, |_, count| *count),
+            false => grouped.windowed_by(Tumbling::of_ms(5).grace_ms(0)).count().top(0, |_, count| *count),
         };
         let error = TestDriver::new(app).map(drop).unwrap_err();
         assert!(

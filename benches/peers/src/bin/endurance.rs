@@ -7,8 +7,8 @@
 //!
 //! The default is 30 minutes. The files are written below the directory for temporary files.
 //!
-//! "live" is what Rust code has allocated and not freed. "heap" adds the caches of glibc's threads, and "anonymous" also
-//! the stacks and the free memory in glibc's arenas.
+//! "live" is what Rust code has allocated and not freed. "heap" adds the caches of glibc's threads, and "anonymous"
+//! also the stacks and the free memory in glibc's arenas.
 #![allow(clippy::unwrap_used, reason = "a benchmark may panic")]
 #![allow(clippy::disallowed_methods, reason = "this program is not part of the library")]
 
@@ -152,7 +152,7 @@ fn service(store: &Store, dir: &Path) -> impl FnMut(u64) {
 fn application(store: &Store) -> RunningApp {
     let app = Builder::new("counts");
     let groups = app.stream::<String, String>("in").group_by(|key, _| key.len() as u64);
-    let windows = groups.windowed_by(Tumbling::of_ms(5_000));
+    let windows = groups.windowed_by(Tumbling::of_ms(5_000).grace_ms(0));
     let [one, other] = [(); 2].map(|()| windows.count().suppress_until_window_closes());
     one.join(&other, |one, other| one + other).to_stream().to("sums");
     groups.count().named("all");

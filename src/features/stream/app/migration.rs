@@ -108,15 +108,15 @@ impl Migration<'_> {
         let topology = &self.routes.plan.topology;
         let spec = &topology.states[id.0];
         let _moving = topology.moving.write();
-        for StoredRow { key, value } in rows {
+        for row in rows {
             let from = self.task(self.from);
             // `note_move` informs a step that keeps an index of its rows in memory. The row must be in the task during
             // that call, so the call comes before the removal and after the insertion.
-            spec.note_move(from, key, RowMove::Leaving)?;
-            from.state(id).replace_row(spec.layout, key, None)?;
+            spec.note_move(from, &row.key, RowMove::Leaving)?;
+            let bound = from.state(id).remove_moved_row(spec.layout, &row.key)?;
             let to = self.task(self.to);
-            to.state(id).replace_row(spec.layout, key, Some(value))?;
-            spec.note_move(to, key, RowMove::Arrived)?;
+            to.state(id).add_moved_row(spec.layout, row, bound)?;
+            spec.note_move(to, &row.key, RowMove::Arrived)?;
         }
         if spec.shares_time {
             self.take_over_clock(id);

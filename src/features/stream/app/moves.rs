@@ -9,7 +9,7 @@ use super::states::{RestoredState, States};
 use super::topics::{numbers, read_last_keys};
 use crate::features::stream::clock::{Clock, UNKNOWN};
 use crate::features::stream::fault::{Fault, StepResult};
-use crate::features::stream::state::Layout;
+use crate::features::stream::state::{Layout, StoredRow};
 use crate::topic::partitioner::partition_of;
 use crate::{Offset, Result};
 
@@ -35,6 +35,11 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
         for id in ids {
             let spec = &topology.states[id.0];
             let entries = &mut states.entries[id.0];
+            if let Some(closing) = spec.closing {
+                for entry in entries.iter_mut() {
+                    entry.clock.complete(closing);
+                }
+            }
             // A new task starts at the time of the old ones, unless its windows follow the time of its own partition.
             // Nothing is known about that time, and a new partition may lag behind all others.
             let follows_partition_time =
@@ -69,7 +74,7 @@ pub(super) fn move_rows(plan: &Plan, states: &mut States<'_>) -> StepResult {
                 for entry in entries.iter_mut() {
                     entry.clock.now = now;
                 }
-            } else if may_be_misplaced && spec.shares_time {
+            } else if spec.shares_time {
                 level_clocks(entries);
             }
         }
@@ -90,8 +95,9 @@ fn start_clocks(entries: &mut [RestoredState]) {
 }
 
 /// For a state whose tasks share a stream time: raises `closed_to` and `emitted_to`, the times up to which windows are
-/// closed and emitted, to their maximum over all tasks. A task updates `emitted_to` only when it has results to emit.
-/// So a task that is behind would emit the rows that were moved to it a second time.
+/// closed and emitted, to their maximum over all tasks. A task updates them only when it has a record or results to
+/// emit. So a task that is behind would emit the rows that were moved to it a second time, and a longer grace period
+/// would open its windows again.
 fn level_clocks(entries: &mut [RestoredState]) {
     let Some(now) = entries.iter().map(|entry| entry.clock.now).max() else { return };
     // Do this only if all tasks have the same stream time. Earlier versions of this crate stored a separate time for
@@ -120,12 +126,12 @@ fn move_state(
         entries[from].state.lock().for_each_row(|key, row| {
             let to = task_of(key, from as i32).unsigned_abs() as usize;
             if to != from {
-                leaving.push((to, key.to_owned(), row.to_owned()));
+                leaving.push((to, StoredRow { key: key.to_owned(), value: row.to_owned() }));
             }
         })?;
-        for (to, key, row) in leaving {
-            entries[from].state.lock().replace_row(layout, &key, None)?;
-            let was_present = entries[to].state.lock().replace_row(layout, &key, Some(&row))?;
+        for (to, row) in leaving {
+            let bound = entries[from].state.lock().remove_moved_row(layout, &row.key)?;
+            let was_present = entries[to].state.lock().add_moved_row(layout, &row, bound)?;
             if was_present {
                 return Err(Box::new(Fault::DuplicateRow(entries[to].id)));
             }

@@ -150,7 +150,7 @@ fn check(random: &mut Random, place: Place) {
     let mut sources = [Rows::new(), Rows::new()];
     let mut rows = vec![Rows::new(); steps.len()];
     let mut emitted = BTreeSet::new();
-    // For each step and key, the timestamp of its last change.
+    // For each step and key, the stream time at its last change.
     let mut times = vec![BTreeMap::new(); steps.len()];
     for input in &inputs {
         let outputs = rig.push(input);
@@ -161,8 +161,8 @@ fn check(random: &mut Random, place: Place) {
             };
             for output in &outputs {
                 emitted.insert((output.step, output.value.clone().unwrap_or_default()));
-                let time = times[output.step].entry(output.key.clone()).or_insert(output.time);
-                *time = output.time.max(*time);
+                let now = times[output.step].values().copied().fold(output.time, i64::max);
+                times[output.step].insert(output.key.clone(), now);
             }
             for (number, step) in steps.iter().copied().enumerate() {
                 fold(&mut rows[number], number, &outputs);

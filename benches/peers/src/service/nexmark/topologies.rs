@@ -38,13 +38,14 @@ pub fn build(app: &Builder, query: &str, input: &str, output: &str) {
         "q3" => {
             let sellers = events.filter_map(|(), input| local_seller(input.person()?));
             let sales = events.filter_map(|(), input| sale_in_category(input.auction()?));
-            let joined =
-                sellers.join(&sales, JoinWithin::of_hours(24), |seller, sale| format!("{seller},{sale}"));
+            let joined = sellers.join(&sales, JoinWithin::of_hours(24).grace_ms(0), |seller, sale| {
+                format!("{seller},{sale}")
+            });
             joined.select_key(|_, _| ()).to(output);
         }
         "q5" => bids_by(|bid| bid.auction)
             .group_by_key()
-            .windowed_by(Hopping::of_ms(window_ms).every_ms(HOP_MS as u64))
+            .windowed_by(Hopping::of_ms(window_ms).every_ms(HOP_MS as u64).grace_ms(0))
             .emit_on_window_close()
             .count()
             .to_stream()
@@ -56,7 +57,7 @@ pub fn build(app: &Builder, query: &str, input: &str, output: &str) {
         "q7" => events
             .filter_map_values(|(), input| input.bid().map(|bid| (bid.price, bid.auction)))
             .group_all()
-            .windowed_by(Tumbling::of_ms(window_ms))
+            .windowed_by(Tumbling::of_ms(window_ms).grace_ms(0))
             .emit_on_window_close()
             .reduce(|best, new| best.max(*new))
             .to_stream()
@@ -71,11 +72,11 @@ pub fn build(app: &Builder, query: &str, input: &str, output: &str) {
             let sellers = events.filter_map(|(), input| {
                 input.auction().map(|auction| (person_in_window(auction.date_time, auction.seller), 0_u8))
             });
-            names.join(&sellers, JoinWithin::of_ms(window_ms), |name, _| name.clone()).to(output);
+            names.join(&sellers, JoinWithin::of_ms(window_ms).grace_ms(0), |name, _| name.clone()).to(output);
         }
         _ => bids_by(|bid| bid.bidder)
             .group_by_key()
-            .by_session(Session::of_ms(window_ms))
+            .by_session(Session::of_ms(window_ms).grace_ms(0))
             .emit_on_window_close()
             .count()
             .to_stream()
